@@ -104,7 +104,12 @@ ALLOWED: dict[str, set[str]] = {
         *("comm.protocol", "comm.elastic"),
         *("world", "checkpoint", "torch", "keras"),
     },
+    "staging": {
+        *("errors", "files", "programs", "resources", "launcher_env", "network"),
+        *("data", "comm"),
+    },
     "launch": {
+        "staging",
         "errors",
         "files",
         "programs",
@@ -127,7 +132,10 @@ ALLOWED: dict[str, set[str]] = {
         "observe",
         "training.session",
         "planning",
+        "staging",
         "data.balance",
+        "data.packed",
+        "data.packing",
     },
     "testing": CORE
     | {"strategies", "torch", "tensorflow", "keras", "data", "observe", "launch"}

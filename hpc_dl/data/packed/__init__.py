@@ -1,0 +1,1 @@
+"""Packed data sets: WebDataset shards, an index beside each, and a manifest."""

@@ -1,0 +1,129 @@
+"""Read any sample of a shard with one system call.
+
+The index of a shard is a ``.npy`` file of little-endian uint64: the offset of each sample's first
+header, then the offset at which the last sample ends.
+"""
+
+import io
+import os
+from itertools import pairwise
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+import numpy as np
+import xxhash
+from numpy.typing import NDArray
+
+from hpc_dl.data.packed.manifest import Shard
+from hpc_dl.data.packed.tar import Sample, decode_sample
+from hpc_dl.errors import DataError
+
+Offsets = NDArray[np.uint64]
+_REPAIR = "run `hpc-dl data verify` on the data set, and copy or pack it again"
+
+
+def encode_index(offsets: list[int]) -> bytes:
+    """Return the content of an index file."""
+    file = io.BytesIO()
+    np.save(file, np.array(offsets, "<u8"), allow_pickle=False)
+    return file.getvalue()
+
+
+def read_index(folder: str | os.PathLike[str], shard: Shard) -> Offsets:
+    """Return the ``shard.samples + 1`` offsets of a shard.
+
+    Raises:
+        DataError: the index is missing, or differs from its checksum.
+    """
+    path = Path(folder, shard.index)
+    try:
+        content = path.read_bytes()
+    except OSError as error:
+        raise DataError(f"{path}: cannot be read ({error.strerror}); {_REPAIR}") from error
+    size = 8 * (shard.samples + 1)
+    header = 10 + int.from_bytes(content[8:10], "little")
+    if xxhash.xxh3_128_hexdigest(content) != shard.index_checksum or len(content) != header + size:
+        raise DataError(f"{path} is damaged: it does not match the manifest; {_REPAIR}")
+    return np.frombuffer(content, "<u8", offset=header)
+
+
+class ShardFile:
+    """An open shard. Threads and forked processes may share it; close it, or use ``with``."""
+
+    def __init__(
+        self, folder: str | os.PathLike[str], shard: Shard, offsets: Offsets | None = None
+    ):
+        """Open a shard.
+
+        Args:
+            folder: of the data set.
+            shard: from its manifest.
+            offsets: what `read_index` has returned; None: call it now.
+
+        Raises:
+            DataError: shard or index is missing, or has not the size that the manifest says.
+        """
+        self.path = Path(folder, shard.path)
+        self.offsets = read_index(folder, shard) if offsets is None else offsets
+        try:
+            self.descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
+        except OSError as error:
+            raise DataError(f"{self.path}: cannot be read ({error.strerror}); {_REPAIR}") from error
+        size = os.fstat(self.descriptor).st_size
+        if size != shard.bytes:
+            self.close()
+            raise DataError(f"{self.path} has {size} bytes instead of {shard.bytes}; {_REPAIR}")
+
+    def __len__(self) -> int:
+        return len(self.offsets) - 1
+
+    def read(self, number: int) -> Sample:
+        """Return a sample by its number in this shard.
+
+        Raises:
+            DataError: it cannot be read, or its headers are damaged.
+        """
+        return self._decode(number, self.read_bytes(number, number + 1), 0, None)
+
+    def read_range(self, begin: int, end: int) -> list[Sample]:
+        """Return the samples from ``begin`` to before ``end``, which are read at once."""
+        data = self.read_bytes(begin, end)
+        places = (self.offsets[begin : end + 1] - self.offsets[begin]).tolist()
+        return [self._decode(n, data, *span) for n, span in enumerate(pairwise(places), begin)]
+
+    def read_bytes(self, begin: int, end: int) -> bytes:
+        """Return the part of the tar file with the samples from ``begin`` to before ``end``."""
+        if not 0 <= begin <= end < len(self.offsets):
+            raise IndexError(f"samples {begin} to {end - 1} of {self.path}, which has {len(self)}")
+        first, last = self.offsets.item(begin), self.offsets.item(end)
+        try:
+            data = os.pread(self.descriptor, last - first, first)
+            while len(data) < last - first:  # one call reads 2 GB at most
+                more = os.pread(self.descriptor, last - first - len(data), first + len(data))
+                if not more:
+                    raise DataError(f"{self.path} ends within a sample; {_REPAIR}")
+                data += more
+        except OSError as error:
+            raise DataError(f"{self.path}: cannot be read ({error.strerror})") from error
+        return data
+
+    def _decode(self, number: int, data: bytes, begin: int, end: int | None) -> Sample:
+        try:
+            return decode_sample(data, begin, end)
+        except ValueError as error:
+            raise DataError(f"{self.path}: sample {number} is damaged; {_REPAIR}") from error
+
+    def close(self) -> None:
+        """Close the file; a second call does nothing."""
+        descriptor, self.descriptor = self.descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()

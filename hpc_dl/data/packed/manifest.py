@@ -1,0 +1,182 @@
+"""The manifest of a packed data set: its columns, class names, splits and shards.
+
+It is written last: a folder that has it is complete.
+"""
+
+import json
+import os
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from pathlib import Path, PurePosixPath
+from typing import Any, Literal, get_args
+
+from hpc_dl.data.listing import TEST
+from hpc_dl.errors import DataError, OptionError
+from hpc_dl.files import replace_file
+
+MANIFEST = "packed.json"
+#: The folder in which a pack that is not complete keeps its state.
+UNFINISHED = ".packing"
+FORMAT, VERSION = "hpc_dl packed data set", 1
+
+#: How the members of a column are stored:
+#:
+#: * ``image``: a file that Pillow reads; ``mask``: such a file, whose pixel values are labels;
+#: * ``class``: the number of a class in decimal digits, or -1 for none;
+#: * ``integer``, ``float``: a JSON number; ``json``: any JSON value; ``text``: UTF-8;
+#: * ``array``, ``tokens``: a ``.npy`` file without objects; ``bytes``: anything else.
+ColumnType = Literal[
+    "image", "mask", "class", "integer", "float", "text", "json", "array", "tokens", "bytes"
+]
+
+
+@dataclass(frozen=True)
+class Column:
+    """One field of the samples. A sample that has no value for it has no member for it."""
+
+    name: str
+    type: ColumnType
+    suffixes: tuple[str, ...]
+    """What the names of its members end with after the key and a dot: ``jpg``, ``mask.png``."""
+    label: bool = False
+    """Whether a model predicts it."""
+    classes: tuple[str, ...] = ()
+    """For the type ``class``: the names by number."""
+
+    def suffix_in(self, members: Mapping[str, object]) -> str | None:
+        """Return the suffix of this column's member in a sample; None if it has none."""
+        for suffix in self.suffixes:
+            if suffix in members:
+                return suffix
+        return None
+
+
+@dataclass(frozen=True)
+class Shard:
+    """A tar file and its index. Paths are relative; checksums are XXH3-128 in hex digits."""
+
+    path: str
+    samples: int
+    bytes: int
+    checksum: str
+    index: str
+    index_bytes: int
+    index_checksum: str
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """What a packed data set holds."""
+
+    columns: tuple[Column, ...]
+    splits: Mapping[str, tuple[Shard, ...]]
+    """By name: ``train``, ``val``, ``test``, or what the source calls them."""
+    details: Mapping[str, Any] = field(default_factory=dict)
+    """How it was made: the kind of ``source``, ``resize``, ``tokenizer``, what was ``skipped``."""
+
+    @property
+    def labels(self) -> tuple[Column, ...]:
+        """The columns that a model predicts."""
+        return tuple(column for column in self.columns if column.label)
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The class names of the first label that has some."""
+        return next((column.classes for column in self.labels if column.classes), ())
+
+    @property
+    def test_split(self) -> str | None:
+        """The name of the split to evaluate on: ``val`` rather than ``test``."""
+        return next((name for name in TEST if name in self.splits), None)
+
+    def shards(self, split: str | None = None) -> tuple[Shard, ...]:
+        """Return the shards of a split in their order; None: of all splits.
+
+        Raises:
+            OptionError: there is no such split.
+        """
+        if split is None:
+            return tuple(shard for shards in self.splits.values() for shard in shards)
+        if split not in self.splits:
+            raise OptionError.unknown("split", split, self.splits)
+        return self.splits[split]
+
+    def samples(self, split: str | None = None) -> int:
+        """Return the number of samples in a split; None: in all."""
+        return sum(shard.samples for shard in self.shards(split))
+
+
+def is_packed(folder: str | os.PathLike[str]) -> bool:
+    """Tell whether a folder is a packed data set, or one that is still being packed."""
+    return any(os.path.exists(os.path.join(folder, name)) for name in (MANIFEST, UNFINISHED))
+
+
+def read_manifest(folder: str | os.PathLike[str]) -> Manifest:
+    """Read the manifest of a packed data set.
+
+    Raises:
+        DataError: the folder is none or not complete, or its manifest is damaged or too new.
+    """
+    path = Path(folder, MANIFEST)
+    try:
+        content = path.read_bytes()
+    except (FileNotFoundError, NotADirectoryError):
+        raise DataError(_why_no_manifest(Path(folder))) from None
+    except OSError as error:
+        raise DataError(f"{path}: cannot be read ({error.strerror})") from error
+    try:
+        stored = json.loads(content)
+        if stored["format"] != FORMAT:
+            raise ValueError(f"its format is {stored['format']!r}")
+        if stored["version"] <= VERSION:
+            return _parse(stored)
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        reason = f"it lacks {error}" if isinstance(error, KeyError) else error
+        raise DataError(f"{path} is damaged ({reason}); copy or pack the data set again") from error
+    raise DataError(
+        f"{path} has version {stored['version']} of the format, and this hpc_dl reads up to "
+        f"{VERSION}; upgrade hpc_dl"
+    )
+
+
+def write_manifest(folder: Path, manifest: Manifest) -> None:
+    """Write the manifest in one step; raises ``OSError``."""
+    stored = {"format": FORMAT, "version": VERSION, **asdict(manifest)}
+    replace_file(folder / MANIFEST, [json.dumps(stored, indent=1).encode(), b"\n"])
+
+
+def _why_no_manifest(folder: Path) -> str:
+    if (folder / UNFINISHED).exists():
+        return (
+            f"{folder} is not completely packed; wait for `hpc-dl data pack`, or run it again as "
+            "before, which resumes it"
+        )
+    if not folder.exists():
+        return f"{folder} does not exist; give the folder that `hpc-dl data pack` has written"
+    return (
+        f"{folder} is no packed data set: it has no {MANIFEST}; give the folder that "
+        "`hpc-dl data pack SOURCE OUT` has written"
+    )
+
+
+def _parse(stored: dict[str, Any]) -> Manifest:
+    columns = tuple(
+        Column(one["name"], one["type"], tuple(one["suffixes"]), one["label"], (*one["classes"],))
+        for one in stored["columns"]
+    )
+    for column in columns:
+        if column.type not in get_args(ColumnType):
+            raise ValueError(f"column {column.name!r} has the unknown type {column.type!r}")
+    splits = {name: tuple(map(_parse_shard, shards)) for name, shards in stored["splits"].items()}
+    return Manifest(columns, splits, dict(stored["details"]))
+
+
+def _parse_shard(stored: dict[str, Any]) -> Shard:
+    shard = Shard(**stored)
+    for path in map(PurePosixPath, (shard.path, shard.index)):
+        if path.is_absolute() or ".." in path.parts or not path.parts:
+            raise ValueError(f"{str(path)!r} does not lie in the data set")
+    for number in (shard.samples, shard.bytes, shard.index_bytes):
+        if not isinstance(number, int) or number < 1:
+            raise ValueError(f"{shard.path} has {number!r} as a size")
+    return shard

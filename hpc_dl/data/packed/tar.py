@@ -1,0 +1,104 @@
+"""Samples as WebDataset stores them: adjacent members ``KEY.SUFFIX`` of a ustar file.
+
+The headers are made and parsed here because ``tarfile`` takes longer for one than reading a small
+sample does. They hold no time and no owner, so equal samples give equal bytes.
+"""
+
+import re
+import zlib
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from hpc_dl.errors import DataError
+
+BLOCK = 512
+#: What a tar file ends with.
+END = bytes(2 * BLOCK)
+#: Bytes of the two fields of a header that hold a path.
+_NAME, _PREFIX = 100, 155
+#: Bytes of a key's last part, and of a suffix: with the dot they fit into the name.
+_STEM, LONGEST_SUFFIX = 59, 40
+_LARGEST = 8**11 - 1
+_MODE_AND_OWNER = b"0000644\0" + b"0000000\0" * 2
+_TYPE_TO_PREFIX = (b"0" + bytes(100) + b"ustar\x0000").ljust(345 - 156, b"\0")
+#: Parts of a path that lead out of a folder, or that WebDataset takes for metadata.
+_SPECIAL = re.compile(r"\.*|__.*__")
+
+
+class Sample(NamedTuple):
+    """The files of one sample, not decoded."""
+
+    key: str
+    members: Mapping[str, bytes]
+    """By suffix."""
+
+
+def valid_key(name: str) -> str:
+    """Return a name as a key: a relative path that fits a header, with no dot in its last part.
+
+    >>> valid_key("../cats/photo.1")
+    'cats/photo_1'
+    """
+    *folders, stem = name.replace("\0", "_").split("/")
+    folder = "/".join(part for part in folders if not _SPECIAL.fullmatch(part))
+    folder = _last_bytes(folder, _PREFIX)
+    folder = "/".join(part for part in folder.split("/") if not _SPECIAL.fullmatch(part))
+    stem = _last_bytes(stem.replace(".", "_"), _STEM) or "_"
+    return f"{folder}/{stem}" if folder else stem
+
+
+def _last_bytes(text: str, most: int) -> str:
+    return text.encode(errors="replace")[-most:].decode(errors="ignore")
+
+
+def encode_sample(sample: Sample) -> bytes:
+    """Return the headers and contents of a sample whose key is from `valid_key`.
+
+    Raises:
+        DataError: it has no member, or one that a ustar file cannot hold.
+    """
+    if not sample.members:
+        raise DataError(f"sample {sample.key} has no value in any column; fill or remove it")
+    folder, _, stem = sample.key.encode().rpartition(b"/")
+    rest = _TYPE_TO_PREFIX + folder.ljust(BLOCK - 345, b"\0")
+    pieces = []
+    for suffix, content in sample.members.items():
+        ending, size = suffix.encode(), len(content)
+        if not 0 < len(ending) <= LONGEST_SUFFIX or b"/" in ending or size > _LARGEST:
+            raise DataError(
+                f"{sample.key}.{suffix} ({size} bytes) does not fit into a shard: a member has "
+                f"less than 8 GiB, and a suffix of 1 to {LONGEST_SUFFIX} bytes without a slash"
+            )
+        name = (stem + b"." + ending).ljust(_NAME, b"\0")
+        first = b"%s%s%011o\0%011o\0" % (name, _MODE_AND_OWNER, size, 0)
+        checksum = _sum(first) + _sum(rest[: BLOCK // 2]) + _sum(rest[BLOCK // 2 :]) + 8 * ord(" ")
+        pieces += [first, b"%06o\0 " % checksum, rest, content, bytes(-size % BLOCK)]
+    return b"".join(pieces)
+
+
+def _sum(data: bytes) -> int:
+    """Return the sum of up to 256 bytes: Adler-32 holds it, and is faster than ``sum``."""
+    return zlib.adler32(data, 0) & 0xFFFF
+
+
+def decode_sample(data: bytes, begin: int = 0, end: int | None = None) -> Sample:
+    """Return the sample that `encode_sample` has made ``data[begin:end]`` of.
+
+    Raises:
+        ValueError: these bytes are no sample.
+    """
+    end = len(data) if end is None else end
+    members, stem, at = {}, b"", begin
+    while at < end:
+        stem, _, suffix = data[at : at + _NAME].rstrip(b"\0").partition(b".")
+        size = int(data[at + 124 : at + 135], 8)
+        if size < 0:
+            raise ValueError("a member has a negative size")
+        at += BLOCK
+        members[suffix.decode()] = data[at : at + size]
+        at += size + -size % BLOCK
+    if at != end or not members:
+        raise ValueError("its members do not end where the index says")
+    if data[begin + 345]:
+        stem = data[begin + 345 : begin + 345 + _PREFIX].rstrip(b"\0") + b"/" + stem
+    return Sample(stem.decode(), members)
