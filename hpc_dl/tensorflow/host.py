@@ -8,6 +8,7 @@ In eager code some errors of this package are also errors of TensorFlow, since s
 catch ``tf.errors``.
 """
 
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -26,6 +27,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 #: Takes arrays, which it must not change, and returns arrays.
 HostFunction = Callable[..., Sequence[Array]]
 _counter: Any = None
+#: Threads that trace at the same time would each make a counter, and a graph would get both.
+_making_counter = threading.Lock()
 
 
 def without_autograph(function: F) -> F:
@@ -148,11 +151,12 @@ class OriginalErrors:
 def _call_counter() -> Any:
     """Return the counter that puts calls in order."""
     global _counter
-    if _counter is None:
-        # Not by tf.Variable: a tf.function refuses it from its second trace on, and the first may
-        # have had no collective, as where scripts build the optimizer's state on each rank alone.
-        with tf.init_scope(), tf.device("CPU:0"):
-            _counter = ResourceVariable(0, trainable=False, dtype=tf.int64, name="hpc_dl_calls")
+    with _making_counter:
+        if _counter is None:
+            # Not by tf.Variable: a tf.function refuses it from its second trace on, and the first
+            # may have had no collective, as where scripts build the optimizer's state on each rank.
+            with tf.init_scope(), tf.device("CPU:0"):
+                _counter = ResourceVariable(0, trainable=False, dtype=tf.int64, name="hpc_dl_calls")
     return _counter
 
 

@@ -5,15 +5,19 @@ import os
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
+import pytest
 import tensorflow as tf
 from elastic_ranks import kill, run_ranks
 
 import hpc_dl.tensorflow as hvd
 from hpc_dl.comm.elastic import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member
+from hpc_dl.tensorflow import host
 
 FIRST, LOST_AT = 3, 4
 #: Steps that the ranks take after one has joined, the last ones with other variables.
@@ -70,3 +74,19 @@ def test_a_graph_averages_over_the_ranks_that_there_are() -> None:
         mean = np.mean([10.0**rank for rank in ranks])
         np.testing.assert_allclose(results[0][step], [mean, mean, 1 / len(ranks)], atol=1e-4)
     assert results[0][LOST_AT][:2] == [50.5, 50.5]
+
+
+def test_threads_that_trace_at_the_same_time_get_one_counter(monkeypatch: pytest.MonkeyPatch):
+    """Calls that count with different ones run in any order."""
+    both = threading.Barrier(2)
+
+    def make_slowly(*arguments: Any, **options: Any) -> object:
+        with suppress(threading.BrokenBarrierError):
+            both.wait(0.2)
+        return object()
+
+    monkeypatch.setattr(host, "_counter", None)
+    monkeypatch.setattr(host, "ResourceVariable", make_slowly)
+    with ThreadPoolExecutor(2) as threads:
+        first, second = threads.map(lambda _: host._call_counter(), range(2))
+    assert first is second
