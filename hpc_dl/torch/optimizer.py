@@ -233,9 +233,7 @@ class _Distributed(SharedParamGroups):
         self._check_momentum(float({**self.defaults, **param_group}.get("momentum") or 0))
         super().add_param_group(param_group)
         number = len(self.param_groups) - 1
-        sharded = self._synchronizer.sharded
-        pieces = self.param_groups[number]["params"]
-        parameters = pieces if sharded is None else sharded.wholes[number]
+        parameters = self.param_groups[number]["params"]
         named = [(f"group{number}.{i}", p) for i, p in enumerate(parameters)]
         self._synchronizer.add_parameters(named)
 

@@ -268,8 +268,6 @@ def test_hooks_and_closures_see_the_gradients_of_all_ranks():
         for _ in range(2):
             optimizer.step(closure)
             train(net, optimizer, 1)
-        if shard and hvd.size() > 1:
-            assert optimizer._sharded.elsewhere not in optimizer.state
     for p, q in zip(*(net.parameters() for net in nets), strict=True):
         torch.testing.assert_close(p, q)
 
@@ -413,21 +411,6 @@ def test_a_rank_that_has_joined_follows_gradients_after_the_reduction():
     expected = hvd.broadcast_object(both[0].state_dict(), last)
     for name, value in both[1].state_dict().items():
         torch.testing.assert_close(value, expected[name], rtol=0, atol=0)
-
-
-@several
-def test_what_a_rank_that_has_joined_cannot_follow_is_an_error():
-    optimizer = optimizer_of(net := model(), shard="optimizer")
-    train(net, optimizer, 1)
-    if hvd.rank():
-        optimizer.zero_grad()
-        loss_of(net, 1).backward()
-        for p in (p for group in optimizer.param_groups for p in group["params"]):
-            if (gradient := p.grad) is not None:
-                gradient.clamp_(-1e-6, 1e-6)
-    with pytest.raises(UnsupportedError, match="otherwise than by one factor"):
-        optimizer.step() if hvd.rank() else hvd.join()
-    hvd.join()  # All count their steps alike again.
 
 
 def test_states_of_whole_optimizers_go_in_and_out():

@@ -13,7 +13,7 @@ from hpc_dl.torch.onebit import SharedMomentum
 from hpc_dl.torch.parameters import NamedParameters
 from hpc_dl.torch.sharding.elastic import ElasticParameters
 from hpc_dl.torch.sharding.optimizer import ShardedOptimizer, WholeOptimizer
-from hpc_dl.torch.sharding.parameters import ShardedParameters
+from hpc_dl.torch.sharding.parameters import ShardedParameters, StateOfRows
 from hpc_dl.torch.sharding.scope import find_scope
 
 __all__ = ["ShardedOptimizer", "WholeOptimizer", "sharded_parameters"]
@@ -59,8 +59,9 @@ def sharded_parameters(
     group = options.process_set.group()
     names, scope = {p: name for name, p in named}, find_scope(optimizer)
     parameters: ShardedParameters
+    state = StateOfRows(optimizer.state)
     if isinstance(group.comm, ElasticCommunicator):
-        parameters = ElasticParameters(group, scope, names, optimizer.state)
+        parameters = ElasticParameters(group, scope, names, state)
         if shard == "gradients" and group.comm.rank == 0:
             log.warning(
                 "shard='gradients' saves no more memory than 'optimizer' in an elastic job: each "
@@ -69,5 +70,7 @@ def sharded_parameters(
             )
     else:
         parameters = ShardedParameters(group, scope, names, shard == "gradients")
-    parameters.take(optimizer.param_groups, optimizer.state)
+    state.sharded = parameters
+    parameters.take(optimizer.param_groups, state)
+    vars(optimizer)["state"] = state
     return parameters

@@ -93,7 +93,6 @@ class ElasticParameters(ShardedParameters):
         self._held.clear()
         self._state.clear()
         self._cut(self.rows)
-        self._show_pieces()
         self.weights.divide(self.rows, self._ranks)
 
     def divide(self, ranks: int) -> Division:

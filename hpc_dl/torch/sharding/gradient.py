@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -23,13 +24,24 @@ _ELEMENTWISE = {
     *(aten.clamp_.default, aten.clamp_min_.default, aten.clamp_max_.default),
     *(aten.nan_to_num_.default, aten.zero_.default),
 }
+#: What torch calls for lists of gradients with ``foreach=True``, and the same for one.
+_FOR_EACH = {
+    aten._foreach_norm.Scalar: aten.linalg_vector_norm.default,
+    aten._foreach_mul_.Tensor: aten.mul_.Tensor,
+    aten._foreach_mul_.Scalar: aten.mul_.Scalar,
+    aten._foreach_div_.Tensor: aten.div_.Tensor,
+    aten._foreach_div_.Scalar: aten.div_.Scalar,
+    aten._foreach_clamp_min_.Scalar: aten.clamp_min_.default,
+    aten._foreach_clamp_max_.Scalar: aten.clamp_max_.default,
+}
 
 
 class ShardedGradient(torch.Tensor):
     """A gradient of which each rank has some rows. It has no memory of its own.
 
     ``clip_grad_norm_`` and ``clip_grad_value_`` work on it, if all ranks call them, and so does
-    what they consist of: norms, and changes of all elements alike. Everything else is an error.
+    what they consist of: norms, and changes of each element by itself. So does ``GradScaler``.
+    Everything else is an error.
     """
 
     _owner: VisibleGradients
@@ -55,6 +67,11 @@ class ShardedGradient(torch.Tensor):
         """Make the calls of torch that the class is for."""
         options: Mapping[str, Any] = kwargs or {}
         own, *rest = args if args else (None,)
+        if func in _FOR_EACH:
+            results = [_FOR_EACH[func](gradient, *rest, **options) for gradient in args[0]]
+            return results if func is aten._foreach_norm.Scalar else None
+        if func is aten._amp_foreach_non_finite_check_and_unscale_.default:
+            return _unscale(*args)
         if isinstance(own, ShardedGradient) and not any(isinstance(x, cls) for x in rest):
             if func is aten.linalg_vector_norm.default and not rest[1:]:
                 norm = own._owner.norm_of(own._parameter, float(rest[0] if rest else 2))
@@ -76,6 +93,15 @@ class ShardedGradient(torch.Tensor):
             "torch.nn.utils.clip_grad_norm_ and clip_grad_value_, norms and multiplication work; "
             "for more leave shard out"
         )
+
+
+def _unscale(gradients: Sequence[torch.Tensor], found: torch.Tensor, factor: torch.Tensor) -> None:
+    """Multiply gradients for ``GradScaler``; set ``found`` if any rank's rows are not finite."""
+    norms = [torch.linalg.vector_norm(gradient, math.inf) for gradient in gradients]
+    found.masked_fill_(~torch.stack(norms).isfinite().all(), 1)
+    if (number := factor.item()) != 1:
+        for gradient in gradients:
+            gradient.mul_(number)
 
 
 class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
@@ -106,7 +132,7 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
     def norm_of(self, p: torch.Tensor, order: float) -> torch.Tensor:
         """Return the norm of a parameter's whole gradient; all ranks call this."""
         norms = self._sharded.norms
-        if order not in norms:
+        if p not in norms.get(order, ()):
             norms[order] = self._compute_norms(order)
         return norms[order][p]
 
@@ -129,22 +155,27 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
         self._combine_norms(self._group.tell_joined())
 
     def _combine_norms(self, order: float) -> Array:
-        here = {p: x for p, x in self._sharded.gradients().items() if x is not None}
+        here = {p: x for p, x in self._sharded.gradients().items() if x is not None and x.numel()}
         norms = torch._foreach_norm(list(here.values()), order) if here else ()
         found = dict(zip(here, norms, strict=True))
-        values = np.array([float(found.get(p, 0.0)) for p in self])
-        largest = order == float("inf")
-        if not largest:
-            values **= order
-        self._group.comm.allreduce(values, Op.MAX if largest else Op.SUM)
-        if not largest:
-            values **= 1 / order
+        neutral = math.inf if order < 0 else 0.0
+        values = np.array([float(found.get(p, neutral)) for p in self])
+        if math.isinf(order):
+            # A maximum over the ranks may lose a NaN.
+            sign, is_nan = math.copysign(1, order), np.isnan(values)
+            both = np.concatenate([np.where(is_nan, 0, sign * values), is_nan])
+            self._group.comm.allreduce(both, Op.MAX)
+            return np.where(both[len(self) :], np.nan, sign * both[: len(self)])
+        power = order or 1  # The norm of order 0 is a count.
+        with np.errstate(divide="ignore", over="ignore"):
+            values **= power
+            self._group.comm.allreduce(values, Op.SUM)
+            values **= 1 / power
         return values
 
     def change(self, p: torch.Tensor, call: Any, *args: Any, **options: Any) -> None:
         """Change this rank's rows of a gradient in place."""
-        self.forget_norms()
+        for norms in self._sharded.norms.values():
+            norms.pop(p, None)  # The others stay: one collective serves clipping one by one.
         self._sharded.changes.note(p, call, *args, **options)
-        gradient = self._sharded.gradients().get(p)
-        if gradient is not None:
-            call(gradient, *args, **options)
+        self._sharded.change_gradient(p, call, args, options)

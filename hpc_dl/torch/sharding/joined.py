@@ -6,7 +6,6 @@ has run out of batches sees nothing.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -15,15 +14,10 @@ import numpy as np
 import torch
 
 from hpc_dl.arrays import host_view, torch_view
-from hpc_dl.errors import UnsupportedError
 from hpc_dl.torch.memory import to_dense
 
 if TYPE_CHECKING:
     from hpc_dl.torch.sharding.parameters import ShardedParameters
-
-#: Stands beside the norm of other ranks' gradients, and shows by which factor these are changed. A
-#: power of two is multiplied without rounding; its square is 0, so that it changes no norm.
-_PROBE = 2.0**-80
 
 
 class GradientsForJoined(Protocol):
@@ -83,8 +77,7 @@ class WholeGradients:
 class _Change(NamedTuple):
     """A call that has changed gradients in place, on all ranks alike."""
 
-    parameter: torch.Tensor | None
-    """None: all of them."""
+    parameter: torch.Tensor
     call: Any
     """One of torch's operators; None: a whole gradient is added, see ``add_gradient``."""
     args: tuple[Any, ...]
@@ -101,17 +94,13 @@ class ChangedGradients:
         """Begin with nothing changed."""
         self._sharded = sharded
         self._changes: list[_Change] = []
-        self._shown: list[tuple[torch.Tensor, list[float]]] = []
-        """What stands for gradients of other ranks, and its values as far as they are noted."""
-        self._error = ""
 
     def forget(self) -> None:
         """Begin anew, with other gradients."""
-        self._changes, self._shown, self._error = [], [], ""
+        self._changes = []
 
     def note(self, p: torch.Tensor, call: Any, *args: Any, **options: Any) -> None:
         """Note that a gradient is changed by one of torch's operators."""
-        self._note_factors()
         kept = tuple(x.clone() if isinstance(x, torch.Tensor) else x for x in args)
         self._changes.append(_Change(p, call, kept, options))
 
@@ -119,58 +108,30 @@ class ChangedGradients:
         """Note that a whole gradient is added, or takes the place of the one before."""
         self._changes.append(_Change(p, None, (gradient, adds), {}))
 
-    def show(self, norm: float) -> torch.Tensor:
-        """Return a gradient with this norm, whose changes are noted, too."""
-        shown = torch.tensor([norm, _PROBE])
-        self._shown.append((shown, shown.tolist()))
-        return shown
-
-    def _note_factors(self) -> None:
-        for shown, before in self._shown:
-            norm, probe = shown.tolist()
-            if [norm, probe] == before:
-                continue
-            factor = probe / _PROBE
-            if math.isfinite(before[0]) and not math.isclose(
-                norm, before[0] * factor, rel_tol=1e-3, abs_tol=1e-30
-            ):
-                self._error = (
-                    "some ranks have joined, and the others have changed the gradients in "
-                    "optimizer.param_groups otherwise than by one factor for all, which ranks that "
-                    "have joined cannot follow (shard=...). Change those of model.parameters() "
-                    "instead, as by clip_grad_value_(model.parameters(), ...)"
-                )
-            if factor != 1:
-                self._changes.append(_Change(None, torch.ops.aten.mul_.Scalar, (factor,), {}))
-            shown[1] = _PROBE
-            before[:] = [norm, _PROBE]
-
     def prepare(self) -> Callable[[], None]:
         """Return what sends the changes since the last call, if a rank has joined."""
-        self._note_factors()
         changes, self._changes = self._changes, []
         absent = [number for number, p in self._sharded.numbered() if p.grad is None]
-        return partial(self._send, changes, absent, self._error)
+        return partial(self._send, changes, absent)
 
-    def _send(self, changes: list[_Change], absent: list[int], error: str) -> None:
+    def _send(self, changes: list[_Change], absent: list[int]) -> None:
         group = self._sharded.group
         if group.first_present is not None:
             numbers = {p: number for number, p in self._sharded.numbered()}
             sent = [
                 (
-                    None if p is None else numbers[p],
+                    numbers[p],
                     "" if call is None else call.name().removeprefix("aten::"),
                     [x.cpu() if isinstance(x, torch.Tensor) else x for x in args],
                     options,
                 )
                 for p, call, args, options in changes
             ]
-            self._check(group.tell_joined((error, absent, sent))[0])
+            group.tell_joined((absent, sent))
 
     def receive(self) -> None:
         """Change this rank's rows as the others have changed theirs."""
-        error, absent, changes = self._sharded.group.tell_joined()
-        self._check(error)
+        absent, changes = self._sharded.group.tell_joined()
         parameters = [p for _, p in self._sharded.numbered()]
         for number in absent:  # The script has removed it.
             self._sharded.drop_gradient(parameters[number])
@@ -180,10 +141,4 @@ class ChangedGradients:
                 continue
             operator, _, overload = name.partition(".")
             call = getattr(getattr(torch.ops.aten, operator), overload or "default")
-            for p in parameters if number is None else [parameters[number]]:
-                if (gradient := self._sharded.gradients().get(p)) is not None:
-                    call(gradient, *args, **options)
-
-    def _check(self, error: str) -> None:
-        if error:
-            raise UnsupportedError(error)
+            self._sharded.change_gradient(parameters[number], call, args, options)

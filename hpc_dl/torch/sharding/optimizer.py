@@ -33,8 +33,8 @@ class GradientsOfOthers(Protocol):
 class ShardedOptimizer(torch.optim.Optimizer):
     """Mixed into the class of a wrapped optimizer, between its distributed and its own methods.
 
-    Its groups have pieces of the parameters. States that come in or go out are of whole ones, as if
-    the optimizer were on one rank.
+    While it updates, its groups have pieces of the parameters. States that come in or go out are of
+    whole ones, as if the optimizer were on one rank.
     """
 
     _sharded: ShardedParameters
@@ -51,7 +51,8 @@ class ShardedOptimizer(torch.optim.Optimizer):
         rates = rates_of(self).tolist()
         is_dropped = getattr(self, "found_inf", False)  # Then a fused optimizer changes nothing.
         self._unscale()
-        result = self._update(closure)
+        with self._without_post_hooks() as hooks:
+            result = self._update(closure)
         send = self._sharded.for_joined.prepare()
 
         def begin() -> None:
@@ -61,7 +62,20 @@ class ShardedOptimizer(torch.optim.Optimizer):
         self._sharded.weights.gather(json.dumps(rates), begin)
         if self._forward is not None:
             self._forward.begin()
+        for hook in hooks:
+            self.wait()
+            hook(self, (self, closure), {})
         return result
+
+    @contextmanager
+    def _without_post_hooks(self) -> Iterator[list[Any]]:
+        """Yield the hooks that follow a step, which must wait for the weights of other ranks."""
+        hooks = dict(self._optimizer_step_post_hooks)
+        self._optimizer_step_post_hooks.clear()
+        try:
+            yield list(hooks.values())
+        finally:
+            self._optimizer_step_post_hooks.update(hooks)
 
     def serve_joined(self, gradients: "GradientsOfOthers") -> None:
         """Let this rank take its part of the others' steps after ``join``."""
@@ -80,39 +94,33 @@ class ShardedOptimizer(torch.optim.Optimizer):
         self._joined = self._sharded.weights.register(take_step)
 
     def _update(self, closure: Callable[[], Any] | None) -> Any:
-        """Take the own step, in which hooks and a closure see the gradients of all ranks."""
+        """Take the own step; the hooks before it and a closure see whole parameters."""
+        sharded, chunks = self._sharded, CachedChunks(self, ShardedOptimizer)
 
         def shown() -> Any:
             assert closure is not None
-            with self._own_gradients(False):
-                result = closure()
-            self._sharded.follow_replaced()
+            sharded.show_wholes()
+            result = closure()
+            sharded.follow_replaced()
+            sharded.show_pieces()
             return result
 
-        self._sharded.count_update()
-        elsewhere, chunks = self._sharded.elsewhere, CachedChunks(self, ShardedOptimizer)
-
         def begin(*_: Any) -> None:
-            elsewhere.hide(True)
             if closure is None:
-                self._sharded.follow_replaced()
-            if closure is None and self._sharded.scope is Scope.ELEMENTS:
+                sharded.follow_replaced()
+            chunks.restore()  # Hooks run again where the step calls that of a base class.
+            sharded.show_pieces()
+            if closure is None and sharded.scope is Scope.ELEMENTS:
                 chunks.show()
 
-        def end(*_: Any) -> None:
-            chunks.restore()
-            elsewhere.hide(False)
-
+        sharded.count_update()
         after_hooks = self.register_step_pre_hook(begin)
-        before_hooks = self.register_step_post_hook(end)
-        hooks: Any = self._optimizer_step_post_hooks  # an OrderedDict
-        hooks.move_to_end(before_hooks.id, last=False)
         try:
             return super().step(None if closure is None else shown)
         finally:
             after_hooks.remove()
-            before_hooks.remove()
-            end()
+            chunks.restore()
+            sharded.show_wholes()
 
     def _unscale(self) -> None:
         """Unscale gradients that a fused optimizer would unscale in its step: its own alone."""
@@ -127,22 +135,14 @@ class ShardedOptimizer(torch.optim.Optimizer):
         change_rates(self, rates_of(self), rates)
         self._sharded.count_update()
         if not is_dropped:
-            with self._own_gradients():
+            self._sharded.show_pieces()
+            try:
                 super().step()
+            finally:
+                self._sharded.show_wholes()
 
     # torch wraps `step` to run the hooks of the optimizer, and the own step is wrapped already.
     step.hooked = True  # type: ignore[attr-defined]
-
-    @contextmanager
-    def _own_gradients(self, only: bool = True) -> Iterator[None]:
-        """Show no gradient that stands for those of other ranks."""
-        elsewhere = self._sharded.elsewhere
-        before = elsewhere.hidden
-        elsewhere.hide(only)
-        try:
-            yield
-        finally:
-            elsewhere.hide(before)
 
     def gather_during_forward(self, model: torch.nn.Module) -> None:
         """Receive updated weights while the next forward pass runs, until a layer needs them.
@@ -161,10 +161,9 @@ class ShardedOptimizer(torch.optim.Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients of the parameters; they are always set to None."""
-        with self._own_gradients():
-            super().zero_grad()
+        super().zero_grad()
         for _, p in self._sharded.numbered():
-            p.grad = None
+            self._sharded.drop_gradient(p)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add parameters, and divide them; all ranks add the same ones."""

@@ -1,24 +1,19 @@
 """The parameters of an optimizer that has this rank's rows of them."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 
 from hpc_dl.arrays import torch_view
-from hpc_dl.comm.protocol import Array
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.gradients.division import Rows, divide
 from hpc_dl.gradients.parameters import check_parameters
 from hpc_dl.gradients.scope import Scope
 from hpc_dl.torch.parameters import describe
 from hpc_dl.torch.sharding.joined import ChangedGradients, GradientsForJoined, WholeGradients
-from hpc_dl.torch.sharding.weights import Weights, step_call
-from hpc_dl.world import CallSignature, Group
-from hpc_dl.world.group import JoinedStep
-
-_NOTHING = torch.zeros(0)
+from hpc_dl.torch.sharding.weights import Weights
+from hpc_dl.world import Group
 
 
 class Piece(NamedTuple):
@@ -29,8 +24,34 @@ class Piece(NamedTuple):
     """A view of the parameter's memory, which the optimizer has instead of it."""
 
 
+class StateOfRows(dict[torch.Tensor, Any]):
+    """The state of an optimizer by piece, in which a parameter finds that of this rank's piece."""
+
+    sharded: "ShardedParameters"
+
+    def _key(self, p: Any) -> Any:
+        return self.sharded.pieces[p].values if p in self.sharded.pieces else p
+
+    def __missing__(self, p: torch.Tensor) -> Any:
+        """Begin with an empty state, as torch does; none is kept for rows of other ranks."""
+        key = self._key(p)
+        return {} if key in self.sharded.rows else self.setdefault(key, {})
+
+    def __contains__(self, p: object) -> bool:
+        """Return whether this rank has a state for it."""
+        return super().__contains__(self._key(p))
+
+    def get(self, p: torch.Tensor, default: Any = None) -> Any:
+        """Return the state that this rank has for it."""
+        return super().get(self._key(p), default)
+
+
 class ShardedParameters:
-    """Puts pieces in the place of an optimizer's parameters, and keeps the weights equal."""
+    """Cuts an optimizer's parameters into pieces, and keeps the weights equal.
+
+    The optimizer has the pieces only while it updates them. A script finds the whole parameters in
+    its groups, so that what it computes from any of them is the same on all ranks.
+    """
 
     is_replicated = False
     """Whether another rank has a copy of this one's state."""
@@ -61,7 +82,6 @@ class ShardedParameters:
         self.pieces: dict[torch.Tensor, Piece] = {}
         """Those of this rank, by parameter."""
         self.rows: dict[torch.Tensor, tuple[Rows, ...]] = {}
-        self.elsewhere = Elsewhere(self)
         self.has_whole_gradients = False
         self._label = group.name("sharded", None)
         self.weights = Weights(group, self._label)
@@ -73,11 +93,9 @@ class ShardedParameters:
         """Those of whole gradients, by their order, as long as no gradient may have changed."""
         self.changes = ChangedGradients(self)
         self.for_joined: GradientsForJoined = self.changes
-        self._joined_norm = JoinedStep(lambda _: self._gather_norms(self.changes.receive))
-        group.register(f"{self._label}.norm", self._joined_norm)
 
     def take(self, groups: Sequence[dict[str, Any]], state: dict[torch.Tensor, Any]) -> None:
-        """Replace the parameters of further groups by pieces, and their state by its rows.
+        """Cut the parameters of further groups into pieces, and replace their state by its rows.
 
         All ranks call this.
 
@@ -96,10 +114,9 @@ class ShardedParameters:
                 for piece in self.held(p):
                     state[piece.values] = {k: rows_of(v, p, piece) for k, v in saved.items()}
         for group in groups:
-            self.wholes.append(group["params"])
+            self.wholes.append(list(group["params"]))
             self._groups.append(group)
             self._group_names.append(group.get("param_names"))
-        self._show_pieces()
 
     @property
     def _ranks(self) -> int:
@@ -125,35 +142,24 @@ class ShardedParameters:
         return [self.pieces[p]] if p in self.pieces else []
 
     def expect_whole_gradients(self) -> None:
-        """Let the optimizer see those of all rows, as this rank has them.
-
-        So what it updates and what it does not are changed alike, as by ``GradScaler.unscale_``.
-        """
+        """Note that this rank has those of all rows, of which the pieces have views."""
         self.has_whole_gradients = True
         self.for_joined = WholeGradients(self)
-        self._show_pieces()
 
-    def _show_pieces(self) -> None:
+    def show_pieces(self) -> None:
         """Give them to the optimizer instead of its parameters."""
         for group, wholes, names in zip(self._groups, self.wholes, self._group_names, strict=True):
-            shown = [self._shown(p) for p in wholes]
-            group["params"] = [piece for pieces in shown for piece in pieces]
+            group["params"] = [piece.values for p in wholes for piece in self.held(p)]
             if names is not None:
-                named = zip(shown, names, strict=True)
-                group["param_names"] = [name for pieces, name in named for _ in pieces]
-            if group is self._groups[0] and not self.has_whole_gradients:
-                group["params"].append(self.elsewhere)
-                if names is not None:
-                    group["param_names"].append("elsewhere")
+                named = zip(wholes, names, strict=True)
+                group["param_names"] = [name for p, name in named for _ in self.held(p)]
 
-    def _shown(self, p: torch.Tensor) -> list[torch.nn.Parameter]:
-        pieces = self.held(p)
-        shown = [piece.values for piece in pieces]
-        if self.has_whole_gradients:
-            here = {piece.rows.start for piece in pieces}
-            rest = [part for part in self.rows[p] if part.first not in here]
-            shown += [RowsElsewhere(self.elsewhere, p, part) for part in rest]
-        return shown
+    def show_wholes(self) -> None:
+        """Give the optimizer its parameters again."""
+        for group, wholes, names in zip(self._groups, self.wholes, self._group_names, strict=True):
+            group["params"] = list(wholes)
+            if names is not None:
+                group["param_names"] = names
 
     def count_update(self) -> None:
         """Note that all ranks update the state, each what it has."""
@@ -231,100 +237,32 @@ class ShardedParameters:
                 own.copy_(rows)
             piece.values.grad = self._gradients[p]
 
+    def change_gradient(
+        self, p: torch.Tensor, call: Any, args: Sequence[Any], options: Mapping[str, Any]
+    ) -> None:
+        """Change this rank's rows of a gradient in place, by an operator for the whole one."""
+        piece = self.pieces.get(p)
+        if piece is not None and (gradient := piece.values.grad) is not None:
+            own = [x[piece.rows] if _has_rows_of(x, p) else x for x in args]
+            call(gradient, *own, **options)
+
     def gradients(self) -> dict[torch.Tensor, torch.Tensor | None]:
         """Return the gradients that the optimizer sees, by parameter."""
         return {p: piece.values.grad for p, piece in self.pieces.items()}
 
-    # --- collectives ----------------------------------------------------------------
-
     def numbered(self) -> Iterator[tuple[int, torch.Tensor]]:
         """Yield all parameters with their numbers in ``state_dict()``."""
         yield from enumerate(p for group in self.wholes for p in group)
-
-    def norm_elsewhere(self) -> float:
-        """Return the norm of the gradients that the other ranks have; all ranks call this."""
-        self.norms.clear()  # Who looks at the gradients of the pieces may change them.
-        call = CallSignature(step_call(self.group), f"{self._label}.norm")
-        changes = self.changes.prepare()
-        squares = self.group.run(call, lambda: self._gather_norms(changes))
-        return float(np.delete(squares, self.group.comm.rank).sum() ** 0.5)
-
-    def _gather_norms(self, agree: Callable[[], None]) -> Array:
-        """Return the squares of the norms of all ranks' gradients.
-
-        Args:
-            agree: gives ranks that have joined the changes of the others before.
-        """
-        agree()
-        present = [gradient for gradient in self.gradients().values() if gradient is not None]
-        norms = torch._foreach_norm(present or [_NOTHING])
-        square = np.array([sum(float(norm) ** 2 for norm in norms)])
-        return self.group.comm.allgather_into_array(square)
-
-
-class Elsewhere(torch.nn.Parameter):
-    """Stands among this rank's pieces for those of the other ranks.
-
-    Its gradient has their norm. So what looks at the gradients of an optimizer's parameters sees
-    the same on all ranks: ``clip_grad_norm_`` gets the norm of all, and ``torch.amp.GradScaler``
-    skips the same steps. The norm is computed when it is looked at, by all ranks together.
-    """
-
-    _owner: ShardedParameters
-    hidden: bool
-    """Whether there is no gradient, as in the optimizer's own methods."""
-
-    def __new__(cls, owner: ShardedParameters) -> "Elsewhere":
-        """Make it for the parameters of one optimizer."""
-        made = super().__new__(cls, torch.zeros(1))
-        made._owner, made.hidden = owner, False
-        return made
-
-    def hide(self, hidden: bool) -> None:
-        """Have no gradient, or have one again."""
-        self.hidden = hidden
-
-    @property
-    def grad(self) -> torch.Tensor | None:
-        """Compute the gradient."""
-        if self.hidden:
-            return None
-        return self._owner.changes.show(self._owner.norm_elsewhere())
-
-    @grad.setter
-    def grad(self, value: torch.Tensor | None) -> None:
-        """Keep none."""
-
-
-class RowsElsewhere(torch.nn.Parameter):
-    """Rows that other ranks update, with their gradient, where this rank has whole ones."""
-
-    _elsewhere: Elsewhere
-    _whole: torch.Tensor
-    _rows: slice
-
-    def __new__(cls, elsewhere: Elsewhere, p: torch.Tensor, part: Rows) -> "RowsElsewhere":
-        """Take rows of a parameter; ``elsewhere`` hides the gradient of all."""
-        rows = slice(part.first, part.stop)
-        made = super().__new__(cls, take_rows(p.detach(), rows), p.requires_grad)
-        made._elsewhere, made._whole, made._rows = elsewhere, p, rows
-        return made
-
-    @property
-    def grad(self) -> torch.Tensor | None:
-        """The rows of the whole gradient."""
-        whole = None if self._elsewhere.hidden else self._whole.grad
-        return None if whole is None else take_rows(whole, self._rows)
-
-    @grad.setter
-    def grad(self, value: torch.Tensor | None) -> None:
-        """Leave it to the whole gradient."""
 
 
 def cut(p: torch.Tensor, part: Rows) -> Piece:
     """Return the piece of a parameter with these rows."""
     rows = slice(part.first, part.stop)
     return Piece(rows, torch.nn.Parameter(take_rows(p.detach(), rows), p.requires_grad))
+
+
+def _has_rows_of(value: Any, p: torch.Tensor) -> bool:
+    return isinstance(value, torch.Tensor) and value.ndim == p.ndim > 0 and len(value) == len(p)
 
 
 def _address(gradient: torch.Tensor | None) -> int:

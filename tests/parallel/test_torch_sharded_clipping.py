@@ -1,0 +1,147 @@
+"""Each way of clipping the gradients of a sharded optimizer gives the result of the whole one."""
+
+import math
+
+import pytest
+import torch
+from torch.nn.utils import clip_grad_norm_, clip_grad_value_
+
+import hpc_dl.torch as hvd
+from hpc_dl.errors import UnsupportedError
+
+LIMIT = 0.01
+several = pytest.mark.skipif(
+    "hvd.init() or hvd.size() == 1", reason="one rank has the whole optimizer"
+)
+
+
+def prepared(**options):
+    """Return a model of which one layer is cut, and an optimizer with two groups."""
+    hvd.init()
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(torch.nn.Linear(512, 128), torch.nn.Tanh(), torch.nn.Linear(128, 9))
+    groups = [{"params": [net[0].bias, net[2].bias]}, {"params": [net[0].weight, net[2].weight]}]
+    optimizer = torch.optim.SGD(groups, lr=1.0, momentum=0.9)
+    return net, hvd.DistributedOptimizer(optimizer, net.named_parameters(), **options)
+
+
+def backward(net, optimizer, step):
+    optimizer.zero_grad()
+    generator = torch.Generator().manual_seed(100 * step + hvd.rank())
+    net(torch.randn(4, 512, generator=generator)).square().mean().backward()
+
+
+def flat(groups):
+    return [p for group in groups for p in group]
+
+
+def by_hand(groups):
+    norm = math.sqrt(sum(p.grad.data.norm(2).item() ** 2 for p in groups[1]))
+    for p in groups[1]:
+        p.grad.data.mul_(LIMIT / norm)
+    for p in groups[0]:
+        p.grad *= LIMIT / torch.norm(p.grad.detach())
+        p.grad.data.clamp_(-1e-3, 1e-3)
+    return norm
+
+
+def by_rows(groups):
+    for p in groups[1]:
+        p.grad.mul_(torch.linspace(0, 1, len(p))[:, None])
+
+
+WAYS = {
+    "first group": lambda groups: clip_grad_norm_(groups[0], LIMIT),
+    "last group": lambda groups: clip_grad_norm_(groups[1], LIMIT),
+    "each group": lambda groups: [clip_grad_norm_(group, LIMIT) for group in groups],
+    "each parameter": lambda groups: [clip_grad_norm_(p, LIMIT) for p in flat(groups)],
+    "some of each": lambda groups: clip_grad_norm_([groups[0][1], groups[1][0]], LIMIT),
+    "twice": lambda groups: [clip_grad_norm_(flat(groups), x) for x in (LIMIT, LIMIT / 2)],
+    "other norms": lambda groups: [
+        clip_grad_norm_(flat(groups), LIMIT, order) for order in (math.inf, 1, 3)
+    ],
+    "counts and minima": lambda groups: [
+        p.grad.norm(order) for p in flat(groups) for order in (0, -math.inf)
+    ],
+    "foreach": lambda groups: [
+        clip_grad_norm_(groups[1], LIMIT, foreach=True),
+        clip_grad_value_(groups[0], 1e-4, foreach=True),
+    ],
+    "by value": lambda groups: clip_grad_value_(groups[1], 1e-4),
+    "by hand": by_hand,
+    "by rows": by_rows,
+}
+
+
+def assert_clips_alike(way, options, joins=False):
+    results, last = [], hvd.init() or hvd.size() - 1
+    for shard in (None, options["shard"]):
+        net, optimizer = prepared(**{**options, "shard": shard})
+        norms = []
+        for step in range(1 + hvd.rank() if joins else 2):
+            backward(net, optimizer, step)
+            norms.append(way([group["params"] for group in optimizer.param_groups]))
+            optimizer.step()
+        if joins:
+            hvd.join()
+        results.append((norms, net.state_dict()))
+    if joins:  # Without shard a rank that has joined keeps the weights that it had.
+        results[0] = results[0][0], hvd.broadcast_object(results[0][1], last)
+    torch.testing.assert_close(*results, rtol=1e-4, atol=1e-6)
+
+
+@several
+@pytest.mark.parametrize("way", WAYS)
+def test_clips_as_the_whole_optimizer(way):
+    assert_clips_alike(WAYS[way], {"shard": "optimizer"}, joins=True)
+
+
+@several
+@pytest.mark.parametrize(
+    "options", [{"shard": "gradients"}, {"shard": "optimizer", "compression": "powersgd:rank=2"}]
+)
+def test_single_parameters_are_clipped_however_gradients_are_reduced(options):
+    assert_clips_alike(WAYS["each parameter"], options)
+
+
+@several
+@pytest.mark.parametrize("order", [2, math.inf])
+def test_all_ranks_see_a_nan_in_the_rows_of_one(order):
+    net, optimizer = prepared(shard="optimizer")
+    backward(net, optimizer, 0)
+    factors = torch.ones(128, 1)
+    factors[70] = math.nan
+    net[0].weight.grad.mul_(factors)
+    assert clip_grad_norm_(optimizer.param_groups[1]["params"], LIMIT, order).isnan()
+
+
+@several
+def test_what_needs_a_whole_gradient_is_an_error():
+    net, optimizer = prepared(shard="optimizer")
+    backward(net, optimizer, 0)
+    p = optimizer.param_groups[1]["params"][0]
+    for use in (lambda: p.grad.norm(dim=1), lambda: p.grad.square().sum()):
+        with pytest.raises(UnsupportedError, match=r"clip_grad_norm_ .* leave shard out"):
+            use()
+
+
+def test_hooks_after_a_step_find_all_weights_updated():
+    seen = []
+    for shard in (None, "optimizer"):
+        net, optimizer = prepared(shard=shard)
+        optimizer.register_step_post_hook(
+            lambda o, *_: seen.append([p.detach().clone() for p in o.param_groups[1]["params"]])
+        )
+        backward(net, optimizer, 0)
+        optimizer.step()
+    torch.testing.assert_close(*seen, rtol=0, atol=0)
+
+
+def test_a_parameter_finds_the_state_of_this_ranks_rows():
+    net, optimizer = prepared(shard="optimizer")
+    backward(net, optimizer, 0)
+    optimizer.step()
+    for p in net.parameters():
+        assert (p in optimizer.state) == bool(optimizer.state[p]) == bool(optimizer.state.get(p))
+        rows = len(optimizer.state[p].get("momentum_buffer", ()))
+        assert hvd.allreduce(torch.tensor(rows), op=hvd.Sum) == len(p)
