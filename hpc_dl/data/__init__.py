@@ -1,6 +1,7 @@
 """Data sets, and samplers that divide an epoch among the ranks."""
 
 from hpc_dl.data.batches import batches
+from hpc_dl.data.blocks import Blocks
 from hpc_dl.data.characters import Text, python_help, python_topics, windows
 from hpc_dl.data.digits import digits
 from hpc_dl.data.image_folder import ImageFolder, image_folder
@@ -16,6 +17,7 @@ from hpc_dl.data.tokens import Bytes, Corpus, Tokenizer, Windows, load_tokens, s
 __all__ = [
     "ArrayImages",
     "Batch",
+    "Blocks",
     "Bytes",
     "Corpus",
     "ImageFolder",

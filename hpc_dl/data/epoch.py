@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 
 from hpc_dl.data.balance import Balance
+from hpc_dl.data.blocks import BlockOrder, Blocks
 from hpc_dl.data.division import Division
 from hpc_dl.data.images import Indices
 from hpc_dl.data.sampler_state import ALL_USED, NO_SAMPLES, CountedStep, Position, Segment
@@ -24,6 +25,7 @@ class DistributedEpoch:
         batch_size: int,
         global_batch: bool,
         balance: Balance | None = None,
+        blocks: Blocks | None = None,
     ):
         """Begin with epoch 0; see ``ShardedSampler``."""
         self.batch_size, self._global_batch = batch_size, global_batch
@@ -31,7 +33,9 @@ class DistributedEpoch:
         self._shares: SharesBySpeed | None = None
         self._begin_balance()
         self._position = Position(0, 0)
-        self._segment = self._previous_segment = Segment(0)
+        self._block_order = None if blocks is None else BlockOrder(order, blocks)
+        self._numbers = tuple(range(division.size))  # of the ranks, by which `blocks` knows nodes
+        self._segment = self._previous_segment = self._assigned(Segment(0))
         self._in_batch = False  # a loop over count() is working on a batch
         self._epoch_end: Position | None = None  # its position, if that is the last of an epoch
         self._uncounted = 0  # batches yielded since a step was counted
@@ -98,12 +102,20 @@ class DistributedEpoch:
         """Return an iterator over this rank's batches, as ``rest``."""
         segment, start = self._segment, self._position.consumed
         if epoch is not None and epoch != self.epoch:
-            segment, start = Segment(epoch), 0
+            segment, start = self._assigned(Segment(epoch)), 0
         self._was_read = True
         samples = self._samples(segment)
         if self._shares is None:
             return self._division.batches(samples, start)
         return self._balanced_batches(self._shares, segment, samples, start)
+
+    def _batches_to_read(self, epoch: int | None = None) -> Iterator[Indices]:
+        """Return the same for a loader, which is going to read them one after the other."""
+        read_ahead = self._block_order and self._block_order.blocks.read_ahead
+        # With balance a batch has its size for good as soon as it is looked at.
+        if not read_ahead or self._shares is not None:
+            return self._own_batches(epoch)
+        return read_ahead(self._own_batches(epoch))
 
     def _balanced_batches(
         self, shares: SharesBySpeed, segment: Segment, samples: Indices, start: int
@@ -190,12 +202,15 @@ class DistributedEpoch:
             ]
             for old in range(division.size)
         ]
-        self._set_ranks(rank, size)
+        kept = [number for old, number in enumerate(self._numbers) if old not in lost]
+        self._set_ranks(rank, kept if len(kept) == size else range(size))
         returned = np.concatenate(left)
         if self._division.shared(len(returned)):
             self._begin(Segment(segment.epoch, 0, returned, ALL_USED))
         elif within:
             self._begin(Segment(segment.epoch + 1))
+        else:
+            self._segment = self._assigned(self._segment, self._position.consumed)
 
     #: The former name, which scripts may call.
     share_anew = reshard
@@ -217,20 +232,21 @@ class DistributedEpoch:
         present, before = tuple(members), self._members
         if not before:
             if (present.index(own), len(present)) == (self._division.rank, self._division.size):
-                self._members = present
+                self._members = self._numbers = present
                 self._division = replace(self._division, waits=True)
+                self._segment = self._assigned(self._segment, self._position.consumed)
             return  # else its samples are those of other ranks than the job's
         steps, unused = self._unconfirmed, set(before) - set(present) - set(trained or ())
         returned = NO_SAMPLES
         if unused:
-            each = [step.of(unused, self._order(step.segment.epoch)) for step in steps]
+            each = [step.of(unused, self._epoch_order(step.segment)) for step in steps]
             returned = np.concatenate([NO_SAMPLES, *each])
         if trained is not None:
             self._unconfirmed = []
         if present == before:
             return
         self._members, epoch_end = present, self._epoch_end
-        self._set_ranks(present.index(own), len(present))
+        self._set_ranks(present.index(own), present)
         ended = steps[-1].segment.epoch if steps else self.epoch
         if ended < self.epoch and self._division.shared(len(returned)):
             # That epoch goes on, also with the samples that were too few for all.
@@ -260,14 +276,25 @@ class DistributedEpoch:
                 left = self._samples(self._segment)[self._position.consumed :]
             self._begin(Segment(epoch + 1, 0, left))
 
-    def _begin(self, segment: Segment) -> None:
-        """Distribute other samples from here on."""
+    def _begin(self, segment: Segment, consumed: int = 0) -> None:
+        """Distribute other samples from here on; the caller may go on to skip ``consumed``."""
         self._epoch_end = None
-        self._previous_segment, self._segment = self._segment, segment
+        self._previous_segment, self._segment = self._segment, self._assigned(segment, consumed)
         self._position = Position(segment.epoch, 0)
 
     def _samples(self, segment: Segment) -> Indices:
-        return segment.samples(self._order(segment.epoch))
+        return segment.samples(self._epoch_order(segment))
+
+    def _epoch_order(self, segment: Segment) -> Indices:
+        if self._block_order is None:
+            return self._order(segment.epoch)
+        return self._block_order(segment.epoch, segment.assignments)
+
+    def _assigned(self, segment: Segment, consumed: int = 0) -> Segment:
+        """Return the segment with the samples that are left assigned to the present nodes."""
+        if self._block_order is None:
+            return segment
+        return self._block_order.assigned(segment, consumed, self._numbers, self._division.per_step)
 
     def _shared(self, consumed: int = 0) -> int:
         """Return how many samples all ranks get of those that are left."""
@@ -278,7 +305,8 @@ class DistributedEpoch:
         """The samples that are left, also of those that are for no rank."""
         return self._segment.count(self._order.length) - self._position.consumed
 
-    def _set_ranks(self, rank: int, size: int) -> None:
+    def _set_ranks(self, rank: int, numbers: Sequence[int]) -> None:
+        self._numbers, size = tuple(numbers), len(numbers)
         per_step = max(self.batch_size, size) if self._global_batch else self.batch_size * size
         self._division = replace(self._division, rank=rank, size=size, per_step=per_step)
         self._uncounted = 0

@@ -9,6 +9,7 @@ from numpy.typing import ArrayLike
 
 from hpc_dl.data.balance import Balance, parse_balance
 from hpc_dl.data.batches import generator_reset, keep_order
+from hpc_dl.data.blocks import Blocks
 from hpc_dl.data.division import Division
 from hpc_dl.data.epoch import DistributedEpoch
 from hpc_dl.data.images import Indices
@@ -64,6 +65,7 @@ class ShardedSampler(DistributedEpoch):
         draws: int | None = None,
         global_batch: bool = False,
         balance: str | Balance | None = None,
+        blocks: Blocks | None = None,
     ):
         """Begin with epoch 0.
 
@@ -86,6 +88,8 @@ class ShardedSampler(DistributedEpoch):
                 each step, which has as many samples as without. With limits as in
                 ``"speed:multiple_of=8,smallest=8,largest=96"``. Multiply losses by `weight`, and
                 use `batches`.
+            blocks: how the samples lie in shards. Each node then reads its own shards, in blocks,
+                and the order depends on the nodes, too. ``PackedDataset.sampler`` gives them.
 
         Raises:
             OptionError: a number out of range, or options that exclude each other; or limits of
@@ -101,9 +105,17 @@ class ShardedSampler(DistributedEpoch):
         per_step = batch_size * (1 if global_batch else size)
         shares = parse_balance(balance)
         division = Division(rank, size, per_step, remainder, least=shares.smallest if shares else 1)
+        if blocks is not None:
+            blocks.check(samples, size)
         if shares is not None:
+            if blocks is not None and any(blocks.nodes_of(range(size))):
+                raise OptionError(
+                    f"balance={shares} with blocks on several nodes: each node gets its shards "
+                    "when an epoch begins, so its part of a step cannot follow its speed. Leave "
+                    "out balance; or use ShardedSampler without blocks: all nodes read all shards"
+                )
             check_world(shares, division)
-        super().__init__(order, division, batch_size, global_batch, shares)
+        super().__init__(order, division, batch_size, global_batch, shares, blocks)
         self._all_have_batch = True  # the ranks that have fewer batches have one in this step, too
         self._deferred: list[Callable[[], object]] = []  # called when the next loop begins
         self._before_batches: Callable[[], object] | None = None  # called when a loader begins
@@ -247,7 +259,11 @@ class ShardedSampler(DistributedEpoch):
         if self._epoch_end is not None:
             segment = Segment(self._epoch_end.epoch, 0, NO_SAMPLES, ALL_USED)
             state = SamplerState(self._epoch_end, segment, self._looped)
-        return state.to_json(self._order.identity)
+        return state.to_json(self._order.identity, self._shards_digest)
+
+    @property
+    def _shards_digest(self) -> str | None:
+        return None if self._block_order is None else self._block_order.digest
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where another run stopped; it may have had other ranks and batches.
@@ -258,9 +274,11 @@ class ShardedSampler(DistributedEpoch):
         Raises:
             OptionError: the samples of that run came in another order.
         """
-        saved = parse_state(state, self._order.identity, warn=self._division.rank == 0)
+        saved = parse_state(
+            state, self._order.identity, self._division.rank == 0, self._shards_digest
+        )
         position, segment, self._looped = saved
-        self._begin(segment)
+        self._begin(segment, position.consumed)
         if self._looped:  # Also if none are left: what follows the loop is still to come.
             self._position = position
         else:
@@ -292,15 +310,21 @@ class Batches:
         """Return this rank's batches in a whole epoch."""
         return self._sampler._own_steps
 
+    @property
+    def left(self) -> int:
+        """This rank's batches that are left of the epoch."""
+        division = self._sampler._division
+        return division.steps(self._sampler._left, division.rank)
+
     def of(self, epoch: int) -> Iterator[Indices]:
         """Return an iterator over those of an epoch that are left, as arrays."""
-        return self._sampler._own_batches(epoch)
+        return self._sampler._batches_to_read(epoch)
 
     def __iter__(self) -> Iterator[list[int]]:
         """Yield those that are left of the epoch."""
         call, self._sampler._before_batches = self._sampler._before_batches, None
         if call is not None:
             call()
-        for batch in self._sampler._own_batches():
+        for batch in self._sampler._batches_to_read():
             self._sampler._uncounted += 1
             yield batch.tolist()

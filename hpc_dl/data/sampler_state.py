@@ -23,6 +23,26 @@ class Position(NamedTuple):
     """Samples of the epoch's order that the ranks together were trained on."""
 
 
+class Assignment(NamedTuple):
+    """How the rest of an epoch is assigned to nodes; see ``Blocks``."""
+
+    start: int
+    """The place in the order of the epoch where it begins."""
+    phase: int
+    """The place of that sample in a period."""
+    period: int
+    """After so many samples the same ranks have their turns again."""
+    nodes: tuple[int, ...]
+    """That of each rank."""
+    block: int
+    window: int
+    fixed: bool
+
+    def continued(self, start: int) -> "Assignment":
+        """Return the assignment to the same nodes that begins at a later place."""
+        return self._replace(start=start, phase=(self.phase + start - self.start) % self.period)
+
+
 class Segment(NamedTuple):
     """Samples that are distributed from one point on: returned ones, then those of an epoch."""
 
@@ -33,6 +53,8 @@ class Segment(NamedTuple):
     """Those that lost ranks have left, or that were too few for all ranks."""
     rest: int = 0
     """Where the order of the epoch continues after them."""
+    assignments: tuple[Assignment, ...] = ()
+    """Those that have made that order, where the sampler has blocks."""
 
     def samples(self, order: Indices) -> Indices:
         """Return all of them; ``order`` is that of the epoch."""
@@ -52,7 +74,8 @@ class Segment(NamedTuple):
     def after(self, consumed: int, returned: Indices = NO_SAMPLES) -> "Segment":
         """Return what is left after so many, and others before it."""
         rest = self.rest + max(0, consumed - len(self.returned))
-        return Segment(self.epoch, 0, np.concatenate([returned, self.returned[consumed:]]), rest)
+        left = np.concatenate([returned, self.returned[consumed:]])
+        return Segment(self.epoch, 0, left, rest, self.assignments)
 
 
 class CountedStep(NamedTuple):
@@ -80,19 +103,23 @@ class SamplerState(NamedTuple):
     looped: bool
     """Steps are counted by a loop, which code may follow in each epoch."""
 
-    def to_json(self, identity: Mapping[str, object]) -> dict[str, Any]:
-        """Return the state as JSON, with ``Order.identity``."""
+    def to_json(self, identity: Mapping[str, object], shards: str | None = None) -> dict[str, Any]:
+        """Return the state as JSON, with ``Order.identity`` and ``BlockOrder.digest``."""
         state = {**self.position._asdict(), **identity, "looped": self.looped}
         if self.segment.rest == ALL_USED:
             return {**state, "returned": self.segment.returned.tolist()}
         left = self.segment.after(self.position.consumed)
+        used = [a for a in left.assignments if a.start < left.rest]
+        if used:
+            state["shards"] = shards
+            state["assignments"] = [{**a._asdict(), "nodes": list(a.nodes)} for a in used]
         if len(left.returned):
             return {**state, "consumed": 0, "returned": left.returned.tolist(), "rest": left.rest}
         return {**state, **self.segment.position(self.position.consumed)._asdict()}
 
 
 def parse_state(
-    state: Mapping[str, Any], identity: Mapping[str, object], warn: bool
+    state: Mapping[str, Any], identity: Mapping[str, object], warn: bool, shards: str | None = None
 ) -> SamplerState:
     """Parse what ``SamplerState.to_json`` returned, also in earlier versions.
 
@@ -100,6 +127,7 @@ def parse_state(
         state: the JSON.
         identity: ``Order.identity`` of this run.
         warn: log a warning if the number of samples has changed in the middle of an epoch.
+        shards: ``BlockOrder.digest`` of this run; None: its sampler has no blocks.
 
     Raises:
         OptionError: the samples came in another order.
@@ -131,4 +159,29 @@ def parse_state(
     if "returned" in state:
         returned = np.array([i for i in state["returned"] if i < now], np.int64)
         segment = Segment(position.epoch, 0, returned, int(state.get("rest", ALL_USED)))
+    if "assignments" in state:
+        assignments = _parse_assignments(
+            state, shards, warn and not (changed and position.consumed)
+        )
+        segment = segment._replace(assignments=assignments)
     return SamplerState(position, segment, bool(state.get("looped")))
+
+
+def _parse_assignments(
+    state: Mapping[str, Any], shards: str | None, warn: bool
+) -> tuple[Assignment, ...]:
+    if shards is None:
+        raise OptionError(
+            "the state is of a sampler with blocks, in the middle of an epoch: without them it is "
+            "not known which samples are left. Use the sampler of the packed data set; or, to "
+            "begin an epoch in another order, call set_epoch() instead"
+        )
+    if state["shards"] == shards:
+        return tuple(Assignment(**{**a, "nodes": tuple(a["nodes"])}) for a in state["assignments"])
+    if warn:
+        log.warning(
+            "the shards are others than when this training was saved: in the rest of epoch %d "
+            "some samples may come again and others not; from the next on each comes once",
+            int(state["epoch"]) + 1,
+        )
+    return ()

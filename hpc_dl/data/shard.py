@@ -221,6 +221,8 @@ class Purpose(IntEnum):
     SYNTHETIC = 2
     WINDOWS = 3
     DRAWS = 4
+    SHARDS = 5
+    BLOCKS = 6
 
 
 def random_bits(purpose: Purpose, seed: int, epoch: int = 0, index: int = 0) -> np.random.Philox:
