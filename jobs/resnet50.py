@@ -1,4 +1,4 @@
-"""Train ResNet-50 on a folder of images such as ImageNet, or on noise to measure speed.
+"""Train ResNet-50 on images such as ImageNet's, in folders or packed, or on noise to measure speed.
 
 On any number of ranks, over any communicator, in PyTorch or Keras; see ``--help``.
 """
@@ -16,10 +16,11 @@ from hpc_dl.cli.job import (
     learning_rate,
     optimizer_momentum,
 )
-from hpc_dl.data import Images, image_folder, list_images, synthetic_images
-from hpc_dl.data.listing import find_splits
+from hpc_dl.data import synthetic_images
+from hpc_dl.data.packed.reader import original_folder
 from hpc_dl.training import Outcome, Plan, Session, facts, session
 from hpc_dl.training.elastic import planned_size
+from hpc_dl.training.labelled_images import LabelledImages, open_images
 from hpc_dl.training.schedule import WarmupSteps
 
 MOMENTUM = 0.9
@@ -41,31 +42,14 @@ class Options(NamedTuple):
     workers: int
 
 
-def load(common: JobOptions, own: Options) -> tuple[Images, Images | None]:
+def load(common: JobOptions, own: Options) -> LabelledImages:
     """Return the images for training, and those for the test if there are any."""
-    if own.data == "synthetic":
-        count = (own.steps or SYNTHETIC_STEPS) * common.batch_size * planned_size(world.size())
-        noise = synthetic_images(count, own.image_size, SYNTHETIC_CLASSES, seed=common.seed)
-        return noise, None
-    # One rank lists the files, which may be millions, and all use its numbers for them.
-    found = None
-    if world.rank() == 0:
-        train, test = find_splits(own.data)
-        train_listing = list_images(train)
-        found = train, test, train_listing, test and list_images(test, train_listing.names)
-    train, test, train_listing, test_listing = world.broadcast_object(found)
-    train_images = image_folder(
-        train,
-        own.image_size,
-        augment=True,
-        seed=common.seed,
-        workers=own.workers,
-        listing=train_listing,
+    if own.data != "synthetic":
+        return open_images(own.data, own.image_size, common.seed, own.workers)
+    count = (own.steps or SYNTHETIC_STEPS) * common.batch_size * planned_size(world.size())
+    return LabelledImages(
+        synthetic_images(count, own.image_size, SYNTHETIC_CLASSES, seed=common.seed)
     )
-    if test_listing is None:
-        return train_images, None
-    test_images = image_folder(test, own.image_size, workers=own.workers, listing=test_listing)
-    return train_images, test_images
 
 
 def train_torch(
@@ -148,7 +132,8 @@ def train_keras(
     default="synthetic",
     show_default=True,
     metavar="synthetic|FOLDER",
-    help="Noise, or a folder with train/CLASS/*.jpg and, for the test, val/CLASS/*.jpg.",
+    help="Noise; a folder with train/CLASS/*.jpg and, for the test, val/CLASS/*.jpg; or one that "
+    "`hpc-dl data pack` has written.",
 )
 @click.option(
     "--image-size",
@@ -203,10 +188,10 @@ def main(**given: object) -> None:
     common = JobOptions(**{k: v for k, v in given.items() if k in JobOptions._fields})  # type: ignore[arg-type]
     own = Options(**{k: v for k, v in given.items() if k in Options._fields})  # type: ignore[arg-type]
     adapter(common.framework).init(comm=common.comm)
-    train_images, test_images = load(common, own)
+    images = load(common, own)
     plan = Plan(
-        train_images,
-        test_images,
+        images.train,
+        images.test,
         world.rank(),
         world.size(),
         common.epochs,
@@ -218,13 +203,18 @@ def main(**given: object) -> None:
         shares_gradients=common.shares_gradients,
         keeps_batch=common.keeps_batch,
         balance=common.shares,
+        blocks=images.blocks,
     )
     epochs = own.warmup_epochs
     warmup = plan.whole // 18 if epochs is None else round(epochs * plan.planned_steps)
     schedule = WarmupSteps(plan.whole, warmup, common.lr / learning_rate(common, plan.planned_size))
     train = {"torch": train_torch, "keras": train_keras}[common.framework]
-    options = {**own._asdict(), **common.facts()}
-    with session("resnet50", options, plan, common.run_dir, common.saving) as running:
+    # The options find the run again, and a node's copy of the data has another path in each job.
+    data = str(original_folder(own.data) or own.data)
+    options = {**own._asdict(), "data": data, **common.facts()}
+    with session(
+        "resnet50", options, plan, common.run_dir, common.saving, classes=images.names
+    ) as running:
         outcome = train(common, own, plan, schedule, running)
         running.run.finish(facts("resnet50", options, outcome, __file__))
 

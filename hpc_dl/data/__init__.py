@@ -8,6 +8,9 @@ from hpc_dl.data.image_folder import ImageFolder, image_folder
 from hpc_dl.data.images import ArrayImages, Batch, Images, Split, SyntheticImages, synthetic_images
 from hpc_dl.data.listing import Listing, list_images
 from hpc_dl.data.mnist import mnist, read_idx
+from hpc_dl.data.packed.dataset import PackedDataset
+from hpc_dl.data.packed.images import PackedImages, packed_images
+from hpc_dl.data.packed.loaders import PackedLoader, keras_dataset, tf_dataset
 from hpc_dl.data.sampler import ShardedSampler
 from hpc_dl.data.shard import Remainder, permutation, shard_indices
 from hpc_dl.data.texts import find_texts, read_text
@@ -23,6 +26,9 @@ __all__ = [
     "ImageFolder",
     "Images",
     "Listing",
+    "PackedDataset",
+    "PackedImages",
+    "PackedLoader",
     "Remainder",
     "ShardedSampler",
     "Split",
@@ -35,9 +41,11 @@ __all__ = [
     "digits",
     "find_texts",
     "image_folder",
+    "keras_dataset",
     "list_images",
     "load_tokens",
     "mnist",
+    "packed_images",
     "permutation",
     "python_help",
     "python_topics",
@@ -46,6 +54,7 @@ __all__ = [
     "shard_indices",
     "split_text",
     "synthetic_images",
+    "tf_dataset",
     "tokenize",
     "windows",
 ]

@@ -52,17 +52,18 @@ def read_batches(
     """Yield a batch for each array of samples; see `batches`."""
     if not ahead:
         return (source.batch(part, epoch) for part in parts)
-    return _prefetched(source, parts, epoch, ahead)
+    return prefetched(lambda part: source.batch(part, epoch), parts, ahead)
 
 
-def _prefetched(
-    source: Images, parts: Iterable[Indices], epoch: int, ahead: int
-) -> Iterator[Batch]:
-    pending: deque[Future[Batch]] = deque()
-    with ThreadPoolExecutor(1, thread_name_prefix="batches") as thread:
+def prefetched(
+    read: Callable[[Any], T], parts: Iterable[Any], ahead: int, threads: int = 1
+) -> Iterator[T]:
+    """Yield what ``read`` returns for each part, in order, while threads read ``ahead`` more."""
+    pending: deque[Future[T]] = deque()
+    with ThreadPoolExecutor(threads, thread_name_prefix="batches") as pool:
         try:
             for part in parts:
-                pending.append(thread.submit(source.batch, part, epoch))
+                pending.append(pool.submit(read, part))
                 if len(pending) > ahead:
                     yield pending.popleft().result()
             while pending:

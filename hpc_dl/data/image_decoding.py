@@ -1,14 +1,15 @@
 """Decode an image file into 8-bit RGB, and choose the part of it that a network sees."""
 
+import io
 import math
 import os
 import struct
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.errors import DataError
+from hpc_dl.errors import DataError, MissingComponentError
 
 if TYPE_CHECKING:
     from PIL import Image
@@ -23,6 +24,23 @@ DAMAGED = (OSError, SyntaxError, ValueError, TypeError, IndexError, EOFError, st
 Box = tuple[float, float, float, float]
 #: Side of the centre crop, as a part of the shorter side: 224 of 256.
 CENTRE_PART = 224 / 256
+#: Marker and length of a segment of a JPEG file (ITU-T T.81, annex B). The markers: the header of a
+#: baseline, extended or progressive frame; the begin of the pixels; and segments that need no look:
+#: Huffman and quantisation tables, restart interval, JFIF, colour profile, comment.
+_JPEG_SEGMENT = struct.Struct(">HH")
+_JPEG_FRAMES, _JPEG_SCAN = (0xFFC0, 0xFFC1, 0xFFC2), 0xFFDA
+_JPEG_OTHERS = frozenset((0xFFC4, 0xFFDB, 0xFFDD, 0xFFE0, 0xFFE2, 0xFFFE))
+
+
+def require_pillow() -> None:
+    """Raise ``MissingComponentError`` unless Pillow is installed."""
+    try:
+        import PIL  # noqa: F401
+    except ImportError as error:
+        raise MissingComponentError(
+            "image files are decoded by Pillow, which is not installed; "
+            "run `pip install 'hpc_dl[jobs]'`"
+        ) from error
 
 
 def decode_image(path: str | os.PathLike[str]) -> "Image.Image":
@@ -33,19 +51,70 @@ def decode_image(path: str | os.PathLike[str]) -> "Image.Image":
     Raises:
         DataError: it cannot be read or decoded; names it.
     """
+    try:
+        # Given a name, Pillow 13 would map an uncompressed TIFF, and garble one that is rotated.
+        with open(path, "rb") as file:
+            return decode_image_file(file)
+    except (OSError, ValueError) as error:
+        raise DataError(f"{path}: cannot be decoded ({error}); repair or remove it") from error
+
+
+def decode_image_file(file: BinaryIO, rgb: bool = True) -> "Image.Image":
+    """Decode an open file as `decode_image` does; without ``rgb`` the pixel values stay.
+
+    Raises:
+        ValueError: it cannot be decoded; says why.
+    """
     from PIL import Image, UnidentifiedImageError
 
     try:
-        # Given a name, Pillow 13 would map an uncompressed TIFF, and garble one that is rotated.
-        with open(path, "rb") as file, Image.open(file) as opened:
+        with Image.open(file) as opened:
             opened.load()
             turn = _transposition(opened)
-            image = _to_rgb(opened)
+            image = _to_rgb(opened) if rgb else opened.copy()
+    except UnidentifiedImageError as error:
+        raise ValueError("it has none of the formats that Pillow reads") from error
     except (*DAMAGED, Image.DecompressionBombError) as error:
-        unknown = isinstance(error, UnidentifiedImageError)
-        reason = "it has none of the formats that Pillow reads" if unknown else error
-        raise DataError(f"{path}: cannot be decoded ({reason}); repair or remove it") from error
+        raise ValueError(str(error)) from error
     return image if turn is None else image.transpose(Image.Transpose(turn))
+
+
+def decode_image_bytes(content: bytes) -> "Image.Image":
+    """Decode the content of a file as `decode_image` does.
+
+    Raises:
+        ValueError: it cannot be decoded; says why.
+    """
+    from PIL import Image
+
+    size = _plain_jpeg_size(content)
+    if size is not None and 0 < size[0] * size[1] <= (Image.MAX_IMAGE_PIXELS or math.inf):
+        # For a small picture Image.open takes half as long as the decoder, and holds the GIL.
+        try:
+            return Image.frombytes("RGB", size, content, "jpeg", "RGB", "")
+        except DAMAGED:
+            pass  # Image.open says what is wrong
+    return decode_image_file(io.BytesIO(content))
+
+
+def _plain_jpeg_size(content: bytes) -> tuple[int, int] | None:
+    """Return width and height of a JPEG file with 3 x 8 bits and no metadata that may turn it."""
+    if not content.startswith(b"\xff\xd8"):
+        return None
+    at, size = 2, None
+    while at + 10 <= len(content):
+        marker, length = _JPEG_SEGMENT.unpack_from(content, at)
+        if marker == _JPEG_SCAN:
+            return size
+        if marker in _JPEG_FRAMES and size is None:
+            bits, height, width, channels = struct.unpack_from(">BHHB", content, at + 4)
+            if (bits, channels) != (8, 3):
+                return None
+            size = width, height
+        elif marker not in _JPEG_OTHERS or length < 2:
+            return None
+        at += 2 + length
+    return None
 
 
 def _transposition(image: "Image.Image") -> int | None:

@@ -2,6 +2,7 @@
 
 import logging
 import os
+from abc import ABC, abstractmethod
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import cached_property
@@ -11,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.data.image_decoding import centre_crop, decode_image, random_crop
+from hpc_dl.data.image_decoding import centre_crop, decode_image, random_crop, require_pillow
 from hpc_dl.data.images import Batch, Indices, Pixels
 from hpc_dl.data.listing import Listing, list_images
 from hpc_dl.data.shard import Purpose, random_bits
-from hpc_dl.errors import DataError, MissingComponentError, OptionError
+from hpc_dl.errors import DataError, OptionError
 
 if TYPE_CHECKING:
     from PIL import Image
@@ -33,8 +34,83 @@ DEVIATION = np.array([0.229, 0.224, 0.225], np.float32)
 BROKEN = 10
 
 
+class DecodedImages(ABC):
+    """Labelled images that threads decode, crop and normalise when a batch needs them."""
+
+    size: int
+    augment: bool
+    seed: int
+    workers: int
+
+    @abstractmethod
+    def __len__(self) -> int:
+        """Return the number of images."""
+
+    @abstractmethod
+    def _decode(self, index: int) -> "tuple[Image.Image, int] | DataError":
+        """Return an image and its label, or why another one has to take its place."""
+
+    def batch(self, indices: Indices, epoch: int = 0) -> Batch:
+        """Decode some images: (batch, 3, size, size).
+
+        One that cannot be decoded is replaced by the next that can, with its label; a warning
+        names the file.
+
+        Raises:
+            DataError: too many cannot be decoded.
+        """
+        if not len(indices):
+            return Batch(np.empty((0, 3, self.size, self.size), np.float32), np.empty(0, np.int64))
+        found = list(self._threads.map(lambda index: self._load(int(index), epoch), indices))
+        images, labels = zip(*found, strict=True)
+        return Batch(np.stack(images), np.array(labels, np.int64))
+
+    @cached_property
+    def _broken(self) -> set[int]:
+        return set()
+
+    @cached_property
+    def _threads(self) -> ThreadPoolExecutor:
+        return ThreadPoolExecutor(self.workers, thread_name_prefix="decode")
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in self.__dict__.items() if name != "_threads"}
+
+    def _load(self, index: int, epoch: int) -> tuple[Pixels, int]:
+        """Return an image and its label: those of the next one if this one is broken."""
+        found = index
+        while True:
+            decoded = self._decode(found)
+            if not isinstance(decoded, DataError):
+                return self._crop(decoded[0], index, epoch), decoded[1]
+            self._add_broken(found, decoded)
+            found = (found + 1) % len(self)
+
+    def _add_broken(self, index: int, error: DataError) -> None:
+        known = index in self._broken
+        self._broken.add(index)
+        if len(self._broken) > min(BROKEN + len(self) // 100, len(self) - 1):
+            raise DataError(
+                f"{error}. So far {len(self._broken)} of {len(self)} images are like that"
+            ) from error
+        if not known:
+            log.warning("%s. The next image takes its place", error)
+
+    def _crop(self, image: "Image.Image", index: int, epoch: int) -> Pixels:
+        box, mirrored = centre_crop(*image.size), False
+        if self.augment:
+            generator = np.random.Generator(random_bits(Purpose.AUGMENT, self.seed, epoch, index))
+            box = random_crop(*image.size, generator)
+            mirrored = bool(generator.random() < 0.5)
+        resized = image.resize((self.size, self.size), BILINEAR, box=box)
+        standard = (np.asarray(resized, np.float32) / np.float32(255) - MEAN) / DEVIATION
+        if mirrored:
+            standard = standard[:, ::-1]
+        return np.ascontiguousarray(standard.transpose(2, 0, 1))
+
+
 @dataclass(frozen=True, eq=False)
-class ImageFolder:
+class ImageFolder(DecodedImages):
     """Labelled image files; see `image_folder`."""
 
     folder: Path
@@ -62,63 +138,11 @@ class ImageFolder:
     def __len__(self) -> int:
         return len(self.listing.paths)
 
-    def batch(self, indices: Indices, epoch: int = 0) -> Batch:
-        """Decode some images: (batch, 3, size, size).
-
-        One that cannot be decoded is replaced by the next that can, with its label; a warning
-        names the file.
-
-        Raises:
-            DataError: too many cannot be decoded.
-        """
-        if not len(indices):
-            return Batch(np.empty((0, 3, self.size, self.size), np.float32), self.labels[indices])
-        found = list(self._threads.map(lambda index: self._load(int(index), epoch), indices))
-        return Batch(np.stack([image for image, _ in found]), self.labels[[i for _, i in found]])
-
-    @cached_property
-    def _broken(self) -> set[int]:
-        return set()
-
-    @cached_property
-    def _threads(self) -> ThreadPoolExecutor:
-        return ThreadPoolExecutor(self.workers, thread_name_prefix="decode")
-
-    def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in self.__dict__.items() if name != "_threads"}
-
-    def _load(self, index: int, epoch: int) -> tuple[Pixels, int]:
-        """Return an image and its number: that of the next one if this one is broken."""
-        found = index
-        while True:
-            path = self.folder / self.listing.paths[found]
-            try:
-                return self._crop(decode_image(path), index, epoch), found
-            except DataError as error:
-                self._add_broken(found, error)
-            found = (found + 1) % len(self)
-
-    def _add_broken(self, index: int, error: DataError) -> None:
-        known = index in self._broken
-        self._broken.add(index)
-        if len(self._broken) > min(BROKEN + len(self) // 100, len(self) - 1):
-            raise DataError(
-                f"{error}. So far {len(self._broken)} of {len(self)} images are like that"
-            ) from error
-        if not known:
-            log.warning("%s. The next image takes its place", error)
-
-    def _crop(self, image: "Image.Image", index: int, epoch: int) -> Pixels:
-        box, mirrored = centre_crop(*image.size), False
-        if self.augment:
-            generator = np.random.Generator(random_bits(Purpose.AUGMENT, self.seed, epoch, index))
-            box = random_crop(*image.size, generator)
-            mirrored = bool(generator.random() < 0.5)
-        resized = image.resize((self.size, self.size), BILINEAR, box=box)
-        standard = (np.asarray(resized, np.float32) / np.float32(255) - MEAN) / DEVIATION
-        if mirrored:
-            standard = standard[:, ::-1]
-        return np.ascontiguousarray(standard.transpose(2, 0, 1))
+    def _decode(self, index: int) -> "tuple[Image.Image, int] | DataError":
+        try:
+            return decode_image(self.folder / self.listing.paths[index]), int(self.labels[index])
+        except DataError as error:
+            return error
 
 
 def image_folder(
@@ -151,12 +175,6 @@ def image_folder(
     """
     if size < 1 or workers < 1:
         raise OptionError(f"image_folder(size={size}, workers={workers}): give 1 or more of each")
-    try:
-        import PIL  # noqa: F401
-    except ImportError as error:
-        raise MissingComponentError(
-            "image files are decoded by Pillow, which is not installed; "
-            "run `pip install 'hpc_dl[jobs]'`"
-        ) from error
+    require_pillow()
     found = list_images(folder) if listing is None else listing
     return ImageFolder(Path(folder), found, size, augment, seed, workers)

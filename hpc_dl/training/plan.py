@@ -1,19 +1,24 @@
 """The plan of a training, which gives each rank its batches, and the facts about its outcome."""
 
+import logging
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from hpc_dl import world
-from hpc_dl.data import Batch, Images, ShardedSampler, batches, shard_indices
+from hpc_dl.data import Batch, Blocks, Images, ShardedSampler, batches, shard_indices
 from hpc_dl.data.balance import Balance, parse_balance
 from hpc_dl.data.batches import read_batches
 from hpc_dl.errors import OptionError, ReplicaDivergenceError
 from hpc_dl.observe import git_commit, versions
 from hpc_dl.tracing import timed
 from hpc_dl.training import elastic
+
+log = logging.getLogger("hpc_dl")
 
 
 class Outcome(NamedTuple):
@@ -53,6 +58,7 @@ class Plan:
             planned, so that the learning rate stays; else each has ``batch_size``.
         parts: leave out the last samples if a batch could not be divided into so many equal parts.
         balance: how the ranks share a step; see ``ShardedSampler``.
+        blocks: of ``train``, if it is packed: each node then reads its own shards.
     """
 
     train: Images
@@ -70,6 +76,7 @@ class Plan:
     keeps_batch: bool = False
     parts: int = 1
     balance: str | None = None
+    blocks: Blocks | None = None
 
     def __post_init__(self) -> None:
         if len(self.train) < self.size:
@@ -117,7 +124,16 @@ class Plan:
             draws=self._draws,
             global_batch=self.keeps_batch,
             balance=self._balance,
+            blocks=self._blocks,
         )
+
+    @property
+    def _blocks(self) -> Blocks | None:
+        if self.blocks and self._balance and any(self.blocks.nodes_of(range(self.size))):
+            if self.rank == 0:
+                log.warning("with --balance all nodes read all shards, a sample at a time")
+            return None
+        return self.blocks
 
     @property
     def _balance(self) -> Balance | None:
@@ -182,7 +198,11 @@ class Plan:
         """Yield this rank's part of the test images; over all ranks each comes exactly once."""
         if self.test is None:
             return iter(())
-        own = shard_indices(len(self.test), *elastic.present(self.rank, self.size), shuffle=False)
+        count, (rank, size) = len(self.test), elastic.present(self.rank, self.size)
+        if self.blocks is None:
+            own = shard_indices(count, rank, size, shuffle=False)
+        else:  # consecutive ones, which lie in few shards
+            own = np.arange(count * rank // size, count * (rank + 1) // size)
         own = own[: len(own) // self.parts * self.parts]
         return batches(self.test, own, self.batch_size, ahead=self.ahead)
 

@@ -2,13 +2,14 @@
 
 import logging
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
+from hpc_dl.checkpoint.model_metadata import write_classes
 from hpc_dl.comm.protocol import FaultTolerant
 from hpc_dl.errors import OptionError
 from hpc_dl.observe import HeartbeatWriter, Run
@@ -48,6 +49,7 @@ def session(
     folder: Path | None,
     saving: Saving,
     when_complete: Callable[[Path], object] | None = None,
+    classes: Sequence[str] = (),
 ) -> Iterator["Session"]:
     """Open a run; all ranks call this.
 
@@ -58,6 +60,7 @@ def session(
         folder: where to write; see `find_run_folder`.
         saving: when to save, and from where to resume.
         when_complete: is called by one rank with the folder of a run that is complete already.
+        classes: their names, for the folder of the run.
 
     Raises:
         SystemExit: with code 0: the same run is complete already.
@@ -88,6 +91,8 @@ def session(
     recorder = found.folder if first else None
     if first:
         record_start(found.folder, world.size())
+        if classes:
+            write_classes(found.folder, classes)
     with Run(
         recorder, plan.epochs, plan.planned_steps, pulse=heartbeat, counted=plan.counted
     ) as run:

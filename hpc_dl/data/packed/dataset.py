@@ -1,0 +1,212 @@
+"""A split of a packed data set, whose samples are read and decoded by their numbers."""
+
+import hashlib
+import operator
+import os
+from collections.abc import Callable, Collection, Hashable, Sequence
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from hpc_dl.data.blocks import Blocks
+from hpc_dl.data.image_decoding import require_pillow
+from hpc_dl.data.images import Indices
+from hpc_dl.data.packed.decoding import DECODERS, collate, with_arrays
+from hpc_dl.data.packed.manifest import Column, read_manifest
+from hpc_dl.data.packed.nodes import find_placement
+from hpc_dl.data.packed.read_ahead import read_ahead
+from hpc_dl.data.packed.reader import SplitReader
+from hpc_dl.data.packed.tar import Sample
+from hpc_dl.data.sampler import ShardedSampler
+from hpc_dl.errors import DataError, OptionError
+
+#: Among ``columns``: the name of each sample, as WebDataset calls it.
+KEY = "__key__"
+#: A block has so many bytes, which shared file systems read at full speed, or so many samples.
+BLOCK_BYTES, BLOCK_SAMPLES = 4 << 20, 256
+
+
+class PackedDataset:
+    """The samples of one split that ``hpc-dl data pack`` has written.
+
+    ``data[i]`` is a dict with a value for each column, None where the sample has none. It is a data
+    set for torch's ``DataLoader``; see also ``PackedLoader``, ``tf_dataset`` and ``keras_dataset``.
+    """
+
+    def __init__(
+        self,
+        folder: str | os.PathLike[str],
+        split: str = "train",
+        *,
+        columns: Sequence[str] | None = None,
+        transform: Callable[[dict[str, Any]], Any] | None = None,
+        raw: Collection[str] = (),
+        verify: bool = False,
+    ):
+        """Read the manifest; shards are opened when their samples are needed.
+
+        Args:
+            folder: the data set, or a node's copy of it.
+            split: its name.
+            columns: those to return, and ``"__key__"`` for the name of a sample; None: all.
+            transform: makes of each dict what is returned. It gets images and masks as Pillow's
+                images; those that it returns become arrays.
+            raw: columns that are not decoded: their values are the bytes of their files.
+            verify: compare each shard with its checksum before it is used, which each process
+                reads all of it for. Else that is done when a sample cannot be decoded.
+
+        Raises:
+            DataError: the folder is no complete packed data set.
+            OptionError: it has no such split or column.
+            MissingComponentError: it has images, and Pillow is not installed.
+        """
+        self.folder, self.split, self.transform = Path(folder).absolute(), split, transform
+        self.manifest = read_manifest(folder)
+        self.reader = SplitReader(self.folder, self.manifest.shards(split), verify)
+        known = {column.name: column for column in self.manifest.columns}
+        self.columns = tuple(known) if columns is None else _names(columns)
+        raw = _names(raw)
+        for name in (*self.columns, *raw):
+            if name not in known and name != KEY:
+                raise OptionError.unknown("column", name, [*known, KEY])
+        self._known, self._raw = known, raw
+        self._suffixes = {suffix for column in known.values() for suffix in column.suffixes}
+        decoded = [known[name] for name in self.columns if name != KEY and name not in raw]
+        self._has_images = any(column.type in ("image", "mask") for column in decoded)
+        if self._has_images:
+            require_pillow()
+
+    def __repr__(self) -> str:
+        return f"PackedDataset({str(self.folder)!r}, {self.split!r}): {len(self)} x {self.columns}"
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The class names of the first label that has some; a label is an index into them."""
+        return self.manifest.classes
+
+    def __len__(self) -> int:
+        return len(self.reader)
+
+    def __getitem__(self, index: int) -> Any:
+        """Return a sample; negative numbers count from the end.
+
+        Raises:
+            DataError: its shard is missing or damaged, or it cannot be decoded; names the shard.
+        """
+        index = operator.index(index)
+        return self.__getitems__([index + len(self) if -len(self) <= index < 0 else index])[0]
+
+    def __getitems__(self, indices: ArrayLike) -> list[Any]:
+        """Return several samples; a ``DataLoader`` calls this for each batch."""
+        numbers = np.asarray(indices, np.int64)
+        stored = self.reader.read(numbers)
+        if self.transform is None and not self._has_images:
+            values = [self._values(name, numbers, stored) for name in self.columns]
+            return [dict(zip(self.columns, row, strict=True)) for row in zip(*values, strict=True)]
+        # One after the other, so that only one image at a time has its full size.
+        return [self._sample(*pair) for pair in zip(numbers.tolist(), stored, strict=True)]
+
+    def batch(self, indices: ArrayLike) -> Any:
+        """Return samples together: numbers and arrays of one shape are stacked, all else listed."""
+        if self.transform is not None or self._has_images:
+            return collate(self.__getitems__(indices))
+        numbers = np.asarray(indices, np.int64)
+        stored = self.reader.read(numbers)
+        return {name: collate(self._values(name, numbers, stored)) for name in self.columns}
+
+    def _sample(self, number: int, stored: Sample) -> Any:
+        sample = {name: self._value(name, number, stored) for name in self.columns}
+        return with_arrays(sample if self.transform is None else self.transform(sample))
+
+    def _values(self, name: str, numbers: Indices, stored: Sequence[Sample]) -> list[Any]:
+        """Return the values of one column."""
+        if name != KEY:
+            column = self._known[name]
+            try:  # Most columns have one suffix, and a value in each sample.
+                suffix, decode = column.suffixes[0], self._decoder(column)
+                return [decode(sample.members[suffix]) for sample in stored]
+            except (LookupError, ValueError):
+                pass
+        return [self._value(name, *pair) for pair in zip(numbers.tolist(), stored, strict=True)]
+
+    def _value(self, name: str, number: int, stored: Sample) -> Any:
+        if name == KEY:
+            return stored.key
+        column = self._known[name]
+        suffix = column.suffix_in(stored.members)
+        if suffix is None:
+            if not stored.members.keys() <= self._suffixes:  # its name may be damaged
+                self.reader.verify_shard_of(number)
+            return None
+        try:
+            return self._decoder(column)(stored.members[suffix])
+        except ValueError as error:
+            self.reader.verify_shard_of(number)
+            raise UndecodableError(
+                f"{self.reader.path_of(number)}: {stored.key}.{suffix} (sample {number}) cannot be "
+                f"decoded ({error}); repair or remove it in the source, and pack that again"
+            ) from error
+
+    def _decoder(self, column: Column) -> Callable[[bytes], Any]:
+        return DECODERS["bytes" if column.name in self._raw else column.type]
+
+    @cached_property
+    def checksum(self) -> str:
+        """Of all shards of the split."""
+        checksums = " ".join(shard.checksum for shard in self.reader.shards)
+        return hashlib.sha256(checksums.encode()).hexdigest()[:16]
+
+    def blocks(
+        self,
+        nodes: Sequence[Hashable] | Callable[[int], Hashable] | None = None,
+        *,
+        window: int = 256,
+        fixed: bool = False,
+    ) -> Blocks:
+        """Return ``blocks=`` for a ``ShardedSampler``, with read-ahead; see `Blocks`."""
+        shards = self.reader.shards
+        fitting = BLOCK_BYTES * len(self) // max(1, sum(shard.bytes for shard in shards))
+        block = max(1, min(BLOCK_SAMPLES, fitting))
+        counts, ahead = [shard.samples for shard in shards], partial(read_ahead, self.reader, block)
+        return Blocks(counts, block, window, nodes, fixed, self.checksum, ahead)
+
+    def job_blocks(self, *, window: int = 256, fixed: bool | None = None) -> Blocks:
+        """Return those for the nodes of this job; all ranks call this. See `sampler`."""
+        found = find_placement(str(self.folder), self.checksum)
+        return self.blocks(
+            found.nodes, window=window, fixed=found.fixed if fixed is None else fixed
+        )
+
+    def sampler(
+        self, batch_size: int, *, window: int = 256, fixed: bool | None = None, **options: Any
+    ) -> ShardedSampler:
+        """Return a sampler with which each node reads its own shards; all ranks call this.
+
+        Args:
+            batch_size: samples in a step, on each rank.
+            window: blocks whose samples a node mixes; its page cache should hold them.
+            fixed: each node has the same shards in all epochs. None: if staging has copied only
+                these to a node.
+            options: others of ``ShardedSampler``, such as ``seed`` and ``remainder``.
+
+        Raises:
+            DataError: the ranks have different data.
+            OptionError: see ``ShardedSampler``.
+        """
+        from hpc_dl import world
+
+        blocks = self.job_blocks(window=window, fixed=fixed)
+        return ShardedSampler(
+            len(self), world.rank(), world.size(), batch_size, blocks=blocks, **options
+        )
+
+
+class UndecodableError(DataError):
+    """A sample that was broken before it was packed: its shard is intact."""
+
+
+def _names(given: Collection[str]) -> tuple[str, ...]:
+    return (given,) if isinstance(given, str) else tuple(given)

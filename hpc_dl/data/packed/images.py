@@ -1,0 +1,92 @@
+"""The labelled images of a packed data set, as ``image_folder`` gives those of a folder."""
+
+import os
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from hpc_dl.data.image_folder import DecodedImages
+from hpc_dl.data.packed.dataset import KEY, PackedDataset, UndecodableError
+from hpc_dl.data.packed.manifest import read_manifest
+from hpc_dl.errors import DataError, OptionError
+
+if TYPE_CHECKING:
+    from PIL import Image
+
+
+@dataclass(frozen=True, eq=False)
+class PackedImages(DecodedImages):
+    """Labelled images in shards; see `packed_images`."""
+
+    data: PackedDataset
+    names: tuple[str, ...]
+    """Of the classes; a label is an index into them."""
+    size: int
+    augment: bool
+    seed: int
+    workers: int
+
+    @property
+    def classes(self) -> int:
+        """The number of classes."""
+        return len(self.names)
+
+    def __len__(self) -> int:
+        return len(self.data)
+
+    def is_labelled(self) -> bool:
+        """Tell whether the images have classes, as far as the first and the last show."""
+        if not len(self):
+            return False
+        labels = PackedDataset(self.data.folder, self.data.split, columns=self.data.columns[2:])
+        return any(label not in (None, -1) for i in (0, -1) for label in labels[i].values())
+
+    def _decode(self, index: int) -> "tuple[Image.Image, int] | DataError":
+        try:
+            key, image, label = self.data[index]
+        except UndecodableError as error:
+            return error
+        if image is not None and label is not None and 0 <= label < self.classes:
+            return image, label
+        self.data.reader.verify_shard_of(index)
+        lacks = "image" if image is None else "class"
+        return DataError(
+            f"{self.data.reader.path_of(index)}: {key} (sample {index}) has no {lacks}"
+        )
+
+
+def _listed(sample: dict[str, Any]) -> list[Any]:
+    """Return the values as a list, in which an image stays one of Pillow."""
+    return list(sample.values())
+
+
+def packed_images(
+    folder: str | os.PathLike[str],
+    split: str = "train",
+    size: int = 224,
+    *,
+    augment: bool = False,
+    seed: int = 0,
+    workers: int = 4,
+) -> PackedImages:
+    """Return the first column of images of a split, with the first label that has classes.
+
+    The other arguments and the batches are those of ``image_folder``.
+
+    Raises:
+        DataError: the folder is no packed data set, or has no such columns.
+        OptionError: it has no such split, or ``size`` or ``workers`` is below 1.
+    """
+    if size < 1 or workers < 1:
+        raise OptionError(f"packed_images(size={size}, workers={workers}): give 1 or more of each")
+    manifest = read_manifest(folder)
+    images = [column for column in manifest.columns if column.type == "image" and not column.label]
+    labels = [column for column in manifest.labels if column.classes]
+    if not images or not labels:
+        there = ", ".join(f"{column.name} ({column.type})" for column in manifest.columns)
+        raise DataError(
+            f"{folder} has no {'label with classes' if images else 'images'}; its columns are "
+            f"{there}. Pack images with a class for each"
+        )
+    columns = KEY, images[0].name, labels[0].name
+    data = PackedDataset(folder, split, columns=columns, transform=_listed)
+    return PackedImages(data, labels[0].classes, size, augment, seed, workers)

@@ -1,0 +1,108 @@
+"""Batches of a packed data set in a sampler's order: as arrays, for tf.data, and for Keras."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from hpc_dl.data.batches import prefetched
+from hpc_dl.data.packed.dataset import PackedDataset
+from hpc_dl.data.sampler import ShardedSampler
+from hpc_dl.errors import OptionError
+
+
+class PackedLoader:
+    """Each loop over it yields this rank's batches that are left of the epoch, in their order."""
+
+    def __init__(self, data: PackedDataset, sampler: ShardedSampler, workers: int = 2):
+        """Load with so many threads, each a batch at a time; 0: in the loop itself.
+
+        Raises:
+            OptionError: ``workers`` is below 0.
+        """
+        if workers < 0:
+            raise OptionError(f"workers={workers}: give 0 or more")
+        self.data, self.sampler, self.workers = data, sampler, workers
+
+    def __len__(self) -> int:
+        """Return the batches of a whole epoch."""
+        return len(self.sampler.batches)
+
+    def __iter__(self) -> Iterator[Any]:
+        if not self.workers:
+            return map(self.data.batch, self.sampler.batches)
+        return prefetched(self.data.batch, self.sampler.batches, 2 * self.workers, self.workers)
+
+
+def tf_dataset(data: PackedDataset, sampler: ShardedSampler, workers: int = 2) -> Any:
+    """Return a ``tf.data.Dataset`` with the batches of a `PackedLoader`.
+
+    Types and numbers of dimensions are those of the first sample. Texts and bytes are strings.
+
+    Raises:
+        OptionError: at once or in the loop: a value cannot be a tensor.
+    """
+    import tensorflow as tf
+
+    loader = PackedLoader(data, sampler, workers)
+
+    def spec(value: Any) -> Any:
+        dtype = tf.string if value.dtype == object else value.dtype
+        return tf.TensorSpec([None, *value.shape[1:]], dtype)
+
+    signature = tf.nest.map_structure(spec, _arrays(data.batch([0])))
+    return tf.data.Dataset.from_generator(lambda: map(_arrays, loader), output_signature=signature)
+
+
+def keras_dataset(data: PackedDataset, sampler: ShardedSampler, workers: int = 2) -> Any:
+    """Return a ``keras.utils.PyDataset`` with the batches of a `PackedLoader`.
+
+    Pass it to ``fit`` with ``shuffle=False``. The transform of ``data`` returns (inputs, targets).
+    """
+    import keras
+
+    loader = PackedLoader(data, sampler, workers)
+
+    class PackedBatches(keras.utils.PyDataset):
+        def __init__(self) -> None:
+            super().__init__()  # Keras' own workers would repeat and delay batches
+            self.on_epoch_end()
+
+        def on_epoch_end(self) -> None:
+            self._left, self._next = sampler.batches.left, 0
+            self._batches: Iterator[Any] = iter(())
+
+        def __len__(self) -> int:
+            return self._left
+
+        def __getitem__(self, index: int) -> Any:
+            if index >= self._left:
+                raise IndexError(f"batch {index} of {self._left}")
+            if index == 0:  # also after Keras has looked at the first batches for their shapes
+                self._batches = iter(loader)
+            elif index != self._next:
+                raise OptionError(
+                    f"batch {index} is asked for out of its turn: pass shuffle=False to fit. The "
+                    "sampler shuffles, and a resumed run has to know which batches are done"
+                )
+            self._next = index + 1
+            return _arrays(next(self._batches))
+
+    return PackedBatches()
+
+
+def _arrays(batch: Any, name: str = "the result of transform") -> Any:
+    """Return a batch that consists of arrays alone."""
+    if isinstance(batch, dict):
+        return {key: _arrays(value, repr(key)) for key, value in batch.items()}
+    if isinstance(batch, tuple):
+        return tuple(_arrays(value, f"item {i} of {name}") for i, value in enumerate(batch))
+    if not isinstance(batch, list):
+        return batch
+    if all(isinstance(value, str | bytes) for value in batch):
+        return np.array(batch, object)
+    kinds = dict.fromkeys(str(getattr(value, "shape", type(value).__name__)) for value in batch)
+    raise OptionError(
+        f"{name} cannot be one tensor: a batch has {', '.join(list(kinds)[:3])}. Give the data set "
+        "a transform that makes arrays of one shape, or leave it out with columns="
+    )

@@ -1,0 +1,172 @@
+"""Read the samples of a split by their numbers, from a node's copy or from the original."""
+
+import os
+import resource
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import xxhash
+
+from hpc_dl.data.images import Indices
+from hpc_dl.data.packed.index import Offsets, ShardFile, read_index
+from hpc_dl.data.packed.manifest import Shard
+from hpc_dl.data.packed.tar import Sample
+from hpc_dl.errors import DataError
+
+#: In a copy that may lack shards: the path of the original.
+STAGED_FROM = "staged-from"
+#: Seconds after which a shard that is read from the original is looked for in the copy again.
+LOOK_AGAIN = 1.0
+
+
+def original_folder(folder: str | os.PathLike[str]) -> Path | None:
+    """Return the data set that a folder is a copy of, if it says so."""
+    try:
+        return Path(os.fsdecode(Path(folder, STAGED_FROM).read_bytes().removesuffix(b"\n")))
+    except OSError:
+        return None
+
+
+class _SharedFile(ShardFile):
+    """Is closed with its last reference, as a thread may be reading when another one drops it."""
+
+    descriptor = -1
+
+    def __del__(self) -> None:
+        self.close()
+
+
+class SplitReader:
+    """The shards of one split, each opened when it is needed.
+
+    Threads and forked processes may share it, and it can be pickled.
+    """
+
+    def __init__(self, folder: Path, shards: Sequence[Shard], verify: bool = False):
+        """Open nothing yet: on many nodes each would ask the file system about each shard."""
+        self.folder, self.shards, self._verifies = folder, shards, verify
+        self.starts: Indices = np.cumsum([0, *(shard.samples for shard in shards)], dtype=np.int64)
+        """The number of each shard's first sample, then that of all samples."""
+        self._original = original_folder(folder)
+        self._offsets: dict[int, Offsets] = {}
+        self._files: dict[int, ShardFile] = {}
+        self._looked = time.monotonic()
+        self._intact: set[int] = set()
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        self._most_files = 1024 if limit < 0 else max(1, min(1024, limit // 4))
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**self.__dict__, "_files": {}, "_offsets": {}}
+
+    def __len__(self) -> int:
+        return self.starts.item(-1)
+
+    def read(self, indices: Indices) -> list[Sample]:
+        """Return samples by their numbers in the split.
+
+        Raises:
+            IndexError: there is no such sample.
+            DataError: a shard is missing or damaged; names it.
+        """
+        if len(indices) and not 0 <= indices.min() <= indices.max() < len(self):
+            wrong = indices[(indices < 0) | (indices >= len(self))][0]
+            raise IndexError(f"sample {wrong} of {self.folder}: the split has {len(self)}")
+        if self._original is not None and time.monotonic() > self._looked + LOOK_AGAIN:
+            self._prefer_copies()
+        shards = self.starts.searchsorted(indices, "right") - 1
+        numbers, opened = (indices - self.starts[shards]).tolist(), self._files.get
+        return [
+            (opened(shard) or self._open(shard)).read(number)
+            for shard, number in zip(shards.tolist(), numbers, strict=True)
+        ]
+
+    def load(self, begin: int, end: int) -> None:
+        """Bring consecutive samples into the page cache, which a node's processes share.
+
+        An error is left to `read`.
+        """
+        # POSIX_FADV_WILLNEED reads no more than a device's read-ahead, and some file systems
+        # ignore it. This reads all, and copies nothing.
+        with suppress(DataError, OSError), open(os.devnull, "wb", buffering=0) as nowhere:
+            for file, first, last in self._spans(begin, end):
+                while first < last and (
+                    sent := os.sendfile(nowhere.fileno(), file.descriptor, first, last - first)
+                ):
+                    first += sent
+
+    def _spans(self, begin: int, end: int) -> Iterator[tuple[ShardFile, int, int]]:
+        """Yield the files with these samples, and where they begin and end in each."""
+        while begin < min(end, len(self)):
+            shard = self._shard_of(begin)
+            file, start = self._files.get(shard) or self._open(shard), self.starts.item(shard)
+            last = min(end - start, len(file))
+            yield file, file.offsets.item(begin - start), file.offsets.item(last)
+            begin = start + last
+
+    def check(self) -> None:
+        """Check that each shard is there, and has its size.
+
+        Raises:
+            DataError: one has not; names it.
+        """
+        for shard in self.shards:
+            ShardFile(self._folder_with(shard.path), shard, np.zeros(1, np.uint64)).close()
+
+    def path_of(self, index: int) -> Path:
+        """Return the file of a sample."""
+        shard = self.shards[self._shard_of(index)]
+        return self._folder_with(shard.path) / shard.path
+
+    def verify_shard_of(self, index: int) -> None:
+        """Compare the shard of a sample with its checksum, which reads all of it once.
+
+        Raises:
+            DataError: it differs.
+        """
+        shard, path, digest = self._shard_of(index), self.path_of(index), xxhash.xxh3_128()
+        if shard in self._intact:
+            return
+        try:
+            with path.open("rb") as file:
+                while piece := file.read(1 << 22):
+                    digest.update(piece)
+        except OSError as error:
+            raise DataError(f"{path}: cannot be read ({error.strerror})") from error
+        if digest.hexdigest() != self.shards[shard].checksum:
+            raise DataError(
+                f"{path} is damaged: it does not match its checksum; copy or pack it again"
+            )
+        self._intact.add(shard)
+
+    def _shard_of(self, index: int) -> int:
+        return int(self.starts.searchsorted(index, "right")) - 1
+
+    def _folder_with(self, name: str) -> Path:
+        if self._original is None or (self.folder / name).exists():
+            return self.folder
+        return self._original
+
+    def _open(self, number: int) -> ShardFile:
+        # Without a lock, which a fork would copy while it is held: at worst two threads open it.
+        shard = self.shards[number]
+        if number not in self._offsets:
+            self._offsets[number] = read_index(self._folder_with(shard.index), shard)
+        for oldest in list(self._files)[: max(0, len(self._files) + 1 - self._most_files)]:
+            self._files.pop(oldest, None)
+        file = _SharedFile(self._folder_with(shard.path), shard, self._offsets[number])
+        if self._verifies:
+            self.verify_shard_of(self.starts.item(number))
+        self._files[number] = file
+        return file
+
+    def _prefer_copies(self) -> None:
+        """Close the shards of the original that have been copied since they were opened."""
+        self._looked = time.monotonic()
+        for number, file in self._files.copy().items():
+            copy = self.folder / self.shards[number].path
+            if file.path != copy and copy.exists():
+                self._files.pop(number, None)

@@ -1,0 +1,256 @@
+"""A packed data set returns what was packed, in any order, and names what is damaged."""
+
+import io
+import json
+import pickle
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from hpc_dl.data import PackedDataset, PackedLoader, ShardedSampler, image_folder, packed_images
+from hpc_dl.data.image_decoding import decode_image_bytes, decode_image_file
+from hpc_dl.data.packed import reader
+from hpc_dl.data.packed.manifest import Column
+from hpc_dl.data.packed.nodes import nodes_of_ranks
+from hpc_dl.data.packed.tar import Sample
+from hpc_dl.data.packed.writing import write_packed
+from hpc_dl.errors import DataError, OptionError
+
+LABEL = Column("label", "class", ("cls",), label=True, classes=("cat", "dog"))
+IMAGE = Column("image", "image", ("png", "jpg"))
+
+
+def pixels(seed: int, *shape: int) -> Any:
+    return np.random.default_rng(seed).integers(0, 256, shape or (6, 8, 3), np.uint8)
+
+
+def encoded(image: Any, kind: str = "png", **options: Any) -> bytes:
+    file = io.BytesIO()
+    (Image.fromarray(image) if isinstance(image, np.ndarray) else image).save(file, kind, **options)
+    return file.getvalue()
+
+
+def npy(array: Any) -> bytes:
+    file = io.BytesIO()
+    np.save(file, array)
+    return file.getvalue()
+
+
+def numbered(folder: Path, count: int = 50, shard_samples: int = 8, broken: int = -1) -> Path:
+    """Pack small images, each with a class and its own number."""
+    samples = [
+        Sample(
+            f"s{i}",
+            {
+                "png": b"no picture" if i == broken else encoded(pixels(i)),
+                "cls": b"%d" % (i % 2),
+                "n.json": b"%d" % i,
+            },
+        )
+        for i in range(count)
+    ]
+    columns = [IMAGE, LABEL, Column("n", "integer", ("n.json",))]
+    write_packed(folder, columns, {"train": samples}, shard_samples)
+    return folder
+
+
+def sampler_of(data: PackedDataset, rank: int = 0, size: int = 1, **options: Any) -> ShardedSampler:
+    return ShardedSampler(len(data), rank, size, 4, blocks=data.blocks(), **options)
+
+
+def overwrite(path: Path, old: bytes, new: bytes) -> None:
+    assert old in path.read_bytes()
+    path.write_bytes(path.read_bytes().replace(old, new, 1))
+
+
+def test_each_type_of_column_is_decoded_and_batched(tmp_path: Path) -> None:
+    mask = Image.fromarray(pixels(1, 6, 8))
+    mask.putpalette(pixels(2, 768).tolist())
+    members: dict[Any, bytes] = {
+        "image": encoded(pixels(0)),
+        "mask": encoded(mask),
+        "class": b"1",
+        "integer": b"-7",
+        "float": b"0.5",
+        "text": "naïve".encode(),
+        "json": b'[1, "a"]',
+        "array": npy(np.eye(2, dtype=np.float32)),
+        "tokens": npy(np.arange(3, dtype=np.uint16)),
+        "bytes": b"\0\xff",
+    }
+    samples = [Sample("a/b", members), Sample("c", members), Sample("d", {"text": b""})]
+    write_packed(tmp_path, [Column(k, k, (k,)) for k in members], {"train": samples}, 2)
+    data = PackedDataset(tmp_path)
+    expected = {
+        "image": pixels(0),
+        "mask": pixels(1, 6, 8),
+        "class": 1,
+        "integer": -7,
+        "float": 0.5,
+        "text": "naïve",
+        "json": [1, "a"],
+        "array": np.eye(2),
+        "tokens": np.arange(3),
+        "bytes": b"\0\xff",
+    }
+    np.testing.assert_equal(data[0], expected)
+    assert data[-1] == {**dict.fromkeys(members), "text": ""}
+    batch = data.batch([1, 0])
+    np.testing.assert_equal({name: values[1] for name, values in batch.items()}, expected)
+    assert (batch["image"].shape, batch["tokens"].dtype) == ((2, 6, 8, 3), np.int64)
+    some = PackedDataset(tmp_path, columns=["__key__", "image", "class"], raw=["image"])
+    assert some[0] == {"__key__": "a/b", "image": members["image"], "class": 1}
+    assert some.batch([0, 2])["class"] == [1, None]
+
+
+def test_samples_are_found_by_number_also_after_pickling_and_with_few_open_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reader.resource, "getrlimit", lambda _: (8, 8))
+    data, order = PackedDataset(numbered(tmp_path)), np.random.default_rng(0).permutation(50)
+    for one in (data, pickle.loads(pickle.dumps(data))):
+        batch = one.batch(order)
+        np.testing.assert_equal(batch["n"], order)
+        np.testing.assert_equal(batch["image"], [pixels(i) for i in order])
+    opened = [
+        link for link in Path("/proc/self/fd").iterdir() if tmp_path in link.resolve().parents
+    ]
+    assert len(opened) == 4
+    assert [sample["n"] for sample in iter(data)] == [*range(50)]
+    with pytest.raises(IndexError, match="sample -51"):
+        data[-51]
+
+
+def test_unknown_names_are_errors_that_list_the_known_ones(tmp_path: Path) -> None:
+    with pytest.raises(OptionError, match="unknown split 'val'; valid: train"):
+        PackedDataset(numbered(tmp_path, 1), "val")
+    with pytest.raises(OptionError, match="'labels'; valid: __key__, image, label, n"):
+        PackedDataset(tmp_path, columns="labels")
+
+
+@pytest.mark.parametrize("fault", ["missing", "short", "index", "header", "name", "image", "zeros"])
+def test_a_damaged_shard_is_named(tmp_path: Path, fault: str) -> None:
+    shard = numbered(tmp_path) / "train-000002.tar"
+    {
+        "missing": shard.unlink,
+        "short": lambda: shard.write_bytes(shard.read_bytes()[:-2000]),
+        "index": lambda: overwrite(shard.with_suffix(".idx.npy"), b"\0\0\0", b"\0\1\0"),
+        "header": lambda: overwrite(shard, b"00000000001\0", b"00000002001\0"),
+        "name": lambda: overwrite(shard, b".cls", b".clt"),
+        "image": lambda: overwrite(shard, b"IHDR", b"XXXX"),
+        "zeros": lambda: shard.write_bytes(bytes(shard.stat().st_size)),
+    }[fault]()
+    data = PackedDataset(tmp_path)
+    assert data[0]["n"] == 0
+    with pytest.raises(DataError, match=r"train-000002\."):
+        list(PackedLoader(data, sampler_of(data)))
+    with pytest.raises(DataError, match=r"train-000002\."):
+        packed_images(tmp_path, size=4).batch(np.arange(50))
+
+
+def test_verify_finds_a_changed_value_that_decodes(tmp_path: Path) -> None:
+    overwrite(numbered(tmp_path) / "train-000002.tar", b"\x0017\0\0\0", b"\x0018\0\0\0")
+    assert PackedDataset(tmp_path)[17]["n"] == 18
+    with pytest.raises(DataError, match=r"train-000002\.tar is damaged"):
+        PackedDataset(tmp_path, verify=True)[17]
+
+
+def test_images_are_those_of_the_folder_and_a_broken_one_is_replaced(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    packed = numbered(tmp_path / "packed", 6, 4, broken=3)
+    (tmp_path / "folder/cat").mkdir(parents=True)
+    for i, sample in enumerate(PackedDataset(packed, raw="image").__getitems__(range(6))):
+        (tmp_path / f"folder/cat/{i}.png").write_bytes(sample["image"])
+    options: dict[str, Any] = {"size": 5, "augment": True, "seed": 2}
+    batch = packed_images(packed, **options).batch(np.arange(6), 1)
+    assert "train-000000.tar: s3.png (sample 3) cannot be decoded" in caplog.text
+    assert batch.labels.tolist() == [0, 1, 0, 0, 0, 1]
+    expected = image_folder(tmp_path / "folder", **options).batch(np.arange(6), 1)
+    np.testing.assert_array_equal(batch.images, expected.images)
+
+
+def test_a_set_without_classes_is_no_set_of_labelled_images(tmp_path: Path) -> None:
+    write_packed(tmp_path, [IMAGE], {"train": [Sample("a", {"png": b""})]})
+    with pytest.raises(DataError, match=r"no label with classes; its columns are image \(image\)"):
+        packed_images(tmp_path)
+
+
+@pytest.mark.parametrize("mode", ["RGB", "L", "CMYK"])
+def test_the_short_way_to_decode_a_jpeg_gives_the_same_pixels(mode: str) -> None:
+    image, turned = Image.fromarray(pixels(0, 21, 34, 3)).convert(mode), Image.Exif()
+    turned[0x0112] = 6
+    for options in ({}, {"progressive": True}, {"exif": turned}, {"keep_rgb": True}):
+        content = encoded(image, "jpeg", **options)
+        expected = decode_image_file(io.BytesIO(content))
+        np.testing.assert_array_equal(decode_image_bytes(content), expected)
+        for end in (0, 3, 170, len(content) - 200):
+            with pytest.raises(ValueError, match=r"\w"):
+                decode_image_bytes(content[:end])
+
+
+def test_a_shard_comes_from_the_copy_as_soon_as_it_is_there(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reader, "LOOK_AGAIN", -1)
+    original, copy = numbered(tmp_path / "the original"), tmp_path / "copy"
+    shutil.copytree(original, copy, ignore=shutil.ignore_patterns("train-000001.tar"))
+    (copy / "staged-from").write_text(f"{original}\n")
+    (original / "train-000000.tar").unlink()
+    data = PackedDataset(copy)
+    data.reader.check()
+    assert data.batch([0, 9])["n"].tolist() == [0, 9]
+    shutil.copy(original / "train-000001.tar", copy)
+    (original / "train-000001.tar").write_bytes(b"")
+    assert data[10]["n"] == 10
+
+
+@pytest.mark.parametrize("workers", [0, 3])
+def test_loaders_give_each_sample_once_across_a_change_of_ranks(
+    tmp_path: Path, workers: int
+) -> None:
+    data = PackedDataset(
+        numbered(tmp_path), transform=lambda s: (s["image"].resize((2, 2)), s["n"])
+    )
+    used, state = list[int](), sampler_of(data).state_dict()
+    for size, steps in ((3, 2), (2, 99)):
+        samplers = [sampler_of(data, rank, size) for rank in range(size)]
+        for sampler in samplers:
+            sampler.load_state_dict(state)
+            for images, numbers in sampler.count(PackedLoader(data, sampler, workers)):
+                assert images.shape == (len(numbers), 2, 2, 3)
+                used += numbers.tolist()
+                if sampler.step == steps:
+                    break
+        state = json.loads(json.dumps(samplers[0].state_dict()))
+    assert sorted(used) == [*range(50)]
+
+
+def test_a_block_is_loaded_once_and_before_its_samples_are_asked_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from hpc_dl.data.packed import dataset, read_ahead
+
+    monkeypatch.setattr(dataset, "BLOCK_SAMPLES", 5)
+    monkeypatch.setattr(read_ahead.ThreadPoolExecutor, "submit", lambda _, call, *a: call(*a))
+    sent, sendfile = list[int](), reader.os.sendfile
+    monkeypatch.setattr(reader.os, "sendfile", lambda *a: sent.append(sendfile(*a)) or sent[-1])
+    data = PackedDataset(numbered(tmp_path))
+    sampler = sampler_of(data)
+    sampler.rest()
+    assert not sent
+    batches = iter(sampler.batches)
+    next(batches)
+    assert sent
+    list(batches)
+    assert sum(sent) == sum(shard.bytes - 1024 for shard in data.reader.shards)
+
+
+def test_nodes_are_found_where_they_have_different_numbers_of_ranks() -> None:
+    nodes = [0, 1, 2, 1, 2, 2]
+    places = [(0, 1, 0), (0, 2, 1), (0, 3, 2), (1, 2, 0), (1, 3, 1), (2, 3, 0)]
+    assert nodes_of_ranks(places) == nodes
