@@ -14,6 +14,7 @@ _COMMANDS = {
     "cancel": ("hpc_dl.cli.cancel", "End a job on Slurm for good."),
     "checkpoint": ("hpc_dl.cli.checkpoint", "Show, check, remove and export checkpoints."),
     "compress": ("hpc_dl.cli.compress", "List the gradient compressors."),
+    "data": ("hpc_dl.cli.data", "Pack data sets into shards; list, check and show them."),
     "doctor": ("hpc_dl.cli.doctor", "Show what is installed, what works, and what to repair."),
     "horovod": ("hpc_dl.cli.horovod", "Build Horovod for this environment, or show its state."),
     "logs": ("hpc_dl.cli.logs", "Show what a job on Slurm prints."),

@@ -65,6 +65,24 @@ def list_images(folder: str | os.PathLike[str], classes: Sequence[str] | None = 
     return Listing(tuple(classes), tuple(paths), np.array(labels, np.int64))
 
 
+def list_files(folder: str | os.PathLike[str]) -> Iterator[str]:
+    """Yield the files in a folder at any depth, by the rules and in the order of `list_images`.
+
+    Raises:
+        DataError: a folder cannot be read.
+    """
+    return _Folders(Path(folder), endings=("",)).images("")
+
+
+def list_folders(folder: str | os.PathLike[str]) -> list[str]:
+    """Return the names of the folders in a folder that are not hidden, sorted.
+
+    Raises:
+        DataError: it cannot be read.
+    """
+    return [name for name in _folders(folder) if not name.startswith(".")]
+
+
 def normalise_name(name: str) -> str:
     """Return the name of a class with each accent and its letter as one character (NFC)."""
     return unicodedata.normalize("NFC", name)
@@ -78,8 +96,8 @@ def _labels_by_folder(root: Path, here: Sequence[str], classes: Sequence[str]) -
     unknown = [name for name, label in labels.items() if label is None]
     if unknown:
         raise DataError(
-            f"{root} has classes that the training images do not have: {_shortened(unknown)}; "
-            f"those have {_shortened(classes)}; both need the same folders"
+            f"{root} has classes that the training images do not have: {shortened(unknown)}; "
+            f"those have {shortened(classes)}; both need the same folders"
         )
     return {name: label for name, label in labels.items() if label is not None}
 
@@ -91,13 +109,14 @@ def _log_summary(
     without = [name for label, name in enumerate(classes) if label not in there]
     text = f"{len(labels)} images in {len(there)} class{'' if len(there) == 1 else 'es'}"
     if without:
-        text += f"; none of {_shortened(without)}"
+        text += f"; none of {shortened(without)}"
     if others:
-        text += f"; left out: {_shortened([f'{n} {what}' for what, n in others.most_common()])}"
+        text += f"; left out: {shortened([f'{n} {what}' for what, n in others.most_common()])}"
     log.info("%s: %s", root, text)
 
 
-def _shortened(names: Sequence[str], most: int = 5) -> str:
+def shortened(names: Sequence[str], most: int = 5) -> str:
+    """Return the first of some names, and how many more there are."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(names[:most]) + more
 
@@ -105,8 +124,8 @@ def _shortened(names: Sequence[str], most: int = 5) -> str:
 class _Folders:
     """The folders of a data set, and the files in them."""
 
-    def __init__(self, root: Path):
-        self._root = root
+    def __init__(self, root: Path, endings: tuple[str, ...] = ENDINGS):
+        self._root, self._endings = root, endings
         #: Real paths of the folder and of all that contain it.
         self._above = {Path(os.path.realpath(root)), *Path(os.path.realpath(root)).parents}
         self.others: Counter[str] = Counter()
@@ -132,7 +151,7 @@ class _Folders:
         above = above | {real, *real.parents}
         folders, files = self._entries(folder, above)
         for name in files:
-            if name.lower().endswith(ENDINGS):
+            if name.lower().endswith(self._endings):
                 yield os.path.join(folder, name)
             else:
                 self.others[os.path.splitext(name)[1].lower() or "without an ending"] += 1

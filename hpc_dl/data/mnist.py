@@ -12,6 +12,7 @@ import struct
 import zlib
 from itertools import product
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,8 +48,27 @@ def mnist(folder: str | os.PathLike[str]) -> Split:
 
 
 def _part(folder: Path, name: str) -> ArrayImages:
-    images_path = _find(folder, f"{name}-images", "idx3")
-    labels_path = _find(folder, f"{name}-labels", "idx1")
+    pixels, labels = read_pair(*find_pair(folder, name))
+    return ArrayImages(
+        normalised(pixels, MEAN, DEVIATION, scale=255), labels.astype(np.int64), classes=10
+    )
+
+
+def find_pair(folder: Path, name: str) -> tuple[Path, Path]:
+    """Return the files with the images and the labels of ``train`` or ``t10k``.
+
+    Raises:
+        DataError: one is missing.
+    """
+    return _find(folder, f"{name}-images", "idx3"), _find(folder, f"{name}-labels", "idx1")
+
+
+def read_pair(images_path: Path, labels_path: Path) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return pixels (n, height, width) and labels (n,), both uint8.
+
+    Raises:
+        DataError: a file is damaged or does not fit the other.
+    """
     pixels, labels = read_idx(images_path), read_idx(labels_path)
     for path, array, dimensions in ((images_path, pixels, 3), (labels_path, labels, 1)):
         if array.ndim != dimensions or array.dtype != np.uint8:
@@ -60,9 +80,7 @@ def _part(folder: Path, name: str) -> ArrayImages:
             f"{images_path} has {len(pixels)} images, but {labels_path} has {len(labels)} labels; "
             "take both from the same release"
         )
-    return ArrayImages(
-        normalised(pixels, MEAN, DEVIATION, scale=255), labels.astype(np.int64), classes=10
-    )
+    return pixels, labels
 
 
 def _find(folder: Path, name: str, kind: str) -> Path:

@@ -77,15 +77,25 @@ def read_text(path: Path, encoding: str = "utf-8") -> Iterator[str]:
                 yield part
                 lines += part.count("\n")
     except UnicodeDecodeError as error:
-        wrong = error.object[error.start : error.end]
-        after = error.object[: error.start].count(b"\n")
-        raise DataError(
-            f"{path} is not in {actual}: near line {lines + after} it has the bytes "
-            f"{wrong.hex(' ')}. Name its encoding, such as --encoding cp1252 for old Windows "
-            f"files, or convert it: iconv -f CP1252 -t UTF-8 {path.name} > new.txt"
-        ) from error
+        raise wrong_encoding(path, actual, error, lines) from error
     except OSError as error:
         raise DataError(f"{path}: cannot be read ({error.strerror})") from error
+
+
+def wrong_encoding(path: Path, encoding: str, error: UnicodeDecodeError, line: int) -> DataError:
+    """Return the error for a file that was decoded up to ``line``, and no further."""
+    wrong = error.object[error.start : error.end]
+    after = error.object[: error.start].count(b"\n")
+    return DataError(
+        f"{path} is not in {encoding}: near line {line + after} it has the bytes "
+        f"{wrong.hex(' ')}. Name its encoding, such as --encoding cp1252 for old Windows "
+        f"files, or convert it: iconv -f CP1252 -t UTF-8 {path.name} > new.txt"
+    )
+
+
+def marked_encoding(begin: bytes, otherwise: str) -> str:
+    """Return the encoding that the mark at the begin of a file says, if it has one."""
+    return next((name for mark, name in MARKS.items() if begin.startswith(mark)), otherwise)
 
 
 def _files_in(folder: Path) -> Iterator[Path]:
@@ -108,9 +118,7 @@ def _begin(path: Path) -> bytes:
 
 
 def _encoding(path: Path, otherwise: str) -> str:
-    """Return the encoding that a file's mark says, if it has one."""
-    begin = _begin(path)
-    return next((name for mark, name in MARKS.items() if begin.startswith(mark)), otherwise)
+    return marked_encoding(_begin(path), otherwise)
 
 
 def _is_binary(path: Path, encoding: str) -> bool:

@@ -51,6 +51,11 @@ class TokenizerFile:
         text: str = self._tokenizer.decode(list(tokens))
         return text
 
+    def vocabulary(self) -> dict[str, int]:
+        """Return the number of each token."""
+        found: dict[str, int] = self._tokenizer.get_vocab()
+        return found
+
     def to_json(self) -> str:
         """Return the content of the file."""
         text: str = self._tokenizer.to_str()

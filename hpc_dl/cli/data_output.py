@@ -1,0 +1,96 @@
+"""What the commands of ``hpc-dl data`` print: sizes, columns, progress and notes."""
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import click
+from rich.console import Console
+
+from hpc_dl.data.listing import shortened
+from hpc_dl.data.packed.manifest import Column
+from hpc_dl.observe.progress import make_bar
+
+#: Seconds between the lines of progress where there is no terminal.
+_INTERVAL = 30.0
+
+
+def size_text(count: float) -> str:
+    """Format bytes.
+
+    >>> size_text(1_234_567), size_text(999_999), size_text(12)
+    ('1.23 MB', '1 MB', '12 bytes')
+    """
+    for unit in ("bytes", "kB", "MB", "GB"):
+        if count < 999.5:
+            return f"{count:.3g} {unit}"
+        count /= 1000
+    return f"{count:.3g} TB"
+
+
+def counted(count: int, noun: str) -> str:
+    """Return ``1 shard`` or ``2,000 shards``."""
+    return f"{count:,} {noun}{'' if count == 1 else 'es' if noun.endswith('s') else 's'}"
+
+
+def printable(text: str) -> str:
+    """Escape what a terminal would not show as it is."""
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+
+
+def column_text(column: Column) -> str:
+    """Describe a column in a line."""
+    text = f"{column.name} ({column.type}{', a label' if column.label else ''})"
+    if column.classes:
+        text += f": {counted(len(column.classes), 'class')}: {shortened(column.classes)}"
+    return printable(text)
+
+
+@contextmanager
+def progress() -> Iterator[Callable[[str, int, int], None]]:
+    """Yield a function that takes a stage, what is done of it, and all of it.
+
+    It draws a bar on a terminal, and else prints a line now and then.
+    """
+    bar, last = make_bar(Console(stderr=True)), time.monotonic()
+    bar.live.transient = True
+    task = bar.add_task("", metrics="")
+
+    def show(stage: str, done: int, total: int) -> None:
+        nonlocal last
+        sizes = f"{size_text(done)} of {size_text(total)}"
+        if not bar.disable:
+            if bar.tasks[0].description != stage:
+                bar.reset(task)
+            bar.update(task, description=stage, completed=done, total=total, metrics=sizes)
+            (bar.start if done < total else bar.stop)()
+        elif time.monotonic() - last > _INTERVAL:
+            last = time.monotonic()
+            click.echo(f"{stage}: {sizes}", err=True)
+
+    try:
+        yield show
+    finally:
+        if not bar.disable:
+            bar.stop()
+
+
+class _Echo(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        kind = "Warning: " if record.levelno >= logging.WARNING else ""
+        click.echo(kind + printable(record.getMessage()), err=True)
+
+
+@contextmanager
+def notes() -> Iterator[None]:
+    """Print what the package logs."""
+    log, handler = logging.getLogger("hpc_dl"), _Echo()
+    level = log.level
+    log.addHandler(handler)
+    log.setLevel(logging.INFO)
+    try:
+        yield
+    finally:
+        log.setLevel(level)
+        log.removeHandler(handler)

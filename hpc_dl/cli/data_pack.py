@@ -1,0 +1,136 @@
+"""``hpc-dl data pack``."""
+
+import time
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import click
+
+from hpc_dl.cli.data_output import column_text, counted, notes, progress, size_text
+from hpc_dl.cli.quantities import parse_size
+from hpc_dl.data.packed.manifest import MANIFEST
+from hpc_dl.data.packing.options import FORMATS, Options
+from hpc_dl.data.packing.pack import Plan, pack
+from hpc_dl.data.packing.workers import Workers
+from hpc_dl.data.texts import read_text
+from hpc_dl.errors import OptionError
+from hpc_dl.launch.slurm.jobs import duration
+from hpc_dl.resources import cores
+
+#: Workers unless more are asked for: others work on a login node, too.
+_MOST_WORKERS = 16
+_PATH, _POSITIVE = click.Path(path_type=Path), click.IntRange(min=1)
+
+
+@click.command("pack")
+@click.argument("source", type=_PATH)
+@click.argument("out", type=_PATH)
+@click.option("--format", type=click.Choice(list(FORMATS)), help="Default: by the files' names.")
+@click.option(
+    "--label",
+    metavar="NAME[:TYPE]",
+    multiple=True,
+    help="A column that is a label; may be repeated. Types: class, integer, float, mask, array, "
+    "image, text, tokens, json, bytes.",
+)
+@click.option(
+    "--column", metavar="NAME[:TYPE]", multiple=True, help="Keep only these and each --label."
+)
+@click.option("--class-names", type=_PATH, metavar="FILE", help="A name on each line, from 0 on.")
+@click.option("--masks", type=_PATH, metavar="DIR", help="Masks with the paths of their images.")
+@click.option("--split", metavar="NAME", help="Put all files into this split.")
+@click.option("--resize", type=_POSITIVE, metavar="PIXELS", help="Shrink the shorter side to it.")
+@click.option(
+    "--quality",
+    type=click.IntRange(1, 100),
+    default=Options.quality,
+    show_default=True,
+    help="Of resized JPEG files.",
+)
+@click.option(
+    "--tokenizer", metavar="NAME", help="A model of Hugging Face's hub, a tokenizer.json, or bytes."
+)
+@click.option("--end-token", metavar="TOKEN", help="Follows each text. Default: the tokenizer's.")
+@click.option(
+    "--length", type=_POSITIVE, default=Options.length, show_default=True, help="Tokens a sample."
+)
+@click.option("--encoding", default=Options.encoding, help="Of texts that are not in UTF-8.")
+@click.option(
+    "--shard-size", default="100MB", metavar="SIZE", show_default=True, help="On average."
+)
+@click.option("--shuffle/--no-shuffle", default=True, help="Mix the samples, or keep their order.")
+@click.option("--seed", type=click.IntRange(0, 2**63), default=0, help="Of the order.")
+@click.option("--workers", type=_POSITIVE, help=f"Default: the cores, up to {_MOST_WORKERS}.")
+@click.option("--skip-broken", is_flag=True, help="Leave out any number of broken samples.")
+@click.option("--dry-run", is_flag=True, help="Say what would be written, and write nothing.")
+def pack_command(
+    source: Path, out: Path, workers: int | None, skip_broken: bool, dry_run: bool, **chosen: Any
+) -> None:
+    """Pack a data set into shards in the folder OUT; run it again to resume.
+
+    SOURCE is a folder of images or of MNIST's files, or one or many files of WebDataset, Parquet,
+    JSON Lines or text.
+
+    \b
+    Examples:
+      hpc-dl data pack imagenet/ imagenet-packed --resize 256
+      hpc-dl data pack photos/ packed --masks masks/
+      hpc-dl data pack houses.parquet packed --label price:float --label district
+      hpc-dl data pack texts/ packed --tokenizer openai-community/gpt2
+    """
+    chosen["shard_size"] = max(1, round(parse_size(chosen["shard_size"])))
+    chosen["class_names"] = _class_names(chosen["class_names"]) if chosen["class_names"] else ()
+    began, complete = time.monotonic(), (out / MANIFEST).is_file() if out.is_dir() else False
+    with notes(), progress() as show:
+        pool = Workers(workers or min(cores(), _MOST_WORKERS), workers is not None, show)
+        try:
+            manifest = pack(
+                source,
+                out,
+                Options(**chosen),
+                pool,
+                announce=_announce,
+                skip_broken=skip_broken,
+                dry_run=dry_run,
+            )
+        except KeyboardInterrupt:
+            click.echo("\nInterrupted; run the command again to resume.", err=True)
+            click.get_current_context().exit(130)
+    if manifest is not None:
+        splits = ", ".join(f"{name} {manifest.samples(name):,}" for name in manifest.splits)
+        size = size_text(sum(shard.bytes for shard in manifest.shards()))
+        skipped = manifest.details.get("skipped")
+        click.echo(
+            f"{click.format_filename(out)}: {counted(manifest.samples(), 'sample')} ({splits}) in "
+            f"{counted(len(manifest.shards()), 'shard')}, {size}"
+            + (f"; {skipped:,} left out" if skipped else "")
+            + ("" if complete else f"; packed in {duration(max(1, time.monotonic() - began))}")
+        )
+
+
+def _class_names(path: Path) -> tuple[str, ...]:
+    lines = [line.strip() for line in "".join(read_text(path)).split("\n")]
+    names = tuple(line for line in lines if line)
+    twice = [name for name, count in Counter(names).items() if count > 1]
+    if twice or not names:
+        state = f"has {twice[0]!r} twice" if twice else "is empty"
+        raise OptionError(f"--class-names {path} {state}; give a file with a name on each line")
+    return names
+
+
+def _announce(plan: Plan) -> None:
+    expected = plan.estimate
+    click.echo(f"source   {plan.format}, {size_text(plan.source_bytes)}: {', '.join(plan.splits)}")
+    for number, column in enumerate(plan.columns):
+        click.echo(f"{'' if number else 'columns':9}{column_text(column)}")
+    twice = expected.space > expected.bytes
+    click.echo(
+        f"size     about {size_text(expected.bytes)} for {counted(expected.samples, 'sample')}"
+        + (f", and {size_text(expected.space)} while it runs" if twice else "")
+        + f"; {size_text(plan.free)} are free"
+    )
+    seconds = duration(max(1, expected.seconds(plan.workers)))
+    click.echo(f"time     about {seconds} with {counted(plan.workers, 'worker')}")
+    if expected.space > plan.free:
+        click.echo("Warning: the disk will be full before the end; free some space", err=True)

@@ -1,0 +1,176 @@
+"""The columns of a table: which are kept, which are labels, their types and their members."""
+
+import logging
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from hpc_dl.data.listing import shortened
+from hpc_dl.data.packed.manifest import Column, ColumnType
+from hpc_dl.data.packing.options import Options, named_types, unknown_column
+from hpc_dl.data.packing.values import IMAGE_ENDINGS, refuse_pickle
+from hpc_dl.errors import DataError, OptionError
+
+log = logging.getLogger("hpc_dl")
+
+#: Columns that are labels unless some are named.
+LABEL_NAMES = ("label", "labels", "class", "target", "fine_label")
+MASK_NAMES = ("mask", "seg", "segmentation", "annotation")
+MOST_CLASSES = 1 << 20
+#: Type -> the ending of its members. The first column with one of `_BARE` has no name before it.
+_ENDINGS = {"class": "cls", "text": "txt", "array": "npy", "tokens": "npy", "bytes": "bin"}
+_BARE = ("image", "class", "text", "tokens")
+
+
+class Found(NamedTuple):
+    """A column as a table has it."""
+
+    type: ColumnType
+    classes: tuple[str, ...] = ()
+    """If the table names them."""
+    dtype: str | None = None
+    """Of an array."""
+    name: str | None = None
+    """A better one than it has."""
+
+
+class Field(NamedTuple):
+    """A column of a table that is packed."""
+
+    source: str
+    column: Column
+    prefix: str
+    """Of its suffixes."""
+    dtype: str | None
+    by_name: bool = False
+    """Whether its values are the names of classes, not their numbers."""
+
+
+def choose_columns(found: Mapping[str, Found], options: Options) -> dict[str, Column]:
+    """Return the columns to pack by their names in the table, still without suffixes and classes.
+
+    Raises:
+        OptionError: one is named that the table does not have.
+    """
+    labels, others = named_types(options.label), named_types(options.column)
+    aliases = {each.name: name for name, each in found.items() if each.name}
+    for name in (*labels, *others):
+        if name not in found and name not in aliases:
+            raise unknown_column(name, found)
+    labels, others = (
+        {name if name in found else aliases[name]: kind for name, kind in chosen.items()}
+        for chosen in (labels, others)
+    )
+    columns = {}
+    for name, each in found.items():
+        if others and name not in others and name not in labels:
+            continue
+        shown = each.name if each.name and each.name not in found else name
+        usual = LABEL_NAMES + (MASK_NAMES if each.type == "image" else ())
+        label = name in labels if labels else bool(each.classes) or shown.lower() in usual
+        as_label: dict[str, ColumnType] = {"image": "mask", "text": "class", "integer": "class"}
+        kind = as_label.get(each.type, each.type) if label else each.type
+        kind = labels.get(name) or others.get(name) or kind
+        if options.tokenizer is not None and kind == "text" and not label:
+            kind = "tokens"
+        if each.type == "bytes":
+            refuse_pickle(name.replace("_", "."), f"the column {name}")
+        columns[name] = Column(shown, kind, (), label)
+    return columns
+
+
+def make_fields(
+    found: Mapping[str, Found],
+    columns: Mapping[str, Column],
+    values_of: Callable[[str], Collection[Any]],
+    options: Options,
+) -> list[Field]:
+    """Give the columns their suffixes and classes.
+
+    Args:
+        found: the columns of the table.
+        columns: from `choose_columns`.
+        values_of: returns the different values in a column of classes.
+        options: with the names of classes, if they are given.
+
+    Raises:
+        DataError: the values of a column are no classes.
+        OptionError: class names are given, and no column has classes.
+    """
+    fields, taken, given = [], Counter[str](), options.class_names
+    for name, column in columns.items():
+        kind, classes, by_name = column.type, tuple[str, ...](), False
+        if kind == "class":
+            classes, by_name = _classes(name, values_of(name), given or found[name].classes)
+            given = ()
+        stem = re.sub(r"[^a-z0-9_]+", "_", column.name.lower()).strip("_")[:24] or "column"
+        taken[stem + "."] += 1
+        taken[kind] += 1
+        prefix = f"{stem}." if taken[stem + "."] == 1 else f"{stem}-{taken[stem + '.']}."
+        prefix = "" if kind in _BARE and taken[kind] == 1 else prefix
+        endings = IMAGE_ENDINGS if kind in ("image", "mask") else [_ENDINGS.get(kind, "json")]
+        suffixes = tuple(prefix + ending for ending in endings)
+        made = Column(column.name, kind, suffixes, column.label, classes)
+        fields.append(Field(name, made, prefix, found[name].dtype, by_name))
+    if given:
+        raise OptionError("--class-names needs a column of classes; name one: --label NAME:class")
+    return fields
+
+
+def text_column(columns: Mapping[str, Column], options: Options) -> str | None:
+    """Return the column whose texts are joined and cut into samples; None: each row is a sample.
+
+    Raises:
+        OptionError: there is a tokenizer, and no column of texts or several.
+    """
+    texts = [name for name, column in columns.items() if column.type == "tokens"]
+    if options.tokenizer is None:
+        return None
+    if not texts:
+        raise OptionError(
+            f"--tokenizer needs a column of texts, and none of {shortened(list(columns))} is one; "
+            "name it: --column NAME:text"
+        )
+    if len(options.column) > 1 or any(
+        column.label or column.type == "image" for column in columns.values()
+    ):
+        if options.length != Options.length:
+            raise OptionError(
+                "--length is for texts that are joined, and here each row stays a sample, as it "
+                f"has labels or images; leave it out, or pack the texts alone: --column {texts[0]}"
+            )
+        return None
+    if len(texts) > 1 and "text" not in texts:
+        raise OptionError(f"{shortened(texts)} all hold texts; name the one to pack with --column")
+    chosen = "text" if "text" in texts else texts[0]
+    if others := [name for name in columns if name != chosen]:
+        log.info("the column %s is tokenized; left out: %s", chosen, shortened(others))
+    return chosen
+
+
+def _classes(
+    name: str, values: Collection[Any], given: Sequence[str]
+) -> tuple[tuple[str, ...], bool]:
+    """Return the names of the classes, if there are any, and whether the values are these names."""
+    values = [value for value in values if value is not None]
+    if len(values) > MOST_CLASSES:
+        raise DataError(
+            f"the column {name} has more than {MOST_CLASSES} values, too many for classes; give "
+            f"its type: --label {name}:text or --label {name}:integer"
+        )
+    if all(isinstance(value, int | float) for value in values):
+        wrong = [v for v in values if not (-1 <= v < MOST_CLASSES and v == int(v)) and v == v]
+        if wrong:
+            raise DataError(
+                f"the column {name} has the value {min(wrong)}, which is no number of a class; "
+                f"give its type: --label {name}:integer or --label {name}:float"
+            )
+        return tuple(given), False
+    names = sorted({str(value) for value in values})
+    if given and (unknown := sorted(set(names) - set(given))):
+        raise DataError(
+            f"the column {name} has classes that are not among the class names: "
+            f"{shortened(unknown)}; add them"
+        )
+    return tuple(given or names), True

@@ -1,0 +1,183 @@
+"""The folder that is written: who may write it, and what an earlier try has finished.
+
+Until the manifest is written, a hidden folder in it holds a lock, the arguments of the pack, and a
+receipt for each file that is complete. A receipt says what the file was made from, so a later try
+keeps exactly those files that it would make again.
+"""
+
+import errno
+import fcntl
+import json
+import logging
+import os
+import re
+import shutil
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from hpc_dl.data.listing import shortened
+from hpc_dl.data.packed.manifest import MANIFEST, UNFINISHED, Manifest, Shard, write_manifest
+from hpc_dl.data.packing.source import file_state
+from hpc_dl.errors import DataError, OptionError
+from hpc_dl.files import replace_file
+
+log = logging.getLogger("hpc_dl")
+
+#: Seconds to wait for the lock: the workers of a pack that was killed end a moment later.
+PATIENCE = 5.0
+_LOCK, _ARGUMENTS, _RECEIPT = "lock", "arguments.json", ".receipt"
+_OURS = re.compile(rf"(.+-\d{{6,}}\.(tar|idx\.npy)|{re.escape(MANIFEST)})(\.part)?")
+
+
+class Receipt(NamedTuple):
+    """What a task has written."""
+
+    made_from: str
+    shard: Shard
+    suffixes: Mapping[str, int]
+    """Those that occur, with the highest number in such a member: a class, perhaps. Else -1."""
+    skipped: int
+    reasons: list[str]
+    """For the first that were skipped."""
+
+
+def check_destination(source: Path, out: Path) -> None:
+    """Check that a pack may begin or go on in a folder.
+
+    Raises:
+        OptionError: it lies in the source, or holds something else.
+    """
+    if source.is_dir() and out.resolve().is_relative_to(source.resolve()):
+        raise OptionError(
+            f"{out} lies in the source {source}, and would become a part of it; give a folder "
+            "outside"
+        )
+    if os.path.lexists(out) and not out.is_dir():
+        raise OptionError(f"{out} exists and is no folder; give a new or an empty folder")
+    names = sorted(set(os.listdir(out)) - {"lost+found"}) if out.exists() else []
+    if names and not {MANIFEST, UNFINISHED} & set(names):
+        raise OptionError(f"{out} is not empty: it has {shortened(names)}; give a new folder")
+
+
+@contextmanager
+def locked(out: Path) -> Iterator[int]:
+    """Make the folder and lock it; yield the lock's descriptor.
+
+    If an error comes before anything is complete, the folder is left as it was found.
+
+    Raises:
+        DataError: another pack writes into it.
+    """
+    state, new = out / UNFINISHED, not out.exists()
+    descriptor = _lock(out)
+    try:
+        yield descriptor
+    except BaseException:
+        with suppress(OSError):
+            if (out / MANIFEST).exists():
+                shutil.rmtree(state)
+            elif not any(state.glob(f"*{_RECEIPT}")):
+                _remove_shards(out, set())
+                shutil.rmtree(state)
+                if new:
+                    out.rmdir()
+        raise
+    finally:
+        os.close(descriptor)
+    # Not before: NFS keeps an open file, and its folder. Another try may be removing it, too.
+    shutil.rmtree(state, ignore_errors=True)
+
+
+def _lock(out: Path) -> int:
+    path, end = out / UNFINISHED / _LOCK, time.monotonic() + PATIENCE
+    while True:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if os.path.samestat(os.fstat(descriptor), os.stat(path)):
+                return descriptor
+        except (BlockingIOError, FileNotFoundError):
+            pass
+        except OSError as error:
+            if error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP):
+                os.close(descriptor)
+                raise
+            log.warning("%s: its file system has no locks; start no second pack into it", out)
+            return descriptor
+        os.close(descriptor)
+        if time.monotonic() > end:
+            raise DataError(f"another pack is writing {out}; wait for it, or give another folder")
+        time.sleep(0.05)
+
+
+def record_arguments(out: Path, arguments: Mapping[str, Any]) -> None:
+    """Note what is being packed.
+
+    Raises:
+        OptionError: an earlier try has packed something else.
+    """
+    state, given = out / UNFINISHED, json.loads(json.dumps(arguments, default=str))
+    earlier = _read_json(state / _ARGUMENTS)
+    if earlier is not None and earlier != given and any(state.glob(f"*{_RECEIPT}")):
+        differing = [
+            f"{name} was {earlier.get(name)!r} and is {value!r}"
+            for name, value in given.items()
+            if earlier.get(name) != value
+        ]
+        raise OptionError(
+            f"{out} holds the begin of another pack: {'; '.join(differing)}. Give the same "
+            "arguments to resume it, or remove the folder"
+        )
+    replace_file(state / _ARGUMENTS, [json.dumps(given).encode()])
+
+
+def write_receipt(out: Path, receipt: Receipt) -> None:
+    """Note that a shard is complete."""
+    stored = {**receipt._asdict(), "shard": asdict(receipt.shard)}
+    name = receipt.shard.path.removesuffix(".tar")
+    replace_file(_receipt_path(out, name), [json.dumps(stored).encode()], durable=False)
+
+
+def read_receipt(out: Path, folder: Path, name: str) -> Receipt | None:
+    """Return the receipt of a shard in ``folder``, if both are there."""
+    stored = _read_json(_receipt_path(out, name))
+    if stored is None:
+        return None
+    shard = Shard(**stored["shard"])
+    sizes = [file_state(folder / path)[0] for path in (shard.path, shard.index)]
+    complete = sizes == [shard.bytes, shard.index_bytes]
+    return Receipt(**{**stored, "shard": shard}) if complete else None
+
+
+def remove_receipt(out: Path, name: str) -> None:
+    """Forget a shard, before it is written again."""
+    _receipt_path(out, name).unlink(missing_ok=True)
+
+
+def finish(out: Path, manifest: Manifest) -> None:
+    """Remove what earlier tries have left, and write the manifest."""
+    _remove_shards(out, {path for s in manifest.shards() for path in (s.path, s.index)})
+    write_manifest(out, manifest)
+
+
+def _remove_shards(out: Path, kept: set[str]) -> None:
+    for name in os.listdir(out):
+        if name not in kept and _OURS.fullmatch(name):
+            os.unlink(out / name)
+
+
+def _receipt_path(out: Path, name: str) -> Path:
+    return out / UNFINISHED / f"{name}{_RECEIPT}"
+
+
+def _read_json(path: Path) -> Any:
+    """Return the content of a file; None if it is missing, or was lost in a power cut."""
+    try:
+        return json.loads(path.read_bytes())
+    except (FileNotFoundError, ValueError):
+        return None

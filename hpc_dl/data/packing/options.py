@@ -1,0 +1,103 @@
+"""What can be chosen when a data set is packed."""
+
+import codecs
+from collections.abc import Iterable
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import cast, get_args
+
+from hpc_dl.data.packed.manifest import ColumnType
+from hpc_dl.errors import OptionError
+
+#: The options that each kind of source takes, besides those that all take.
+_TABLE = {"label", "column", "class_names", "resize", "quality", "tokenizer", "end_token", "length"}
+FORMATS = {
+    "images": {"masks", "resize", "quality"},
+    "mnist": {"class_names", "resize"},
+    "webdataset": {"label", "column", "class_names", "resize", "quality", "split"},
+    "parquet": _TABLE | {"split"},
+    "jsonl": _TABLE | {"split", "encoding"},
+    "text": {"tokenizer", "end_token", "length", "split", "encoding"},
+}
+_FOR_ALL = {"format", "shard_size", "seed", "shuffle"}
+
+
+@dataclass(frozen=True)
+class Options:
+    """The options of ``hpc-dl data pack`` that decide what is written; its help explains them."""
+
+    format: str | None = None
+    label: tuple[str, ...] = ()
+    column: tuple[str, ...] = ()
+    class_names: tuple[str, ...] = ()
+    masks: Path | None = None
+    split: str | None = None
+    resize: int | None = None
+    quality: int = 90
+    tokenizer: str | None = None
+    end_token: str | None = None
+    length: int = 1024
+    encoding: str = "utf-8"
+    shard_size: int = 100_000_000
+    seed: int = 0
+    shuffle: bool = True
+
+    def check(self, format: str) -> None:
+        """Check that all that was chosen has an effect on a source of this format.
+
+        Raises:
+            OptionError: it has not, or a value is not allowed.
+        """
+        if format not in FORMATS:
+            raise OptionError.unknown("format", format, FORMATS)
+        given = {each.name for each in fields(self) if getattr(self, each.name) != each.default}
+        for name in sorted(given - _FOR_ALL - FORMATS[format]):
+            others = ", ".join(kind for kind, names in FORMATS.items() if name in names)
+            raise OptionError(
+                f"{flag(name)} is for the formats {others}, and the source is taken for {format}; "
+                "leave it out, or give --format"
+            )
+        needs = {"quality": "resize", "length": "tokenizer", "end_token": "tokenizer"}
+        for name, needed in needs.items():
+            if name in given and needed not in given:
+                raise OptionError(f"{flag(name)} has no effect without {flag(needed)}; give both")
+        if self.split is not None and not self.split.replace("-", "").replace("_", "").isalnum():
+            raise OptionError(f"--split {self.split!r}: give a name of letters, digits, - and _")
+        try:
+            codecs.lookup(self.encoding)
+            "".encode(self.encoding)
+        except LookupError:
+            raise OptionError(
+                f"--encoding {self.encoding!r} is unknown; give one such as utf-8 or cp1252"
+            ) from None
+
+    @property
+    def part_bytes(self) -> int:
+        """Bytes of a file that a worker reads as one task."""
+        return max(1, self.shard_size // 4)
+
+
+def flag(name: str) -> str:
+    """Return a field of `Options` as it is typed."""
+    return "--" + name.replace("_", "-")
+
+
+def named_types(given: Iterable[str]) -> dict[str, ColumnType | None]:
+    """Parse ``NAME`` or ``NAME:TYPE``; a name may have a colon, too."""
+    found: dict[str, ColumnType | None] = {}
+    for text in given:
+        name, _, kind = text.rpartition(":")
+        if name and kind in get_args(ColumnType):
+            found[name] = cast(ColumnType, kind)
+        else:
+            found[text] = None
+    return found
+
+
+def unknown_column(name: str, known: Iterable[str]) -> OptionError:
+    """Return the error for a ``NAME`` or ``NAME:TYPE`` that is no column."""
+    known = list(known)
+    column, _, kind = name.rpartition(":")
+    if column in known:
+        return OptionError.unknown("type", kind, get_args(ColumnType))
+    return OptionError.unknown("column", name, known)

@@ -1,0 +1,167 @@
+"""Turn the rows of a table into samples."""
+
+import base64
+import json
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpc_dl.data.packed.manifest import Column
+from hpc_dl.data.packed.tar import Sample
+from hpc_dl.data.packing.columns import Field
+from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.source import Item, Part, Skipped, Source
+from hpc_dl.data.packing.text import TOKENS, NamedTokenizer, Piece, windows
+from hpc_dl.data.packing.values import BrokenSampleError, encode_array, prepare_image, read_file
+from hpc_dl.errors import DataError
+
+
+class Row(NamedTuple):
+    """A row of a table."""
+
+    path: str
+    number: int
+    """Of its line or row in the file, from 1."""
+    values: Mapping[str, Any] | Skipped
+    done: int
+    """See `Item`."""
+
+    @property
+    def key(self) -> str:
+        """The key of its sample."""
+        return f"{os.path.basename(self.path).partition('.')[0]}-{self.number}"
+
+
+@dataclass(frozen=True)
+class Rows:
+    """How the rows of a table become samples."""
+
+    fields: Sequence[Field]
+    options: Options
+    tokenizer: NamedTokenizer | None
+    joined: str | None
+    """The column whose texts are joined and cut into samples; None: each row is a sample."""
+
+    def source(self, parts: Sequence[Part]) -> Source:
+        """Return the source that some parts of the table make."""
+        details = self.tokenizer.details(self.options) if self.tokenizer else {}
+        if self.joined is not None:
+            return Source([TOKENS], parts, details={**details, "length": self.options.length})
+        return Source([field.column for field in self.fields], parts, details=details)
+
+    def samples(self, rows: Iterable[Row]) -> Iterator[Item]:
+        """Yield the samples of some rows."""
+        if self.tokenizer is not None and self.joined is not None:
+            skipped: list[Item] = []
+            yield from windows(self._texts(rows, skipped), self.tokenizer, self.options.length)
+            yield from skipped
+            return
+        for row in rows:
+            try:
+                found = row.values if isinstance(row.values, Skipped) else self._sample(row)
+            except BrokenSampleError as error:
+                found = Skipped(str(error))
+            yield found, row.done
+
+    def _texts(self, rows: Iterable[Row], skipped: list[Item]) -> Iterator[Piece]:
+        for row in rows:
+            if isinstance(row.values, Skipped):
+                skipped.append((row.values, row.done))
+            elif text := row.values.get(str(self.joined)):
+                yield Piece(_text(text), True, row.key, row.done)
+
+    def _sample(self, row: Row) -> Sample:
+        assert not isinstance(row.values, Skipped)
+        members = {}
+        for field in self.fields:
+            value = row.values.get(field.source)
+            if value is None or (field.column.type == "class" and value != value):
+                continue
+            where = f"{row.path}, row {row.number}, column {field.source}"
+            if field.column.type in ("image", "mask"):
+                mask = field.column.type == "mask"
+                content, where = _image_file(value, row.path, where)
+                ending, content, _ = prepare_image(content, where, self.options, mask)
+                members[field.prefix + ending] = content
+                continue
+            try:
+                members[field.column.suffixes[0]] = self._encode(field, value)
+            except (ValueError, TypeError, KeyError, OverflowError) as error:
+                raise DataError(
+                    f"{where}: {repr(value)[:60]} does not fit the type {field.column.type} "
+                    f"({error}); correct it, or give another type, such as {field.source}:json"
+                ) from error
+        if not members:
+            raise BrokenSampleError(f"{row.path}, row {row.number}: has no value in any column")
+        return Sample(row.key, members)
+
+    @cached_property
+    def _numbers(self) -> dict[str, dict[str, int]]:
+        """The number of each class, by column and name."""
+        return {f.source: _by_name(f.column) for f in self.fields if f.by_name}
+
+    def _encode(self, field: Field, value: Any) -> bytes:
+        match field.column.type:
+            case "class" if field.by_name:
+                return b"%d" % self._numbers[field.source][str(value)]
+            case "class" | "integer":
+                if isinstance(value, float) and not value.is_integer():
+                    raise ValueError("it is no whole number")
+                return b"%d" % int(value)
+            case "float":
+                return json.dumps(float(value)).encode()
+            case "text":
+                return _text(value).encode()
+            case "tokens" if self.tokenizer is not None and isinstance(value, str):
+                return encode_array(self.tokenizer.encode(_text(value)))
+            case "array" | "tokens":
+                array = np.asarray(value, field.dtype)
+                if array.dtype.kind not in "biuf":
+                    raise ValueError("it is no array of numbers")
+                return encode_array(array)
+            case "bytes":
+                content = value["bytes"] if isinstance(value, dict) else value
+                return content if isinstance(content, bytes) else _text(content).encode()
+        return _whole(json.dumps(value, ensure_ascii=False, default=_plain)).encode()
+
+
+def _by_name(column: Column) -> dict[str, int]:
+    return {name: number for number, name in enumerate(column.classes)}
+
+
+def image_path(value: str, table: str) -> str:
+    """Return the path of a file that a table names, as Windows may have written it."""
+    path = os.path.join(os.path.dirname(table), value)
+    return path.replace("\\", "/") if "\\" in value and not os.path.exists(path) else path
+
+
+def _image_file(value: Any, table: str, where: str) -> tuple[bytes, str]:
+    """Return the content of an image in a table, or of the file that it names; and its name."""
+    if isinstance(value, dict):  # as Hugging Face stores it
+        value = value.get("bytes") or value.get("path")
+    if isinstance(value, str):
+        path = image_path(value, table)
+        return read_file(path), path
+    if not isinstance(value, bytes):
+        raise BrokenSampleError(f"{where}: is neither an image nor the path of one")
+    return value, where
+
+
+def _text(value: Any) -> str:
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
+    return _whole(value if isinstance(value, str) else json.dumps(value, default=_plain))
+
+
+def _whole(text: str) -> str:
+    """Replace halves of surrogate pairs, which JSON allows and UTF-8 does not, by U+FFFD."""
+    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+
+
+def _plain(value: Any) -> str:
+    """Return what JSON has no type for: bytes in Base64, dates and decimals as text."""
+    return base64.b64encode(value).decode() if isinstance(value, bytes) else str(value)

@@ -1,0 +1,115 @@
+"""What the readers of all formats return: a source, in parts that workers read independently."""
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import ceil
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import numpy as np
+import xxhash
+from numpy.typing import NDArray
+
+from hpc_dl.data.packed.manifest import Column
+from hpc_dl.data.packed.tar import Sample
+from hpc_dl.data.packing.options import Options
+from hpc_dl.data.shard import permutation
+
+T = TypeVar("T")
+#: Size and time of the last change; a file that is missing has (0, 0).
+FileState = tuple[int, int]
+
+
+class Skipped(NamedTuple):
+    """A sample that is left out."""
+
+    reason: str
+    """Names the file."""
+
+
+#: A sample, and the bytes of its part that have been read with it and before it.
+Item = tuple[Sample | Skipped, int]
+
+
+class Reader(Protocol):
+    """Reads a part of a source. It is pickled for a worker, and its ``repr`` identifies it."""
+
+    def __call__(self) -> Iterator[Item]:
+        """Yield the samples, the same ones each time."""
+
+
+class Part(NamedTuple):
+    """A task of a worker, and the unit in which a pack is resumed."""
+
+    split: str
+    read: Reader
+    bytes: int
+    files: Sequence[str]
+    """All that it reads."""
+    state: str
+    """`digest_of` the states of these files when the pack began."""
+
+
+@dataclass(frozen=True)
+class Source:
+    """A data set that is to be packed."""
+
+    columns: Sequence[Column]
+    """With all suffixes that may occur."""
+    parts: Sequence[Part]
+    parts_are_shards: bool = False
+    """Whether the samples are in their final order already, as where any of them can be read."""
+    details: Mapping[str, Any] = field(default_factory=dict)
+    column_of: Callable[[str], Column] | None = None
+    """For sources whose columns show only when they are read: the column of a suffix."""
+
+
+def file_state(path: str | os.PathLike[str]) -> FileState:
+    """Return what tells whether a file has changed."""
+    try:
+        state = os.stat(path)
+    except (OSError, ValueError):  # reading it reports the cause
+        return 0, 0
+    return state.st_size, state.st_mtime_ns
+
+
+def digest_of(value: object) -> str:
+    """Return a checksum of a value's ``repr``."""
+    return str(xxhash.xxh3_128_hexdigest(repr(value).encode(errors="backslashreplace")))
+
+
+def state_of(files: Iterable[str]) -> str:
+    """Return the state that a `Part` with these files has now."""
+    return digest_of([file_state(file) for file in files])
+
+
+def make_part(split: str, read: Reader, size: int, files: Iterable[str]) -> Part:
+    """Return a part with the present state of its files."""
+    names = list(dict.fromkeys(files))
+    return Part(split, read, size, names, state_of(names))
+
+
+def deal(samples: int, size: float, options: Options) -> list[NDArray[np.int64]]:
+    """Return the numbers of the samples of each shard: equally many, and shuffled if so chosen.
+
+    Args:
+        samples: how many a split has.
+        size: their bytes in shards.
+        options: with the size of a shard, and the seed.
+    """
+    order = permutation(samples, options.seed) if options.shuffle else np.arange(samples)
+    shards = min(samples, max(1, ceil(size / options.shard_size)))
+    return np.array_split(order, shards) if samples else []
+
+
+def grouped(pieces: Iterable[T], size: Callable[[T], int], most: int) -> Iterator[list[T]]:
+    """Yield adjacent pieces, as many as make ``most`` bytes."""
+    group, total = list[T](), 0
+    for piece in pieces:
+        group.append(piece)
+        total += size(piece)
+        if total >= most:
+            yield group
+            group, total = [], 0
+    if group:
+        yield group

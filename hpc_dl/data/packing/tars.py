@@ -1,0 +1,246 @@
+"""WebDataset tars: adjacent members whose paths are equal up to the first dot make a sample."""
+
+import os
+import tarfile
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from hpc_dl.data.packed.manifest import Column, ColumnType, is_packed, read_manifest
+from hpc_dl.data.packed.tar import Sample
+from hpc_dl.data.packing.columns import LABEL_NAMES, MASK_NAMES, MOST_CLASSES
+from hpc_dl.data.packing.formats import by_split, find_files
+from hpc_dl.data.packing.options import Options, named_types, unknown_column
+from hpc_dl.data.packing.source import Item, Skipped, Source, file_state, make_part
+from hpc_dl.data.packing.streams import open_stream
+from hpc_dl.data.packing.values import (
+    IMAGE_ENDINGS,
+    BrokenSampleError,
+    prepare_image,
+    refuse_pickle,
+)
+from hpc_dl.errors import DataError, OptionError
+
+#: Endings -> the type that WebDataset decodes them as.
+_TYPES: dict[str, ColumnType] = {
+    **dict.fromkeys(IMAGE_ENDINGS, "image"),
+    **dict.fromkeys(("cls", "cls2", "class"), "class"),
+    **dict.fromkeys(("index", "inx", "id", "count"), "integer"),
+    **dict.fromkeys(("txt", "text", "transcript"), "text"),
+    **dict.fromkeys(("json", "jsn"), "json"),
+    "npy": "array",
+}
+#: Suffixes -> the usual name of their column.
+_NAMES = {**dict.fromkeys(IMAGE_ENDINGS, "image"), "cls": "label", "txt": "text"}
+#: So many samples show the columns before all are read.
+_LOOKED_AT = 100
+
+
+@dataclass(frozen=True)
+class Suffixes:
+    """Tells the column of each suffix."""
+
+    options: Options
+    known: tuple[Column, ...] = ()
+    """Those of a source that is packed already."""
+    apart: bool = False
+    """Whether samples have both ``jpg`` and ``png``, which are then two columns."""
+    _found: dict[str, Column | None] = field(default_factory=dict, repr=False, compare=False)
+
+    @cached_property
+    def _chosen(self) -> tuple[Mapping[str, ColumnType | None], Mapping[str, ColumnType | None]]:
+        return named_types(self.options.label), named_types(self.options.column)
+
+    def __call__(self, suffix: str) -> Column:
+        """Return the column of a suffix."""
+        column = next((each for each in self.known if suffix in each.suffixes), None)
+        column = self._guess(suffix) if column is None else column
+        labels, others = self._chosen
+        names = (column.name, suffix)
+        kind = next((t for n, t in (*labels.items(), *others.items()) if n in names and t), None)
+        label = any(name in labels for name in names) if labels else column.label
+        kind = kind or ("mask" if label and column.type == "image" else column.type)
+        classes = (self.options.class_names or column.classes) if kind == "class" else ()
+        return Column(column.name, kind, (suffix,), label, classes)
+
+    def kept(self, suffix: str) -> Column | None:
+        """Return the column of a suffix, unless it is left out."""
+        if suffix not in self._found:
+            column, (labels, others) = self(suffix), self._chosen
+            chosen = not others or {column.name, suffix} & {*labels, *others}
+            self._found[suffix] = column if chosen else None
+        return self._found[suffix]
+
+    def _guess(self, suffix: str) -> Column:
+        name, _, ending = suffix.rpartition(".")
+        kind = _TYPES.get(ending, "bytes")
+        if kind == "image" and self.apart:
+            name = name or suffix
+        name = (name or _NAMES.get(suffix, suffix)) if kind != "bytes" else suffix
+        label = kind == "class" or name in LABEL_NAMES or (kind == "image" and name in MASK_NAMES)
+        return Column(name, kind, (suffix,), label)
+
+
+@dataclass(frozen=True)
+class TarReader:
+    """Reads one tar file."""
+
+    path: str
+    suffixes: Suffixes
+
+    def __call__(self) -> Iterator[Item]:
+        """Yield the samples."""
+        seen: dict[str, tuple[str, ...]] = {}
+        for (key, members), done in _groups(self.path):
+            if key in seen and self._names(members).isdisjoint(self._names(seen[key])):
+                raise DataError(
+                    f"{self.path}: the members of the sample {key} do not follow one another; "
+                    "make the file again with `tar --sort=name`"
+                )
+            seen[key] = tuple(members)
+            try:
+                yield Sample(key, self._convert(key, members)), done
+            except BrokenSampleError as error:
+                yield Skipped(str(error)), done
+
+    def _names(self, suffixes: Iterable[str]) -> set[str]:
+        return {self.suffixes(suffix).name for suffix in suffixes}
+
+    def _convert(self, key: str, members: Mapping[str, bytes]) -> dict[str, bytes]:
+        converted, taken = {}, dict[tuple[str, str], str]()
+        for suffix, content in members.items():
+            if not suffix or (column := self.suffixes.kept(suffix)) is None:
+                continue
+            where = f"{self.path}: {key}.{suffix}"
+            refuse_pickle(suffix, where, content)
+            if (other := taken.setdefault((column.name, column.type), suffix)) != suffix:
+                raise DataError(
+                    f"{where} and {key}.{other} both belong to the column {column.name}; choose "
+                    "members by their suffixes with --column and --label"
+                )
+            if column.type in ("image", "mask"):
+                options = self.suffixes.options
+                # The suffix stays, as it tells the column; decoders go by the content.
+                content = prepare_image(content, where, options, column.type == "mask")[1]
+            elif column.type == "class":
+                content = _class_number(content, where, suffix)
+            converted[suffix] = content
+        if not converted:
+            raise BrokenSampleError(f"{self.path}: {key} has no member of any column")
+        return converted
+
+
+def _class_number(content: bytes, where: str, suffix: str) -> bytes:
+    with suppress(ValueError):
+        if -1 <= (number := int(content.decode("utf-8-sig"))) < MOST_CLASSES:
+            return b"%d" % number
+    raise DataError(
+        f"{where} holds {content[:40]!r}, which is no number of a class; give its type, such as "
+        f"--label {suffix}:text or --label {suffix}:integer"
+    )
+
+
+def _groups(path: str) -> Iterator[tuple[Sample, int]]:
+    """Yield the samples of a tar file as they are, each with the bytes that have been read."""
+    key, members, done = "", dict[str, bytes](), 0
+    for name, content, position in _members(path):
+        folder, slash, file = name.removeprefix("./").rpartition("/")
+        top = name.removeprefix("./").partition("/")[0]
+        if file.startswith(".") or top == "__MACOSX" or top[:2] == top[-2:] == "__":
+            continue
+        stem, _, suffix = file.partition(".")
+        if members and (folder + slash + stem != key or suffix.lower() in members):
+            yield Sample(key, members), done
+            members = {}
+        key, done = folder + slash + stem, position
+        members[suffix.lower()] = content
+    if members:
+        yield Sample(key, members), done
+
+
+def _members(path: str) -> Iterator[tuple[str, bytes, int]]:
+    with open_stream(path) as (stream, position):
+        try:
+            with tarfile.open(None, "r:", stream, tarinfo=_Header, ignore_zeros=True) as archive:
+                while (member := archive.next()) is not None:
+                    archive.members.clear()  # type: ignore[attr-defined]
+                    if member.islnk() or member.issym():
+                        raise DataError(
+                            f"{path}: {member.name} is a link; make the file again with `tar "
+                            "--dereference --hard-dereference`"
+                        )
+                    if member.isfile() and (file := archive.extractfile(member)) is not None:
+                        yield member.name, file.read(), position()
+        except (tarfile.TarError, _DamagedError) as error:
+            raise DataError(
+                f"{path} is cut off, damaged or no tar file ({error}, at byte {position()}); copy "
+                "or download it again"
+            ) from error
+
+
+class _DamagedError(Exception):
+    """What ``tarfile`` would take for the end of a file."""
+
+
+class _Header(tarfile.TarInfo):
+    """Reads headers, and knows the end of a file only by its blocks of zeros."""
+
+    @classmethod
+    def fromtarfile(cls, archive: Any) -> Any:
+        try:
+            header = super().fromtarfile(archive)
+        except tarfile.HeaderError as error:
+            kind = type(error).__name__
+            archive.ended = kind == "EOFHeaderError" or (
+                kind != "InvalidHeaderError" and getattr(archive, "ended", False)
+            )
+            if archive.ended:
+                raise
+            raise _DamagedError(str(error).replace("empty header", "it has no end")) from error
+        archive.ended = False
+        return header
+
+
+def open_tars(source: Path, options: Options) -> Source:
+    """Find the tar files of all splits, and the columns of their first samples.
+
+    Raises:
+        DataError: there are none, or the first is damaged.
+        OptionError: a column is named that the first samples do not have.
+    """
+    suffixes, details = Suffixes(options), {}
+    if source.is_dir() and is_packed(source):
+        manifest = read_manifest(source)
+        suffixes = Suffixes(options, manifest.columns)
+        details = {k: v for k, v in manifest.details.items() if k in ("tokenizer", "length")}
+        splits: dict[str, list[str]] = {}
+        for name, shards in manifest.splits.items():
+            splits.setdefault(options.split or name, []).extend(
+                os.path.join(source, shard.path) for shard in shards
+            )
+    else:
+        splits = by_split(source, find_files(source, "webdataset"), options.split)
+    first = []
+    for files in splits.values():
+        with closing(_groups(files[0])) as groups:  # type: ignore[type-var]
+            first += [sample.members for sample, _ in islice(groups, _LOOKED_AT)]
+    apart = any(sum(suffix in IMAGE_ENDINGS for suffix in members) > 1 for members in first)
+    suffixes = replace(suffixes, apart=apart, _found={})
+    seen = [suffix for suffix in dict.fromkeys(s for members in first for s in members) if suffix]
+    names = {*seen, *(suffixes(suffix).name for suffix in seen)}
+    for name in named_types([*options.label, *options.column]):
+        if name not in names:
+            raise unknown_column(name, names)
+    columns = [column for suffix in seen if (column := suffixes.kept(suffix))]
+    if options.class_names and not any(column.type == "class" for column in columns):
+        raise OptionError("--class-names needs a column of classes; name one: --label NAME:class")
+    parts = [
+        make_part(split, TarReader(file, suffixes), file_state(file)[0], [file])
+        for split, files in splits.items()
+        for file in files
+    ]
+    return Source(columns, parts, details=details, column_of=suffixes)

@@ -1,0 +1,117 @@
+"""What workers do: write a part of a source as a shard, and mix such shards into the final ones."""
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpc_dl.data.packed.index import ShardFile, read_index
+from hpc_dl.data.packed.manifest import UNFINISHED, Shard
+from hpc_dl.data.packed.tar import Sample
+from hpc_dl.data.packed.writing import write_shard
+from hpc_dl.data.packing.destination import Receipt, remove_receipt, write_receipt
+from hpc_dl.data.packing.source import Part, Skipped, state_of
+from hpc_dl.data.packing.workers import Report
+from hpc_dl.errors import DataError
+
+#: For so many samples that are left out, the reasons are kept.
+REASONS = 100
+
+
+class Conversion(NamedTuple):
+    """A part, and where it is written."""
+
+    out: Path
+    folder: Path
+    name: str
+    made_from: str
+    part: Part
+
+
+def convert(task: Conversion, report: Report) -> Receipt:
+    """Write the samples of a part as a shard.
+
+    Raises:
+        DataError: the part cannot be read, or has changed since the pack began.
+    """
+    suffixes, reasons, skipped = dict[str, int](), list[str](), 0
+
+    def samples() -> Iterator[Sample]:
+        nonlocal skipped
+        for sample, done in task.part.read():
+            report(done)
+            if isinstance(sample, Skipped):
+                skipped += 1
+                reasons.extend([sample.reason][: REASONS - len(reasons)])
+                continue
+            for suffix, content in sample.members.items():
+                number = int(content) if len(content) < 20 and content.isdigit() else -1
+                suffixes[suffix] = max(number, suffixes.get(suffix, -1))
+            yield sample
+
+    remove_receipt(task.out, task.name)
+    shard = write_shard(task.folder, task.name, samples())
+    if state_of(task.part.files) != task.part.state:
+        raise DataError(
+            f"the source has changed while it was packed ({task.part.files[0]}"
+            f"{' or a file that is read with it' if task.part.files[1:] else ''}); run the command "
+            "again when nothing writes to it"
+        )
+    receipt = Receipt(task.made_from, shard, suffixes, skipped, reasons)
+    write_receipt(task.out, receipt)
+    return receipt
+
+
+class Places:
+    """Where the samples of a split lie after their conversion: 16 bytes for each."""
+
+    def __init__(self, out: Path, shards: Sequence[Shard]):
+        """Read the indexes of the converted parts."""
+        self._shards = shards
+        self._firsts = np.cumsum([0, *(shard.samples for shard in shards)])
+        self._spans = np.empty((self._firsts[-1], 2), np.uint64)
+        for first, shard in zip(self._firsts, shards, strict=False):
+            offsets = read_index(out / UNFINISHED, shard)
+            self._spans[first : first + shard.samples] = np.stack([offsets[:-1], offsets[1:]], 1)
+
+    def bytes(self, numbers: NDArray[np.int64]) -> int:
+        """Return the size of some samples."""
+        return int(np.diff(self._spans[numbers]).sum())
+
+    def find(self, numbers: NDArray[np.int64]) -> list[tuple[Shard, NDArray[np.int64]]]:
+        """Return for each shard that has some of these samples: their places, begins and ends."""
+        places = np.argsort(numbers)
+        rows = np.column_stack([places, self._spans[numbers[places]].astype(np.int64)])
+        owners = np.searchsorted(self._firsts, numbers[places], "right") - 1
+        used, begins = np.unique(owners, return_index=True)
+        pieces = zip(used, np.split(rows, begins[1:]), strict=True)
+        return [(self._shards[owner], own) for owner, own in pieces]
+
+
+class Mixture(NamedTuple):
+    """A final shard, and where its samples lie."""
+
+    out: Path
+    name: str
+    made_from: str
+    pieces: Sequence[tuple[Shard, NDArray[np.int64]]]
+
+
+def mix(task: Mixture, report: Report) -> Receipt:
+    """Collect the samples of a shard, each file from its begin to its end, and write them."""
+    found, done = dict[int, Sample](), 0
+    for shard, rows in task.pieces:
+        # An index with only the wanted samples, and the gaps between them.
+        offsets = rows[:, 1:].ravel().astype(np.uint64)
+        with ShardFile(task.out / UNFINISHED, shard, offsets) as file:
+            for number, (place, begin, end) in enumerate(rows.tolist()):
+                found[place] = file.read(2 * number)
+                done += end - begin
+                report(done)
+    remove_receipt(task.out, task.name)
+    samples = (found.pop(place) for place in range(len(found)))
+    receipt = Receipt(task.made_from, write_shard(task.out, task.name, samples), {}, 0, [])
+    write_receipt(task.out, receipt)
+    return receipt
