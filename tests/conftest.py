@@ -1,7 +1,9 @@
 """For all tests: signals act as in a program that a person starts, and ranks share the cores."""
 
+import gc
 import os
 import signal
+import sys
 from pathlib import Path
 
 # A shell starts background jobs with these ignored, and what tests start would inherit that.
@@ -17,3 +19,12 @@ os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
 # What tests start finds a file there that makes torch's optimizers start in half the time.
 _path = [str(Path(__file__).parent / "quick_start"), os.environ.get("PYTHONPATH")]
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _path))
+
+# Containers often set this. Each rank would then compile the package, which takes half a second.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from searching all modules and tests: that takes a second."""
+    gc.freeze()

@@ -2,10 +2,13 @@
 
 An optimizer of torch imports ``torch._dynamo``, 2 s of processor time on every rank, to call two
 functions that do nothing outside of compiled code. Keras and TensorFlow import what draws pictures,
-filters sound and converts models for telephones, 3 s. ``tests/conftest.py`` puts this folder on
-``PYTHONPATH``, where Python finds this file when it starts.
+filters sound and converts models for telephones, 3 s. A quarter of the rest goes to the garbage
+collector, which searches the objects of the frameworks again and again, and once more at the exit.
+``tests/conftest.py`` puts this folder on ``PYTHONPATH``, where Python finds this file when it
+starts.
 """
 
+import gc
 import sys
 from collections.abc import Sequence
 from importlib.abc import Loader, MetaPathFinder
@@ -52,6 +55,9 @@ UNNEEDED = {
     "sklearn": ("keras.src.wrappers.",),
     "jax": ("keras.src.callbacks.", "tensorflow.lite."),
 }
+#: What these make when they are imported stays until the exit. Scripts import them first, so that
+#: their own objects, and those of this package, are collected as usual.
+PERMANENT = ("torch", "tensorflow", "keras")
 
 _lock = RLock()
 
@@ -122,6 +128,17 @@ class LazyLoader(Loader):
         module.__class__ = LazyModule
 
 
+def _freeze_after(loader: Any) -> None:
+    """Hide the objects that there are from the garbage collector when a loader has run."""
+    load = loader.exec_module
+
+    def exec_module(module: ModuleType) -> None:
+        load(module)
+        gc.freeze()
+
+    loader.exec_module = exec_module
+
+
 class LazyFinder(MetaPathFinder):
     """Finds these modules."""
 
@@ -133,10 +150,13 @@ class LazyFinder(MetaPathFinder):
             _load_for(name)
         if name in UNNEEDED and _importer().startswith(UNNEEDED[name]):
             raise ModuleNotFoundError(f"{name} is left out, see {__file__}", name=name)
-        spec = PathFinder.find_spec(name, path) if name in LATE else None
-        if spec is not None:
+        spec = PathFinder.find_spec(name, path) if name in LATE or name in PERMANENT else None
+        if spec is not None and name in LATE:
             spec.loader = LazyLoader(spec.loader)
+        elif spec is not None and spec.loader is not None:
+            _freeze_after(spec.loader)
         return spec
 
 
 sys.meta_path.insert(0, LazyFinder())
+gc.set_threshold(50_000)
