@@ -17,8 +17,9 @@ def write_classes(run: Path, names: Sequence[str]) -> None:
     Raises:
         CheckpointError: it cannot be written.
     """
-    try:
-        replace_file(run / CLASSES, [json.dumps(list(names), indent=0).encode(), b"\n"])
+    text = json.dumps(list(names), indent=0, ensure_ascii=False)
+    try:  # Bytes of a folder's name that are not UTF-8 become escapes of JSON.
+        replace_file(run / CLASSES, [text.encode(errors="backslashreplace"), b"\n"])
     except OSError as error:
         raise CheckpointError(
             f"{run / CLASSES} cannot be written ({error.strerror}); free space, or give another "

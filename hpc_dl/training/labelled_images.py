@@ -75,7 +75,10 @@ def _open_packed(folder: str, size: int, seed: int, workers: int) -> LabelledIma
         if test is None:
             log.info("%s: no split with classes for a test", folder)
         if skipped := manifest.details.get("skipped"):
-            log.info("%s: left out when it was packed: %s", folder, _counts(skipped))
+            first = "".join(
+                f", such as {r}" for r in manifest.details.get("skipped_reasons", ())[:1]
+            )
+            log.info("%s: samples left out when it was packed: %s%s", folder, skipped, first)
     return LabelledImages(train, test, train.names, train.data.job_blocks())
 
 
@@ -85,9 +88,3 @@ def _described(images: PackedImages) -> str:
         f"{images.data.split}: {len(images)} images in {images.classes} "
         f"class{'' if images.classes == 1 else 'es'}, {shards} shard{'' if shards == 1 else 's'}"
     )
-
-
-def _counts(skipped: object) -> str:
-    if isinstance(skipped, dict):
-        return ", ".join(f"{count} {what}" for what, count in skipped.items())
-    return str(skipped)

@@ -1,14 +1,18 @@
-"""The ResNet-50 job trains on noise and on folders of images."""
+"""The ResNet-50 job trains on noise, on folders of images, and on packed ones."""
 
+import json
+import subprocess
+import sys
 from collections.abc import Callable, Mapping
 from functools import cache
 from pathlib import Path
 
 import numpy as np
 import pytest
-from job_runs import TORCH_FIRST, Finished, RunJob, run_in_turn
+from job_runs import FRAMEWORKS, TIMEOUT, TORCH_FIRST, Finished, RunJob, run_in_turn
 from PIL import Image
 
+from hpc_dl.checkpoint.model_metadata import model_metadata
 from hpc_dl.observe import read_metrics
 
 pytestmark = pytest.mark.timeout(900)
@@ -82,6 +86,25 @@ def test_a_folder_of_images_is_learned_and_tested(
     assert [record["epoch"] for record in records] == [1, 2]
     assert "train: 11 images in 2 classes" in run.out
     assert "broken.jpg: cannot be decoded" in run.out
+    assert model_metadata(run.folder / "checkpoints") == {"classes": '["cat", "dog"]'}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_packed_set_is_learned_and_tested(
+    framework: str, pictures: Path, run_job: RunJob
+) -> None:
+    packed = pictures.with_name("packed")
+    pack = [sys.executable, "-m", "hpc_dl.cli", "data", "pack", pictures, packed]
+    subprocess.run(pack, check=True, timeout=TIMEOUT)
+    options = ("--framework", framework, "--image-size", 32, "--epochs", 2, "--batch-size", 3)
+    run = run_in_turn("resnet50", {"run": (*options, "--data", packed)}, pictures.parent)["run"]
+    right = run.summary["test_accuracy"] * 3
+    assert right == pytest.approx(round(right))
+    assert "train: 10 images in 2 classes, 1 shard" in run.out
+    assert "val: 3 images in 2 classes" in run.out
+    assert "left out when it was packed: 1, such as" in run.out
+    assert json.loads((run.folder / "classes.json").read_text()) == ["cat", "dog"]
 
 
 def test_folders_of_different_classes_are_refused(pictures: Path, run_job: RunJob) -> None:

@@ -4,16 +4,18 @@ import io
 import json
 import pickle
 import shutil
+import threading
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from PIL import Image
+from waiting import wait_until
 
 from hpc_dl.data import PackedDataset, PackedLoader, ShardedSampler, image_folder, packed_images
 from hpc_dl.data.image_decoding import decode_image_bytes, decode_image_file
-from hpc_dl.data.packed import reader
+from hpc_dl.data.packed import dataset, reader
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.nodes import nodes_of_ranks
 from hpc_dl.data.packed.tar import Sample
@@ -230,24 +232,30 @@ def test_loaders_give_each_sample_once_across_a_change_of_ranks(
     assert sorted(used) == [*range(50)]
 
 
-def test_a_block_is_loaded_once_and_before_its_samples_are_asked_for(
+def test_the_shards_of_a_node_are_loaded_ahead_once_and_no_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from hpc_dl.data.packed import dataset, read_ahead
-
     monkeypatch.setattr(dataset, "BLOCK_SAMPLES", 5)
-    monkeypatch.setattr(read_ahead.ThreadPoolExecutor, "submit", lambda _, call, *a: call(*a))
+    before = set(threading.enumerate())
     sent, sendfile = list[int](), reader.os.sendfile
-    monkeypatch.setattr(reader.os, "sendfile", lambda *a: sent.append(sendfile(*a)) or sent[-1])
-    data = PackedDataset(numbered(tmp_path))
-    sampler = sampler_of(data)
-    sampler.rest()
+
+    def counted(*arguments: Any) -> int:
+        count = sendfile(*arguments)
+        if threading.current_thread() not in before:
+            sent.append(count)
+        return count
+
+    monkeypatch.setattr(reader.os, "sendfile", counted)
+    data = PackedDataset(numbered(tmp_path, 96))
+    sampler = sampler_of(data, 0, 2)
+    own = sum(data.reader.shards[shard].bytes - 1024 for shard in set(sampler.rest() // 8))
     assert not sent
     batches = iter(sampler.batches)
     next(batches)
-    assert sent
+    assert wait_until(lambda: sum(sent) > own / 2, 60)
     list(batches)
-    assert sum(sent) == sum(shard.bytes - 1024 for shard in data.reader.shards)
+    assert wait_until(lambda: set(threading.enumerate()) <= before, 60)
+    assert sum(sent) == own
 
 
 def test_nodes_are_found_where_they_have_different_numbers_of_ranks() -> None:

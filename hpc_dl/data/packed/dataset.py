@@ -67,7 +67,7 @@ class PackedDataset:
         self.manifest = read_manifest(folder)
         self.reader = SplitReader(self.folder, self.manifest.shards(split), verify)
         known = {column.name: column for column in self.manifest.columns}
-        self.columns = tuple(known) if columns is None else _names(columns)
+        self.columns = _names(known if columns is None else columns)
         raw = _names(raw)
         for name in (*self.columns, *raw):
             if name not in known and name != KEY:
@@ -75,8 +75,8 @@ class PackedDataset:
         self._known, self._raw = known, raw
         self._suffixes = {suffix for column in known.values() for suffix in column.suffixes}
         decoded = [known[name] for name in self.columns if name != KEY and name not in raw]
-        self._has_images = any(column.type in ("image", "mask") for column in decoded)
-        if self._has_images:
+        self._images = {column.name for column in decoded if column.type in ("image", "mask")}
+        if self._images:
             require_pillow()
 
     def __repr__(self) -> str:
@@ -101,25 +101,34 @@ class PackedDataset:
 
     def __getitems__(self, indices: ArrayLike) -> list[Any]:
         """Return several samples; a ``DataLoader`` calls this for each batch."""
-        numbers = np.asarray(indices, np.int64)
-        stored = self.reader.read(numbers)
-        if self.transform is None and not self._has_images:
-            values = [self._values(name, numbers, stored) for name in self.columns]
+        if self.transform is None:
+            values = self._columns(indices, np.array).values()
             return [dict(zip(self.columns, row, strict=True)) for row in zip(*values, strict=True)]
+        numbers, samples = np.asarray(indices, np.int64), []
         # One after the other, so that only one image at a time has its full size.
-        return [self._sample(*pair) for pair in zip(numbers.tolist(), stored, strict=True)]
+        for number, stored in zip(numbers.tolist(), self.reader.read(numbers), strict=True):
+            sample = {name: self._value(name, number, stored) for name in self.columns}
+            samples.append(with_arrays(self.transform(sample)))
+        return samples
 
     def batch(self, indices: ArrayLike) -> Any:
         """Return samples together: numbers and arrays of one shape are stacked, all else listed."""
-        if self.transform is not None or self._has_images:
+        if self.transform is not None:
             return collate(self.__getitems__(indices))
-        numbers = np.asarray(indices, np.int64)
-        stored = self.reader.read(numbers)
-        return {name: collate(self._values(name, numbers, stored)) for name in self.columns}
+        return {name: collate(own) for name, own in self._columns(indices, np.asarray).items()}
 
-    def _sample(self, number: int, stored: Sample) -> Any:
-        sample = {name: self._value(name, number, stored) for name in self.columns}
-        return with_arrays(sample if self.transform is None else self.transform(sample))
+    def _columns(self, indices: ArrayLike, pixels: Callable[[Any], Any]) -> dict[str, list[Any]]:
+        """Return the values of each column; ``pixels`` makes an array of an image."""
+        numbers = np.asarray(indices, np.int64)
+        stored, columns = self.reader.read(numbers), {}
+        for name in self.columns:
+            if name in self._images:
+                pairs = zip(numbers.tolist(), stored, strict=True)
+                images = (self._value(name, *pair) for pair in pairs)
+                columns[name] = [None if image is None else pixels(image) for image in images]
+            else:
+                columns[name] = self._values(name, numbers, stored)
+        return columns
 
     def _values(self, name: str, numbers: Indices, stored: Sequence[Sample]) -> list[Any]:
         """Return the values of one column."""
@@ -209,4 +218,4 @@ class UndecodableError(DataError):
 
 
 def _names(given: Collection[str]) -> tuple[str, ...]:
-    return (given,) if isinstance(given, str) else tuple(given)
+    return (given,) if isinstance(given, str) else tuple(dict.fromkeys(given))

@@ -37,7 +37,7 @@ class PackedLoader:
 def tf_dataset(data: PackedDataset, sampler: ShardedSampler, workers: int = 2) -> Any:
     """Return a ``tf.data.Dataset`` with the batches of a `PackedLoader`.
 
-    Types and numbers of dimensions are those of the first sample. Texts and bytes are strings.
+    Types and shapes are those of the first sample. Texts and bytes are strings.
 
     Raises:
         OptionError: at once or in the loop: a value cannot be a tensor.

@@ -1,8 +1,9 @@
 """Load the blocks of a rank's next batches in the background, each with one large read."""
 
+import threading
 from collections import deque
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from queue import SimpleQueue
 
 import numpy as np
 
@@ -19,18 +20,32 @@ def read_ahead(reader: SplitReader, block: int, batches: Iterator[Indices]) -> I
     This runs in the process of the sampler, which alone knows the order. The workers of a loader
     then find their samples in the page cache, so that the disk sees no small reads.
     """
-    loaded = np.zeros(-(-len(reader) // block), bool)
-    waiting = deque[Indices]()
-    threads = ThreadPoolExecutor(THREADS, thread_name_prefix="read-ahead")
+    loaded = np.zeros(len(reader) // block + len(reader.starts), bool)
+    waiting, due, ended = deque[Indices](), SimpleQueue[int](), threading.Event()
+
+    def load() -> None:
+        while (sample := due.get()) >= 0 and not ended.is_set():
+            reader.load_block(sample, block)
+
+    for _ in range(THREADS):  # Daemons: a job that is told to stop must not wait for a slow disk.
+        threading.Thread(target=load, name="read-ahead", daemon=True).start()
     try:
         for batch in batches:
-            blocks = batch // block
-            for new in dict.fromkeys(blocks[~loaded[blocks]].tolist()):
-                loaded[new] = True
-                threads.submit(reader.load, new * block, (new + 1) * block)
+            # A block also ends where its shard does: the next shard may be another node's.
+            blocks = batch // block + reader.starts.searchsorted(batch, "right")
+            new = ~loaded[blocks]
+            for sample in dict(
+                zip(blocks[new].tolist(), batch[new].tolist(), strict=True)
+            ).values():
+                due.put(sample)
+            loaded[blocks] = True
             waiting.append(batch)
             if len(waiting) > BATCHES:
                 yield waiting.popleft()
         yield from waiting
+    except GeneratorExit:  # Else the loader may still be working on the last batches.
+        ended.set()
+        raise
     finally:
-        threads.shutdown(wait=False, cancel_futures=True)
+        for _ in range(THREADS):
+            due.put(-1)

@@ -3,7 +3,7 @@
 import os
 import resource
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -84,28 +84,22 @@ class SplitReader:
             for shard, number in zip(shards.tolist(), numbers, strict=True)
         ]
 
-    def load(self, begin: int, end: int) -> None:
-        """Bring consecutive samples into the page cache, which a node's processes share.
+    def load_block(self, index: int, block: int) -> None:
+        """Bring the block of a sample into the page cache, which a node's processes share.
 
-        An error is left to `read`.
+        Blocks begin at multiples of ``block``, and with each shard. An error is left to `read`.
         """
-        # POSIX_FADV_WILLNEED reads no more than a device's read-ahead, and some file systems
-        # ignore it. This reads all, and copies nothing.
+        shard = self._shard_of(index)
+        begin = index - index % block - self.starts.item(shard)
         with suppress(DataError, OSError), open(os.devnull, "wb", buffering=0) as nowhere:
-            for file, first, last in self._spans(begin, end):
-                while first < last and (
-                    sent := os.sendfile(nowhere.fileno(), file.descriptor, first, last - first)
-                ):
-                    first += sent
-
-    def _spans(self, begin: int, end: int) -> Iterator[tuple[ShardFile, int, int]]:
-        """Yield the files with these samples, and where they begin and end in each."""
-        while begin < min(end, len(self)):
-            shard = self._shard_of(begin)
-            file, start = self._files.get(shard) or self._open(shard), self.starts.item(shard)
-            last = min(end - start, len(file))
-            yield file, file.offsets.item(begin - start), file.offsets.item(last)
-            begin = start + last
+            file = self._files.get(shard) or self._open(shard)
+            at, end = file.offsets[[max(0, begin), min(begin + block, len(file))]].tolist()
+            # POSIX_FADV_WILLNEED reads no more than a device's read-ahead, and some file systems
+            # ignore it. This reads all, and copies nothing.
+            while at < end and (
+                sent := os.sendfile(nowhere.fileno(), file.descriptor, at, end - at)
+            ):
+                at += sent
 
     def check(self) -> None:
         """Check that each shard is there, and has its size.
