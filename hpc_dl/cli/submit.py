@@ -16,6 +16,7 @@ from hpc_dl.launch.slurm.jobs import ids
 from hpc_dl.launch.slurm.render import unset_settings, warn_short_time
 from hpc_dl.launch.slurm.settings import merge, read
 from hpc_dl.launch.slurm.site import DEFAULT, load
+from hpc_dl.launch.slurm.stage_options import warn_unnamed_data
 from hpc_dl.launch.slurm.submission import label, prepare, submit
 from hpc_dl.launcher_env import EXCLUDE_SLOW
 from hpc_dl.observe import make_run_folder
@@ -31,7 +32,15 @@ _SETTINGS = {
     "partition": (str, "Where to queue."),
     "account": (str, "The account that is charged."),
     "dependency": (str, "What to wait for, as Slurm writes it: afterok:123."),
+    "stage_data": (
+        str,
+        "Copy this file or folder to the disk of each node; an argument that names it becomes the "
+        "copy.",
+    ),
+    "stage_env": (bool, "Copy the Python environment to the disk of each node."),
+    "stage_background": (bool, "Start to train while the data is copied."),
 }
+_METAVARS = {"stage_data": "PATH"}
 
 
 class ScriptCommand(click.Command):
@@ -88,7 +97,10 @@ def job_settings(function: Any, without: Collection[str] = ()) -> Any:
     ]
     for name, (kind, text) in _SETTINGS.items():
         if name not in without:
-            options.append(click.option("--" + name.replace("_", "-"), name, type=kind, help=text))
+            takes: dict[str, Any] = {"type": kind, "metavar": _METAVARS.get(name)}
+            if kind is bool:
+                takes = {"flag_value": "true", "default": None}
+            options.append(click.option("--" + name.replace("_", "-"), name, help=text, **takes))
     options += [
         click.option("--after", metavar="RUN|JOB", help="Start when that job has succeeded."),
         click.option(
@@ -163,6 +175,7 @@ def command(
       hpc-dl submit jobs/digits.py --nodes 2 --dry-run -- --epochs 20
       hpc-dl submit train.py --site perlmutter-like --account m1234 --nodes 8
       hpc-dl submit train.py --set restarts=5 --set environment.NCCL_DEBUG=INFO
+      hpc-dl submit train.py --nodes 8 --stage-env --stage-data imagenet -- --data imagenet
       hpc-dl submit evaluate.py --after runs/digits-20261218-150000
     """
     more: dict[str, Any] = {"array": array}
@@ -208,7 +221,8 @@ def submit_job(
     named = shlex.quote(str(shown))
     click.echo(f"  hpc-dl status {named}\n  hpc-dl logs -f {named}", err=True)
     merged = merge(submitted.settings)
-    for hint in filter(None, (warn_short_time(merged), programs.missing_mpi_plugin(merged))):
+    hints = (warn_short_time(merged), programs.missing_mpi_plugin(merged))
+    for hint in filter(None, (*hints, warn_unnamed_data(merged, submission.work))):
         click.echo(f"Warning: {hint}", err=True)
     if job.wait:
         sys.exit(wait_for(run))

@@ -85,11 +85,12 @@ PartitionName=booster Nodes={main} State=UP
 PartitionName=standard-g Nodes={main} State=UP
 """
 
-#: What runs in each node: its own name, shared memory and table of hosts, and Slurm's daemon.
+#: What runs in each node: its own name, shared memory, disk and table of hosts, and Slurm's daemon.
 _NODE = """
 hostname "$1"
 mount -t tmpfs tmpfs /dev/shm
 mount --bind "$2/hosts" /etc/hosts
+mount --bind "$2/disk-$1" "$2/local"
 exec slurmd -D -f "$2/slurm.conf" -N "$1"
 """
 
@@ -107,10 +108,10 @@ def unavailable() -> str:
 class Cluster:
     """A cluster as a context manager that takes it away again."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, rough: int = ROUGH) -> None:
         if missing := unavailable():
             raise MissingComponentError(missing)
-        self.hosts = Hosts(MAIN + ROUGH, None)
+        self.hosts = Hosts(MAIN + rough, None)
         self.folder = folder
         self.nodes = self.hosts.names
         self._daemons: dict[str, subprocess.Popen[bytes]] = {}
@@ -118,6 +119,8 @@ class Cluster:
         self.environment = {**os.environ, "SLURM_CONF": str(folder / "slurm.conf")}
         #: A disk of 1 MB that the nodes see.
         self.small_disk = folder / "small disk"
+        #: Where each node has a disk of its own; see `disk`.
+        self.local = folder / "local"
 
     def __enter__(self) -> "Cluster":
         with ExitStack() as stack:
@@ -174,7 +177,8 @@ class Cluster:
         names = [f"{address} {node}" for address, node in zip(addresses, self.nodes, strict=True)]
         known = Path("/etc/hosts").read_text().splitlines()
         (self.folder / "hosts").write_text("\n".join([*known, *names]) + "\n")
-        for name in ("state", *(f"tmp-{node}" for node in self.nodes)):
+        own = (f"{kind}-{node}" for kind in ("tmp", "disk") for node in self.nodes)
+        for name in ("state", self.local.name, *own):
             (self.folder / name).mkdir()
         # Slurm opens the library by a name that Debian ships for developers only.
         for library in Path("/usr/lib").glob("*/pmix2/lib/libpmix.so.2"):
@@ -231,6 +235,16 @@ class Cluster:
     def power_off(self, node: str) -> None:
         """End all that runs on a node at once, without a word to anybody."""
         self._end(node, signal.SIGKILL)
+
+    def disk(self, node: str) -> Path:
+        """Return the folder that a node sees as `local`."""
+        return self.folder / f"disk-{node}"
+
+    def inside(self, node: str) -> list[str]:
+        """Return what runs a command on a node, outside any job."""
+        process = self._daemons[node].pid
+        ids = f"--pid=/proc/{process}/ns/pid_for_children"
+        return ["nsenter", f"--target={process}", "--mount", "--net", "--uts", ids]
 
     def is_idle(self) -> bool:
         """Tell whether all nodes of `main` wait for jobs."""

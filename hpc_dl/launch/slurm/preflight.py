@@ -6,6 +6,7 @@ rank 0 compares what they report.
 
 import ctypes
 import importlib.metadata
+import os
 import re
 import shutil
 import subprocess
@@ -108,6 +109,8 @@ def inspect_node(
         except Exception as error:  # whatever a module raises
             problems.append(f"cannot import {name}: {error}")
     free = float("inf")
+    if "HPC_DL_STAGING" in os.environ:  # which has checked the disk, and can do without it
+        return RankReport(rank, node, cores, seen, _versions(), free, problems, broken)
     try:
         with tempfile.TemporaryFile(dir=scratch) as file:
             file.write(bytes(1 << 20))

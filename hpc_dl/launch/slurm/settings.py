@@ -63,6 +63,11 @@ class Settings:
             GPUs in all of them.
         image: the container's image.
         mounts: folders that the container sees besides the run's and the current one.
+        stage_data: a file or folder to copy to the disk of each node, for `HPC_DL_DATA`.
+        stage_env: copy the Python environment there, too.
+        stage_background: start the ranks before all of the data is copied.
+        stage_cleanup_job: queue a job that removes the copies if this one cannot; false for
+            sites that empty the disks after each job.
     """
 
     nodes: int = 1
@@ -106,6 +111,10 @@ class Settings:
     container_args: tuple[str, ...] = ()
     image: str = ""
     mounts: tuple[str, ...] = ()
+    stage_data: str = ""
+    stage_env: bool = False
+    stage_background: bool = False
+    stage_cleanup_job: bool = True
 
 
 _TYPES: Mapping[str, Any] = {item.name: item.type for item in fields(Settings)}

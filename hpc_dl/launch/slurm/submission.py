@@ -22,6 +22,7 @@ from hpc_dl.launch.slurm.render import JobSpec, home, render
 from hpc_dl.launch.slurm.settings import Settings, merge, read
 from hpc_dl.launch.slurm.shell import log_name
 from hpc_dl.launch.slurm.site import Site
+from hpc_dl.launch.slurm.stage_options import check_staging
 
 #: The copy of ``supervisor.py`` in a run directory.
 SUPERVISOR = Path("slurm", "supervisor.py")
@@ -138,6 +139,7 @@ def prepare(
         supervisor=run / SUPERVISOR if submitted else None,
     )
     text = render(template, settings, work, given)
+    check_staging(settings, given, run, submitted)
     new = Record((), tuple(command), site.name, template, asdict(settings), tuple(tasks))
     grow = render(str(home() / "_grow.j2"), settings, work) if settings.grow_nodes else ""
     return Submission(text, work, new, grow)

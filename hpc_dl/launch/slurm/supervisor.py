@@ -152,6 +152,7 @@ class Supervisor:
             if decision.action == END:
                 return self.end(decision.exit_code, decision.reason)
             self.log(decision.reason)
+            self.end_staging(keep=True)
             started_before = True
 
     def claim_run_directory(self) -> None:
@@ -278,6 +279,7 @@ class Supervisor:
         state = job_state(self.job)
         if state.ending and not (self.requeued or state.timed_out or state.preempted):
             self.log(f"{reason}; Slurm ends the job")
+            self.end_staging(keep=state.restarts > self.start)
         else:
             self.log(f"{reason}; requeued")
             by_slurm = state.preempted and slurm_requeues(self.environ)
@@ -285,11 +287,13 @@ class Supervisor:
                 reason = "Slurm does not requeue it: hpc-dl resume, or --template chain"
                 return self.end(os.EX_TEMPFAIL, reason)
         self.exclude_failed_nodes(self.job)
+        self.end_staging(keep=True)
         return os.EX_TEMPFAIL
 
     def end(self, exit_code: int, reason: str) -> int:
         """End the job, and release the run directory; return the exit code."""
         self.log(reason)
+        self.end_staging(keep=False)
         self.remove("owner", "nodes", "unsaved")
         adding = self.read("grow").split()  # a job that adds nodes to this one
         if adding:
@@ -299,6 +303,17 @@ class Supervisor:
             if self.options.chain:
                 try_call("scancel", "--state=PENDING", *self.chain())
         return exit_code
+
+    def end_staging(self, keep: bool) -> None:
+        """Let the process that has staged files end; it removes them unless they are kept."""
+        name = self.read("staging/socket")
+        if name:
+            with socket.socket(socket.AF_UNIX) as link, suppress(OSError):  # it may be gone
+                link.settimeout(600)
+                link.connect("\0" + name)
+                link.sendall(b"keep" if keep else b"remove")
+                link.recv(1)
+            self.remove("staging/socket")
 
     def add_nodes(self) -> None:
         """Queue the job again that adds nodes to this one; it has ended with the last start."""
@@ -373,13 +388,17 @@ class JobState(NamedTuple):
     ending: bool
     timed_out: bool
     preempted: bool
+    restarts: int = 0
 
 
 def job_state(job: str) -> JobState:
     """Return the state of a job."""
     shown = call("scontrol", "--oneliner", "show", "job", job) or ""
     signs = (r"JobState=\S*COMPLETING", "Reason=TimeLimit", r"PreemptTime=\d")
-    return JobState(*(re.search(sign, shown) is not None for sign in signs))
+    ending, timed_out, preempted = (re.search(sign, shown) is not None for sign in signs)
+    return JobState(
+        ending, timed_out, preempted, int(re.findall(r"Restarts=(\d+)|$", shown)[0] or 0)
+    )
 
 
 def slurm_requeues(environ: MutableMapping[str, str]) -> bool:

@@ -1,0 +1,228 @@
+"""Stage data and the environment in a job script: ``python -m hpc_dl.launch.slurm.stage``.
+
+The command returns when the ranks can start. A child of it stays, with an agent on each node, until
+the supervisor says whether the job has ended or will start again.
+"""
+
+import argparse
+import os
+import resource
+import secrets
+import select
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import traceback
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from hpc_dl.errors import HpcDlError
+from hpc_dl.files import replace_file
+from hpc_dl.launch import outcome
+from hpc_dl.launch.slurm import supervisor
+from hpc_dl.launch.slurm.cleanup import CleanupJobs, ended_jobs
+from hpc_dl.launch.slurm.programs import call
+from hpc_dl.programs import program_output
+from hpc_dl.staging import wrapper
+from hpc_dl.staging.connection import SECRET
+from hpc_dl.staging.coordinator import Coordinator
+from hpc_dl.staging.listing import describe
+from hpc_dl.staging.nodes import Nodes, write_agent
+
+_SYSTEM_PYTHON = "/usr/bin/python3"
+_SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
+#: The agents share all that the job has with the ranks, and none ends with another.
+_SRUN = (
+    *("srun", "--overlap", "--whole", "--mem=0", "--ntasks-per-node=1"),
+    *("--mpi=none", "--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--quiet", "--input=none"),
+    "--job-name=hpc-dl-staging",
+)
+
+
+class Staging:
+    """Staging in one start of a job.
+
+    Args:
+        options: those of the command.
+        run: the run directory.
+        waiting: a pipe to the process for which the job script waits.
+    """
+
+    def __init__(self, options: argparse.Namespace, run: Path, waiting: int) -> None:
+        self._options, self._run, self._folder = options, run, run / "slurm" / "staging"
+        self._waiting: int | None = waiting
+        self._copies = wrapper.Copies(options.data or "")
+        self._groups = _node_groups(run, options.elastic > 0)
+        self._address = os.environ.get("HPC_DL_LAUNCH_ADDRESS", "")
+        self._nodes = Nodes([name for group in self._groups for name in group], self._address)
+        self._cleanup = CleanupJobs(self._folder, run, options.cleanup_arg, supervisor.write)
+        self._steps: list[subprocess.Popen[bytes]] = []
+        #: Nothing may be started or queued once the end has begun.
+        self._starting = threading.Lock()
+
+    def run(self) -> None:
+        """Stage, and stay until the supervisor says how the job goes on, or is gone."""
+        parent = int(os.environ["HPC_DL_SUPERVISOR"])
+        name = f"hpc-dl-staging-{secrets.token_hex(16)}"
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind("\0" + name)
+            listener.listen()
+            replace_file(self._folder / "socket", [name.encode()])
+            work = threading.Thread(target=self._stage, daemon=True)
+            work.start()
+            link = _accept(listener, parent)
+        keep = link is None or link.recv(16) != b"remove"
+        with self._starting:
+            clean = self._nodes.end(keep)
+            if self._options.cleanup_job:
+                self._cleanup.release(clean)
+        work.join(2.0)  # which removes an archive that is half written
+        for step in self._steps:
+            with suppress(subprocess.TimeoutExpired):
+                step.wait(5.0)
+            step.kill()
+
+    def _say(self, text: str) -> None:
+        if not self._nodes.ending.is_set():  # else all nodes seem to fail
+            supervisor.write(text)
+
+    def _stage(self) -> None:
+        nodes, options = self._nodes, self._options
+        coordinator = Coordinator(nodes, self._folder, self._copies, self._say)
+        names = [name for group in self._groups for name in group]
+        try:
+            self._start_agents()
+            nodes.wait_for_agents(lambda: any(step.poll() is None for step in self._steps))
+            with self._starting:
+                if options.cleanup_job and not nodes.ending.is_set():
+                    self._cleanup.cover({name: one.folder for name, one in nodes.joined.items()})
+            others = {job for node in nodes.joined.values() for job in node.other_jobs}
+            coordinator.claim(names, ended_jobs(others))
+            if options.environment:
+                coordinator.stage_environment(names, Path(sys.prefix), self._run)
+            if options.data:
+                workers = self._groups[-1]  # parameter servers read no data
+                ranked = min(options.elastic or len(workers), len(workers))
+                coordinator.stage_data(workers, ranked, options.background, self._ready)
+            self._ready()
+            nodes.ask("rest", {name: {} for name in nodes.joined})
+        except (HpcDlError, OSError) as error:
+            self._say(f"staging has failed: {describe(error)}")
+        finally:
+            self._stop_waiting()
+
+    def _start_agents(self) -> None:
+        program = self._folder / "agent.pyz"
+        write_agent(program)
+        host, job = self._address or socket.gethostname(), os.environ["SLURM_JOB_ID"]
+        agent = [_agent_python(), "-IS", str(program), host, str(self._nodes.port), job]
+        environment = {k: v for k, v in os.environ.items() if not k.startswith("SLURM_MEM_PER_")}
+        environment[SECRET] = self._nodes.secret
+        with self._starting:
+            for number, group in enumerate(() if self._nodes.ending.is_set() else self._groups):
+                where = [f"--het-group={number}"] if len(self._groups) > 1 else []
+                where += [f"--nodes={len(group)}", f"--ntasks={len(group)}"]
+                command = [*_SRUN, *where, f"--nodelist={','.join(group)}", *agent]
+                self._steps.append(subprocess.Popen(command, env=environment))
+
+    def _ready(self) -> None:
+        """Let the ranks start, with the copies that there are."""
+        if self._waiting is not None:
+            _write_wrapper(self._folder, self._copies)
+            with suppress(OSError):  # the job is to stop
+                os.write(self._waiting, b"1")
+            self._stop_waiting()
+
+    def _stop_waiting(self) -> None:
+        if self._waiting is not None:
+            os.close(self._waiting)
+            self._waiting = None
+
+
+def _node_groups(run: Path, elastic: bool) -> list[list[str]]:
+    """Return the nodes of each component of the job, in the order of their ranks."""
+    parts = [os.environ.get(f"SLURM_JOB_NODELIST_HET_GROUP_{n}") for n in (0, 1)]
+    lists = list(filter(None, parts)) or [os.environ["SLURM_JOB_NODELIST"]]
+    lost: Sequence[str] = ()
+    if elastic:  # which keeps the nodes that it has lost
+        lost = (run / "slurm" / "excluded").read_text().split()
+    groups = [call("scontrol", "show", "hostnames", nodes).split() for nodes in lists]
+    return [[name for name in group if name not in lost] for group in groups]
+
+
+def _agent_python() -> str:
+    """Return the system's Python, which nodes have on their own, unless it is too old."""
+    check = "import sys; print(sys.version_info >= (3, 11))"
+    suits = program_output([_SYSTEM_PYTHON, "-IS", "-c", check]).strip() == "True"
+    return _SYSTEM_PYTHON if suits else sys.executable
+
+
+def _accept(listener: socket.socket, parent: int) -> socket.socket | None:
+    """Return the connection of the supervisor, and of no other process; None if it is gone."""
+    credentials = struct.Struct("3i")
+    while True:
+        if select.select([listener], [], [], 1.0)[0]:
+            link = listener.accept()[0]
+            peer = link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, credentials.size)
+            if credentials.unpack(peer)[0] == parent:
+                return link
+            link.close()
+        try:
+            os.kill(parent, 0)
+        except OSError:
+            return None
+
+
+def _write_wrapper(folder: Path, copies: wrapper.Copies) -> None:
+    replace_file(folder / "wrapper.sh", [os.fsencode(wrapper.script(copies))])
+
+
+def _parse(arguments: Sequence[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--data", help="a file or folder")
+    parser.add_argument("--environment", action="store_true", help="that of this Python")
+    parser.add_argument("--background", action="store_true", help="do not wait for the data")
+    parser.add_argument("--elastic", type=int, default=0, help="so many nodes have ranks")
+    parser.add_argument("--no-cleanup-job", dest="cleanup_job", action="store_false")
+    parser.add_argument("--cleanup-arg", action="append", default=[], help="an option of sbatch")
+    return parser.parse_args(arguments)
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Stage; return the exit code when the ranks can start, with copies or without."""
+    options, run = _parse(arguments), Path(os.environ["HPC_DL_RUN_DIR"])
+    if options.data and not wrapper.original(options.data).exists():
+        reason = f"end --stage-data: there is no {wrapper.original(options.data)} on this node"
+        Path(os.environ[outcome.VARIABLE]).write_bytes(os.fsencode(reason))
+        return 2
+    folder = run / "slurm" / "staging"
+    folder.mkdir(exist_ok=True)
+    _write_wrapper(folder, wrapper.Copies(options.data or ""))
+    reading, writing = os.pipe()
+    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    child = os.fork()
+    for number in _SIGNALS:  # the child has to remove the copies; the job script waits for this one
+        signal.signal(number, lambda *_: os._exit(128 + signal.SIGTERM) if child else None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+    os.close(writing if child else reading)
+    if child:
+        if not os.read(reading, 1):
+            supervisor.write("staging has ended early; all is read from the shared file system")
+        return 0
+    try:
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # a connection for each node
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        Staging(options, run, writing).run()
+    except (HpcDlError, OSError) as error:
+        supervisor.write(f"staging has failed: {describe(error)}")
+    except Exception:
+        traceback.print_exc()
+    os._exit(0)  # threads may still wait for the shared file system
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

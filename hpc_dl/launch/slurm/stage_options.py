@@ -1,0 +1,58 @@
+"""Check the options of staging when a job is submitted, and not when it has waited for hours."""
+
+import os
+import sys
+from collections.abc import Collection
+from pathlib import Path
+
+from hpc_dl.errors import OptionError
+from hpc_dl.launch.slurm.render import JobSpec
+from hpc_dl.launch.slurm.settings import Settings
+from hpc_dl.launch.slurm.shell import activates
+from hpc_dl.staging.archive import why_not
+from hpc_dl.staging.wrapper import original, spellings
+
+
+def check_staging(settings: Settings, given: Collection[str], run: Path, submitted: bool) -> None:
+    """Refuse what cannot be staged.
+
+    Args:
+        settings: of the job.
+        given: the names of those that the user gave.
+        run: the run directory.
+        submitted: false for a script that is only shown, perhaps on another machine.
+
+    Raises:
+        OptionError: with the reason.
+    """
+    if "stage_background" in given and settings.stage_background and not settings.stage_data:
+        raise OptionError("--stage-background copies data; name it with --stage-data PATH")
+    if settings.stage_data:
+        source, option = original(settings.stage_data), f"--stage-data {settings.stage_data}"
+        if run.resolve().is_relative_to(source.resolve()):
+            raise OptionError(
+                f"{option}: the run directory {run} lies in it, so it changes all the time; name "
+                "the folder that holds only the data, or give another --run-dir"
+            )
+        # A job that this one waits for may still make it.
+        if submitted and not settings.dependency and not os.access(source, os.R_OK):
+            cause = "cannot be read" if os.path.lexists(source) else "does not exist"
+            raise OptionError(f"{option}: {source} {cause}; name a file or a folder")
+    # Another environment is known only in the job.
+    own = not settings.activate and not activates(settings.setup)
+    if settings.stage_env and own and submitted and (reason := why_not(Path(sys.prefix), run)):
+        raise OptionError(f"--stage-env: {reason}")
+
+
+def warn_unnamed_data(settings: Settings, work: JobSpec) -> str:
+    """Return a warning if no argument of the script names the staged data, else nothing."""
+    if not settings.stage_data:
+        return ""
+    words = [*work.command[1:], *(word for task in work.tasks for word in task)]
+    values = {value.rstrip("/") for word in words for value in (word, word.partition("=")[2])}
+    if values.intersection(spellings(settings.stage_data)):
+        return ""
+    return (
+        f"no argument of the script is {settings.stage_data}, so it uses the copies only if it "
+        "reads the variable HPC_DL_DATA"
+    )

@@ -1,0 +1,146 @@
+"""List the files of what is staged, and tell whether they have changed."""
+
+import gzip
+import hashlib
+import json
+import os
+import stat
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import NamedTuple
+
+#: Folders that are read at a time: a network file system answers slowly, but many at once.
+_THREADS = 16
+_BLOCK = 4096
+#: A relative path, and the real paths of the folders on the way to it.
+_Folder = tuple[str, tuple[str, ...]]
+
+
+class File(NamedTuple):
+    """A file, folder or link; the times are in nanoseconds."""
+
+    path: str
+    size: int
+    modified: int
+    mode: int
+    changed: int
+    """Unlike ``modified``, `cp -p` and `touch` cannot set it back."""
+
+    @classmethod
+    def of(cls, path: str, state: os.stat_result) -> "File":
+        """Describe a file by what ``stat`` returns; only the name of a folder counts."""
+        if stat.S_ISDIR(state.st_mode):
+            return cls(path, 0, 0, stat.S_IFDIR, 0)
+        return cls(path, state.st_size, state.st_mtime_ns, state.st_mode, state.st_ctime_ns)
+
+
+class Listing(NamedTuple):
+    """Data to stage, by paths that are relative to the folder that holds it."""
+
+    folders: Sequence[str]
+    files: Sequence[File]
+    shards: int = 0
+    """So many files at the end are the shards of a packed data set."""
+
+    def encode(self) -> bytes:
+        """Return it as the content of a file."""
+        return gzip.compress(json.dumps(self).encode(), 1, mtime=0)
+
+    @classmethod
+    def decode(cls, content: bytes) -> "Listing":
+        """Read what `encode` has returned."""
+        folders, files, shards = json.loads(gzip.decompress(content))
+        return cls(folders, [File(*file) for file in files], shards)
+
+
+def walk(
+    top: Path, follow_links: bool, wanted: Callable[[str], bool] = bool
+) -> tuple[list[File], list[str]]:
+    """Return all below a folder, sorted by relative path, and the paths that cannot be copied.
+
+    These are sockets, devices, and links that are to be followed but dangle or make a loop.
+
+    Args:
+        top: the folder.
+        follow_links: list a link as that to which it leads.
+        wanted: tells by a relative path whether to list it, and what is below it.
+
+    Raises:
+        OSError: a folder cannot be read.
+    """
+    found: list[File] = []
+    skipped: list[str] = []
+
+    def read(folder: _Folder) -> list[_Folder]:
+        below, above = [], folder[1]
+        with os.scandir(top / folder[0]) as entries:
+            for entry in entries:
+                path = os.path.join(folder[0], entry.name)
+                if not wanted(path):
+                    continue
+                try:
+                    state = entry.stat(follow_symlinks=follow_links)
+                except OSError:
+                    if os.path.lexists(entry) and not entry.is_symlink():
+                        raise
+                    skipped.append(path)
+                    continue
+                if stat.S_ISDIR(state.st_mode):
+                    real = os.path.join(above[-1], entry.name)
+                    real = os.path.realpath(real) if entry.is_symlink() else real
+                    if any(Path(one).is_relative_to(real) for one in above):
+                        skipped.append(path)
+                        continue
+                    below.append((path, (*above, real)))
+                elif not (stat.S_ISREG(state.st_mode) or stat.S_ISLNK(state.st_mode)):
+                    skipped.append(path)
+                    continue
+                found.append(File.of(path, state))
+        return below
+
+    level: list[_Folder] = [("", (os.path.realpath(top),))]
+    with ThreadPoolExecutor(_THREADS) as pool:
+        while level:
+            level = [folder for below in pool.map(read, level) for folder in below]
+    return sorted(found), sorted(skipped)
+
+
+def list_data(source: Path) -> tuple[Listing, list[str]]:
+    """Return the listing of a file or folder, and what is left out of it; raises ``OSError``."""
+    state = source.stat()
+    if stat.S_ISREG(state.st_mode):
+        return Listing([], [File.of(source.name, state)]), []
+    found, skipped = walk(source, follow_links=True)
+    found = [file._replace(path=f"{source.name}/{file.path}") for file in found]
+    folders = [source.name, *(file.path for file in found if stat.S_ISDIR(file.mode))]
+    return Listing(folders, [file for file in found if stat.S_ISREG(file.mode)]), skipped
+
+
+def fingerprint(top: Path, files: Iterable[object]) -> str:
+    """Return a text that changes when a file does, comes or goes."""
+    return hashlib.sha256(json.dumps([str(top), *files]).encode()).hexdigest()[:32]
+
+
+def disk_bytes(files: Iterable[File]) -> int:
+    """Return what files take on a disk, which stores whole blocks."""
+    return sum(-(-file.size // _BLOCK) * _BLOCK for file in files)
+
+
+def size_text(nbytes: float) -> str:
+    """Write a size for people.
+
+    >>> size_text(2_340_000_000)
+    '2.3 GB'
+    """
+    for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if nbytes >= factor:
+            return f"{nbytes / factor:.1f} {unit}"
+    return f"{nbytes:.0f} bytes"
+
+
+def describe(error: Exception) -> str:
+    """Return the cause of an error in a few words."""
+    if isinstance(error, OSError) and error.strerror:
+        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    return str(error) or type(error).__name__
