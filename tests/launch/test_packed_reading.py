@@ -18,7 +18,7 @@ from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packed.writing import write_packed
 
-SAMPLES, SHARD = 3000, 100
+SAMPLES, SHARD = 600, 20
 
 #: Counts in its state how often each sample was used in each epoch, and checks what it reads.
 READS = """
@@ -30,7 +30,7 @@ from hpc_dl.data import PackedDataset, PackedLoader, ShardedSampler
 
 class Used:
     def __init__(self):
-        self.counts, self.most_assignments = np.zeros((100, len(data)), np.int8), 0
+        self.counts, self.most_assignments = np.zeros((1000, len(data)), np.int8), 0
     def state_dict(self):
         return dict(vars(self))
     def load_state_dict(self, state):
@@ -93,7 +93,7 @@ def test_killed_at_50_moments_and_resumed_on_other_ranks(write: Callable[[str], 
     for _ in range(50):
         ranks = chance.choice([1, 2, 3, 4])
         # Whatever the ranks, the rest of an epoch is a multiple of them.
-        words = command("-n", ranks, script, chance.randint(1, 2), 12 // ranks, 90)
+        words = command("-n", ranks, script, chance.randint(1, 2), 12 // ranks, 500)
         with open("output", "w") as output:
             job = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
         try:
@@ -124,20 +124,43 @@ def test_killed_at_50_moments_and_resumed_on_other_ranks(write: Callable[[str], 
 
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("packed")
-def test_an_elastic_job_loses_a_rank_and_its_nodes_keep_to_their_shards(launch: Launch) -> None:
+def test_nodes_keep_to_their_shards_when_a_rank_is_lost_and_replaced(launch: Launch) -> None:
     script = """
 os.environ["SLURMD_NODENAME"] = f"node{RANK // 2}"
 {READS}
 shards = set()
 def after_step(step, epoch, numbers):
     if epoch == 1:
-        shards.update((numbers // 100).tolist())
+        shards.update((numbers // 20).tolist())
     if step == 3 and RANK == 1:
         os.kill(os.getpid(), 9)
-read(data.sampler(50), 2, after_step, every_steps=1000)
+    while step == 5 and world.size() < 3 and not world.current().comm.view().waiting:
+        time.sleep(0.01)
+read(data.sampler(10), 2, after_step, every_steps=1000)
 print("shards", len(shards))
 """
     done = launch(script.replace("{READS}", READS), ranks=3, options=("--elastic", "2:3"))
     assert done.code == 0, done.out + done.err
-    assert result(done.out) == ([[0, SAMPLES]] * 2, 2)
-    assert done.out.count("shards 15") == 2
+    counts, assignments = result(done.out)
+    assert (counts, assignments > 1) == ([[0, SAMPLES]] * 2, True)
+    assert (done.out.count("shards 10"), done.out.count("shards 20")) == (1, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("packed")
+def test_ranks_agree_on_nodes_and_shares_and_refuse_different_data(launch: Launch) -> None:
+    script = """
+if RANK == 2:
+    os.environ["HPC_DL_DATA_SHARE"] = "1"
+{READS}
+assert data.job_blocks().fixed and data.job_blocks().nodes == [0, 0, 0]
+read(data.sampler(10, balance="speed"), 1, lambda *_: None)
+data = PackedDataset("other") if RANK == 1 else data
+data.sampler(10)
+"""
+    write_packed("other", [], {"train": [Sample("a", {"txt": b""})]})
+    done = launch(script.replace("{READS}", READS), ranks=3)
+    assert result(done.out)[0] == [[0, SAMPLES]]
+    assert done.code
+    assert "the ranks have different data" in done.err
