@@ -76,20 +76,22 @@ class Balance:
             return ()
         return self.divide(samples, np.ones(size))
 
-    def divide(self, samples: int, speeds: NDArray[np.float64]) -> Shares:
+    def divide(self, samples: int, speeds: NDArray[np.float64], fixed: float = 0.0) -> Shares:
         """Return the shares with which the last rank is ready soonest.
 
         Args:
             samples: of a step, as ``check`` has accepted.
             speeds: of each rank, in samples per second.
+            fixed: beside its share, each rank needs as long in a step as for so many samples.
         """
         units, paces = samples // self.multiple_of, speeds / self.multiple_of
         least, most = self._least, self._most(samples)
+        more = fixed / self.multiple_of
 
         def ready_after(seconds: float) -> NDArray[np.int64]:
-            return np.clip(np.floor(paces * seconds), least, most).astype(np.int64)
+            return np.clip(np.floor(paces * seconds - more), least, most).astype(np.int64)
 
-        enough, short = 2 * units / float(paces.min()), 0.0
+        enough, short = 2 * (units + more) / float(paces.min()), 0.0
         for _ in range(64):
             middle = (enough + short) / 2
             if ready_after(middle).sum() > units:
@@ -98,7 +100,7 @@ class Balance:
                 short = middle
         shares = ready_after(short)
         # The few that are left go to those that are ready with them first.
-        order = np.argsort((shares + 1) / paces, kind="stable")
+        order = np.argsort((shares + 1 + more) / paces, kind="stable")
         shares[order[shares[order] < most][: units - shares.sum()]] += 1
         return tuple((shares * self.multiple_of).tolist())
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpc_dl.data.balance import Balance, Shares
 from hpc_dl.data.division import Division
@@ -20,6 +21,9 @@ log = logging.getLogger("hpc_dl")
 FIRST, MOST = 6, 96
 #: The part of a step that other shares must save: at two exchanges, or at one.
 GAIN, LARGE_GAIN = 0.05, 0.2
+#: The part of a step that takes as long with any share is at most that of so many equal shares.
+#: So a rank that is much slower gets fewer samples, also if that part was overestimated.
+MOST_FIXED = 6
 
 
 def compute_clock() -> float:
@@ -38,6 +42,38 @@ class Row(NamedTuple):
     epoch: float
     """Of the last step whose samples its loader has read."""
     consumed: float
+
+
+class Steps(NamedTuple):
+    """A step of each rank, as measured."""
+
+    samples: NDArray[np.float64]
+    seconds: NDArray[np.float64]
+    error: NDArray[np.float64]
+    """The uncertainty of the seconds, as a part of them."""
+
+    def longest(self, shares: Sequence[int], fixed: float, doubt: float = 0.0) -> float:
+        """Predict the seconds of the last rank with other shares.
+
+        Args:
+            fixed: what a step needs with any share, in samples.
+            doubt: 1 for the most seconds that agree with the measurement, -1 for the fewest.
+        """
+        seconds = self.seconds / np.maximum(1 - doubt * self.error, 1e-9)
+        return float((seconds * (np.array(shares) + fixed) / (self.samples + fixed)).max())
+
+    def fixed_part(self, before: "Steps") -> float:
+        """Return what a step needs at least with any share, in samples.
+
+        Ranks tell that have more samples than before: the others may have been disturbed then.
+        """
+        grown = self.samples > before.samples
+        longer = (self.seconds / before.seconds * (1 + np.hypot(self.error, before.error)))[grown]
+        fixed = (self.samples[grown] - longer * before.samples[grown]) / np.maximum(
+            longer - 1, 1e-9
+        )
+        most = MOST_FIXED * self.samples.mean()
+        return float(np.clip(np.median(fixed), 0, most)) if grown.any() else 0.0
 
 
 class SharesBySpeed:
@@ -65,6 +101,10 @@ class SharesBySpeed:
         self._has_warned = False
         self._gained = False
         """Whether other shares would have been better at the last exchange, too."""
+        self._former: Steps | None = None
+        """Those before a change of the shares, until the next exchange."""
+        self._fixed = 0.0
+        """What a step needs with any share, such as for the optimizer, in samples."""
 
     def at(self, position: Position) -> Shares:
         """Return the shares of the step that begins there."""
@@ -123,20 +163,44 @@ class SharesBySpeed:
         """Exchange the speeds, and change the shares if that pays."""
         self._interval = min(2 * self._interval, MOST)
         last = max(self._last_read, position)
-        rows, division = _exchange(Row(*_median(self._speeds), *last)), self._division
+        rows = _exchange(Row(*_median(self._speeds), *last))
         if any(row.speed <= 0 for row in rows):
             self._warn_of_unknown_speeds()
             return
-        now = replace(division, shares=self._shares)
-        present = [len(now.part(now.per_step, rank)) for rank in range(now.size)]
-        shares = self._balance.divide(now.per_step, np.array([row.speed for row in rows]))
-        gain, gained = _gain(rows, present, shares), self._gained
-        self._gained = gain > GAIN
-        if gain < LARGE_GAIN and not (gained and self._gained):
+        speeds, errors = np.array([row[:2] for row in rows]).T
+        present = np.array(self._sizes(self._shares), np.float64)
+        steps = Steps(present, present / speeds, errors / speeds)
+        if self._former is not None:
+            self._fixed, self._former = steps.fixed_part(self._former), None
+        shares = self._choose(steps)
+        if self._sizes(shares) == self._sizes(self._shares):
             return
+        self._former = steps
         self._before, self._shares = self._shares, shares
         self._after = max(Position(int(row.epoch), int(row.consumed)) for row in rows)
         self._interval, self._gained = FIRST, False
+
+    def _choose(self, steps: Steps) -> Shares:
+        """Return the shares of the next steps: equal ones, unless others pay."""
+        balance, samples, fixed = self._balance, self._division.per_step, self._fixed
+        best = balance.divide(samples, (steps.samples + fixed) / steps.seconds, fixed)
+        equal = balance.equal(samples, self._division.size)
+        # Without this, ranks stay with the shares that a short disturbance has given them.
+        if steps.longest(best, fixed) > (1 - GAIN) * steps.longest(self._sizes(equal), fixed):
+            self._gained = False
+            return equal
+        present = self._sizes(self._shares)
+        gain = 1 - steps.longest(best, fixed, 1) / steps.longest(present, fixed, -1)
+        gained, self._gained = self._gained, gain > GAIN
+        if gain < LARGE_GAIN and not (gained and self._gained):
+            return self._shares
+        # Shares in proportion to the speeds never go too far, whatever the fixed part is.
+        return balance.divide(samples, steps.samples / steps.seconds)
+
+    def _sizes(self, shares: Shares) -> list[int]:
+        """Return the samples of each rank in a full step."""
+        division = replace(self._division, shares=shares)
+        return [len(division.part(division.per_step, rank)) for rank in range(division.size)]
 
     def _warn_of_unknown_speeds(self) -> None:
         if self._division.rank == 0 and not self._has_warned:
@@ -156,13 +220,6 @@ def _median(speeds: Sequence[float]) -> tuple[float, float]:
     return middle, (high - low) / len(speeds) ** 0.5
 
 
-def _gain(rows: Sequence[Row], present: Sequence[int], shares: Shares) -> float:
-    """Return the part of a step that other shares save, at least."""
-    now = max(n / (row.speed + row.error) for row, n in zip(rows, present, strict=True))
-    least = [max(row.speed - row.error, 1e-9 * row.speed) for row in rows]
-    return 1 - max(n / speed for n, speed in zip(shares, least, strict=True)) / now
-
-
 def _exchange(row: Row) -> list[Row]:
     """Return what all ranks tell at this point of the training."""
     from hpc_dl.world import CallSignature, current
@@ -180,6 +237,7 @@ def check_world(balance: Balance, division: Division) -> None:
         OptionError: they are others, or may change, or cannot share a step within the limits.
     """
     from hpc_dl.comm.elastic import ElasticCommunicator
+    from hpc_dl.comm.protocol import FaultTolerant
     from hpc_dl.world import current, is_initialized
 
     balance.check(division.per_step, division.size)
@@ -196,4 +254,10 @@ def check_world(balance: Balance, division: Division) -> None:
             f"balance={balance} in an elastic job: ranks can share steps by speed only if none are "
             "lost and none join. Leave it out, or start the job without --elastic and let it "
             "resume from checkpoints"
+        )
+    if isinstance(comm, FaultTolerant) and comm.view().servers:
+        raise OptionError(
+            f"balance={balance} in a job with separate servers: ranks can share steps by speed "
+            "only if none are lost, and there workers may be. Leave it out, or start the job "
+            "without --servers"
         )

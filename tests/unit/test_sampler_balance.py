@@ -2,7 +2,8 @@
 
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,7 +19,7 @@ from hpc_dl.data import ShardedSampler, permutation, speed
 from hpc_dl.data.balance import Balance, parse_balance
 from hpc_dl.data.division import Division
 from hpc_dl.errors import OptionError
-from hpc_dl.testing.members import run_elastic_members
+from hpc_dl.testing.members import run_elastic_members, run_members
 
 SPEEDS = st.lists(st.floats(0.01, 100), min_size=1, max_size=9)
 
@@ -84,9 +85,14 @@ def train(
     noise: float = 0.0,
     ahead: int = 0,
     state: dict[str, Any] | None = None,
+    more: Callable[[int, int], float] = lambda rank, step: 0.0,
     **options: Any,
 ) -> list[Training]:
-    """Train for an epoch, or some steps of it, on ranks of these speeds."""
+    """Train for an epoch, or some steps of it, on ranks of these speeds.
+
+    Args:
+        more: returns the seconds that a rank needs in a step beside those for its samples.
+    """
 
     def on_rank(comm: Communicator) -> Training:
         clock.seconds, random = 0.0, np.random.default_rng(comm.rank)
@@ -100,7 +106,8 @@ def train(
             for batch in sampler.count(Ahead(sampler, ahead)):
                 found.batches.append(batch)
                 found.weights.append(sampler.weight)
-                clock.seconds += len(batch) / paces[comm.rank] * (1 + noise * random.normal())
+                seconds = len(batch) / paces[comm.rank] + more(comm.rank, len(found.batches))
+                clock.seconds += seconds * (1 + noise * random.normal())
                 if steps == len(found.batches):
                     break
             return found._replace(state=sampler.state_dict())
@@ -150,6 +157,32 @@ def test_shares_follow_the_speeds_and_each_sample_comes_once(
 def test_shares_of_equal_ranks_do_not_change(clock: threading.local) -> None:
     trained = train(clock, [1, 1, 1], samples=48 * 400, noise=0.1)
     assert set(lengths(trained)) == {(16, 16, 16)}
+
+
+@pytest.mark.parametrize(("fixed", "noise"), [(0, 0.1), (200, 0.0), (200, 0.03), (2000, 0.03)])
+def test_shares_are_equal_again_after_a_disturbance(
+    clock: threading.local, fixed: float, noise: float
+) -> None:
+    """Also where most of a step takes as long with any number of samples."""
+
+    def more(rank: int, step: int) -> float:
+        return fixed + (0.7 * (fixed + 64) if rank and step <= speed.FIRST else 0)
+
+    sizes = lengths(train(clock, [1, 1], 128 * 120, noise=noise, more=more, batch_size=64))
+    assert sizes[speed.FIRST + 1][0] > 70
+    assert set(sizes[60:]) == {(64, 64)}
+
+
+def test_shares_do_not_chase_time_that_no_samples_cause(clock: threading.local) -> None:
+    trained = train(clock, [1, 1], 128 * 200, more=lambda r, _: 2000 + 200 * r, batch_size=64)
+    assert max(first for first, _ in lengths(trained)) <= 72
+
+
+def test_a_slow_rank_keeps_fewer_samples_where_steps_have_a_fixed_part(
+    clock: threading.local,
+) -> None:
+    trained = train(clock, [4, 1], 128 * 150, noise=0.03, more=lambda *_: 30, batch_size=64)
+    assert all(96 <= first <= 108 for first, _ in lengths(trained)[60:])
 
 
 def test_a_run_that_was_stopped_goes_on_with_other_ranks(clock: threading.local) -> None:
@@ -210,6 +243,20 @@ def test_ranks_that_may_change_are_refused() -> None:
             world.shutdown()
 
     run_elastic_members(2, on_rank)
+
+
+@pytest.mark.parametrize("servers", [0, 1])
+def test_workers_of_separate_servers_are_refused(servers: int) -> None:
+    def on_rank(comm: Communicator, member: Member) -> None:
+        world.init_framework(comm)
+        refused = pytest.raises(OptionError, match=r"with separate servers.*without --servers")
+        try:
+            with refused if servers else nullcontext():
+                ShardedSampler(96, comm.rank, comm.size, 8, balance="speed")
+        finally:
+            world.shutdown()
+
+    run_members(2, on_rank, servers)
 
 
 def test_no_balance() -> None:
