@@ -49,10 +49,11 @@ class EventLog:
         thread = thread or threading.current_thread().name
         self.events.append(Event(name, begin, end, _names.get(thread, thread)))
 
-    def add_step(self, begin: float, reduction: float, end: float) -> None:
-        """Keep a step, and the reduction at its end."""
+    def add_step(self, begin: float | None, reduction: float, end: float) -> None:
+        """Keep a step, and the reduction at its end; the first one of a training has no begin."""
         self._steps += 1
-        if self._mark_steps:
-            self.add("CYCLE_START", begin, begin, TRAINING)
         self.add("reduction", reduction, end, TRAINING)
-        self.add(f"step {self._steps}", begin, end, TRAINING)
+        if begin is not None:
+            if self._mark_steps:
+                self.add("CYCLE_START", begin, begin, TRAINING)
+            self.add(f"step {self._steps}", begin, end, TRAINING)

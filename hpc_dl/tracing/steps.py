@@ -2,7 +2,7 @@
 
 A step lasts from the end of one reduction of gradients to the end of the next. Loaders,
 communicators and the ``Checkpointer`` report what they do; what is left is compute. The parts are
-exclusive, and their sum is the time that has passed:
+exclusive, and their sum is the time that has passed, without that of measuring the links:
 
 ``data``
     the training waits for its next batch
@@ -69,6 +69,7 @@ class StepClock:
         """Begin with no step."""
         self.data = self.checkpoint = 0.0
         """Seconds of these parts since the last step ended; see ``timed``."""
+        self._measuring = 0.0
         self._steps = 0
         self._sums = [0.0] * len(PARTS)
         self._ended: float | None = None
@@ -117,6 +118,7 @@ class StepClock:
         now, ended, self._ended = time.perf_counter(), self._ended, None
         data, self.data = self.data, 0.0
         checkpoint, self.checkpoint = self.checkpoint, 0.0
+        measuring, self._measuring = self._measuring, 0.0
         self._ended, ready, waiting = now, 0.0, 0.0
         with suppress(IndexError):
             ready = self._batches.popleft()
@@ -125,14 +127,14 @@ class StepClock:
                 begin, end = self._agreements.popleft()
                 if end > began:
                     waiting += end - max(begin, began)
-        if ended is None:
-            return
         if self.events is not None:
             self.events.add_step(ended, began, now)
-        data += max(0.0, min(ready, began) - ended)
+        if ended is None:
+            return
+        data += max(0.0, min(ready, began) - ended - measuring)
         sums = self._sums
         sums[0] += data
-        sums[1] += max(0.0, began - ended - data - checkpoint)
+        sums[1] += max(0.0, began - ended - measuring - data - checkpoint)
         sums[2] += max(0.0, now - began - waiting)
         sums[3] += waiting
         sums[4] += checkpoint
@@ -152,6 +154,20 @@ class StepClock:
         seconds = max(-sums[1], min(seconds, sums[2]))
         sums[1] += seconds
         sums[2] -= seconds
+
+    @contextmanager
+    def measuring_links(self) -> Iterator[None]:
+        """Count what is done meanwhile, between two steps, in no part of the next one.
+
+        As compute it would hide a slow link: the slower that is, the longer it takes to measure.
+        """
+        begin = time.perf_counter()
+        try:
+            yield
+        finally:
+            self._measuring += time.perf_counter() - begin
+            if self.events is not None:
+                self.events.add("measuring links", begin)
 
     @contextmanager
     def saving(self) -> Iterator[None]:

@@ -6,6 +6,7 @@ is a process of it, and has its threads.
 
 import json
 from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -27,12 +28,12 @@ def rank_events(
     """
     yield from _process(rank, f"rank {rank} on {host}")
     threads = {TRAINING: 0}
-    yield _metadata("thread_name", rank, {"name": TRAINING}, 0)
+    yield from _thread(rank, 0, TRAINING)
     for name, begin, end, thread in log.events:
         if thread not in threads:
             threads[thread] = len(threads)
-            yield _metadata("thread_name", rank, {"name": thread}, threads[thread])
-        start = round(to_microseconds(begin), 1)
+            yield from _thread(rank, threads[thread], thread)
+        start = max(0.0, round(to_microseconds(begin), 1))  # A step may have begun before.
         place = {"name": name, "pid": rank, "tid": threads[thread], "ts": start}
         if begin == end:
             yield {**place, "ph": "i", "s": "p"}
@@ -77,8 +78,10 @@ def _parse(text: str) -> list[Event]:
 
 def started(time: float) -> Event:
     """Return the event that tells when the file's times begin, in seconds since 1970."""
-    arguments = {"start_time_since_epoch_in_micros": round(time * 1e6)}
-    return {**_metadata("trace_start", 0, arguments), "ts": 0}
+    # Viewers know only some kinds of metadata; they show this one beside the name of rank 0.
+    label = f"from {datetime.fromtimestamp(time).astimezone():%Y-%m-%d %H:%M:%S}"
+    arguments = {"labels": label, "start_time_since_epoch_in_micros": round(time * 1e6)}
+    return {**_metadata("process_labels", 0, arguments), "ts": 0}
 
 
 def encode(events: Iterable[Event]) -> bytes:
@@ -107,6 +110,11 @@ def write(path: Path, parts: Iterable[bytes]) -> None:
 def _process(number: int, name: str) -> Iterator[Event]:
     yield _metadata("process_name", number, {"name": name})
     yield _metadata("process_sort_index", number, {"sort_index": number})
+
+
+def _thread(process: int, number: int, name: str) -> Iterator[Event]:
+    yield _metadata("thread_name", process, {"name": name}, number)
+    yield _metadata("thread_sort_index", process, {"sort_index": number}, number)
 
 
 def _metadata(name: str, process: int, arguments: Event, thread: int = 0) -> Event:

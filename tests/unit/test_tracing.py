@@ -1,6 +1,5 @@
 """How the time of steps is divided into parts."""
 
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -12,10 +11,26 @@ from hpc_dl.tracing import steps as module
 TICK = 0.02
 
 
+class Time:
+    """Passes only in ``sleep``."""
+
+    now = 0.0
+
+    def perf_counter(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+
+
+time = Time()
+
+
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> StepClock:
     own = StepClock()
     monkeypatch.setattr(module, "clock", own)
+    monkeypatch.setattr(module, "time", time)
     return own
 
 
@@ -42,10 +57,20 @@ def test_the_parts_of_a_step_add_up_to_its_time(clock: StepClock) -> None:
     passed = time.perf_counter() - start
     found = clock.times()
     assert found.steps == 4
-    assert found.total == pytest.approx(passed, abs=0.1 * TICK)
+    assert found.total == pytest.approx(passed)
     expected = StepTimes(4, *(TICK * 3 * n for n in (1, 2, 1, 3, 1)))
-    assert found[1:] == pytest.approx(expected[1:], rel=0.5)
+    assert found[1:] == pytest.approx(expected[1:])
     assert found.since(found) == StepTimes()
+
+
+def test_measuring_the_links_is_no_part_of_a_step(clock: StepClock) -> None:
+    clock.end_step(time.perf_counter())
+    with clock.measuring_links():
+        time.sleep(8)
+    for _ in range(2):
+        time.sleep(3)
+        clock.end_step(time.perf_counter() - 2)
+    assert clock.times() == pytest.approx(StepTimes(2, compute=2, reduction=4))
 
 
 def test_a_step_waits_for_a_batch_that_another_thread_loads(clock: StepClock) -> None:
@@ -56,5 +81,5 @@ def test_a_step_waits_for_a_batch_that_another_thread_loads(clock: StepClock) ->
             thread.submit(next, loader).result()
             time.sleep(TICK)
             clock.end_step(time.perf_counter())
-        assert clock.times().data == pytest.approx(2 * TICK, rel=0.5)
+        assert clock.times().data == pytest.approx(2 * TICK)
         thread.submit(lambda: [*loader]).result()
