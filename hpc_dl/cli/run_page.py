@@ -16,6 +16,7 @@ from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.size_changes import read_size_changes
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.jobs import duration
+from hpc_dl.launch.slurm.settings import Settings
 from hpc_dl.observe.folder import METRICS, SUMMARY
 from hpc_dl.observe.heartbeat import Heartbeat, read_heartbeats
 from hpc_dl.observe.metrics import read_metrics
@@ -28,6 +29,8 @@ from hpc_dl.tracing import record as step_times
 MOST_EVENTS = 100
 #: What names a setting whose value is not for others.
 _SECRET = re.compile(r"token(?!iz)|secret|passw|credential|api.?key|private.?key", re.IGNORECASE)
+#: Settings of a job on Slurm that are shown also if they are the default.
+_ALWAYS = ("nodes", "tasks_per_node", "cpus_per_task", "time", "launcher")
 _RESULTS = {"test_accuracy": "test accuracy", "test_loss": "test loss", "loss": "loss"}
 Rows = list[tuple[str, str]]
 
@@ -187,7 +190,10 @@ def _tables(
     settings |= options
     if submitted:
         settings |= {"site": submitted.site, "template": submitted.template}
-        settings |= {k: v for k, v in submitted.settings.items() if v not in (None, "", [], {})}
+        # Defaults would mislead: they name a container and servers, also where there are none.
+        usual = {k: v for k, v in vars(Settings()).items() if k not in _ALWAYS}
+        given = submitted.settings.items()
+        settings |= {k: v for k, v in given if v not in (None, "", [], {}, usual.get(k))}
     versions = summary.get("versions") or (latest.versions if latest else {})
     environment = dict(versions) if isinstance(versions, Mapping) else {}
     commit = summary.get("git_commit") or (latest.commit if latest else None)

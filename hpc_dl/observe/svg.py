@@ -34,7 +34,7 @@ def line_chart(lines: Sequence[Line], across: str, from_zero: bool = False) -> M
         from_zero: show 0 on the y-axis, also if it is far from the values.
     """
     points = [point for line in lines for point in line.points]
-    xs = _scale([x for x, _ in points])
+    xs = _scale([x for x, _ in points], whole=all(x == int(x) for x, _ in points))
     ys = _scale([y for _, y in points] + [0.0] * from_zero)
     wide, high = WIDTH - _LEFT - _RIGHT, HEIGHT - _TOP - _BOTTOM
 
@@ -135,17 +135,22 @@ class _Scale(NamedTuple):
         return f"{value:,.{digits}f}"
 
 
-def _scale(values: Sequence[float]) -> _Scale:
-    """Return an axis for values; it begins at 0 if that is not far."""
+def _scale(values: Sequence[float], whole: bool = False) -> _Scale:
+    """Return an axis for values; it begins at 0 if that is not far.
+
+    Args:
+        whole: label whole numbers only, as of epochs.
+    """
     low, high = min(values), max(values)
     if 0 < low < 0.4 * high:
         low = 0.0
     if high - low <= 1e-12 * max(abs(low), abs(high)):
         margin = abs(high) * 0.1 or 1.0
         low, high = low - margin, high + margin
-    rough = (high - low) / 5
+    rough = max((high - low) / 5, whole)
     unit = 10.0 ** math.floor(math.log10(rough))
-    step = next(unit * n for n in (1, 2, 2.5, 5, 10) if unit * n >= rough * 0.99)
+    steps = (unit * n for n in (1, 2, 2.5, 5, 10) if not (whole and unit * n % 1))
+    step = next(step for step in steps if step >= rough * 0.99)
     above = math.ceil(high / step - 1e-9) * step
     if above - high < 0.1 * (high - low):  # The line ends just below the next label.
         high = above
@@ -154,6 +159,10 @@ def _scale(values: Sequence[float]) -> _Scale:
 
 def _sections(points: Sequence[Point]) -> list[Sequence[Point]]:
     """Divide the points of a line into the sections of which it shows the means."""
-    number = min(len(points), _MOST_POINTS)
-    ends = [len(points) * n // number for n in range(number + 1)]
-    return [points[first:last] for first, last in itertools.pairwise(ends)]
+    first, last = points[0][0], points[-1][0]
+    if len(points) <= _MOST_POINTS:
+        return [[point] for point in points]
+    # They are equally wide: records of a long run become rarer, and its begin would look rough.
+    width = (last - first) / _MOST_POINTS or 1.0
+    sections = itertools.groupby(points, lambda p: min((p[0] - first) // width, _MOST_POINTS - 1))
+    return [[*section] for _, section in sections]
