@@ -58,7 +58,8 @@ def read_size(place: Path, number: int, ranks: int) -> Size:
     if (place / record.SUBMIT).exists():
         status = job_statuses(place)[0]
         if status.code is None:
-            return empty._replace(state=f"{status.state}, {status.message}", is_due=False)
+            state = ", ".join(filter(None, (status.state, status.message)))
+            return empty._replace(state=state, is_due=False)
         failure = f"{status.state}: {status.message}" if status.code not in _ENDED else ""
         # Slurm may have ended it in time, whatever the script makes of that.
         found = _measured(place, empty)

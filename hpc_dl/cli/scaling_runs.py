@@ -1,11 +1,11 @@
 """The runs of ``hpc-dl scaling``: where they are, and how each is started."""
 
+import io
 import itertools
 import json
 import math
-import sys
 from collections.abc import Mapping, Sequence
-from contextlib import redirect_stdout
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -149,8 +149,12 @@ def submit_size(job: JobRequest, requested: Mapping[str, Any], minutes: float, p
         submit_job(job, settings, "train")
         return
     _make_anew(place)
-    with redirect_stdout(sys.stderr):  # standard output is for the results
-        submit_job(job, settings, "train")
+    said = io.StringIO()
+    try:
+        with redirect_stdout(said), redirect_stderr(said):  # standard output is for the results
+            submit_job(job, settings, "train")
+    finally:  # This command has no --time.
+        click.echo(said.getvalue().replace("more --time", "more --minutes"), nl=False, err=True)
 
 
 def _make_anew(place: Path) -> None:
