@@ -14,11 +14,11 @@ accelerator: a part before each layer in forward, and twice as long a part in ba
 import argparse
 import json
 import os
-import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -41,8 +41,10 @@ PEERS = (
     "allreduce int8",
     "local_sgd:every=4 none",
 )
-#: Steps that are measured with each peer, in blocks of which each has one average of local SGD.
-MEASURED, BLOCK = 12, 4
+#: Steps that are measured with each peer: they have one average of local SGD.
+MEASURED = 4
+#: Steps of an all-reduce before these, which allocate memory and plan buckets.
+UNMEASURED = 2
 #: Seconds of a step, by the number of hosts and peer.
 Results = Mapping[int, Mapping[str, float]]
 
@@ -70,8 +72,8 @@ def network() -> Any:
     return torch.nn.Sequential(*(Layer(SIDE, SIDE, bias=False) for _ in range(LAYERS)))
 
 
-def train(compression: str, strategy: str, steps: int, comm: Any) -> float:
-    """Train on the ranks of ``comm``; return the seconds of a step."""
+def train(compression: str, strategy: str, before: int, comm: Any) -> float:
+    """Train on the ranks of ``comm``; return the seconds of a step after so many others."""
     import torch
     from mpi4py import MPI
 
@@ -85,17 +87,14 @@ def train(compression: str, strategy: str, steps: int, comm: Any) -> float:
         strategy=strategy,
     )
     x = torch.randn(2, SIDE)
-    taken = []
-    for block in range(1 + steps // BLOCK):
-        begin = time.perf_counter()
-        for _ in range(BLOCK):
-            optimizer.zero_grad()
-            model(x).square().mean().backward()
-            optimizer.step()
-        if block:  # the first one allocates memory and plans buckets
-            taken.append(comm.allreduce(time.perf_counter() - begin, MPI.MAX) / BLOCK)
+    ends = []
+    for _ in range(before + MEASURED):
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+        ends.append(time.perf_counter())
     optimizer.finish()
-    return statistics.median(taken)
+    return float(comm.allreduce(ends[-1] - ends[before - 1], MPI.MAX)) / MEASURED
 
 
 def rank_main(counts: Sequence[int], peers: Sequence[str], result: Path) -> None:
@@ -114,12 +113,13 @@ def rank_main(counts: Sequence[int], peers: Sequence[str], result: Path) -> None
             hvd.init(comm)
             if count == counts[0]:
                 os.environ[VARIABLE] = "1"
-                train("none", "allreduce", WARMUP + STEPS - BLOCK, comm)
+                train("none", "allreduce", WARMUP + STEPS - MEASURED, comm)
                 del os.environ[VARIABLE]
             found[count] = {}
             for peer in peers:
                 strategy, _, compression = peer.partition(" ")
-                found[count][peer] = train(compression, strategy, MEASURED, comm)
+                before = UNMEASURED if strategy == "allreduce" else MEASURED
+                found[count][peer] = train(compression, strategy, before, comm)
             hvd.shutdown()
         # The other hosts share the cores: a barrier of MPI would keep one busy.
         done = world.Ibarrier()
@@ -153,6 +153,21 @@ def run(hosts: Hosts, counts: Sequence[int], peers: Sequence[str], folder: Path)
     return {int(count): times for count, times in found.items()}
 
 
+@contextmanager
+def ahead_of_ranks() -> Iterator[None]:
+    """Let processes that are started meanwhile get a core before the ranks do.
+
+    One of them passes the packets on. Unlike a switch it would wait for ranks that poll.
+    """
+    before = os.getpriority(os.PRIO_PROCESS, 0)
+    with suppress(PermissionError):
+        os.setpriority(os.PRIO_PROCESS, 0, before - 15)
+    try:
+        yield
+    finally:
+        os.setpriority(os.PRIO_PROCESS, 0, before)
+
+
 def main() -> None:
     """Measure, predict, and print a table for each delay."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -169,10 +184,9 @@ def main() -> None:
         return
     tables = []
     for delay in map(float, options.delay.split(",")):
-        with (
-            tempfile.TemporaryDirectory() as folder,
-            Hosts(max(counts), options.rate, delay / 1e3) as hosts,
-        ):
+        with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+            with ahead_of_ranks():
+                hosts = stack.enter_context(Hosts(max(counts), options.rate, delay / 1e3))
             real = run(hosts, counts, peers, Path(folder))
             measured = MeasuredStep.read(Path(folder, FILE))
         tables.append(table(options.rate, delay, measured, real))

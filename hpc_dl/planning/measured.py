@@ -2,7 +2,7 @@
 
 import contextlib
 import importlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from hpc_dl.arrays import Parameter
@@ -42,20 +42,37 @@ class Outlook(NamedTuple):
     """Most bytes of a rank."""
 
 
+@contextlib.contextmanager
+def _one_thread() -> Iterator[None]:
+    """Load torch, whose casts are used then, and let it have one thread meanwhile.
+
+    On a busy login node threads wait for each other many times as long as they work.
+    """
+    try:
+        torch = importlib.import_module("torch")
+    except ImportError:
+        yield
+        return
+    before = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
+
+
 class Work:
     """What a rank does beside the network for each compression, measured on this machine."""
 
     def __init__(self, plans: Sequence[BucketPlan]):
         """Measure all that these plans need."""
         elements, schemes, casts = elements_of(plans), schemes_of(plans), casts_of(plans)
-        if schemes or casts:
-            with contextlib.suppress(ImportError):
-                importlib.import_module("torch")  # its casts are used if it is loaded
-        self._exchanges = {
-            scheme: tuple(measure_work(scheme, size, elements) for size in (FEW, MORE))
-            for scheme in schemes
-        }
-        self._casts = {name: measure_cast(name, elements) for name in casts}
+        with _one_thread() if schemes or casts else contextlib.nullcontext():
+            self._exchanges = {
+                scheme: tuple(measure_work(scheme, size, elements) for size in (FEW, MORE))
+                for scheme in schemes
+            }
+            self._casts = {name: measure_cast(name, elements) for name in casts}
 
     def costs(self, measured: MeasuredStep, ranks: int) -> MeasuredCosts:
         """Return all costs of a step on so many ranks."""
