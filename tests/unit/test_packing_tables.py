@@ -62,6 +62,15 @@ def test_json_lines_as_others_save_them(saved, tmp_path: Path, out: Path) -> Non
     assert found[0] == found[1] == found[2]
 
 
+def test_classes_that_look_the_same_are_one(tmp_path: Path, out: Path, caplog) -> None:
+    names = ["sí", " si\u0301", "Sí"]
+    rows = [{"label": name, "n": value} for name, value in zip(names, (1, 2, "n/a"), strict=True)]
+    assert packed(json_lines(tmp_path / "a.jsonl", rows), out).classes == ("Sí", "sí")
+    assert sorted(sample["label"] for sample in samples(out)) == [b"0", b"1", b"1"]
+    assert "both the classes 'Sí' and 'sí'" in caplog.text
+    assert "the column n mixes kinds of values" in caplog.text
+
+
 def test_a_broken_line_is_named_by_its_number_in_the_file(tmp_path: Path, out: Path) -> None:
     source = write(tmp_path / "a.jsonl", f'{{"a": "{"x" * 2000}"}}\n' * 3 + '\n{"a": "cut')
     manifest = packed(source, out, shard_size=4000)

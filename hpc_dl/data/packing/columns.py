@@ -2,11 +2,12 @@
 
 import logging
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from hpc_dl.data.listing import shortened
+from hpc_dl.data.listing import normalise_name, shortened
 from hpc_dl.data.packed.manifest import Column, ColumnType
 from hpc_dl.data.packing.options import Options, named_types, unknown_column
 from hpc_dl.data.packing.values import IMAGE_ENDINGS, refuse_pickle
@@ -149,6 +150,11 @@ def text_column(columns: Mapping[str, Column], options: Options) -> str | None:
     return chosen
 
 
+def class_name(value: object) -> str:
+    """Return a value as the name of a class: names that look the same are the same."""
+    return normalise_name(str(value).strip())
+
+
 def _classes(
     name: str, values: Collection[Any], given: Sequence[str]
 ) -> tuple[tuple[str, ...], bool]:
@@ -167,8 +173,15 @@ def _classes(
                 f"give its type: --label {name}:integer or --label {name}:float"
             )
         return tuple(given), False
-    names = sorted({str(value) for value in values})
-    if given and (unknown := sorted(set(names) - set(given))):
+    names = sorted(set(map(class_name, values)))
+    spellings: dict[str, str] = {}
+    for each in names:
+        plain = unicodedata.normalize("NFKC", each).casefold().rstrip(".")
+        if spellings.setdefault(plain, each) != each:
+            log.warning(
+                "the column %s has both the classes %r and %r", name, spellings[plain], each
+            )
+    if given and (unknown := sorted(set(names) - set(map(class_name, given)))):
         raise DataError(
             f"the column {name} has classes that are not among the class names: "
             f"{shortened(unknown)}; add them"

@@ -1,6 +1,7 @@
 """JSON Lines: an object on each line. All are read once before the pack, to learn the columns."""
 
 import json
+import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,6 +25,8 @@ from hpc_dl.data.packing.streams import Span, read_span, spans_of
 from hpc_dl.data.packing.text import find_tokenizer
 from hpc_dl.data.packing.workers import Report, Workers
 from hpc_dl.errors import DataError
+
+log = logging.getLogger("hpc_dl")
 
 #: The kinds of values that a column has -> its type. With any others it is ``json``.
 _TYPES: dict[frozenset[str], Found] = {
@@ -84,9 +87,10 @@ def _parse(line: str, where: str) -> dict[str, Any] | Skipped | None:
         return None
     try:
         values = json.loads(line, strict=False)
+    except json.JSONDecodeError as error:
+        return Skipped(f"{where}: is no JSON ({error.msg}: column {error.colno})")
     except (ValueError, RecursionError) as error:
-        reason = f"{error.msg}: column {error.colno}" if hasattr(error, "colno") else error
-        return Skipped(f"{where}: is no JSON ({reason})")
+        return Skipped(f"{where}: is no JSON ({error})")
     return values if isinstance(values, dict) else Skipped(f"{where}: is no object {{...}}")
 
 
@@ -175,6 +179,14 @@ def open_json_lines(source: Path, options: Options, workers: Workers) -> Source:
         raise DataError(f"{whole.broken or f'{source} has no samples'}; give a file of JSON Lines")
     found = {name: _found(name, kinds) for name, kinds in whole.kinds.items()}
     columns = choose_columns(found, options)
+    for name, column in columns.items():
+        kinds = whole.kinds[name]
+        if column.type == "json" and len(kinds) > 1 and "dict" not in kinds:
+            log.warning(
+                "the column %s mixes kinds of values, such as numbers and texts, and is packed as "
+                "JSON; correct them, or give it a type, such as %s:text",
+                *(name, name),
+            )
     joined = text_column(columns, options)
     fields = make_fields(found, columns, lambda name: whole.values.get(name, ()), options)
     tokenizer = find_tokenizer(options.tokenizer, options.end_token) if options.tokenizer else None

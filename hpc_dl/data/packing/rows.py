@@ -12,7 +12,7 @@ import numpy as np
 
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import Sample
-from hpc_dl.data.packing.columns import Field
+from hpc_dl.data.packing.columns import Field, class_name
 from hpc_dl.data.packing.options import Options
 from hpc_dl.data.packing.source import Item, Part, Skipped, Source
 from hpc_dl.data.packing.text import TOKENS, NamedTokenizer, Piece, windows
@@ -107,7 +107,7 @@ class Rows:
     def _encode(self, field: Field, value: Any) -> bytes:
         match field.column.type:
             case "class" if field.by_name:
-                return b"%d" % self._numbers[field.source][str(value)]
+                return b"%d" % self._numbers[field.source][class_name(value)]
             case "class" | "integer":
                 if isinstance(value, float) and not value.is_integer():
                     raise ValueError("it is no whole number")
@@ -130,7 +130,7 @@ class Rows:
 
 
 def _by_name(column: Column) -> dict[str, int]:
-    return {name: number for number, name in enumerate(column.classes)}
+    return {class_name(name): number for number, name in enumerate(column.classes)}
 
 
 def image_path(value: str, table: str) -> str:

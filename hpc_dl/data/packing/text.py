@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -96,20 +97,23 @@ def _configured_ends(path: Path) -> list[str]:
 
 def _download(name: str) -> Path:
     try:
-        from huggingface_hub import snapshot_download
+        from huggingface_hub import hf_hub_download
     except ImportError as error:
         raise MissingComponentError(
             f"--tokenizer {name} is no file, and tokenizers are downloaded by the package "
             "huggingface_hub, which is not installed; run `pip install 'hpc_dl[transformers]'`"
         ) from error
     try:
-        return Path(snapshot_download(name, allow_patterns=[_FILE, _CONFIG]), _FILE)
+        path = Path(hf_hub_download(name, _FILE))
     except Exception as error:  # many kinds, of the network and of names
         reason = (str(error).strip() or repr(error)).splitlines()[0]
         raise OptionError(
             f"--tokenizer {name} is neither `bytes`, a file, nor a model that can be downloaded "
             f"({reason}); without internet, give the path of a {_FILE}"
         ) from error
+    with suppress(Exception):  # not all have one
+        hf_hub_download(name, _CONFIG)
+    return path
 
 
 class Piece(NamedTuple):

@@ -19,7 +19,8 @@ from typing import Any, TypeVar
 
 from hpc_dl.errors import DataError, HpcDlError
 
-T, R = TypeVar("T"), TypeVar("R")
+T = TypeVar("T")
+R = TypeVar("R")
 #: Takes the bytes of a task that are done.
 Report = Callable[[int], None]
 #: Takes the name of a stage, the bytes that are done, and all of its bytes.
