@@ -30,6 +30,7 @@ from hpc_dl.data.packed.writing import shard_name, write_shard
 ROOT = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(ROOT / "tests"), str(ROOT / "tests" / "cluster")]
 
+from disturbances import log_of  # noqa: E402
 from slurm_cluster import MAIN, TIMEOUT, Cluster, unavailable  # noqa: E402
 from waiting import wait_until  # noqa: E402
 
@@ -138,16 +139,16 @@ def measure(cluster: Cluster, shared: Path, name: str, run: Path) -> list[list[s
         rows = []
         for start in range(1 + requeued):
             result = run / f"times-{start}.json"
-            wait_until(lambda r=result: r.exists() or not cluster.slurm("squeue", "-h"), 1800)
-            if not result.exists():
-                raise SystemExit((run / "job.log").read_text())
+            while not wait_until(result.exists, 5):
+                if not cluster.slurm("squeue", "-h") or "Traceback" in log_of(run):
+                    raise SystemExit(log_of(run))
             times, sent = json.loads(result.read_text()), served(cluster) - before
             seconds = (times["first"], times["end"] - times["first"], times["end"])
             label = f"{name}, after a requeue" if start else name
             rows.append([label, *(f"{one:.1f}" for one in seconds), f"{sent / 1e6:.0f}"])
             before += sent
         assert wait_until(lambda: not cluster.slurm("squeue", "-h"), TIMEOUT)
-    lines = (run / "job.log").read_text().splitlines()
+    lines = log_of(run).splitlines()
     print(
         name, *(f"  {line}" for line in lines if line.startswith("hpc-dl:")), sep="\n", flush=True
     )

@@ -21,7 +21,7 @@ FEATURES = 256
 
 
 def main(folder: str, starts: str) -> None:
-    world.init()
+    world.init_framework()
     began, start = float(os.environ["JOB_STARTED"]), int(os.environ.get("SLURM_RESTART_COUNT", 0))
     data, model, first = PackedDataset(folder), SGDClassifier(random_state=0), None
     sampler = data.sampler(128)
@@ -36,7 +36,7 @@ def main(folder: str, starts: str) -> None:
         times = {"first": first - began, "end": time.time() - began}
         path = Path(os.environ["HPC_DL_RUN_DIR"], f"times-{start}.json")
         replace_file(path, [json.dumps(times).encode()])
-    world.barrier()
+    world.current().comm.barrier()
     if start + 1 < int(starts):
         sys.exit(os.EX_TEMPFAIL)  # the job is requeued
 

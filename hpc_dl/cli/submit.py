@@ -239,6 +239,8 @@ def read_options(
         more: options for sbatch.
         after: the id or the run directory of a job to wait for.
     """
+    if given.get("stage_data") == "":  # as from a variable of the shell that is not set
+        raise OptionError("--stage-data is empty; name a file or a folder")
     named = [f"{key}={value}" for key, value in given.items() if value is not None]
     found = {**read(pairs), **read(named, "option")}
     for option in more:

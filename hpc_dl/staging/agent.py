@@ -157,7 +157,7 @@ class Agent:
         # Only a new program ends the threads that still write. Scripts may leave read-only folders.
         removal = '{ rm -rf -- "$1" 2>/dev/null || { chmod -R u+rwX -- "$1"; rm -rf -- "$1"; }; }'
         script = (removal if self.disk.is_claimed else ":") + """ && echo '{"removed": true}'"""
-        os.execv("/bin/sh", ["sh", "-c", script, "sh", self.disk.folder])
+        os.execv("/bin/sh", ["sh", "-c", script, "sh", str(self.disk.folder)])
 
     def _prepare(
         self, listing: Listing, source: Path, target: Path, present: Any, peers: Any, node: int

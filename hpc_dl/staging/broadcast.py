@@ -9,6 +9,7 @@ piece itself.
 import os
 import stat
 import threading
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -71,20 +72,33 @@ def cut(listing: Listing) -> list[list[Extent]]:
     return pieces
 
 
-def ancestors(peers: Sequence[Peer], node: int, piece: int, file: int) -> list[int]:
-    """Return the nodes that a node asks for a piece of a file, its parent first."""
-    order: list[int] = []
-    for complete in (True, False):  # a node that has the piece saves all others the reading
-        group = [
-            n for n, peer in enumerate(peers) if peer.complete == complete and peer.wants(file)
-        ]
-        turn = piece % (len(group) or 1)
-        order += group[turn:] + group[:turn]
-    found, position = [], order.index(node)
-    while position:
-        position = (position - 1) // 2
-        found.append(order[position])
-    return found
+class Trees:
+    """The trees of all pieces; every node computes the same."""
+
+    def __init__(self, peers: Sequence[Peer]) -> None:
+        self._peers = peers
+        self._borders = sorted({end for peer in peers for ends in peer.files for end in ends})
+        #: The same nodes want all files between two borders: those that have them, and the others.
+        self._groups: dict[int, list[list[int]]] = {}
+
+    def ancestors(self, node: int, piece: int, file: int) -> list[int]:
+        """Return the nodes that a node asks for a piece of a file, its parent first."""
+        section = bisect_right(self._borders, file)
+        if section not in self._groups:
+            wanting = [n for n, peer in enumerate(self._peers) if peer.wants(file)]
+            self._groups[section] = [
+                [n for n in wanting if self._peers[n].complete == complete]
+                for complete in (True, False)  # a root that has the piece need not read it
+            ]
+        order: list[int] = []
+        for group in self._groups[section]:
+            turn = piece % (len(group) or 1)
+            order += group[turn:] + group[:turn]
+        found, position = [], order.index(node)
+        while position:
+            position = (position - 1) // 2
+            found.append(order[position])
+        return found
 
 
 class Broadcast:
@@ -120,7 +134,7 @@ class Broadcast:
         self.name, self._files, self._pieces = name, listing.files, cut(listing)
         self._source, self._target, self._parts = source, target, parts
         self._peers, self._node, self._secret = peers, node, secret
-        self._whole = set(present)
+        self._trees, self._whole = Trees(peers), set(present)
         self._missing = Counter(extent.file for piece in self._pieces for extent in piece)
         self._begun: dict[int, Future[None]] = {}
         self._lost = set[int]()
@@ -160,7 +174,7 @@ class Broadcast:
         return all(extent.file in self._whole for extent in self._pieces[number])
 
     def _above(self, number: int) -> list[int]:
-        return ancestors(self._peers, self._node, number, self._pieces[number][0].file)
+        return self._trees.ancestors(self._node, number, self._pieces[number][0].file)
 
     def _get(self, number: int) -> None:
         """Store a piece, or wait for the thread that does."""

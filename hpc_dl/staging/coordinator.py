@@ -103,8 +103,7 @@ class Coordinator:
             reused = [name for name in part.active if has[name]]
             self._copies.prefixes = tuple(dict.fromkeys((os.path.realpath(prefix), str(prefix))))
             self._note(self._copies.environment, reused, ENVIRONMENT)
-            if reused:
-                self._say(f"environment: still on {_count(reused)} from the last start")
+            self._report_reuse(part, reused)
             part.active = [name for name in part.active if not has[name]]
             if not part.active:
                 return
@@ -164,8 +163,8 @@ class Coordinator:
             partial = {name: wants[name]["why"] for name in part.active if wants[name]["why"]}
             self._copies.share = bool(partial)
             self._explain(partial, "data: only the node's share of the shards on")
-            if reused := [name for name in part.active if wants[name]["complete"]]:
-                self._say(f"data: still on {_count(reused)} from the last start")
+            reused = [name for name in part.active if wants[name]["complete"]]
+            self._report_reuse(part, reused)
             if background and len(reused) < len(part.active):
                 self._fall_back(part)
                 self._say(f"data: copying {size_text(size)} in the background")
@@ -233,6 +232,10 @@ class Coordinator:
                 f"{part.name}: {what} {_count(part.active)} in {part.seconds} "
                 f"({self._nodes.joined[part.active[0]].folder}/{where}); {read} read {_SHARED}"
             )
+
+    def _report_reuse(self, part: Part, names: Sequence[str]) -> None:
+        if names:
+            self._say(f"{part.name}: still on {_count(names)} from the last start ({part.seconds})")
 
     def _explain(self, reasons: Mapping[str, str], start: str) -> None:
         """Write one line for each reason, with its nodes."""

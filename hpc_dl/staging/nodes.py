@@ -16,6 +16,8 @@ from hpc_dl.staging.connection import Connection, Listener
 
 #: Seconds that agents have to start, and without a heartbeat after which a node is lost.
 START_TIMEOUT, SILENCE_TIMEOUT = 120.0, 90.0
+#: Seconds without a copied byte after which a command is given up, as on a disk that hangs.
+STALL_TIMEOUT = 900.0
 #: Seconds to remove the copies, which may be millions of files.
 REMOVE_TIMEOUT = 300.0
 #: The modules of `agent`, below the package.
@@ -24,7 +26,7 @@ AGENT_MODULES = (
     *(f"staging/{name}" for name in ("agent", "broadcast", "connection", "disk", "listing")),
     "staging/relocation",
 )
-LOST = "its staging process has ended, or does not answer"
+LOST = "its staging process has ended, or makes no progress"
 
 
 class Node(NamedTuple):
@@ -74,6 +76,7 @@ class Nodes:
         self._names, self._removed = set(names), set[str]()
         self._connections: dict[str, Connection] = {}
         self._heard: dict[str, float] = {}
+        self._progressed: dict[str, float] = {}
         self._answers: queue.SimpleQueue[tuple[str, Mapping[str, Any]]] = queue.SimpleQueue()
         self._changed = threading.Condition()
         self._listener = Listener(address, self.secret, self._follow)
@@ -96,6 +99,7 @@ class Nodes:
         """Let nodes carry out a method of `Agent`, each with its arguments, and wait for all."""
         answers, waiting = Answers({}, {}), set(arguments)
         for name, own in arguments.items():
+            self._progressed[name] = time.monotonic()
             self._send(name, [command, own])
         while waiting:
             try:
@@ -122,15 +126,17 @@ class Nodes:
         for name in list(self._connections):
             self._send(name, ["end", {"keep": keep}])
         with self._changed:
-            timeout = 10.0 if keep else REMOVE_TIMEOUT
+            timeout = 2.0 if keep else REMOVE_TIMEOUT  # a restart does not wait for a lost node
             self._changed.wait_for(lambda: not self._connections, timeout)
         return set(self._removed)
 
     def _lives(self, name: str) -> bool:
-        connection = self._connections.get(name)
-        if connection is not None and time.monotonic() - self._heard[name] > SILENCE_TIMEOUT:
+        connection, now = self._connections.get(name), time.monotonic()
+        if connection is None:
+            return False
+        if now > min(self._heard[name] + SILENCE_TIMEOUT, self._progressed[name] + STALL_TIMEOUT):
             connection.interrupt()
-        return connection is not None
+        return True
 
     def _send(self, name: str, message: object) -> None:
         if (connection := self._connections.get(name)) is not None:
@@ -151,6 +157,8 @@ class Nodes:
                 message = connection.receive()
                 self._heard[node.name] = time.monotonic()
                 if "copied" in message:
+                    if message["copied"] != self.copied.get(node.name):
+                        self._progressed[node.name] = time.monotonic()
                     self.copied[node.name] = message["copied"]
                 elif "removed" in message:
                     self._removed.add(node.name)

@@ -138,6 +138,7 @@ def test_copies_are_used_kept_for_a_requeue_and_removed(cluster: Cluster, tmp_pa
     [
         "--set=launcher=mpirun --set=preflight=true",
         "--set=preflight=true --stage-background",
+        "--gpus-per-node=2 --mem=4G --cpus-per-task=2",
         "--template=chain --set=links=2",
         "--array=0-1",
         "--template=elastic",
@@ -160,6 +161,39 @@ def test_each_template_and_launcher(cluster: Cluster, tmp_path: Path, options: s
             assert Path(found["arguments"][1]).is_relative_to(cluster.local), logs
             assert Path(found["prefix"]).is_relative_to(cluster.local), logs
             assert found["contents"] == contents(data)
+
+
+@pytest.mark.slow
+def test_a_resumed_run_stages_again(cluster: Cluster, tmp_path: Path) -> None:
+    make_data(tmp_path / "data", [100])
+    submit(cluster, tmp_path, "fail")
+    assert not left(cluster)
+    (tmp_path / "plan").write_text("end")
+    assert cluster.hpc_dl(tmp_path, "resume", "run", "--wait").returncode == 0
+    assert log_of(tmp_path / "run").count("copied to 2 nodes") == 2
+    assert not left(cluster)
+
+
+@pytest.mark.slow
+def test_a_node_that_loses_its_power_is_cleaned_when_it_is_back(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """The spare node of an elastic job has its copy already."""
+    make_data(tmp_path / "data", [100])
+    run = tmp_path / "run"
+    submit(cluster, tmp_path, "wait", "--template=elastic", "--set=exclude=h4")
+    assert wait_until(lambda: len(seen(run)) == 2, TIMEOUT), log_of(run)
+    cluster.power_off("h2")
+    try:
+        assert wait_until(lambda: "h3" in seen(run), TIMEOUT), log_of(run)
+        (tmp_path / "go").touch()
+        wait_for_the_end(run)
+        assert "data: still on 2 nodes" in log_of(run)
+        assert wait_until(lambda: not any(cluster.disk("h1").iterdir()), TIMEOUT)
+        assert any(cluster.disk("h2").iterdir())
+    finally:
+        cluster.power_on("h2")
+    assert not left(cluster)
 
 
 @pytest.mark.slow

@@ -16,7 +16,8 @@ from staged import contents, make_data, make_environment, make_packed
 
 from hpc_dl.data import PackedDataset
 from hpc_dl.staging import broadcast
-from hpc_dl.staging.broadcast import PIECE_BYTES, Broadcast, Peer, ancestors, cut
+from hpc_dl.staging import nodes as nodes_module
+from hpc_dl.staging.broadcast import PIECE_BYTES, Broadcast, Peer, Trees, cut
 from hpc_dl.staging.connection import SECRET, Connection, Listener, connect
 from hpc_dl.staging.coordinator import Coordinator
 from hpc_dl.staging.disk import Disk, file_system
@@ -141,6 +142,21 @@ def test_data_can_be_read_while_it_is_copied_and_a_node_is_lost(
         assert not any(path.is_symlink() for path in copy_of(tmp_path, name).rglob("*"))
 
 
+def test_a_node_whose_disk_hangs_is_left_behind(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "data").write_text("one")
+
+    def ready() -> None:
+        os.mkfifo(folder_of(tmp_path, "a") / "parts" / "0")  # opening it blocks
+        monkeypatch.setattr(nodes_module, "STALL_TIMEOUT", 0.1)
+
+    with started(tmp_path, names=["a"]) as job:
+        job.coordinator.stage_data(["a"], 1, True, ready)
+    assert job.lines[-1].endswith(f"the shared file system on a: {nodes_module.LOST}")
+    assert copy_of(tmp_path, "a").read_text() == "one"
+
+
 def test_a_packed_set_that_lacks_a_shard_is_not_staged(tmp_path: Path) -> None:
     (make_packed(tmp_path / "data", 2, 10) / "train-000001.tar").unlink()
     with started(tmp_path, names=["a"]) as job:
@@ -195,10 +211,11 @@ def test_pieces_cover_each_byte_once(sizes: list[int], shards: int) -> None:
 
 
 def test_on_1000_nodes_one_reads_a_piece_and_none_serves_more_than_two() -> None:
-    peers = [Peer("", 0, [(0, 1)] if node % 10 else []) for node in range(1000)]
+    trees = Trees([Peer("", 0, [(0, 1)] if node % 10 else [(1, 2)]) for node in range(1000)])
+    assert trees.ancestors(10, 0, 1) == [0]
     wanting, roots = [node for node in range(1000) if node % 10], set()
     for piece in (0, 901):
-        above = {node: ancestors(peers, node, piece, 0) for node in wanting[:450]}
+        above = {node: trees.ancestors(node, piece, 0) for node in wanting}
         assert max(map(len, above.values())) <= 10
         assert {node for nodes in above.values() for node in nodes} <= set(wanting)
         parents = [nodes[0] for nodes in above.values() if nodes]

@@ -19,6 +19,7 @@ from hpc_dl.launch.slurm.settings import merge
 from hpc_dl.launch.slurm.site import load
 from hpc_dl.launch.slurm.stage_options import warn_unnamed_data
 from hpc_dl.launch.slurm.submission import prepare
+from hpc_dl.staging.archive import list_environment, why_not
 from hpc_dl.staging.relocation import relocate
 from hpc_dl.staging.wrapper import Copies, script
 
@@ -133,6 +134,7 @@ def test_commands_pass_the_options_on(command: str) -> None:
     ("options", "message"),
     [
         ("submit train.py --stage-data none", "none does not exist"),
+        ("submit train.py --stage-data=", "--stage-data is empty"),
         ("submit train.py --stage-data .", "the run directory"),
         ("submit train.py --stage-background", "name it with --stage-data"),
         ("scaling train.py -n 1 --stage-env", "--stage-env goes with --nodes"),
@@ -151,3 +153,13 @@ def test_a_warning_if_no_argument_names_the_data() -> None:
     for argument, warns in (("--data=data/", False), ("data", False), ("data/train", True)):
         work = prepare(["train.py", argument], load("generic-cpu"), given).work
         assert ("HPC_DL_DATA" in warn_unnamed_data(merge(given), work)) == warns
+
+
+def test_the_archive_of_condas_base_leaves_out_its_other_environments(tmp_path: Path) -> None:
+    assert "neither in a venv nor in a conda" in why_not(tmp_path, Path("/run"))
+    for name in ("conda-meta", "envs", "pkgs", "lib/pkgs"):
+        (tmp_path / name).mkdir(parents=True)
+    assert not why_not(tmp_path, Path("/run"))
+    assert "--run-dir" in why_not(tmp_path, tmp_path / "runs")
+    paths = [file.path for file in list_environment(tmp_path).files]
+    assert paths == ["conda-meta", "lib", "lib/pkgs"]

@@ -31,7 +31,7 @@ _SCRIPT = """\
 srun --mpi=none --no-kill --kill-on-bad-exit=0 --wait=0 sh -c \\
     'rm -rf -- "$@" || {{ chmod -R u+rwX -- "$@"; rm -rf -- "$@"; }}' sh {folders}
 """
-_INHERITED = ("partition", "account", "qos")
+_INHERITED = ("partition", "account", "qos", "reservation")
 
 
 class CleanupJobs:

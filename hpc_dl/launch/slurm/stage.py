@@ -83,7 +83,7 @@ class Staging:
         work.join(2.0)  # which removes an archive that is half written
         for step in self._steps:
             with suppress(subprocess.TimeoutExpired):
-                step.wait(5.0)
+                step.wait(2.0)
             step.kill()
 
     def _say(self, text: str) -> None:
