@@ -46,8 +46,9 @@ def make_environment(folder: Path) -> Path:
     added = f"import site; site.addsitedir({site.getsitepackages()[0]!r})\n"
     (folder / SITE_PACKAGES / "tests.pth").write_text(added)
     (folder / SITE_PACKAGES / "inside.py").touch()
-    for library in Path(sys.prefix, "lib").glob("libmpi.so*"):  # mpi4py looks for it here
-        (folder / "lib" / library.name).symlink_to(library)
+    for library in Path(sys.prefix, "lib").iterdir():  # mpi4py looks for MPI here
+        if not library.name.startswith("python"):
+            (folder / "lib" / library.name).symlink_to(library)
     script = folder / "bin" / "where"
     script.write_text(f"#!{folder}/bin/python3\nimport inside\nprint(inside.__file__)\n")
     script.chmod(0o755)
