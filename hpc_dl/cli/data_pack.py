@@ -82,21 +82,20 @@ def pack_command(
     chosen["shard_size"] = max(1, round(parse_size(chosen["shard_size"])))
     chosen["class_names"] = _class_names(chosen["class_names"]) if chosen["class_names"] else ()
     began, complete = time.monotonic(), (out / MANIFEST).is_file() if out.is_dir() else False
-    with notes(), progress() as show:
-        pool = Workers(workers or min(cores(), _MOST_WORKERS), workers is not None, show)
-        try:
+    try:
+        with notes(), progress() as show:
             manifest = pack(
                 source,
                 out,
                 Options(**chosen),
-                pool,
+                Workers(workers or min(cores(), _MOST_WORKERS), workers is not None, show),
                 announce=_announce,
                 skip_broken=skip_broken,
                 dry_run=dry_run,
             )
-        except KeyboardInterrupt:
-            click.echo("\nInterrupted; run the command again to resume.", err=True)
-            click.get_current_context().exit(130)
+    except KeyboardInterrupt:
+        click.echo("Interrupted; run the command again to resume.", err=True)
+        click.get_current_context().exit(130)
     if manifest is not None:
         splits = ", ".join(f"{name} {manifest.samples(name):,}" for name in manifest.splits)
         size = size_text(sum(shard.bytes for shard in manifest.shards()))

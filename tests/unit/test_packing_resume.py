@@ -9,19 +9,22 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from packing_sources import class_folders, files, json_lines, packed, picture, write
 from waiting import wait_until
 
 from hpc_dl.data.packed.manifest import MANIFEST, UNFINISHED, read_manifest
-from hpc_dl.data.packing import destination
+from hpc_dl.data.packed.tar import Sample
+from hpc_dl.data.packing import destination, estimate
 from hpc_dl.data.packing.options import Options
 from hpc_dl.data.packing.pack import pack
+from hpc_dl.data.packing.source import Item, Part, Source
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.errors import DataError, OptionError
 
@@ -153,6 +156,22 @@ def test_sources_without_data(tmp_path: Path) -> None:
     write(source / "a.csv", "a,b")
     with pytest.raises(DataError, match=r"but 1 \.csv"):
         pack(source, tmp_path / "out")
+
+
+def test_a_slow_first_sample_does_not_spoil_the_estimate(monkeypatch) -> None:
+    clock = [0.0]
+
+    def read() -> Iterator[Item]:
+        clock[0] = clock[0] or 100.0  # imports
+        for number in range(1, 1001):
+            clock[0] += 0.01
+            yield Sample("a", {"bin": bytes(512)}), number
+
+    monkeypatch.setattr(estimate, "time", SimpleNamespace(perf_counter=lambda: clock[0]))
+    parts = [Part("train", read, 1000, (), "")] * 6
+    found = estimate.estimate(Source((), parts, parts_are_shards=True), parts[:3])
+    assert (found.samples, found.bytes, found.space) == (6000, 6000 * 1024, 3000 * 1024)
+    assert found.processor_seconds == pytest.approx(30)
 
 
 def test_workers_write_the_same_bytes(tmp_path: Path, out: Path) -> None:

@@ -10,6 +10,8 @@ from hpc_dl.data.packing.source import Part, Source
 
 #: So many parts are tried, for so many seconds each, and for one part in this many of their bytes.
 _TRIED, _SECONDS, _SHARE = 3, 0.3, 10
+#: Samples that are tried of a part, however slow they are.
+_FEWEST = 8
 #: What is assumed of the disk, in bytes a second, and of mixing, in seconds a sample.
 _DISK, _MIXING = 500e6, 15e-6
 
@@ -42,6 +44,7 @@ def estimate(source: Source, left: Sequence[Part]) -> Estimate:
     """
     parts = source.parts
     samples = size = read = 0
+    next(parts[0].read(), None)  # the time of imports must not be multiplied
     began = time.perf_counter()
     for part in parts[:: -(-len(parts) // _TRIED)]:
         end, done = time.perf_counter() + _SECONDS, 0
@@ -50,9 +53,8 @@ def estimate(source: Source, left: Sequence[Part]) -> Estimate:
                 if isinstance(sample, Sample):
                     samples += 1
                     size += len(encode_sample(Sample(valid_key(sample.key), sample.members)))
-                if time.perf_counter() > end or (
-                    count > 200 and done > max(1e6, part.bytes / _SHARE)
-                ):
+                enough = count > 200 and done > max(1e6, part.bytes / _SHARE)
+                if enough or (count >= _FEWEST and time.perf_counter() > end):
                     break
             else:
                 done = part.bytes
