@@ -86,7 +86,10 @@ ALLOWED: dict[str, set[str]] = {
         *("errors", "spec", "files", "launcher_env", "tracing", "arrays", "comm", "world"),
         "observe.provenance",
     },
-    "data": {"errors", "files", "spec", "plugins", "tracing", "world", "comm.elastic"},
+    "data": {
+        *("errors", "files", "spec", "plugins", "tracing", "world"),
+        *("comm.protocol", "comm.elastic"),
+    },
     "observe": {"errors", "files", "programs", "tracing"},
     "models": set(),
     "training": {
@@ -133,9 +136,7 @@ ALLOWED: dict[str, set[str]] = {
         "training.session",
         "planning",
         "staging",
-        "data.balance",
-        "data.packed",
-        "data.packing",
+        "data",
     },
     "testing": CORE
     | {"strategies", "torch", "tensorflow", "keras", "data", "observe", "launch"}
