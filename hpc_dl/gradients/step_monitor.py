@@ -119,8 +119,9 @@ class StepMonitor:
         ranks = separate_waiting(ranks)
         suspect = find_late(ranks, self._hosts)
         if suspect is None and len(self._leaders) > 2 and is_bound_by_links(ranks):
-            seconds = time_links(self._group, self._leaders, self._probe_bytes)
-            links = self._gather(np.array([seconds]))[:, 0].tolist()
+            with clock.measuring_links():
+                seconds = time_links(self._group, self._leaders, self._probe_bytes)
+                links = self._gather(np.array([seconds]))[:, 0].tolist()
             suspect = find_slow_link(ranks, links)
             if self._group.comm.rank == 0:
                 log.debug("%d bytes take %s s over the links", self._probe_bytes, links)
