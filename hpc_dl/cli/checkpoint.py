@@ -10,6 +10,7 @@ from rich.table import Table
 from hpc_dl.checkpoint.levels.nodes import node_folder
 from hpc_dl.checkpoint.levels.redundancy import LAYOUT_KEY
 from hpc_dl.checkpoint.lock import Lock
+from hpc_dl.checkpoint.model_metadata import model_metadata
 from hpc_dl.checkpoint.store import MANIFEST, Contents, Entry, Store
 from hpc_dl.checkpoint.stored import CheckpointFiles, TensorInFiles
 from hpc_dl.checkpoint.tensors import type_name, write_tensors
@@ -192,7 +193,7 @@ def export_command(folder: Path, target: Path, part: str, step: int | None) -> N
     if not chosen:
         raise OptionError.unknown("part", part, {place[0] for place in found})
     weights = _weights(chosen)
-    written = write_tensors(target, weights, {})
+    written = write_tensors(target, weights, model_metadata(store.root))
     size = f"{written.bytes / 1e6:.1f} MB"
     click.echo(f"{target}: {len(weights)} tensors of step {entry.step}, {size}")
 

@@ -9,11 +9,13 @@ import torch
 from checkpoints import RANKS, save
 from click.testing import CliRunner, Result
 from cluster import Cluster
+from safetensors import safe_open
 from safetensors.torch import load_file
 
 from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.checkpoint.lock import Lock
+from hpc_dl.checkpoint.model_metadata import write_classes
 from hpc_dl.checkpoint.parts import part_of
 from hpc_dl.checkpoint.store import MANIFEST, Store
 from hpc_dl.cli import main
@@ -91,6 +93,7 @@ def test_torch_loads_an_exported_file(tmp_path: Path) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(3, 200), torch.nn.Linear(200, 200))
     with Checkpointer(tmp_path / "run" / "checkpoints") as checkpoint:
         checkpoint.track(average=[model[0]], model=model).save(5)
+    write_classes(tmp_path / "run", ["cat", "dög"])
 
     target = tmp_path / "model.safetensors"
     done = call("export", "--to", target, tmp_path / "run")
@@ -98,6 +101,8 @@ def test_torch_loads_an_exported_file(tmp_path: Path) -> None:
     again = torch.nn.Sequential(torch.nn.Linear(3, 200), torch.nn.Linear(200, 200))
     again.load_state_dict(load_file(target))
     assert all(torch.equal(x, model.state_dict()[name]) for name, x in again.state_dict().items())
+    with safe_open(target, "pt") as exported:
+        assert json.loads(exported.metadata()["classes"]) == ["cat", "dög"]
     unknown = call("export", "--to", target, "--part", "nope", tmp_path / "run")
     assert unknown.exit_code == 2
     assert "unknown part 'nope'; valid: average" in unknown.stderr
@@ -117,14 +122,15 @@ def test_export_writes_the_weights_of_a_compiled_keras_model(tmp_path: Path) -> 
         assert np.array_equal(written[variable.path], keras.ops.convert_to_numpy(variable))
 
 
-def test_variables_that_keras_divides_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_variables_that_jax_divides_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     keras = pytest.importorskip("keras")
     dividing = object.__new__(keras.distribution.ModelParallel)
     monkeypatch.setattr(keras.distribution, "distribution", lambda: dividing)
+    monkeypatch.setattr(keras.config, "backend", lambda: "jax")
 
     def on_rank(comm: Communicator) -> None:
         world.init_framework(comm)
-        with pytest.raises(CheckpointError, match=r"model: keras\.distribution\.ModelParallel"):
+        with pytest.raises(CheckpointError, match=r"model: .*ModelParallel .* not on jax"):
             part_of("model", keras.layers.Dense(1))
         world.shutdown()
 
