@@ -26,14 +26,18 @@ OR_NOTHING = $(if $(strip $(PYTEST_ARGS)),|| test $$? -eq 5)
 SELECTED = $(if $(ALL),,-m 'not slow') $(PYTEST_ARGS)
 
 PYTHON := .venv/bin/python
-PIP := $(PYTHON) -m pip --disable-pip-version-check install -q -c tests/constraints.txt $(PIP_ARGS)
+PIP := $(PYTHON) -m pip --disable-pip-version-check install -q --no-compile \
+       -c tests/constraints.txt $(PIP_ARGS)
+# pip would compile on one core, and thousands of tests and models that nobody imports. Some files
+# are for other versions of Python, and fail.
+COMPILE := $(PYTHON) -W ignore -m compileall -qq -j 0 -x '/tests/|/transformers/models/' .venv/lib || true
 HPC_DL := $(PYTHON) -m hpc_dl.cli
 RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-quick test-near smoke test-all test-the-tests lint test-unit test-jobs test-parallel test-faults test-cluster test-gpu coverage docs bench-allreduce bench-adapter bench-between-nodes bench-checkpoint bench-compress bench-throttled bench-convergence bench-strategies bench-parameter-server bench-placement bench-step-times bench-slow-ranks bench-ddp bench-elastic bench-sharding bench-pipeline bench-memory-limit bench-sharded-nodes bench-prediction bench-balance \
+.PHONY: help demo test test-quick test-near smoke test-all test-the-tests lint test-unit test-jobs test-parallel test-faults test-cluster test-gpu coverage docs bench-allreduce bench-adapter bench-between-nodes bench-checkpoint bench-compress bench-throttled bench-convergence bench-strategies bench-parameter-server bench-placement bench-step-times bench-slow-ranks bench-ddp bench-elastic bench-sharding bench-pipeline bench-memory-limit bench-sharded-nodes bench-prediction bench-balance bench-data bench-staging \
         venv horovod doctor clean distclean
 
 help:
@@ -73,6 +77,8 @@ help:
 	@echo 'make bench-memory-limit  a model too large for one process, trained by four'
 	@echo 'make bench-adapter    training steps through hpc_dl.torch, horovod.torch and DDP'
 	@echo 'make bench-ddp        steps under DDP over gloo, over hpc_dl, and through hpc_dl.torch'
+	@echo 'make bench-data       images/s of packed data against folders, WebDataset, Streaming, tf.data'
+	@echo 'make bench-staging    start and epochs of a job on Slurm, with and without staging (root)'
 	@echo 'make horovod          build Horovod, unless a wheel that fits is cached'
 	@echo 'make doctor           what is installed, what works, what to repair'
 	@echo 'make clean            delete caches; distclean: .venv too'
@@ -90,10 +96,12 @@ help:
 
 .venv/stamp-demo: .venv/stamp-python $(RECIPE)
 	$(PIP) -e '.[torch,mpi,jobs]'
+	@$(COMPILE)
 	@touch $@
 
 .venv/stamp-all: .venv/stamp-python $(RECIPE)
 	$(PIP) -e '.[all]'
+	@$(COMPILE)
 	@touch $@ .venv/stamp-demo
 
 .venv/stamp-coverage: .venv/stamp-all
@@ -237,12 +245,18 @@ bench-memory-limit: .venv/stamp-all
 bench-adapter: horovod
 	$(PYTHON) benchmarks/adapter.py
 
+bench-ddp: .venv/stamp-all
+	$(PYTHON) benchmarks/ddp.py
+
+bench-data: .venv/stamp-all
+	$(PYTHON) benchmarks/data.py
+
+bench-staging: .venv/stamp-all
+	$(PYTHON) benchmarks/staging.py
+
 clean:
 	rm -rf build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -path ./.venv -prune -o -name __pycache__ -type d -exec rm -rf {} +
 
 distclean: clean
 	rm -rf .venv
-
-bench-ddp: .venv/stamp-all
-	$(PYTHON) benchmarks/ddp.py
