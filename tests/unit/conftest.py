@@ -5,11 +5,13 @@
 
 import os
 import sys
+import threading
 from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from hpc_dl.comm import abort
 from hpc_dl.errors import HpcDlError
 from hpc_dl.launch.mpirun import Mpirun, find_mpirun
 
@@ -37,3 +39,12 @@ def forget_elastic_functions() -> Iterator[None]:
     yield
     if "hpc_dl.world.elastic" in sys.modules:
         sys.modules["hpc_dl.world.elastic"]._functions.clear()
+
+
+@pytest.fixture(autouse=True)
+def errors_of_threads_do_not_end_the_process() -> Iterator[None]:
+    """Fail the test that leaves the hook of a rank, not a later one in which a thread fails."""
+    before = threading.excepthook
+    yield
+    after, threading.excepthook = threading.excepthook, before
+    assert after is not abort._report_thread, "this test has made the process a rank of a job"
