@@ -67,6 +67,7 @@ def test_adjacent_samples_never_have_one_key(tmp_path: Path) -> None:
     [
         ('"version": 1', '"version": 2', "upgrade hpc_dl"),
         ('"train-000000.tar"', '"../train-000000.tar"', "does not lie in the data set"),
+        ('"train":', '"../train":', "is no name of a split"),
         ('"columns"', '"kolumns"', "lacks 'columns'"),
         ("}\n", "", "is damaged"),
     ],

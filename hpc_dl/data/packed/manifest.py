@@ -167,6 +167,9 @@ def _parse(stored: dict[str, Any]) -> Manifest:
     for column in columns:
         if column.type not in get_args(ColumnType):
             raise ValueError(f"column {column.name!r} has the unknown type {column.type!r}")
+    for name in stored["splits"]:
+        if "/" in name or "\0" in name:  # files are named after it
+            raise ValueError(f"{name!r} is no name of a split")
     splits = {name: tuple(map(_parse_shard, shards)) for name, shards in stored["splits"].items()}
     return Manifest(columns, splits, dict(stored["details"]))
 

@@ -75,7 +75,7 @@ def write_packed(
     """Write samples as a packed data set, in their order and in this process.
 
     Args:
-        folder: is made if it does not exist.
+        folder: is made if it does not exist; shards and a manifest in it are replaced.
         columns: which members belong to which column, such as
             ``Column("label", "class", ("cls",), label=True, classes=("cat", "dog"))``.
         splits: the samples by the name of their split, such as

@@ -17,7 +17,8 @@ log = logging.getLogger("hpc_dl")
 
 #: Columns that are labels unless some are named.
 LABEL_NAMES = ("label", "labels", "class", "target", "fine_label")
-MASK_NAMES = ("mask", "seg", "segmentation", "annotation")
+#: Words in the names of images that are masks.
+_MASK_WORDS = {"mask", "masks", "seg", "segmentation", "annotation"}
 MOST_CLASSES = 1 << 20
 #: Type -> the ending of its members. The first column with one of `_BARE` has no name before it.
 _ENDINGS = {"class": "cls", "text": "txt", "array": "npy", "tokens": "npy", "bytes": "bin"}
@@ -48,6 +49,13 @@ class Field(NamedTuple):
     """Whether its values are the names of classes, not their numbers."""
 
 
+def is_mask_name(name: str) -> bool:
+    """Tell whether a column of images holds masks, which must not be blended, label or not."""
+    return name.lower() in LABEL_NAMES or not _MASK_WORDS.isdisjoint(
+        re.split(r"[\W_]", name.lower())
+    )
+
+
 def choose_columns(found: Mapping[str, Found], options: Options) -> dict[str, Column]:
     """Return the columns to pack by their names in the table, still without suffixes and classes.
 
@@ -68,10 +76,11 @@ def choose_columns(found: Mapping[str, Found], options: Options) -> dict[str, Co
         if others and name not in others and name not in labels:
             continue
         shown = each.name if each.name and each.name not in found else name
-        usual = LABEL_NAMES + (MASK_NAMES if each.type == "image" else ())
-        label = name in labels if labels else bool(each.classes) or shown.lower() in usual
+        mask = each.type == "image" and is_mask_name(shown)
+        usual = mask or bool(each.classes) or shown.lower() in LABEL_NAMES
+        label = name in labels if labels else usual
         as_label: dict[str, ColumnType] = {"image": "mask", "text": "class", "integer": "class"}
-        kind = as_label.get(each.type, each.type) if label else each.type
+        kind = as_label.get(each.type, each.type) if label or mask else each.type
         kind = labels.get(name) or others.get(name) or kind
         if options.tokenizer is not None and kind == "text" and not label:
             kind = "tokens"
@@ -174,6 +183,12 @@ def _classes(
             )
         return tuple(given), False
     names = sorted(set(map(class_name, values)))
+    if not given and sum(each.count(" ") > 2 for each in names) > max(100, len(names) / 2):
+        log.warning(
+            "the column %s seems to hold sentences, and each becomes a class; to keep them as "
+            "texts, give --label %s:text",
+            *(name, name),
+        )
     spellings: dict[str, str] = {}
     for each in names:
         plain = unicodedata.normalize("NFKC", each).casefold().rstrip(".")

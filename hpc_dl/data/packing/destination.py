@@ -49,13 +49,15 @@ def check_destination(source: Path, out: Path) -> None:
     """Check that a pack may begin or go on in a folder.
 
     Raises:
-        OptionError: it lies in the source, or holds something else.
+        OptionError: one of it and the source lies in the other, or it holds something else.
     """
     if source.is_dir() and out.resolve().is_relative_to(source.resolve()):
         raise OptionError(
             f"{out} lies in the source {source}, and would become a part of it; give a folder "
             "outside"
         )
+    if out.resolve() in source.resolve().parents and (out / UNFINISHED).exists():
+        raise OptionError(f"the source {source} lies in {out}; give a folder outside")
     if os.path.lexists(out) and not out.is_dir():
         raise OptionError(f"{out} exists and is no folder; give a new or an empty folder")
     names = sorted(set(os.listdir(out)) - {"lost+found"}) if out.exists() else []
@@ -130,7 +132,7 @@ def record_arguments(out: Path, arguments: Mapping[str, Any]) -> None:
             if earlier.get(name) != value
         ]
         raise OptionError(
-            f"{out} holds the begin of another pack: {'; '.join(differing)}. Give the same "
+            f"{out} holds another pack that is not complete: {'; '.join(differing)}. Give the same "
             "arguments to resume it, or remove the folder"
         )
     replace_file(state / _ARGUMENTS, [json.dumps(given).encode()])

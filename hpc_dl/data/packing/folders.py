@@ -19,7 +19,7 @@ from hpc_dl.data.listing import (
 )
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import BLOCK, Sample
-from hpc_dl.data.packing.formats import SPLITS, log_left_out, split_order
+from hpc_dl.data.packing.formats import SPLITS, log_left_out, split_in, split_order
 from hpc_dl.data.packing.options import Options
 from hpc_dl.data.packing.source import Item, Part, Skipped, Source, deal, digest_of, file_state
 from hpc_dl.data.packing.values import (
@@ -155,14 +155,27 @@ def _split_folders(root: Path, masks: Path | None) -> dict[str, Path]:
     training = [name for name in known if SPLITS[name.lower()] == "train"]
     # CIFAR and COCO have a class "train": it has images where the others have them, too.
     if not known or (len(names) > len(known) and not training) or _is_a_class(root, names, known):
+        known = _named_by_words(root, names)
+    if not known:
         return {"train": root}
     splits: dict[str, Path] = {}
     for name in known:
-        split = SPLITS[name.lower()]
-        splits[name if split in splits else split] = root / name
+        split = str(split_in(name))
+        taken = split in splits or (name != split and split in known)
+        splits[name if taken else split] = root / name
     if others := [f"{name}/" for name in names if name not in known]:
         log.warning("%s: left out, as no split is named so: %s", root, shortened(others))
     return {split: splits[split] for split in sorted(splits, key=split_order)}
+
+
+def _named_by_words(root: Path, names: Sequence[str]) -> list[str]:
+    """Return folders such as ``train2017`` and ``val2017``, if no other one has images."""
+    known = [name for name in names if split_in(name)]
+    splits = set(map(split_in, known))
+    if "train" not in splits or not 1 < len(splits) == len(known):
+        return []
+    others = (file for name in names if name not in known for file in list_files(root / name))
+    return [] if any(file.lower().endswith(ENDINGS) for file in others) else known
 
 
 def _is_a_class(root: Path, names: Sequence[str], known: Sequence[str]) -> bool:
@@ -175,7 +188,8 @@ def _has_classes(folder: Path, split: str, classes: Sequence[str], first: bool) 
     if first or not names or not classes:
         return first and bool(names)
     # The test/ of competitions has no labels, and perhaps one folder for all images.
-    return split == "val" or bool({*map(normalise_name, names)} & {*map(normalise_name, classes)})
+    alike = {*map(normalise_name, names)} & {*map(normalise_name, classes)}
+    return bool(alike) or (split == "val" and any(name.lower() not in _IMAGES for name in names))
 
 
 def _images_in(folder: Path, without: Path | None = None) -> list[str]:

@@ -53,7 +53,9 @@ def detect_format(source: Path, tokenized: bool) -> str:
     files = list(islice(list_files(source), _LOOKED_AT)) if source.is_dir() else [str(source)]
     if not files:
         raise DataError(f"{source} is empty; give the folder or the file with the data")
-    if any(os.path.basename(file) == METADATA for file in files):
+    # In a large folder it comes after the images that were looked at.
+    folders = set(map(os.path.dirname, files)) if source.is_dir() else ()
+    if any(os.path.isfile(os.path.join(folder, METADATA)) for folder in folders):
         return "jsonl"
     counts, sizes = Counter[str](), Counter[str]()
     for file in files:
@@ -91,6 +93,7 @@ def find_files(source: Path, format: str) -> list[str]:
         return [str(source)]
     files = list(list_files(source))
     if format == "jsonl" and (found := [f for f in files if os.path.basename(f) == METADATA]):
+        _warn_without_metadata(files, found)
         return found
     found = [file for file in files if _format_of(file) == format]
     if format == "jsonl" and not found:
@@ -110,19 +113,36 @@ def log_left_out(source: Path, files: set[str] | Sequence[str]) -> None:
         log.info("%s: left out: %s", source, _endings(sorted(files)))
 
 
-def by_split(source: Path, files: Sequence[str], forced: str | None) -> dict[str, list[str]]:
+def by_split(
+    source: Path, files: Sequence[str], forced: str | None, by_majority: bool = False
+) -> dict[str, list[str]]:
     """Return the files of each split, which a folder or a word in a file's name tells.
 
-    If most of the bytes have no such name, all is ``train``; else such files are ``other``.
+    Files without such a name are ``train``; if others are named so, they are ``other``.
+
+    Args:
+        source: the folder of the files, or the only one.
+        files: their paths.
+        forced: the split of all.
+        by_majority: if most bytes have no such name, all is ``train``. For documents, whose names
+            have these words by chance.
     """
     root = source if source.is_dir() else source.parent
     names = [forced or _split_of(os.path.relpath(file, root)) for file in files]
-    sizes = [file_state(file)[0] for file in files]
-    if 2 * sum(size for size, name in zip(sizes, names, strict=True) if name) < sum(sizes):
-        return {"train": list(files)}
+    if by_majority:
+        sizes = [file_state(file)[0] for file in files]
+        if 2 * sum(size for size, name in zip(sizes, names, strict=True) if name) < sum(sizes):
+            if held := [f for f, name in zip(files, names, strict=True) if name in ("val", "test")]:
+                log.warning(
+                    "most names tell no split, so all files are `train`, even %s; for splits, move "
+                    "the files into the folders train/, val/ and test/",
+                    shortened(held),
+                )
+            return {"train": list(files)}
     splits: dict[str, list[str]] = {}
+    rest = "other" if "train" in names else "train"
     for file, name in zip(files, names, strict=True):
-        splits.setdefault(name or "other", []).append(file)
+        splits.setdefault(name or rest, []).append(file)
     if "other" in splits and not forced:
         log.warning(
             "the split `other` has the files whose names tell none: %s", shortened(splits["other"])
@@ -135,10 +155,30 @@ def split_order(name: str) -> tuple[int, str]:
     return {"train": 0, "val": 1, "test": 2}.get(name, 3), name
 
 
+def split_in(name: str) -> str | None:
+    """Return the split that a word in the name of a file or a folder tells; the last one counts.
+
+    >>> split_in("val2017"), split_in("split=train"), split_in("contest")
+    ('val', 'train', None)
+    """
+    words = reversed(re.split(r"[-_.=\d]+", name.lower()))
+    return next((SPLITS[word] for word in words if word in SPLITS), None)
+
+
 def _split_of(path: str) -> str | None:
     *folders, name = path.lower().split(os.sep)
-    words = [*folders, *reversed(re.split(r"[-_.\d]+", name))]
-    return next((SPLITS[word] for word in words if word in SPLITS), None)
+    found = [*map(SPLITS.get, folders), *map(split_in, [name, *reversed(folders)])]
+    return next(filter(None, found), None)
+
+
+def _warn_without_metadata(files: Sequence[str], tables: Sequence[str]) -> None:
+    described = tuple(os.path.join(os.path.dirname(table), "") for table in tables)
+    images = (f for f in files if f.lower().endswith(ENDINGS) and not f.startswith(described))
+    if folders := sorted(set(map(os.path.dirname, images))):
+        log.warning(
+            "no %s in %s: images there are left out, unless another one names them",
+            *(METADATA, shortened(folders)),
+        )
 
 
 def _format_of(file: str) -> str | None:

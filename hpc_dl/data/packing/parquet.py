@@ -1,8 +1,11 @@
 """Parquet files, with the images and class names that Hugging Face's data sets keep in them."""
 
 import json
+import logging
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,13 +17,15 @@ from hpc_dl.data.packing.columns import (
     make_fields,
     text_column,
 )
-from hpc_dl.data.packing.formats import by_split, find_files
+from hpc_dl.data.packing.formats import by_split, find_files, split_in
 from hpc_dl.data.packing.options import Options
 from hpc_dl.data.packing.rows import Row, Rows
 from hpc_dl.data.packing.source import Item, Source, grouped, make_part
 from hpc_dl.data.packing.text import find_tokenizer
 from hpc_dl.data.packing.values import is_image
 from hpc_dl.errors import DataError, MissingComponentError
+
+log = logging.getLogger("hpc_dl")
 
 #: Rows that become Python objects at once.
 _BATCH = 64
@@ -170,6 +175,23 @@ def _values(paths: Sequence[str], name: str) -> set[Any]:
     return values
 
 
+def _listed_classes(feature: Any) -> list[str]:
+    """Return the class names of a column that has a list of classes in each row."""
+    inner = feature.get("feature") if isinstance(feature, dict) else None
+    return list(map(str, inner.get("names") or ())) if isinstance(inner, dict) else []
+
+
+def _warn_of_partitions(source: Path, files: Sequence[str], found: dict[str, Found]) -> None:
+    folders = {part for file in files for part in Path(os.path.relpath(file, source)).parts[:-1]}
+    names = {part.partition("=")[0] for part in folders if "=" in part and not split_in(part)}
+    for name in sorted(names - set(found)):
+        log.warning(
+            "the column %s is only in the names of folders, and is left out; to keep it, write "
+            "the table without partitions",
+            name,
+        )
+
+
 def open_parquet(source: Path, options: Options) -> Source:
     """Find the files of all splits, their columns and their classes.
 
@@ -179,12 +201,13 @@ def open_parquet(source: Path, options: Options) -> Source:
         MissingComponentError: pyarrow is not installed.
     """
     files = find_files(source, "parquet")
-    with _open(files[0]):  # says what to install
-        pass
+    with _open(files[0]) as file:
+        features = _features(file.schema_arrow)
     found, first = dict[str, Found](), dict[str, str]()
     groups = {path: _survey(path, found, first) for path in files}
     if not found:
         raise DataError(f"{source} has no samples; give a Parquet file with rows")
+    _warn_of_partitions(source, files, found)
     columns = choose_columns(found, options)
     joined = text_column(columns, options)
     fields = make_fields(found, columns, lambda name: _values(files, name), options)
@@ -196,4 +219,7 @@ def open_parquet(source: Path, options: Options) -> Source:
         for path in paths
         for some in grouped(groups[path], lambda group: group.bytes, options.part_bytes)
     ]
-    return rows.source(parts)
+    made = rows.source(parts)
+    # A list of classes is an array, and only columns of the type ``class`` have names.
+    listed = {name: names for name in columns if (names := _listed_classes(features.get(name)))}
+    return replace(made, details={**made.details, "classes": listed}) if listed else made

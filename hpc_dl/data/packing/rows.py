@@ -88,6 +88,8 @@ class Rows:
                 ending, content, _ = prepare_image(content, where, self.options, mask)
                 members[field.prefix + ending] = content
                 continue
+            if field.column.type == "bytes" and isinstance(value, dict) and value.get("path"):
+                value = value.get("bytes") or read_file(image_path(value["path"], row.path))
             try:
                 members[field.column.suffixes[0]] = self._encode(field, value)
             except (ValueError, TypeError, KeyError, OverflowError) as error:

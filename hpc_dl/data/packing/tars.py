@@ -10,9 +10,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from hpc_dl.data.packed.manifest import Column, ColumnType, is_packed, read_manifest
+from hpc_dl.data.packed.manifest import Column, ColumnType, Shard, is_packed, read_manifest
 from hpc_dl.data.packed.tar import Sample
-from hpc_dl.data.packing.columns import LABEL_NAMES, MASK_NAMES, MOST_CLASSES
+from hpc_dl.data.packed.verify import verify_shard
+from hpc_dl.data.packing.columns import LABEL_NAMES, MOST_CLASSES, is_mask_name
 from hpc_dl.data.packing.formats import by_split, find_files
 from hpc_dl.data.packing.options import Options, named_types, unknown_column
 from hpc_dl.data.packing.source import Item, Skipped, Source, file_state, make_part
@@ -36,6 +37,8 @@ _TYPES: dict[str, ColumnType] = {
 }
 #: Suffixes -> the usual name of their column.
 _NAMES = {**dict.fromkeys(IMAGE_ENDINGS, "image"), "cls": "label", "txt": "text"}
+#: Details of a packed data set that hold when it is packed again.
+_INHERITED = ("tokenizer", "length", "classes")
 #: So many samples show the columns before all are read.
 _LOOKED_AT = 100
 
@@ -81,8 +84,8 @@ class Suffixes:
         if kind == "image" and self.apart:
             name = name or suffix
         name = (name or _NAMES.get(suffix, suffix)) if kind != "bytes" else suffix
-        label = kind == "class" or name in LABEL_NAMES or (kind == "image" and name in MASK_NAMES)
-        return Column(name, kind, (suffix,), label)
+        kind = "mask" if kind == "image" and is_mask_name(name) else kind
+        return Column(name, kind, (suffix,), kind in ("class", "mask") or name in LABEL_NAMES)
 
 
 @dataclass(frozen=True)
@@ -91,6 +94,8 @@ class TarReader:
 
     path: str
     suffixes: Suffixes
+    packed: tuple[Path, Shard] | None = None
+    """The packed data set that it belongs to, and what its manifest says about it."""
 
     def __call__(self) -> Iterator[Item]:
         """Yield the samples."""
@@ -106,6 +111,9 @@ class TarReader:
                 yield Sample(key, self._convert(key, members)), done
             except BrokenSampleError as error:
                 yield Skipped(str(error)), done
+        # Else damaged bytes would get a checksum that fits them.
+        if self.packed is not None and (wrong := verify_shard(*self.packed)):
+            raise DataError(f"{wrong[0]}; copy it again, or pack its source")
 
     def _names(self, suffixes: Iterable[str]) -> set[str]:
         return {self.suffixes(suffix).name for suffix in suffixes}
@@ -212,11 +220,12 @@ def open_tars(source: Path, options: Options) -> Source:
         DataError: there are none, or the first is damaged.
         OptionError: a column is named that the first samples do not have.
     """
-    suffixes, details = Suffixes(options), {}
+    suffixes, details, packed = Suffixes(options), {}, {}
     if source.is_dir() and is_packed(source):
         manifest = read_manifest(source)
         suffixes = Suffixes(options, manifest.columns)
-        details = {k: v for k, v in manifest.details.items() if k in ("tokenizer", "length")}
+        details = {k: v for k, v in manifest.details.items() if k in _INHERITED}
+        packed = {os.path.join(source, each.path): (source, each) for each in manifest.shards()}
         splits: dict[str, list[str]] = {}
         for name, shards in manifest.splits.items():
             splits.setdefault(options.split or name, []).extend(
@@ -239,7 +248,7 @@ def open_tars(source: Path, options: Options) -> Source:
     if options.class_names and not any(column.type == "class" for column in columns):
         raise OptionError("--class-names needs a column of classes; name one: --label NAME:class")
     parts = [
-        make_part(split, TarReader(file, suffixes), file_state(file)[0], [file])
+        make_part(split, TarReader(file, suffixes, packed.get(file)), file_state(file)[0], [file])
         for split, files in splits.items()
         for file in files
     ]

@@ -190,7 +190,7 @@ def open_text(source: Path, options: Options) -> Source:
     files = list(map(str, find_texts([source], options.encoding)))
     tokenizer = find_tokenizer(options.tokenizer, options.end_token)
     parts = []
-    for split, paths in by_split(source, files, options.split).items():
+    for split, paths in by_split(source, files, options.split, by_majority=True).items():
         spans = (s for path in paths for s in spans_of(path, options.encoding, options.part_bytes))
         for group in grouped(spans, lambda span: span.bytes, options.part_bytes):
             read, size = TextReader(group, tokenizer, options.length), sum(s.bytes for s in group)

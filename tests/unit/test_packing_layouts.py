@@ -1,0 +1,170 @@
+"""Sources as they are published: no split, label or value is lost without a word."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from packing_sources import (
+    class_folders,
+    encoded,
+    files,
+    json_lines,
+    opened,
+    packed,
+    picture,
+    samples,
+    tar,
+    write,
+)
+
+from hpc_dl.data.packed.manifest import UNFINISHED, Manifest
+from hpc_dl.data.packing import formats
+from hpc_dl.errors import DataError, OptionError
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Path:
+    return tmp_path / "source"
+
+
+@pytest.fixture
+def out(tmp_path: Path) -> Path:
+    return tmp_path / "out"
+
+
+def counts(manifest: Manifest) -> dict[str, int]:
+    return {split: manifest.samples(split) for split in manifest.splits}
+
+
+def parquet(path: Path, columns: dict[str, list[Any]], **features: Any) -> Path:
+    arrow = pytest.importorskip("pyarrow", reason="the extra `parquet` is not installed")
+    metadata = {"huggingface": json.dumps({"info": {"features": features}})}
+    table = arrow.table(columns).replace_schema_metadata(metadata)
+    pytest.importorskip("pyarrow.parquet").write_table(table, write(path, b""))
+    return path
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        ({"train-0": 2, "test-0": 1, "unsupervised-0": 9}, {"train": 2, "test": 1, "other": 9}),
+        ({"data": 9, "valid": 1}, {"train": 9, "val": 1}),
+        ({"train.json/part-0": 2, "test.json/part-0": 1}, {"train": 2, "test": 1}),
+        ({"split=train/0": 2, "split=val/0": 1}, {"train": 2, "val": 1}),
+        ({"train_test/train": 2, "train_test/test": 1}, {"train": 2, "test": 1}),
+    ],
+)
+def test_test_data_never_joins_the_training_data(rows, expected, source: Path, out: Path) -> None:
+    for name, count in rows.items():
+        json_lines(source / f"{name}.jsonl", [{"a": 1}] * count)
+    assert counts(packed(source, out)) == expected
+
+
+def test_texts_that_are_not_taken_for_a_split_are_named(source: Path, out: Path, caplog) -> None:
+    write(source / "corpus.txt", "a" * 100)
+    write(source / "valid.txt", "b")
+    assert list(packed(source, out, tokenizer="bytes").splits) == ["train"]
+    assert "valid.txt" in caplog.text
+
+
+@pytest.mark.parametrize("names", [("train2017", "val2017"), ("train", "val1")])
+def test_folders_of_splits_are_no_classes(names, source: Path, out: Path) -> None:
+    for name in names:
+        write(source / name / "1.png", picture(0))
+    write(source / "annotations" / "instances.json", "{}")
+    manifest = packed(source, out, format="images")
+    assert (counts(manifest), manifest.classes) == ({"train": 1, "val": 1}, ())
+
+
+@pytest.mark.parametrize("names", [("bullet_train", "cat", "test_tube"), ("a_train", "b_train")])
+def test_classes_are_no_splits(names, source: Path, out: Path) -> None:
+    assert packed(class_folders(source, 1, names), out).classes == names
+
+
+def test_two_folders_of_one_split_are_both_kept(source: Path, out: Path) -> None:
+    for each, name in enumerate(("dev", "val", "train"), 1):
+        class_folders(source / name, each)
+    assert counts(packed(source, out)) == {"train": 6, "val": 4, "dev": 2}
+
+
+def test_a_folder_named_images_is_no_class(source: Path, out: Path) -> None:
+    class_folders(source / "train", 1)
+    write(source / "val" / "images" / "0.png", picture(0))
+    assert counts(packed(source, out)) == {"train": 2, "val-unlabelled": 1}
+
+
+@pytest.mark.parametrize("folder", ["", "train", "data/train"])
+def test_metadata_is_found_behind_many_images(folder, source: Path, out: Path, monkeypatch) -> None:
+    monkeypatch.setattr(formats, "_LOOKED_AT", 3)
+    rows = [{"file_name": f"{n}.png", "label": "cat"} for n in range(3)]
+    for row in rows:
+        write(source / folder / row["file_name"], picture(0))
+    json_lines(source / folder / "metadata.jsonl", rows)
+    assert packed(source, out).classes == ("cat",)
+
+
+def test_images_without_metadata_are_named(source: Path, out: Path, caplog) -> None:
+    for name in ("train/1.png", "test/1.png"):
+        write(source / name, picture(0))
+    json_lines(source / "train" / "metadata.jsonl", [{"file_name": "1.png"}])
+    assert counts(packed(source, out)) == {"train": 1}
+    assert str(source / "test") in caplog.text
+
+
+@pytest.mark.parametrize("name", ["mask", "segmentation_mask"])
+@pytest.mark.parametrize("format", ["parquet", "webdataset"])
+def test_a_mask_that_is_no_label_keeps_its_values(format, name, source: Path, out: Path) -> None:
+    mask = encoded(np.random.default_rng(0).choice(np.array([0, 200], np.uint8), (8, 12)))
+    if format == "parquet":
+        parquet(source / "a.parquet", {name: [mask], "label": [0]})
+    else:
+        tar(source / "a.tar", [(f"1.{name}.png", mask), ("1.cls", b"0")])
+    manifest = packed(source, out, resize=4, label=("label",))
+    assert [column.name for column in manifest.labels] == ["label"]
+    assert set(np.unique(opened(samples(out)[0][name]))) == {0, 200}
+
+
+def test_class_names_of_lists_are_kept(source: Path, out: Path) -> None:
+    feature = {"_type": "List", "feature": {"_type": "ClassLabel", "names": ["O", "PER"]}}
+    manifest = packed(parquet(source / "a.parquet", {"tags": [[0, 1]]}, tags=feature), out / "1")
+    assert manifest.details["classes"] == {"tags": ["O", "PER"]}
+    assert packed(out / "1", out / "2").details["classes"] == manifest.details["classes"]
+
+
+def test_files_that_a_table_names_are_read(source: Path, out: Path) -> None:
+    write(source / "a.wav", b"sound")
+    audio = [{"bytes": None, "path": name} for name in ("a.wav", "gone.wav")]
+    manifest = packed(parquet(source / "a.parquet", {"audio": audio}), out)
+    assert [sample["audio"] for sample in samples(out)] == [b"sound"]
+    assert "gone.wav: there is no such file" in manifest.details["skipped_reasons"][0]
+
+
+def test_columns_in_the_names_of_folders_are_named(source: Path, out: Path, caplog) -> None:
+    for name in ("cat", "dog"):
+        parquet(source / f"kind={name}" / "0.parquet", {"a": [1]})
+    packed(source, out)
+    assert "the column kind" in caplog.text
+
+
+def test_sentences_as_classes_are_named(source: Path, out: Path, caplog) -> None:
+    packed(json_lines(source / "a.jsonl", ({"target": f"It is no {n}."} for n in range(101))), out)
+    assert "--label target:text" in caplog.text
+
+
+def test_damage_gets_no_new_checksum(source: Path, out: Path) -> None:
+    shard = packed(json_lines(source / "a.jsonl", [{"text": "intact"}]), out / "1").shards()[0]
+    path = out / "1" / shard.path
+    write(path, path.read_bytes().replace(b"intact", b"broken"))
+    with pytest.raises(DataError, match="does not match its checksum"):
+        packed(out / "1", out / "2")
+
+
+def test_a_source_in_the_destination_is_not_removed(out: Path) -> None:
+    (out / UNFINISHED).mkdir(parents=True)  # of a pack that was killed
+    source = tar(out / "mine-000000.tar", [("1.txt", b"a")])
+    before = files(out)
+    with pytest.raises(OptionError, match="give a folder outside"):
+        packed(source, out)
+    assert files(out) == before
