@@ -13,6 +13,7 @@ from click.core import ParameterSource
 
 from hpc_dl import world
 from hpc_dl.cli.job import JobCommand, JobOptions, adapter, job_options, optimizer_momentum
+from hpc_dl.cli.staged_data import as_submitted
 from hpc_dl.data import Bytes, Tokenizer
 from hpc_dl.errors import OptionError
 from hpc_dl.observe.folder import SUMMARY
@@ -54,7 +55,7 @@ class Options(NamedTuple):
 
     def facts(self) -> dict[str, Any]:
         """Return the options as data for JSON."""
-        return {**self._asdict(), "data": list(self.data)}
+        return {**self._asdict(), "data": [as_submitted(path) for path in self.data]}
 
 
 def train(

@@ -16,8 +16,8 @@ from hpc_dl.cli.job import (
     learning_rate,
     optimizer_momentum,
 )
+from hpc_dl.cli.staged_data import as_submitted
 from hpc_dl.data import synthetic_images
-from hpc_dl.data.packed.reader import original_folder
 from hpc_dl.training import Outcome, Plan, Session, facts, session
 from hpc_dl.training.elastic import planned_size
 from hpc_dl.training.labelled_images import LabelledImages, open_images
@@ -209,9 +209,7 @@ def main(**given: object) -> None:
     warmup = plan.whole // 18 if epochs is None else round(epochs * plan.planned_steps)
     schedule = WarmupSteps(plan.whole, warmup, common.lr / learning_rate(common, plan.planned_size))
     train = {"torch": train_torch, "keras": train_keras}[common.framework]
-    # The options find the run again, and a node's copy of the data has another path in each job.
-    data = str(original_folder(own.data) or own.data)
-    options = {**own._asdict(), "data": data, **common.facts()}
+    options = {**own._asdict(), "data": as_submitted(own.data), **common.facts()}
     with session(
         "resnet50", options, plan, common.run_dir, common.saving, classes=images.names
     ) as running:

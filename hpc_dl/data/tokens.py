@@ -1,6 +1,7 @@
 """Texts as numbers of tokens: made once, kept compactly, and dealt to ranks by number."""
 
 import hashlib
+import os
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -87,7 +88,7 @@ def load_tokens(files: Sequence[Path], encoding: str, tokenizer: Tokenizer, cach
     if sum(state.st_size for state in states) <= SMALL:
         return np.concatenate(list(parts))
     known = [
-        (str(file.resolve()), state.st_size, state.st_mtime_ns)
+        (_lasting_name(file), state.st_size, state.st_mtime_ns)
         for file, state in zip(files, states, strict=True)
     ]
     key = hashlib.sha256(repr((tokenizer.name, encoding, known)).encode()).hexdigest()[:16]
@@ -95,6 +96,14 @@ def load_tokens(files: Sequence[Path], encoding: str, tokenizer: Tokenizer, cach
     if not path.exists():
         _write(path, parts)
     return np.memmap(path, np.min_scalar_type(tokenizer.size - 1), "r")
+
+
+def _lasting_name(file: Path) -> str:
+    """Return the path of a file; in staged data without the part that changes with each job."""
+    staged = os.environ.get("HPC_DL_DATA")
+    if staged and file.absolute().is_relative_to(staged):
+        return str(file.absolute().relative_to(Path(staged).parent))
+    return str(file.resolve())
 
 
 def _write(path: Path, parts: Iterable[Tokens]) -> None:
