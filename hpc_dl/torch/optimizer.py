@@ -314,7 +314,9 @@ class _Distributed(SharedParamGroups):
         Raises:
             OptionError: with a strategy, and before ``finish``: each has weights of its own.
         """
-        differ = self._synchronizer.states_differ = resumes_from_strategy(states)
+        differ = resumes_from_strategy(states)
+        # Of a sharded state each row is on one rank, so the ranks have nothing to agree on.
+        self._synchronizer.states_differ = differ and self._synchronizer.sharded is None
         op = self._synchronizer.options.op
         self.load_compression_state({} if differ else state_of_rank(states, rank, size, op))
 

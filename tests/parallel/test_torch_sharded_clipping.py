@@ -145,3 +145,68 @@ def test_a_parameter_finds_the_state_of_this_ranks_rows():
         assert (p in optimizer.state) == bool(optimizer.state[p]) == bool(optimizer.state.get(p))
         rows = len(optimizer.state[p].get("momentum_buffer", ()))
         assert hvd.allreduce(torch.tensor(rows), op=hvd.Sum) == len(p)
+
+
+@several
+@pytest.mark.parametrize("compression", ["none", "powersgd:rank=2"])
+def test_a_rank_that_has_joined_follows_a_hook_once(compression):
+    def halve(optimizer, *_):
+        for group in optimizer.param_groups:
+            group["lr"] /= 2
+            for p in group["params"]:
+                p.grad.mul_(0.5)
+
+    results = []
+    for shard in (None, "optimizer"):
+        net, optimizer = prepared(shard=shard, compression=compression)
+        optimizer.register_step_pre_hook(halve)
+        for step in range(1 + hvd.rank()):
+            backward(net, optimizer, step)
+            optimizer.step()
+        hvd.join()
+        results.append(net.state_dict())
+    whole = hvd.broadcast_object(results[0], hvd.size() - 1)
+    torch.testing.assert_close(results[1], whole, rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    "reset",
+    [
+        lambda state, p: state.pop(p, None),
+        lambda state, p: state.__delitem__(p) if p in state else None,
+        lambda state, p: state.__setitem__(p, {}),
+        lambda state, p: state.__setitem__(p, {"momentum_buffer": p.detach().clone()}),
+    ],
+)
+def test_the_state_of_a_parameter_can_be_reset(reset):
+    results = []
+    for shard in (None, "optimizer"):
+        net, optimizer = prepared(shard=shard)
+        for step in range(2):
+            backward(net, optimizer, step)
+            optimizer.step()
+            reset(optimizer.state, net[0].weight)
+        results.append(net.state_dict())
+    torch.testing.assert_close(*results, rtol=0, atol=0)
+
+
+@several
+@pytest.mark.parametrize("change", [lambda groups: groups[1]["params"].pop(), list.pop])
+def test_parameters_cannot_be_taken_out_of_the_groups(change):
+    net, optimizer = prepared(shard="optimizer")
+    backward(net, optimizer, 0)
+    change(optimizer.param_groups)
+    with pytest.raises(UnsupportedError, match=r"param_groups .* requires_grad"):
+        optimizer.step()
+
+
+@several
+def test_it_goes_on_from_a_strategy_that_has_finished():
+    net, local = prepared(strategy="local_sgd:every=2")
+    local.finish()
+    net, optimizer = prepared(shard="optimizer")
+    optimizer.load_rank_states([local.rank_state()], 0, 1)
+    before = net[0].weight.detach().clone()
+    backward(net, optimizer, 0)
+    optimizer.step()
+    assert not torch.equal(net[0].weight, before)

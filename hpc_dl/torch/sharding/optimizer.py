@@ -47,35 +47,26 @@ class ShardedOptimizer(torch.optim.Optimizer):
         """Update this rank's pieces, and receive those of the others."""
         self._sharded.weights.wait()
         self._sharded.weights.check_places(self._sharded.names)
+        self._sharded.check_groups(self.param_groups)
         self._whole_state = None
-        rates = rates_of(self).tolist()
         is_dropped = getattr(self, "found_inf", False)  # Then a fused optimizer changes nothing.
         self._unscale()
-        with self._without_post_hooks() as hooks:
-            result = self._update(closure)
+        # The hooks that follow a step must wait for the weights of other ranks.
+        with _without(self._optimizer_step_post_hooks) as hooks:
+            result, rates = self._update(closure)
         send = self._sharded.for_joined.prepare()
 
         def begin() -> None:
             self._sharded.group.tell_joined(is_dropped)
             send()
 
-        self._sharded.weights.gather(json.dumps(rates), begin)
+        self._sharded.weights.gather(json.dumps(rates.tolist()), begin)
         if self._forward is not None:
             self._forward.begin()
         for hook in hooks:
             self.wait()
             hook(self, (self, closure), {})
         return result
-
-    @contextmanager
-    def _without_post_hooks(self) -> Iterator[list[Any]]:
-        """Yield the hooks that follow a step, which must wait for the weights of other ranks."""
-        hooks = dict(self._optimizer_step_post_hooks)
-        self._optimizer_step_post_hooks.clear()
-        try:
-            yield list(hooks.values())
-        finally:
-            self._optimizer_step_post_hooks.update(hooks)
 
     def serve_joined(self, gradients: "GradientsOfOthers") -> None:
         """Let this rank take its part of the others' steps after ``join``."""
@@ -93,9 +84,14 @@ class ShardedOptimizer(torch.optim.Optimizer):
 
         self._joined = self._sharded.weights.register(take_step)
 
-    def _update(self, closure: Callable[[], Any] | None) -> Any:
-        """Take the own step; the hooks before it and a closure see whole parameters."""
+    def _update(self, closure: Callable[[], Any] | None) -> tuple[Any, Array]:
+        """Take the own step; the hooks before it and a closure see whole parameters.
+
+        Returns:
+            Its result, and the rates as these hooks have left them.
+        """
         sharded, chunks = self._sharded, CachedChunks(self, ShardedOptimizer)
+        rates: list[Array] = []
 
         def shown() -> Any:
             assert closure is not None
@@ -106,6 +102,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
             return result
 
         def begin(*_: Any) -> None:
+            rates.append(rates_of(self))
             if closure is None:
                 sharded.follow_replaced()
             chunks.restore()  # Hooks run again where the step calls that of a base class.
@@ -116,7 +113,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         sharded.count_update()
         after_hooks = self.register_step_pre_hook(begin)
         try:
-            return super().step(None if closure is None else shown)
+            return super().step(None if closure is None else shown), rates[0]
         finally:
             after_hooks.remove()
             chunks.restore()
@@ -137,7 +134,9 @@ class ShardedOptimizer(torch.optim.Optimizer):
         if not is_dropped:
             self._sharded.show_pieces()
             try:
-                super().step()
+                # What these hooks do to gradients and rates has come from the other ranks.
+                with _without(self._optimizer_step_pre_hooks):
+                    super().step()
             finally:
                 self._sharded.show_wholes()
 
@@ -170,9 +169,6 @@ class ShardedOptimizer(torch.optim.Optimizer):
         super().add_param_group(param_group)
         if "_sharded" in self.__dict__:
             group = self.param_groups[-1]
-            if not self._sharded.rows.keys().isdisjoint(group["params"]):
-                del self.param_groups[-1]
-                raise ValueError("some parameters appear in more than one parameter group")
             number = len(self.param_groups) - 1
             self._sharded.names.update(
                 {p: f"group{number}.{i}" for i, p in enumerate(group["params"])}
@@ -342,6 +338,17 @@ class _Description(NamedTuple):
         """Return the tensor whose rows the ranks have sent as bytes."""
         flat: torch.Tensor = torch_view(np.concatenate(parts))
         return flat.view(self.dtype).view(self.shape)
+
+
+@contextmanager
+def _without(hooks: dict[int, Any]) -> Iterator[list[Any]]:
+    """Take the hooks of an optimizer away for a while, and yield them."""
+    taken = dict(hooks)
+    hooks.clear()
+    try:
+        yield list(taken.values())
+    finally:
+        hooks.update(taken)
 
 
 def _description(value: Any) -> Any:

@@ -30,7 +30,9 @@ class StateOfRows(dict[torch.Tensor, Any]):
     sharded: "ShardedParameters"
 
     def _key(self, p: Any) -> Any:
-        return self.sharded.pieces[p].values if p in self.sharded.pieces else p
+        """Return this rank's piece of a parameter, or else a copy that it has of another's."""
+        held = self.sharded.held(p) if p in self.sharded.rows else ()
+        return self.sharded.pieces.get(p, held[0]).values if held else p
 
     def __missing__(self, p: torch.Tensor) -> Any:
         """Begin with an empty state, as torch does; none is kept for rows of other ranks."""
@@ -44,6 +46,27 @@ class StateOfRows(dict[torch.Tensor, Any]):
     def get(self, p: torch.Tensor, default: Any = None) -> Any:
         """Return the state that this rank has for it."""
         return super().get(self._key(p), default)
+
+    def __setitem__(self, p: torch.Tensor, state: Any) -> None:
+        """Replace a state; of that for a whole parameter this rank keeps its rows."""
+        if p not in self.sharded.rows:
+            super().__setitem__(p, state)
+            return
+        for piece in self.sharded.held(p):
+            super().__setitem__(piece.values, {k: rows_of(v, p, piece) for k, v in state.items()})
+
+    def pop(self, p: torch.Tensor, *default: Any) -> Any:  # type: ignore[override]
+        """Remove a state; a rank that has no rows of the parameter does nothing."""
+        if p not in self.sharded.rows:
+            return super().pop(p, *default)
+        found = self.get(p, default[0] if default else {})
+        for piece in self.sharded.held(p):
+            super().pop(piece.values, None)
+        return found
+
+    def __delitem__(self, p: torch.Tensor) -> None:
+        """Remove a state, as ``pop`` does."""
+        self.pop(p)
 
 
 class ShardedParameters:
@@ -106,13 +129,12 @@ class ShardedParameters:
         self.weights.wait()
         check_parameters(self.group, describe([(self.names[p], p) for p in added]))
         rows = self._divide(added, self._ranks)
+        before = {p: state.pop(p) for p in added if p in state}
         self.rows.update(rows)
         self.weights.add(rows, self._ranks)
         self._cut(rows)
-        for p in added:
-            if (saved := state.pop(p, None)) is not None:
-                for piece in self.held(p):
-                    state[piece.values] = {k: rows_of(v, p, piece) for k, v in saved.items()}
+        for p, whole in before.items():
+            state[p] = whole  # of which it keeps this rank's rows
         for group in groups:
             self.wholes.append(list(group["params"]))
             self._groups.append(group)
@@ -145,6 +167,21 @@ class ShardedParameters:
         """Note that this rank has those of all rows, of which the pieces have views."""
         self.has_whole_gradients = True
         self.for_joined = WholeGradients(self)
+
+    def check_groups(self, groups: Sequence[dict[str, Any]]) -> None:
+        """Check that an optimizer has the groups and parameters that are divided.
+
+        Raises:
+            UnsupportedError: the script has changed them.
+        """
+        found = [[id(group), *map(id, group["params"])] for group in groups]
+        known = zip(self._groups, self.wholes, strict=True)
+        if found != [[id(group), *map(id, wholes)] for group, wholes in known]:
+            raise UnsupportedError(
+                "optimizer.param_groups has other groups or parameters than the ranks have divided "
+                "(shard=...). Add parameters by add_param_group(), freeze them by "
+                "requires_grad_(False), and change the options of a group in place"
+            )
 
     def show_pieces(self) -> None:
         """Give them to the optimizer instead of its parameters."""
