@@ -112,7 +112,8 @@ class ShardedSampler(DistributedEpoch):
                 raise OptionError(
                     f"balance={shares} with blocks on several nodes: each node gets its shards "
                     "when an epoch begins, so its part of a step cannot follow its speed. Leave "
-                    "out balance; or use ShardedSampler without blocks: all nodes read all shards"
+                    "out balance; or give all ranks the same node in blocks: each node then reads "
+                    "all shards"
                 )
             check_world(shares, division)
         super().__init__(order, division, batch_size, global_batch, shares, blocks)

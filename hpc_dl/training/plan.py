@@ -129,11 +129,12 @@ class Plan:
 
     @property
     def _blocks(self) -> Blocks | None:
-        if self.blocks and self._balance and any(self.blocks.nodes_of(range(self.size))):
-            if self.rank == 0:
-                log.warning("with --balance all nodes read all shards, a sample at a time")
-            return None
-        return self.blocks
+        if self.blocks is None or self._balance is None:
+            return self.blocks
+        if self.rank == 0 and any(self.blocks.nodes_of(range(self.size))):
+            log.warning("with --balance all nodes read all shards, a sample at a time")
+        # As if on one node: without blocks it could not resume an epoch that has begun with them.
+        return replace(self.blocks, nodes=lambda member: 0)
 
     @property
     def _balance(self) -> Balance | None:

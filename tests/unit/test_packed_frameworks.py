@@ -103,3 +103,12 @@ def test_arrays_of_different_shapes_are_an_error_that_says_what_to_do(tmp_path: 
     data = PackedDataset(numbered(tmp_path, 8), transform=lambda s: {"x": np.ones(s["n"])})
     with pytest.raises(OptionError, match=r"'x' cannot be one tensor: a batch has \(.*a transform"):
         keras_dataset(data, sampler_of(data))[0]
+
+
+def test_a_sampler_that_has_moved_since_is_an_error_that_says_what_to_do(tmp_path: Path) -> None:
+    data = PackedDataset(numbered(tmp_path, 8))
+    sampler = sampler_of(data)
+    batches = keras_dataset(data, sampler)
+    sampler.advance()  # as when a checkpoint is restored
+    with pytest.raises(OptionError, match=r"call keras_dataset anew"):
+        [batches[i] for i in range(len(batches))]

@@ -121,7 +121,7 @@ def test_samples_are_found_by_number_also_after_pickling_and_with_few_open_files
     opened = [
         link for link in Path("/proc/self/fd").iterdir() if tmp_path in link.resolve().parents
     ]
-    assert len(opened) == 4
+    assert len(opened) == 2  # a quarter of the limit, for all data sets together
     assert [sample["n"] for sample in iter(data)] == [*range(50)]
     with pytest.raises(IndexError, match="sample -51"):
         data[-51]
@@ -157,7 +157,7 @@ def test_a_damaged_shard_is_named(tmp_path: Path, fault: str) -> None:
 def test_verify_finds_a_changed_value_that_decodes(tmp_path: Path) -> None:
     overwrite(numbered(tmp_path) / "train-000002.tar", b"\x0017\0\0\0", b"\x0018\0\0\0")
     assert PackedDataset(tmp_path)[17]["n"] == 18
-    with pytest.raises(DataError, match=r"train-000002\.tar is damaged"):
+    with pytest.raises(DataError, match=r"train-000002\.tar does not match its checksum"):
         PackedDataset(tmp_path, verify=True)[17]
 
 
@@ -209,6 +209,20 @@ def test_a_shard_comes_from_the_copy_as_soon_as_it_is_there(
     shutil.copy(original / "train-000001.tar", copy)
     (original / "train-000001.tar").write_bytes(b"")
     assert data[10]["n"] == 10
+
+
+def test_verify_checks_the_copy_of_a_shard_that_came_from_the_original(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reader, "LOOK_AGAIN", -1)
+    original, copy = numbered(tmp_path / "original"), tmp_path / "copy"
+    shutil.copytree(original, copy, ignore=shutil.ignore_patterns("*.tar"))
+    (copy / "staged-from").write_text(f"{original}\n")
+    data = PackedDataset(copy, verify=True)
+    assert data[17]["n"] == 17
+    overwrite(Path(shutil.copy(original / "train-000002.tar", copy)), b"\x0017\0", b"\x0018\0")
+    with pytest.raises(DataError, match=r"copy/train-000002\.tar does not match"):
+        data[17]
 
 
 @pytest.mark.parametrize("workers", [0, 3])

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpc_dl.data import ArrayImages
+from hpc_dl.data import ArrayImages, Blocks
 from hpc_dl.errors import OptionError
 from hpc_dl.training import Plan, elastic
 from hpc_dl.training.schedule import WarmupSteps
@@ -194,3 +194,25 @@ def test_images_of_a_rank_that_is_lost_in_a_test_are_tested_by_the_others(
     counted = plan.test_all(lambda batches: [sum(len(batch.labels) for batch in batches)])
     assert counted == [10]
     assert next(places, None) is None
+
+
+@pytest.mark.parametrize("nodes", [[0, 0], [0, 1]])
+def test_a_packed_set_is_resumed_with_balance_on_several_nodes(
+    nodes: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("hpc_dl.data.sampler.check_world", lambda *_: None)
+
+    def ranks(nodes: list[int], balance: str | None) -> list[Plan]:
+        blocks = Blocks([20, 20], 5, 2, nodes)
+        return [
+            Plan(images(40), None, rank, 2, 1, 4, 5, balance=balance, blocks=blocks)
+            for rank in range(2)
+        ]
+
+    before = ranks(nodes, None)
+    used = [i for plan in before for i in next(plan.training_batches(0)).labels]
+    before[0].sampler.advance()
+    for plan in ranks([0, 1], "speed"):
+        plan.sampler.load_state_dict(before[0].sampler.state_dict())
+        used += [i for batch in plan.training_batches(0) for i in batch.labels]
+    assert sorted(used) == [*range(40)]

@@ -86,7 +86,12 @@ def keras_dataset(data: PackedDataset, sampler: ShardedSampler, workers: int = 2
                     "sampler shuffles, and a resumed run has to know which batches are done"
                 )
             self._next = index + 1
-            return _arrays(next(self._batches))
+            for batch in self._batches:
+                return _arrays(batch)
+            raise OptionError(
+                f"the sampler has {index} batches left, and had {self._left} when this data set "
+                "was made; call keras_dataset anew after a checkpoint is restored"
+            )
 
     return PackedBatches()
 

@@ -3,27 +3,31 @@
 import os
 import resource
 import time
+import weakref
+from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import xxhash
 
 from hpc_dl.data.images import Indices
 from hpc_dl.data.packed.index import Offsets, ShardFile, read_index
 from hpc_dl.data.packed.manifest import Shard
 from hpc_dl.data.packed.tar import Sample
+from hpc_dl.data.packed.verify import verify_shard
 from hpc_dl.errors import DataError
 
 #: In a copy that may lack shards: the path of the original.
 STAGED_FROM = "staged-from"
 #: Seconds after which a shard that is read from the original is looked for in the copy again.
 LOOK_AGAIN = 1.0
+#: The shards that the readers of this process have opened, the oldest first: they share one limit.
+_opened: "deque[tuple[weakref.ref[SplitReader], int]]" = deque()
 
 
-def original_folder(folder: str | os.PathLike[str]) -> Path | None:
+def _original_folder(folder: str | os.PathLike[str]) -> Path | None:
     """Return the data set that a folder is a copy of, if it says so."""
     try:
         return Path(os.fsdecode(Path(folder, STAGED_FROM).read_bytes().removesuffix(b"\n")))
@@ -51,11 +55,11 @@ class SplitReader:
         self.folder, self.shards, self._verifies = folder, shards, verify
         self.starts: Indices = np.cumsum([0, *(shard.samples for shard in shards)], dtype=np.int64)
         """The number of each shard's first sample, then that of all samples."""
-        self._original = original_folder(folder)
+        self._original = _original_folder(folder)
         self._offsets: dict[int, Offsets] = {}
         self._files: dict[int, ShardFile] = {}
         self._looked = time.monotonic()
-        self._intact: set[int] = set()
+        self._intact: set[Path] = set()
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._most_files = 1024 if limit < 0 else max(1, min(1024, limit // 4))
 
@@ -121,20 +125,15 @@ class SplitReader:
         Raises:
             DataError: it differs.
         """
-        shard, path, digest = self._shard_of(index), self.path_of(index), xxhash.xxh3_128()
-        if shard in self._intact:
-            return
-        try:
-            with path.open("rb") as file:
-                while piece := file.read(1 << 22):
-                    digest.update(piece)
-        except OSError as error:
-            raise DataError(f"{path}: cannot be read ({error.strerror})") from error
-        if digest.hexdigest() != self.shards[shard].checksum:
-            raise DataError(
-                f"{path} is damaged: it does not match its checksum; copy or pack it again"
-            )
-        self._intact.add(shard)
+        number = self._shard_of(index)
+        self._verify(self._folder_with(self.shards[number].path), self.shards[number])
+
+    def _verify(self, folder: Path, shard: Shard) -> None:
+        path = folder / shard.path
+        if path not in self._intact:
+            if wrong := verify_shard(folder, shard):
+                raise DataError(f"{wrong[0]}; copy or pack it again")
+            self._intact.add(path)
 
     def _shard_of(self, index: int) -> int:
         return int(self.starts.searchsorted(index, "right")) - 1
@@ -149,12 +148,17 @@ class SplitReader:
         shard = self.shards[number]
         if number not in self._offsets:
             self._offsets[number] = read_index(self._folder_with(shard.index), shard)
-        for oldest in list(self._files)[: max(0, len(self._files) + 1 - self._most_files)]:
-            self._files.pop(oldest, None)
-        file = _SharedFile(self._folder_with(shard.path), shard, self._offsets[number])
+        folder = self._folder_with(shard.path)
+        file = _SharedFile(folder, shard, self._offsets[number])
         if self._verifies:
-            self.verify_shard_of(self.starts.item(number))
+            self._verify(folder, shard)
         self._files[number] = file
+        _opened.append((weakref.ref(self), number))
+        with suppress(IndexError):  # other threads have taken them
+            while len(_opened) > self._most_files:
+                reference, oldest = _opened.popleft()
+                if (owner := reference()) is not None:
+                    owner._files.pop(oldest, None)
         return file
 
     def _prefer_copies(self) -> None:
