@@ -30,10 +30,11 @@ class Division:
     def shared(self, left: int) -> int:
         """Return how many of the samples that are left the ranks get together."""
         left = max(0, left)
-        if self.waits and self.remainder == "uneven":
-            last = left % self.per_step
-            left -= last if last < self.size else 0
-        return count_shared(left, self.size, self.remainder)
+        # Only the last step has a remainder: the ranks need not divide a global batch.
+        last = left % self.per_step
+        if self.waits and self.remainder == "uneven" and last < self.size:
+            return left - last
+        return left - last + min(self.per_step, count_shared(last, self.size, self.remainder))
 
     def steps(self, left: int, rank: int = 0) -> int:
         """Return how many batches a rank has."""

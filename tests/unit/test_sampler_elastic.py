@@ -147,3 +147,21 @@ def test_a_loader_that_does_not_ask_for_the_samples_again_is_an_error() -> None:
     sampler.follow_members([0], 0, [0])
     with pytest.raises(OptionError, match="without asking its sampler"):
         next(loop)
+
+
+@pytest.mark.parametrize("remainder", ["drop", "pad"])
+@pytest.mark.parametrize(("size", "batch"), [(4, 11), (3, 4), (2, 6)])
+def test_ranks_have_equally_many_steps_with_a_global_batch_that_they_do_not_divide(
+    size: int, batch: int, remainder: Literal["drop", "pad"]
+) -> None:
+    for n in range(size, 40):
+        samplers = [
+            ShardedSampler(n, rank, size, batch, remainder=remainder, global_batch=True)
+            for rank in range(size)
+        ]
+        batches = [list(sampler.count(sampler.batches)) for sampler in samplers]
+        assert [len(own) for own in batches] == [samplers[0].steps] * size
+        assert {(sampler.epoch, sampler.step) for sampler in samplers} == {(1, 0)}
+        used = [sample for own in batches for one in own for sample in one]
+        assert abs(len(used) - n) < size
+        assert len(set(used)) == min(n, len(used))
