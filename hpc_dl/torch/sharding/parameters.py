@@ -55,7 +55,7 @@ class StateOfRows(dict[torch.Tensor, Any]):
         for piece in self.sharded.held(p):
             super().__setitem__(piece.values, {k: rows_of(v, p, piece) for k, v in state.items()})
 
-    def pop(self, p: torch.Tensor, *default: Any) -> Any:  # type: ignore[override]
+    def pop(self, p: torch.Tensor, *default: Any) -> Any:
         """Remove a state; a rank that has no rows of the parameter does nothing."""
         if p not in self.sharded.rows:
             return super().pop(p, *default)
