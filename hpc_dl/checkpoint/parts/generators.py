@@ -77,7 +77,8 @@ def state_for_rank(states: Sequence[Any], rank: int, generator: SavableGenerator
     """Return the state from which a rank's generator continues.
 
     Ranks that saved continue from their own state. A stream that several ranks had in common stays
-    common to all. Otherwise a new rank gets one of its own, derived from the saved ones.
+    common to all, and so does that of a single rank if Keras divides the model now: its ranks must
+    drop the same units. Otherwise a new rank gets one of its own, derived from the saved ones.
 
     Args:
         states: of all ranks that saved, by rank; at least one.
@@ -87,10 +88,18 @@ def state_for_rank(states: Sequence[Any], rank: int, generator: SavableGenerator
     if rank < len(states):
         return states[rank]
     texts = [_fingerprint(state) for state in states]
-    if len(texts) > 1 and len(set(texts)) == 1:
+    if len(set(texts)) == 1 and (len(texts) > 1 or _keras_divides()):
         return states[0]
     digest = hashlib.blake2b(f"{rank} {texts[rank % len(texts)]}".encode(), digest_size=8)
     return generator.seeded(int.from_bytes(digest.digest(), "big") >> 1)
+
+
+def _keras_divides() -> bool:
+    if "keras" not in sys.modules:
+        return False
+    from hpc_dl.checkpoint.parts.keras_variables import is_model_parallel
+
+    return is_model_parallel()
 
 
 def _fingerprint(state: Any) -> str:

@@ -19,9 +19,9 @@ from hpc_dl.checkpoint.parts.base import (
 )
 from hpc_dl.checkpoint.parts.generators import KerasSeedGenerator, state_for_rank
 from hpc_dl.checkpoint.parts.keras_layers import read_layers, write_layers
+from hpc_dl.checkpoint.parts.keras_variables import check_distribution, own_parts, set_variable
 from hpc_dl.checkpoint.stored import restored
 from hpc_dl.errors import CheckpointError
-from hpc_dl.world import current, is_initialized
 
 #: The name of the variable in which a layer such as Dropout has its seed.
 SEED_VARIABLE = "seed_generator_state"
@@ -35,25 +35,15 @@ def part_of(name: str, thing: object) -> Part | None:
     """Return the part of an object of Keras, None for any other.
 
     Raises:
-        CheckpointError: Keras divides its variables among the ranks.
+        CheckpointError: Keras divides its variables among the ranks, and not on torch.
     """
     if isinstance(thing, keras.layers.Layer | keras.optimizers.Optimizer):
-        _check_distribution(name)
+        check_distribution(name)
     if isinstance(thing, keras.layers.Layer):
         return Model(name, thing)
     if isinstance(thing, keras.optimizers.Optimizer):
         return Optimizer(name, thing)
     return None
-
-
-def _check_distribution(name: str) -> None:
-    divides = isinstance(keras.distribution.distribution(), keras.distribution.ModelParallel)
-    if divides and is_initialized() and current().comm.size > 1:
-        raise CheckpointError(
-            f"{name}: keras.distribution.ModelParallel divides the variables among the ranks, and "
-            "a Checkpointer saves only whole ones of Keras; leave out ModelParallel, or divide a "
-            "model in PyTorch by hvd.pipeline or fully_shard, which it saves"
-        )
 
 
 def link_parts(parts: Sequence[Part]) -> None:
@@ -147,7 +137,7 @@ class Optimizer(LibraryPart):
         if isinstance(self.thing, ShardedOptimizer):
             assign(self.name, saved, by_path(self.thing.sharded_variables()))
         else:
-            assign(self.name, restored(saved), by_path(self.thing.variables))
+            assign(self.name, saved, by_path(self.thing.variables))
 
     def _build(self) -> None:
         if self.thing.built or len(self.models) != 1:
@@ -191,7 +181,7 @@ class Model(LibraryPart):
     """A model or a layer, and the optimizers that train it."""
 
     load_order = LOAD_FIRST
-    reads_parts = True  # for its optimizers
+    reads_parts = True
     #: Optimizers that have parts of their own.
     others: Sequence[Any] = ()
 
@@ -209,7 +199,7 @@ class Model(LibraryPart):
         optimizer = self._optimizer()
         return {
             "shapes": _plain(self.thing.get_build_config()),
-            "variables": self._variables(),
+            "variables": own_parts(self.name, self._variables()),
             **({"learned": layers} if any(state for _, state in layers) else {}),
             **({} if optimizer is None else {"optimizer": state_of(optimizer)}),
             **({"optimizers": own} if own else {}),
@@ -227,9 +217,8 @@ class Model(LibraryPart):
         Raises:
             CheckpointError: the state is that of another model.
         """
-        of_optimizers = {key: state[key] for key in ("optimizer", "optimizers") if key in state}
-        others = {key: value for key, value in state.items() if key not in of_optimizers}
-        state = restored(others) | of_optimizers
+        in_parts = ("variables", "optimizer", "optimizers")
+        state = {key: value if key in in_parts else restored(value) for key, value in state.items()}
         if not self.thing.built and state["shapes"]:
             self.thing.build_from_config(state["shapes"])
         assign(self.name, state["variables"], self._variables())
@@ -350,7 +339,7 @@ def _members(name: str, value: Any) -> list[tuple[str, Any]]:
 def optimizer_state(optimizer: Any) -> dict[str, Any]:
     """Return what this rank has of an optimizer's variables, by path."""
     if not isinstance(optimizer, ShardedOptimizer):
-        return by_path(optimizer.variables)
+        return own_parts(optimizer.name, by_path(optimizer.variables))
     parts = {path: slot.own() for path, slot in by_path(optimizer.sharded_variables()).items()}
     return {path: {} if part is None else {PART: part} for path, part in parts.items()}
 
@@ -395,7 +384,7 @@ def assign(name: str, saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
             "the run that saved it, or begin a new run in another folder"
         )
     for there, here in pairs:
-        own[here].assign(saved[there])
+        set_variable(own[here], saved[there])
 
 
 def _variable_role(path: str) -> str:
