@@ -5,6 +5,7 @@ The exit code of mpirun does not show it: it is 0 also after a node was lost.
 
 import os
 from collections.abc import MutableMapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
@@ -31,3 +32,14 @@ def write(outcome: Outcome, path: Path | None) -> None:
             file.write(outcome)
             file.flush()
             os.fsync(file.fileno())
+
+
+def record_failure(exit_code: int, path: Path | None) -> None:
+    """Record the exit code of the first rank that fails, beside the outcome file.
+
+    srun returns the highest code of all ranks, and those that it ends after a failure have 143, as
+    in a preemption. The record is a symbolic link to the code: only one rank can make it.
+    """
+    if path is not None and exit_code != os.EX_TEMPFAIL:  # which asks for a requeue
+        with suppress(OSError):
+            os.symlink(str(exit_code), path.with_name("failure"))

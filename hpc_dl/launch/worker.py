@@ -52,6 +52,8 @@ def main(arguments: Sequence[str]) -> None:
     control: socket.socket | None = None
     process = os.getpid()
     batch = outcome.take_path(os.environ)
+    # A job with a roster may go on without this rank, and its launcher knows each rank's code.
+    failures = None if ROSTER in os.environ else batch
     assign_rank(os.environ)
     if protocol.SOCKET in os.environ:  # between nodes the script itself may need UCX
         # As comm.factory.quieten_mpi does, which comes too late if the script itself starts MPI.
@@ -88,8 +90,10 @@ def main(arguments: Sequence[str]) -> None:
             trace = _script_part(error.__traceback__)
             traceback.print_exception(type(error), error, trace)
             _exit_child(ExitReport(1))
+        outcome.record_failure(1, failures)
         _exit_with_error(control, error)
     if report.code != 0:
+        outcome.record_failure(report.code, failures)
         if report.summary and control is None:
             print(report.summary, file=sys.stderr)
         _exit_job(control, report)

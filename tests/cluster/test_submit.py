@@ -87,6 +87,22 @@ def test_a_failing_script_fails_the_job(cluster: Cluster, tmp_path: Path) -> Non
     assert "failed with exit code 3" in done.stderr
 
 
+@pytest.mark.slow
+def test_one_rank_that_fails_before_mpi_starts_fails_the_job(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """Though srun returns the code of the other, which it ends."""
+    (tmp_path / "one.py").write_text(
+        "import os, signal\nif os.environ['SLURM_PROCID'] == '0': signal.pause()\nexit(3)\n"
+    )
+    done = cluster.hpc_dl(
+        *(tmp_path, "submit", "one.py", "--nodes", 2, "--run-dir", "run", "--wait"),
+        *("--set", "preflight=false"),
+    )
+    assert done.returncode == 3, log_of(tmp_path / "run")
+    assert "requeued" not in log_of(tmp_path / "run")
+
+
 def test_a_refusal_of_slurm_is_explained(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "hello.py").write_text(HELLO)
     done = cluster.hpc_dl(tmp_path, "submit", "hello.py", "--partition", "none")

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from hpc_dl.launch import outcome
 from hpc_dl.launch.worker import DeferredSignal, defer_signal
 
@@ -48,3 +50,22 @@ def test_ucx_is_not_excluded_without_the_launcher(tmp_path: Path) -> None:
         check=False,
     )
     assert done.stdout == "None\n", done.stderr
+
+
+@pytest.mark.parametrize(
+    ("text", "recorded"),
+    [("raise SystemExit(3)", "3"), ("1 / 0", "1"), ("", None), ("raise SystemExit(75)", None)],
+)
+def test_a_rank_that_fails_records_its_exit_code(
+    tmp_path: Path, text: str, recorded: str | None
+) -> None:
+    (tmp_path / "script.py").write_text(text)
+    subprocess.run(
+        [sys.executable, "-m", "hpc_dl.launch.worker", tmp_path / "script.py"],
+        env=os.environ | {outcome.VARIABLE: str(tmp_path / "outcome")},
+        capture_output=True,
+        timeout=120,
+        check=False,
+    )
+    link = tmp_path / "failure"
+    assert (os.readlink(link) if link.is_symlink() else None) == recorded

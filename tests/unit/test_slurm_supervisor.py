@@ -221,6 +221,21 @@ def test_an_error_after_a_save_is_no_end_where_one_wants_it_so(job: Job) -> None
     assert again.reason == "failed with exit code 3 after a save; requeued"
 
 
+#: A rank fails, and srun returns the code of the others, which it has ended for that.
+ONE_FAILS = 'ln -s 3 "$HPC_DL_RUN_DIR/slurm/failure"; exit 143'
+
+
+def test_the_error_of_one_rank_is_no_preemption(job: Job) -> None:
+    assert job.start(ONE_FAILS)[:2] == (3, "failed with exit code 3")
+    assert job.start("exit 143").reason == f"{STOPPED}; requeued"  # nothing of the last start
+
+
+def test_the_error_of_a_rank_may_come_from_a_preemption(job: Job) -> None:
+    """Slurm has ended its neighbours, or the processes that load its data."""
+    job.answer("state", "JobState=RUNNING Reason=None PreemptTime=2026-12-24T12:00:00")
+    assert job.start(ONE_FAILS).reason == f"{STOPPED}; requeued"
+
+
 def test_a_refused_requeue_is_reported(job: Job) -> None:
     (job.bin / "refuses").touch()
     code, reason, calls = job.start(ranks("saved"))

@@ -195,7 +195,7 @@ class Supervisor:
 
     def run_script(self) -> Optional[int]:
         """Run the job script; return its exit code, or None if the job's time is over before."""
-        self.remove("outcome")
+        self.remove("outcome", "failure")
         own = {"HPC_DL_SUPERVISOR": str(os.getpid()), "HPC_DL_LAUNCH_PORT": str(free_port())}
         script = subprocess.Popen(
             ["bash", self.options.script],
@@ -224,6 +224,8 @@ class Supervisor:
         outcome = self.read("outcome").strip()
         if exit_code is None:
             exit_code, outcome = 1, "requeue reached its time limit before it had saved"
+        elif exit_code == 128 + signal.SIGTERM and not self.signalled:
+            exit_code = self.first_failure() or exit_code
         finished = exit_code == 0 and outcome == "finished"
         saved = exit_code == os.EX_TEMPFAIL or outcome == "saved"
         saved = finished or saved or self.has_saved()
@@ -244,6 +246,16 @@ class Supervisor:
         elif decision.action == REQUEUE:
             self.append("unsaved", f"{self.id} {self.start}")
         return decision
+
+    def first_failure(self) -> int:
+        """Return the exit code of a rank for whose failure the others were ended; else 0."""
+        try:
+            exit_code = int(os.readlink(self.path("failure")))
+        except (OSError, ValueError):
+            return 0
+        # Where Slurm ends ranks, others may fail because they have lost them.
+        state = job_state(self.job)
+        return 0 if state.ending or state.preempted else exit_code
 
     def has_saved(self) -> bool:
         """Return whether this start has saved: by a `Checkpointer`, or by code of the script.
@@ -294,7 +306,7 @@ class Supervisor:
         """End the job, and release the run directory; return the exit code."""
         self.log(reason)
         self.end_staging(keep=False)
-        self.remove("owner", "nodes", "unsaved")
+        self.remove("owner", "nodes", "unsaved", "failure")
         adding = self.read("grow").split()  # a job that adds nodes to this one
         if adding:
             try_call("scancel", *adding)
