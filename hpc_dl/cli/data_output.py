@@ -11,22 +11,10 @@ from rich.console import Console
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.observe.progress import make_bar
+from hpc_dl.staging.listing import size_text as size_text
 
 #: Seconds between the lines of progress where there is no terminal.
 _INTERVAL = 30.0
-
-
-def size_text(count: float) -> str:
-    """Format bytes.
-
-    >>> size_text(1_234_567), size_text(999_999), size_text(12)
-    ('1.23 MB', '1 MB', '12 bytes')
-    """
-    for unit in ("bytes", "kB", "MB", "GB"):
-        if count < 999.5:
-            return f"{count:.3g} {unit}"
-        count /= 1000
-    return f"{count:.3g} TB"
 
 
 def counted(count: int, noun: str) -> str:

@@ -56,6 +56,7 @@ class Agent:
     def has_environment(self, key: str, nbytes: int, files: int) -> bool:
         """Tell whether an earlier start has left this environment; else check that it fits."""
         remove(self.disk.folder / _INBOX)
+        self.disk.check_executable()
         present = self.disk.holds(ENVIRONMENT, key)
         self.disk.reserve(ENVIRONMENT, nbytes, 0 if present else files, nbytes * present)
         return present
@@ -97,6 +98,8 @@ class Agent:
         remove(self.disk.folder / f"{DATA}.part")
         files, data = self._listing.files, self.disk.folder / DATA
         self._present = set()
+        if any((data / folder).is_symlink() for folder in self._listing.folders):
+            self.disk.drop(DATA)  # a script has made the link, and what it leads to is not ours
         if self.disk.holds(DATA, key):
             self._present = {n for n, file in enumerate(files) if _is_copy(data / file.path, file)}
         else:
@@ -163,7 +166,7 @@ class Agent:
         self, listing: Listing, source: Path, target: Path, present: Any, peers: Any, node: int
     ) -> None:
         self._broadcast = Broadcast(
-            str(source / listing.files[0].path) if listing.files else "",
+            str(source / listing.files[0].path),
             listing,
             source=source,
             target=target,

@@ -134,6 +134,8 @@ class Coordinator:
                     f"data: the copies lack {len(skipped)} broken links, loops or special files, "
                     f"such as {source / skipped[0]}"
                 )
+            if not listing.files:
+                raise OSError(f"{source} holds no files")
             listing, shares = packed.arrange(source, listing)
             path = self._folder / "listing.json.gz"
             replace_file(path, [listing.encode()])

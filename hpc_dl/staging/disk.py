@@ -71,6 +71,11 @@ class Disk:
         if not _is_of_node(self.folder):
             raise OSError(f"other nodes have the same {self._base}; {_HINT}")
 
+    def check_executable(self) -> None:
+        """Raise ``OSError`` if programs and compiled modules cannot be run from this disk."""
+        if os.statvfs(self.folder).f_flag & os.ST_NOEXEC:
+            raise OSError(f"{self._base} is mounted with noexec; {_HINT}")
+
     def holds(self, part: str, key: str) -> bool:
         """Tell whether a part was made from the source with this fingerprint; else remove it."""
         with suppress(OSError):

@@ -127,16 +127,17 @@ def disk_bytes(files: Iterable[File]) -> int:
     return sum(-(-file.size // _BLOCK) * _BLOCK for file in files)
 
 
-def size_text(nbytes: float) -> str:
-    """Write a size for people.
+def size_text(count: float) -> str:
+    """Format bytes.
 
-    >>> size_text(2_340_000_000)
-    '2.3 GB'
+    >>> size_text(1_234_567), size_text(999_999), size_text(12)
+    ('1.23 MB', '1 MB', '12 bytes')
     """
-    for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if nbytes >= factor:
-            return f"{nbytes / factor:.1f} {unit}"
-    return f"{nbytes:.0f} bytes"
+    for unit in ("bytes", "kB", "MB", "GB"):
+        if count < 999.5:
+            return f"{count:.3g} {unit}"
+        count /= 1000
+    return f"{count:.3g} TB"
 
 
 def describe(error: Exception) -> str:

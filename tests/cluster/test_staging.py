@@ -113,8 +113,8 @@ def test_copies_are_used_kept_for_a_requeue_and_removed(cluster: Cluster, tmp_pa
         wait_for_the_end(run)
         assert not left(cluster)
     first, second = log_of(run).split("; requeued")
-    assert "data: 5.1 MB copied to 2 nodes" in first
-    assert "; 5.1 MB read from the shared file system" in first
+    assert "data: 5.07 MB copied to 2 nodes" in first
+    assert "; 5.07 MB read from the shared file system" in first
     assert f"data: read from the shared file system on h3: {cluster.local} has room for" in first
     assert "environment: still on 3 nodes" in second
     assert "data: still on 2 nodes" in second
@@ -256,7 +256,7 @@ def test_a_requeue_onto_other_nodes(cluster: Cluster, tmp_path: Path, changed: b
         "h3": contents(data),
     }
     second = log_of(run).split("started on")[2]
-    assert f"; {'1.0 kB' if changed else '0 bytes'} read from the shared" in second
+    assert f"; {'1 kB' if changed else '0 bytes'} read from the shared" in second
     assert not left(cluster)
 
 

@@ -1,6 +1,7 @@
 """Staging with real agents on this machine, each with a folder as its disk."""
 
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -15,8 +16,10 @@ from hypothesis import strategies as st
 from staged import contents, make_data, make_environment, make_packed
 
 from hpc_dl.data import PackedDataset
+from hpc_dl.launch.slurm import cleanup
 from hpc_dl.staging import broadcast
 from hpc_dl.staging import nodes as nodes_module
+from hpc_dl.staging.agent import Agent
 from hpc_dl.staging.broadcast import PIECE_BYTES, Broadcast, Peer, Trees, cut
 from hpc_dl.staging.connection import SECRET, Connection, Listener, connect
 from hpc_dl.staging.coordinator import Coordinator
@@ -82,8 +85,8 @@ def test_the_source_is_read_once_and_again_only_if_it_has_changed(tmp_path: Path
         folder.mkdir(0o700, parents=True)
     with started(tmp_path) as job:
         said = stage(job)
-    assert "8.8 MB copied to 3 nodes" in said
-    assert "; 8.8 MB read from the shared file system" in said
+    assert "8.79 MB copied to 3 nodes" in said
+    assert "; 8.79 MB read from the shared file system" in said
     assert "lack 2 broken links, loops or special files" in said
     assert [folder.exists() for folder in others] == [False, True]
     linked = {f"link/{name}": digest for name, digest in contents(data / "class 1").items()}
@@ -94,7 +97,7 @@ def test_the_source_is_read_once_and_again_only_if_it_has_changed(tmp_path: Path
     with started(tmp_path) as job:
         said = stage(job)
     assert "still on 2 nodes" in said
-    assert "1.0 kB copied to 1 node" in said
+    assert "1 kB copied to 1 node" in said
     assert "; 0 bytes read" in said
     assert contents(copy_of(tmp_path, "b")) == contents(data) | linked
 
@@ -106,6 +109,52 @@ def test_the_source_is_read_once_and_again_only_if_it_has_changed(tmp_path: Path
         assert "still on" not in stage(job)
         assert all(contents(copy_of(tmp_path, name)) == contents(data) | linked for name in NAMES)
     assert not any(folder_of(tmp_path, name).exists() for name in NAMES)
+
+
+def test_nothing_is_replaced_through_a_link_that_the_script_has_made(tmp_path: Path) -> None:
+    data, others = make_data(tmp_path / "data", [10]), make_data(tmp_path / "others", [20])
+    before, inside = contents(others), copy_of(tmp_path, "a") / "class 0"
+    with started(tmp_path, names=["a"]) as job:
+        stage(job, ["a"])
+    shutil.rmtree(inside)
+    inside.symlink_to(others / "class 0")
+    with started(tmp_path, names=["a"]) as job:
+        stage(job, ["a"])
+    assert contents(others) == before
+    assert contents(copy_of(tmp_path, "a")) == contents(data)
+
+
+def test_an_empty_folder_is_not_taken_for_a_copy_of_the_last_start(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    with started(tmp_path, names=["a"]) as job:
+        said = stage(job, ["a"])
+    assert said == f"data: read from the shared file system on a: {tmp_path}/data holds no files"
+
+
+def test_no_environment_goes_to_a_disk_that_runs_no_programs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The Python of a venv would start, as it is a link, but load no compiled module."""
+    agent = Agent(Disk("7", {"TMPDIR": str(tmp_path)}), "127.0.0.1", "s")
+    agent.rest()
+    agent.claim(())
+    state = os.statvfs(tmp_path)
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((*state[:8], os.ST_NOEXEC, 0)))
+    with pytest.raises(OSError, match=r"is mounted with noexec; .*--set scratch="):
+        agent.has_environment("key", 1, 1)
+
+
+def test_the_cleanup_job_follows_no_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is queued before the folders are made, and in /tmp another user may be faster."""
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(cleanup, "sbatch", lambda *_: "8")
+    own, link = make_data(tmp_path / "it's own", [1]), tmp_path / "link"
+    link.symlink_to(make_data(tmp_path / "others", [1]))
+    cleanup.CleanupJobs(tmp_path, tmp_path, (), print).cover({"a": str(own), "b": str(link)})
+    srun = 'srun() { while [[ $1 == -* ]]; do shift; done; "$@"; }; . ./cleanup.sbatch'
+    subprocess.run(["bash", "-c", srun], cwd=tmp_path, timeout=TIMEOUT, check=True)
+    assert not own.exists()
+    assert len(contents(link)) == 1
 
 
 def test_one_file(tmp_path: Path) -> None:

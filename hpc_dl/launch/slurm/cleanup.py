@@ -28,8 +28,10 @@ _SCRIPT = """\
 #SBATCH --chdir=/
 #SBATCH --output=/dev/null
 #SBATCH --no-kill
-srun --mpi=none --no-kill --kill-on-bad-exit=0 --wait=0 sh -c \\
-    'rm -rf -- "$@" || {{ chmod -R u+rwX -- "$@"; rm -rf -- "$@"; }}' sh {folders}
+srun --mpi=none --no-kill --kill-on-bad-exit=0 --wait=0 sh -c 'for folder; do
+    [ -O "$folder" ] && [ ! -L "$folder" ] || continue  # in /tmp anybody may have made it
+    rm -rf -- "$folder" || {{ chmod -R u+rwX -- "$folder"; rm -rf -- "$folder"; }}
+done' sh {folders}
 """
 _INHERITED = ("partition", "account", "qos", "reservation")
 
