@@ -12,7 +12,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from hpc_dl import world
-from hpc_dl.comm import Communicator, run_threads
+from hpc_dl.comm import Choice, Communicator, run_threads
 from hpc_dl.comm.elastic import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.data import ShardedSampler, permutation, speed
@@ -20,6 +20,7 @@ from hpc_dl.data.balance import Balance, parse_balance
 from hpc_dl.data.division import Division
 from hpc_dl.errors import OptionError
 from hpc_dl.testing.members import run_elastic_members, run_members
+from hpc_dl.world.state import World, _thread_worlds
 
 SPEEDS = st.lists(st.floats(0.01, 100), min_size=1, max_size=9)
 
@@ -233,14 +234,16 @@ def test_later_shares_are_not_known(clock: threading.local) -> None:
     run_threads(2, on_rank)
 
 
+def begin_world_of_thread(comm: Communicator) -> None:
+    """Not by ``init``, after which an error of any thread would end the whole process."""
+    _thread_worlds.world = World(comm, Choice("tcp", "a test"), None)
+
+
 def test_ranks_that_may_change_are_refused() -> None:
     def on_rank(comm: ElasticCommunicator, member: Member) -> None:
-        world.init_framework(comm)
-        try:
-            with pytest.raises(OptionError, match=r"in an elastic job.*without --elastic"):
-                ShardedSampler(96, comm.rank, comm.size, 8, balance="speed")
-        finally:
-            world.shutdown()
+        begin_world_of_thread(comm)
+        with pytest.raises(OptionError, match=r"in an elastic job.*without --elastic"):
+            ShardedSampler(96, comm.rank, comm.size, 8, balance="speed")
 
     run_elastic_members(2, on_rank)
 
@@ -248,13 +251,10 @@ def test_ranks_that_may_change_are_refused() -> None:
 @pytest.mark.parametrize("servers", [0, 1])
 def test_workers_of_separate_servers_are_refused(servers: int) -> None:
     def on_rank(comm: Communicator, member: Member) -> None:
-        world.init_framework(comm)
+        begin_world_of_thread(comm)
         refused = pytest.raises(OptionError, match=r"with separate servers.*without --servers")
-        try:
-            with refused if servers else nullcontext():
-                ShardedSampler(96, comm.rank, comm.size, 8, balance="speed")
-        finally:
-            world.shutdown()
+        with refused if servers else nullcontext():
+            ShardedSampler(96, comm.rank, comm.size, 8, balance="speed")
 
     run_members(2, on_rank, servers)
 
