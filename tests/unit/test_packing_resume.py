@@ -117,7 +117,7 @@ def test_a_source_must_not_change_while_it_is_packed(tmp_path: Path, out: Path) 
 
 
 def test_two_packs_into_one_folder(tmp_path: Path, out: Path, monkeypatch) -> None:
-    monkeypatch.setattr(destination, "PATIENCE", 0)
+    monkeypatch.setattr(destination, "LOCK_TIMEOUT", 0)
     source, refused = table(tmp_path), []
 
     def second(plan: object) -> None:

@@ -28,7 +28,7 @@ from hpc_dl.files import replace_file
 log = logging.getLogger("hpc_dl")
 
 #: Seconds to wait for the lock: the workers of a pack that was killed end a moment later.
-PATIENCE = 5.0
+LOCK_TIMEOUT = 5.0
 _LOCK, _ARGUMENTS, _RECEIPT = "lock", "arguments.json", ".receipt"
 _OURS = re.compile(rf"(.+-\d{{6,}}\.(tar|idx\.npy)|{re.escape(MANIFEST)})(\.part)?")
 
@@ -95,7 +95,7 @@ def locked(out: Path) -> Iterator[int]:
 
 
 def _lock(out: Path) -> int:
-    path, end = out / UNFINISHED / _LOCK, time.monotonic() + PATIENCE
+    path, end = out / UNFINISHED / _LOCK, time.monotonic() + LOCK_TIMEOUT
     while True:
         path.parent.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)

@@ -122,8 +122,8 @@ def _found(file: Any, name: str, kind: Any, feature: dict[str, Any]) -> Found:
     while inner is not None and types.is_fixed_size_list(inner):
         inner = inner.value_type
     if inner is not None and (types.is_integer(inner) or types.is_floating(inner)):
-        letter = "uint" if types.is_unsigned_integer(inner) else "int"
-        number = "float" if types.is_floating(inner) else letter
+        integer = "uint" if types.is_unsigned_integer(inner) else "int"
+        number = "float" if types.is_floating(inner) else integer
         return Found("array", dtype=f"{number}{inner.bit_width}")
     return Found("json")
 
