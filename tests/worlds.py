@@ -5,11 +5,12 @@ MPI communicator that stands where ``COMM_WORLD`` does, with the launcher's vari
 """
 
 import os
-import socket
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 import pytest
+
+from hpc_dl.launch.slurm.supervisor import free_port
 
 #: Names the worlds that the ranks of a launch form one after the other, as ``3,2+1``.
 WORLDS = "HPC_DL_TEST_WORLDS"
@@ -72,8 +73,7 @@ def formed(world: str) -> Iterator[None]:
         for names, value in ((_SIZES, part.size), (_RANKS, part.rank)):
             for name in set(names) & set(os.environ):
                 patch.setenv(name, str(value))
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            patch.setenv("MASTER_PORT", str(part.bcast(server.getsockname()[1])))
+        patch.setenv("MASTER_PORT", str(part.bcast(free_port())))
         patch.setenv("MASTER_ADDR", "127.0.0.1")
         yield
     part.Free()

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from waiting import wait_until
 
 from hpc_dl.errors import MissingComponentError
+from hpc_dl.launch.slurm.supervisor import free_port
 from hpc_dl.testing.hosts import Hosts
 from hpc_dl.testing.hosts import unavailable as no_hosts
 
@@ -149,9 +150,7 @@ class Cluster:
         return [*files, f"--key-file={key}"]
 
     def _configure(self) -> None:
-        with socket.socket() as probe:
-            probe.bind(("", 0))
-            port = probe.getsockname()[1]
+        port = free_port()
         addresses = [self.hosts.address(number) for number in range(len(self.nodes))]
         text = _CONFIGURATION.format(
             host=socket.gethostname(),

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from hpc_dl.launch.slurm.supervisor import free_port
+
 SCRIPT = """
 import os
 import sys
@@ -44,8 +46,8 @@ def start(folder: Path, rank: int, port: int) -> subprocess.Popen[str]:
 
 def test_a_failed_rank_ends_the_other(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
+    port = free_port()
+    with socket.create_server(("127.0.0.1", port)):
         # Rank 0 finds the port taken; the others never come to meet it.
         taken = start(tmp_path, 0, port)
         assert f"port {port} (MASTER_PORT) is taken" in taken.communicate(timeout=120)[1]
