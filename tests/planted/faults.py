@@ -142,12 +142,14 @@ FAULTS = (
         "hpc_dl/data/epoch.py",
         "segment, start = self._segment, self._position.consumed",
         "segment, start = self._segment, 0",
+        "unit/test_sampler*.py",  # with this fault, trainings in other tests never end
     ),
     Fault(
         "rate not scaled by ranks",
         "hpc_dl/cli/job.py",
         "return options.lr * (size if options.shares_gradients else 1)",
         "return options.lr",
+        "unit/test_cli*.py",
     ),
     Fault(
         "root forgotten",
