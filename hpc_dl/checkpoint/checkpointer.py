@@ -4,7 +4,6 @@ import logging
 import os
 import time
 from collections.abc import Iterable
-from contextlib import suppress
 from types import TracebackType
 from typing import Any, NoReturn, Self
 
@@ -139,7 +138,7 @@ class Checkpointer(Saver):
             if (joined := self._join()) is not None:
                 return joined
         try:
-            self._writer.finish()
+            self._finish_save()
         except CheckpointError as error:  # there are older ones
             log.warning("%s", error)
         store, ranks, _, level = self._writer.destination
@@ -229,7 +228,7 @@ class Checkpointer(Saver):
             if agreed.stop:
                 self._stop(step, agreed.stop, save_again=synchronised)
             if agreed.failed:
-                writer.finish()
+                self._finish_save()
             if due:
                 self.save(step)
             else:
@@ -308,8 +307,7 @@ class Checkpointer(Saver):
             self._follow_losses()
             self._stop(step, Reason.RANKS, save_again=False)
         except SystemExit:  # This rank is to leave; the others need its part of the last save.
-            with suppress(CheckpointError):
-                self._writer.finish()
+            self._finish_save(ranks_changed=True)
             raise
         elastic.follow(self._tracked.by_name.values())
         if joined:

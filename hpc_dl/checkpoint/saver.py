@@ -61,6 +61,7 @@ class Saver:
             self._follow_losses()
             self._follow_ranks()
             self._scheduler.save_begins()
+            self._finish_save()
             if self._writer.background:
                 self._writer.begin(step, self._tracked.state)
             else:
@@ -79,6 +80,31 @@ class Saver:
         elif self._elastic.is_interrupted(self._writer.finish):
             self._follow_losses()
             self._repeat_last_save(is_last)
+
+    def _finish_save(self, ranks_changed: bool = False) -> bool:
+        """Wait for the save that is being written; tell whether it was lost with a rank.
+
+        Only an error that all present ranks get is raised: one rank alone would leave the others
+        waiting. A loss is not noticed by all in the same save, and the next collective finds it.
+
+        Args:
+            ranks_changed: the folder is yet to be opened with others than those that save.
+
+        Raises:
+            CheckpointError: on all ranks: the save has failed.
+        """
+        ranks_changed = ranks_changed or self._writer.began_with_other_ranks
+        try:
+            self._writer.finish()
+        except PeerFailedError:
+            report = log.warning if self._group.comm.rank == 0 else log.debug
+            report("a save was not complete when a rank was lost; older ones are")
+            return True
+        except Exception as error:
+            if not ranks_changed:
+                raise
+            log.warning("a save has failed while the ranks changed: %s", error)
+        return False
 
     @property
     def _is_saving_last_step(self) -> bool:
@@ -196,17 +222,10 @@ class Saver:
         else:
             changed = self._elastic.have_changed
         if changed:
-            is_last, is_lost = self._is_saving_last_step, False
-            try:
-                self._writer.finish()
-            except PeerFailedError:
-                is_lost = is_last
-                report = log.warning if self._group.comm.rank == 0 else log.debug
-                report("a save was not complete when a rank was lost; older ones are")
-            except Exception as error:
-                log.warning("a save was lost with a rank: %s", error)
+            is_last = self._is_saving_last_step
+            is_lost = self._finish_save(ranks_changed=True)
             self._reopen()
-            self._repeat_last_save(is_lost)
+            self._repeat_last_save(is_last and is_lost)
         return False, changed
 
     def _follow_ranks(self) -> None:

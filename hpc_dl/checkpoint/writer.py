@@ -86,6 +86,7 @@ class Writer:
         self._retention, self._background = retention, background
         self._buffer = HostBuffer()
         self._task: SaveTask | None = None
+        self._began_with = destination
 
     @property
     def background(self) -> bool:
@@ -106,6 +107,11 @@ class Writer:
     def step_under_way(self) -> int | None:
         """The step that was saved last, unless ``finish`` was called since then."""
         return None if self._task is None else self._task.step
+
+    @property
+    def began_with_other_ranks(self) -> bool:
+        """Whether ``destination`` was replaced after the last save in the background began."""
+        return self._began_with is not self.destination
 
     @property
     def failed(self) -> bool:
@@ -138,7 +144,7 @@ class Writer:
             self._record(saved)
             destination.remove_old(saved, self._retention)
 
-        self._task = SaveTask(step, write)
+        self._task, self._began_with = SaveTask(step, write), destination
 
     def save_now(self, step: int, state: Callable[[], Any], tidy: bool = True) -> None:
         """Save and return when the checkpoint is complete; nothing is copied.

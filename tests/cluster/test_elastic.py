@@ -1,4 +1,4 @@
-"""An elastic job loses a node, is joined by another, and gives that back."""
+"""An elastic job is joined by a node, loses another, and gives the first back."""
 
 from pathlib import Path
 
@@ -6,24 +6,31 @@ from disturbances import TRAINING
 from slurm_cluster import TIMEOUT, Cluster
 from waiting import wait_until
 
+from hpc_dl.checkpoint import Store
 
-def test_nodes_are_lost_join_and_leave_while_the_ranks_go_on(cluster: Cluster, tmp_path: Path):
+
+def test_nodes_join_are_lost_and_leave_while_the_ranks_go_on(cluster: Cluster, tmp_path: Path):
     run = tmp_path / "run"
 
     def says(text: str) -> bool:
         return text in (run / "job.log").read_text()
 
+    def has_saved_with_three_ranks() -> bool:
+        saved = Store(run / "checkpoints").contents().complete
+        return any(entry.manifest.size == 3 for entry in saved)
+
     options = ("--partition", "rough", "--sbatch-arg=--exclusive", "--set", "preflight=false")
     sizes = ("--nodes", 2, "--set", "spare_nodes=0", "--set", "least_nodes=1", "--grow", 1)
     cluster.submit(tmp_path, TRAINING, *options, *sizes, "--run-dir", run, "--", 100_000, 0.05)
     assert wait_until((run / "job.log").exists, TIMEOUT)
-    assert wait_until(lambda: says("saved step 10"), TIMEOUT), (run / "job.log").read_text()
+    assert wait_until(lambda: says("has joined"), TIMEOUT), (run / "job.log").read_text()
+    # A rank that has joined ends if another is lost before that has sent it its part of the state.
+    assert wait_until(has_saved_with_three_ranks, TIMEOUT), (run / "job.log").read_text()
     nodes = (run / "slurm" / "nodes").read_text().strip()
     nodes = cluster.slurm("scontrol", "show", "hostnames", nodes)
     lost = nodes.split()[1]
     cluster.power_off(lost)
     assert wait_until(lambda: says(f"({lost}) was"), TIMEOUT), (run / "job.log").read_text()
-    assert wait_until(lambda: says("has joined"), TIMEOUT), (run / "job.log").read_text()
     added = (run / "slurm" / "grow").read_text()
     # As before the end of its time, or where another job needs the node.
     cluster.slurm("scancel", "--batch", "--signal=USR1", added)

@@ -4,14 +4,16 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from waiting import wait_until
 
-from hpc_dl.checkpoint import Checkpointer, Interrupted, Store
+from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, writer
 from hpc_dl.checkpoint.elastic import ElasticRanks
 from hpc_dl.comm import Choice, Op
 from hpc_dl.comm.elastic import ElasticCommunicator
@@ -318,6 +320,118 @@ def test_the_last_save_is_made_again_if_a_rank_is_lost_in_it(
     steps: list[int] = []
     Job(3, 3, main).wait()
     assert [entry.step for entry in Store(tmp_path).contents().complete] == [steps[0]]
+
+
+class SlowDisk:
+    """Holds up the writers of all ranks in one checkpoint, when it is to be read back."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, step: int, error: OSError | None = None):
+        self.goes_on, read_back = threading.Event(), writer.read_back
+
+        def slowly(saved: Any) -> Any:
+            if saved.step == step:
+                assert self.goes_on.wait(30)
+                if error is not None:
+                    raise error
+            return read_back(saved)
+
+        monkeypatch.setattr(writer, "read_back", slowly)
+
+
+def die_with_the_writer(training: Training, disk: SlowDisk) -> None:
+    training.comm.member.disconnect()
+    disk.goes_on.set()
+    raise MemberKilled
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_rank_is_lost_in_a_save_while_another_joins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: int
+) -> None:
+    """The folder is opened for the new ranks, which do not change again; the save fails later."""
+    disk, earlier_threads = SlowDisk(monkeypatch, 2), set(threading.enumerate())
+
+    def has_sent_the_state() -> bool:
+        return all(new.name != "hpc_dl.state" for new in {*threading.enumerate()} - earlier_threads)
+
+    def main(training: Training) -> None:
+        def each(step: int) -> None:
+            if (training.number, step) == (0, 1):
+                training.start_another()
+            if step == 3:
+                assert wait_until(lambda: not checkpoint._writer.busy, 30)
+
+        def lose_one() -> None:
+            if training.number == lost:
+                assert wait_until(lambda: checkpoint._writer.last_complete == 2, 30)
+                assert wait_until(has_sent_the_state, 30)
+                die_with_the_writer(training, disk)
+            reopen()
+
+        with Checkpointer(tmp_path, every_steps=2) as checkpoint:
+            reopen, checkpoint._reopen = checkpoint._reopen, lose_one
+            steps[training.number] = training.train(checkpoint, 2, each)
+
+    steps: dict[int, int] = {}
+    job = Job(2, 3, main)
+    job.wait()
+    assert set(steps) == {1 - lost, 2}
+    assert Store(tmp_path).contents().complete[0].step >= steps[2] - 1
+
+
+@pytest.mark.parametrize("waits_for", ["the next save", "leaving"])
+def test_a_rank_is_lost_while_the_others_wait_for_a_save(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits_for: str
+) -> None:
+    disk, waiting = SlowDisk(monkeypatch, 2), threading.Event()
+    wait = writer.SaveTask.wait
+
+    def note_waiting(task: writer.SaveTask) -> None:
+        if task.step == 2 and threading.current_thread() is job.threads[1]:
+            waiting.set()
+        if task.step == 2 and threading.current_thread() is job.threads[0]:
+            assert waiting.wait(30)
+            die_with_the_writer(job.trainings[0], disk)
+        wait(task)
+
+    def main(training: Training) -> None:
+        def each(step: int) -> None:
+            if (training.number, step, waits_for) == (0, 2, "leaving"):
+                training.job.roster.retire(1)
+                member = training.comm.member
+                assert member.wait(lambda: bool(member.view.retiring), 30)
+
+        with suppress(SystemExit), Checkpointer(tmp_path, every_steps=2) as checkpoint:
+            steps[training.number] = training.train(checkpoint, 2, each)
+
+    monkeypatch.setattr(writer.SaveTask, "wait", note_waiting)
+    steps: dict[int, int] = {}
+    job = Job(3, 3, main)
+    job.wait()
+    assert set(steps) == ({2} if waits_for == "leaving" else {1, 2})
+    assert Store(tmp_path).contents().complete[0].step >= steps[2] - 1
+
+
+def test_a_save_that_fails_after_a_rank_has_joined_is_raised_on_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The new rank has no part in it, and would go on alone."""
+    disk = SlowDisk(monkeypatch, 2, OSError("a bad sector"))
+
+    def main(training: Training) -> None:
+        def each(step: int) -> None:
+            if (training.number, step) == (0, 1):
+                training.start_another()
+            if step == 3:
+                disk.goes_on.set()
+
+        with Checkpointer(tmp_path, every_steps=2) as checkpoint:
+            steps[training.number] = training.train(checkpoint, 2, each)
+
+    steps: dict[int, int] = {}
+    Job(2, 3, main).wait()
+    assert set(steps) == {0, 1, 2}
+    assert "a bad sector" in caplog.text
 
 
 def test_the_next_rank_records_if_the_first_is_lost_before_the_run_has_a_folder(
