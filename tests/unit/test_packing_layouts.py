@@ -148,6 +148,21 @@ def test_columns_in_the_names_of_folders_are_named(source: Path, out: Path, capl
     assert "the column kind" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("folders", "named"),
+    [(("de", "en"), True), (("de/train", "en/train"), True), (("train", "test"), False)],
+)
+def test_configurations_that_are_packed_as_one_are_named(
+    source: Path, out: Path, caplog, folders: tuple[str, ...], named: bool
+) -> None:
+    name = "0000.parquet" if "train" in folders[0] else "train-00000-of-00001.parquet"
+    for folder in folders:
+        parquet(source / folder / name, {"a": [1]})
+    assert packed(source, out).samples() == 2
+    assert ("the folders de, en are packed as one" in caplog.text) == named
+    assert ("packed as one" in caplog.text) == named
+
+
 def test_sentences_as_classes_are_named(source: Path, out: Path, caplog) -> None:
     packed(json_lines(source / "a.jsonl", ({"target": f"It is no {n}."} for n in range(101))), out)
     assert "--label target:text" in caplog.text

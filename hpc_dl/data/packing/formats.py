@@ -147,6 +147,7 @@ def by_split(
         log.warning(
             "the split `other` has the files whose names tell none: %s", shortened(splits["other"])
         )
+    _warn_of_configurations(root, files)
     return {name: splits[name] for name in sorted(splits, key=split_order)}
 
 
@@ -169,6 +170,18 @@ def _split_of(path: str) -> str | None:
     *folders, name = path.lower().split(os.sep)
     found = [*map(SPLITS.get, folders), *map(split_in, [name, *reversed(folders)])]
     return next(filter(None, found), None)
+
+
+def _warn_of_configurations(root: Path, files: Sequence[str]) -> None:
+    """Name folders that each have splits: on Hugging Face's hub these are different data sets."""
+    paths = (os.path.relpath(file, root).partition(os.sep) for file in files)
+    folders = {top for top, _, below in paths if _split_of(below) and not split_in(top)}
+    if len(folders) > 1:
+        log.warning(
+            "the folders %s are packed as one data set; if they are different ones, such as "
+            "languages or versions, give one of them as the source",
+            shortened(sorted(folders)),
+        )
 
 
 def _warn_without_metadata(files: Sequence[str], tables: Sequence[str]) -> None:
