@@ -57,7 +57,9 @@ def job_statuses(run: Path) -> list[JobStatus]:
         LaunchError: Slurm does not answer.
     """
     submitted = record.read(run)
-    if any(event.words == "finished" for event in record.history(run)[-1:]):
+    said = any(event.words == "finished" for event in record.history(run)[-1:])
+    # The supervisor says so before it removes staged files, and only then does the outcome count.
+    if said and record.outcome(run) == "finished":
         # Slurm may have forgotten the job.
         return [_job_status(run, False, Job(jobs.ids(submitted.jobs[-1:]), ""))]
     found: list[Job] = []

@@ -361,6 +361,15 @@ def test_the_state_of_a_job_that_slurm_has_forgotten(here: Path) -> None:
     assert "finished" in hpc_dl("status", "101").output
 
 
+def test_a_job_that_has_finished_and_still_clears_up_has_not_failed(here: Path) -> None:
+    hpc_dl("submit", "train.py", "--run-dir", "runs/a")
+    (here / "101").write_text("RUNNING\n")
+    write_history(here / "runs" / "a", "finished", "started on n1", "finished")
+    (here / "runs" / "a" / "slurm" / "nodes").write_text("n1\n")
+    (status,) = json.loads(hpc_dl("status", "--json").output)
+    assert (status["state"], status["code"]) == ("running", None)
+
+
 def test_the_error_of_a_failed_job_is_shown(here: Path) -> None:
     hpc_dl("submit", "train.py", "--run-dir", "runs/a")
     write_history(here / "runs" / "a", "", "failed with exit code 1")
