@@ -146,7 +146,8 @@ def _result_without_reports(job: JobObservations, done: bool) -> JobResult:
     """Return the result of a job in which no rank reported a failure."""
     killed = _find_signal(job)
     by_launcher = job.forced and (killed is None or killed[0] in _LAUNCHER_SIGNALS)
-    if by_launcher and job.lost:
+    # An mpirun that is only slow still says what became of the rank that was lost first.
+    if by_launcher and job.lost and _blamed_rank(job.mpirun_output) != job.lost[0]:
         return JobResult(
             1,
             f"rank {job.lost[0]} left without finishing the script, and its exit code is not known "
@@ -218,6 +219,12 @@ _ABORTING_RANK = re.compile(
     r"(\d+)"
 )
 _NO_SLOTS = re.compile(r"not enough slots|no allocated resources", re.IGNORECASE)
+
+
+def _blamed_rank(mpirun_output: str) -> int | None:
+    """Return the rank that mpirun names as the cause of the job's end."""
+    found = _SIGNALLED_RANK.search(mpirun_output) or _ABORTING_RANK.search(mpirun_output)
+    return int(found[1]) if found else None
 
 
 def _find_signal(job: JobObservations) -> tuple[int, int | None] | None:

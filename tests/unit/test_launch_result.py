@@ -128,6 +128,16 @@ def test_signals_of_the_launcher_are_no_cause(number: int) -> None:
     assert crash.code == 139
 
 
+def test_a_slow_mpirun_still_explains_the_loss_of_a_rank() -> None:
+    output = (
+        "prterun noticed that process rank 1 with PID 7 on node n exited on\nsignal 9 (Killed)."
+    )
+    result = result_of(2, {}, 137, mpirun_output=output, lost=(1, 0), forced=True)
+    assert result.code == 137
+    assert result.message.startswith("rank 1 was ended by signal 9")
+    assert result_of(2, {}, 137, mpirun_output=output, lost=(0, 1), forced=True).code == 1
+
+
 def test_a_timeout_has_its_own_code() -> None:
     result = result_of(2, {0: ExitReport(1, "KeyboardInterrupt")}, 1, timeout=3.0)
     assert result.code == TIMED_OUT
