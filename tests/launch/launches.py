@@ -18,10 +18,19 @@ TIMEOUT = 240.0
 #: The last statement of ranks that only the launcher can end.
 WAIT_FOR_EVER = "time.sleep(1000)"
 
+#: A line at which ranks wait until there is a file ``go`` beside their script.
+WAIT_FOR_GO = "while not os.path.exists(os.path.dirname(__file__) + '/go'): time.sleep(0.05)"
+
 #: Changes the launcher: ranks have unlimited time after a signal.
 ENDLESS_GRACE = """
 import hpc_dl.launch.job as job
 job.STOP_TIMEOUT = 1000.0
+"""
+
+#: Changes the launcher: it waits for mpirun, which alone knows the exit code of a lost rank.
+WAIT_FOR_MPIRUN = """
+import hpc_dl.launch.job as job
+job.FAILURE_TIMEOUT = 60.0
 """
 
 #: Changes the launcher: the time limit is reached as soon as both ranks have called ``ready()``.

@@ -28,7 +28,7 @@ if comm.is_joining:
     join_members(comm)
     comm.broadcast(step)
 world.current().unfinished["last"] = comm.barrier  # not for ranks that were told to leave
-while step[0] < 1000 and not (step[0] >= 50 and DONE):
+while not (step[0] >= 50 and DONE):  # however long new ranks take to start
     assert comm.allreduce(np.ones(1))[0] == comm.size
     step += 1
     comm.member.steps = int(step[0])

@@ -2,12 +2,11 @@
 
 import os
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from launches import TIMEOUT, Launch, Outcome, command, lend_hosts
+from launches import TIMEOUT, WAIT_FOR_GO, Launch, Outcome, command, lend_hosts
 
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.hosts import count_ranks
@@ -69,11 +68,14 @@ def test_ranks_run_on_the_hosts_that_are_named(two: Hosts, write: Callable[[str]
 
 
 def test_output_of_other_hosts_is_shown_at_once(two: Hosts, write: Callable[[str], Path]) -> None:
-    script = write("print('there', flush=True); time.sleep(5); print('gone', flush=True)")
-    with subprocess.Popen(command_line(two, script), stdout=subprocess.PIPE, text=True) as job:
+    """The ranks go on only when their first lines were seen."""
+    script = write(f"print('there', flush=True)\n{WAIT_FOR_GO}\nprint('gone', flush=True)")
+    words = command_line(two, script, "--timeout", TIMEOUT / 2)
+    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as job:
         assert job.stdout is not None
-        seen = {line.split()[1]: time.monotonic() for line in job.stdout}
-    assert seen["gone"] - seen["there"] > 2
+        assert [job.stdout.readline()[4:] for _ in range(3)] == ["there\n"] * 3
+        script.with_name("go").touch()
+        assert [line[4:] for line in job.stdout] == ["gone\n"] * 3
 
 
 def test_a_failure_on_another_host_is_shown(two: Hosts, write: Callable[[str], Path]) -> None:

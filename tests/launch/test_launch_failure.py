@@ -11,7 +11,15 @@ from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
-from launches import LIMIT, LIMIT_WHEN_READY, TIMEOUT, WAIT_FOR_EVER, Launch, command
+from launches import (
+    LIMIT,
+    LIMIT_WHEN_READY,
+    TIMEOUT,
+    WAIT_FOR_EVER,
+    WAIT_FOR_MPIRUN,
+    Launch,
+    command,
+)
 
 from hpc_dl.launch import job
 
@@ -89,7 +97,7 @@ def test_ranks_that_fail_alike_show_one_traceback(launch: Launch) -> None:
 
 @pytest.mark.parametrize(("leave", "status"), [("sys.exit", 3), ("os._exit", 255)])
 def test_the_exit_code_is_that_of_the_failed_rank(launch: Launch, status: int, leave: str) -> None:
-    done = launch(f"if RANK == 1: {leave}({status})\n{WAIT_FOR_EVER}")
+    done = launch(f"if RANK == 1: {leave}({status})\n{WAIT_FOR_EVER}", change=WAIT_FOR_MPIRUN)
     assert done.code == status, done.err
     assert "Traceback" not in done.err
 
@@ -102,14 +110,16 @@ def test_sys_exit_with_a_message_shows_it_once(launch: Launch) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSEGV, signal.SIGTERM])
 def test_a_rank_killed_by_a_signal_gives_128_plus_its_number(launch: Launch, number: int) -> None:
-    done = launch(f"if RANK == 1: os.kill(os.getpid(), {int(number)})\n{WAIT_FOR_EVER}")
+    script = f"if RANK == 1: os.kill(os.getpid(), {int(number)})\n{WAIT_FOR_EVER}"
+    done = launch(script, change=WAIT_FOR_MPIRUN)
     assert done.code == 128 + number, done.err
     assert f"rank 1 was ended by signal {int(number)}" in done.err
 
 
 def test_a_crash_in_c_shows_where_python_was(launch: Launch) -> None:
     done = launch(
-        f"import ctypes\ndef crash(): ctypes.string_at(8)\nif RANK == 0: crash()\n{WAIT_FOR_EVER}"
+        f"import ctypes\ndef crash(): ctypes.string_at(8)\nif RANK == 0: crash()\n{WAIT_FOR_EVER}",
+        change=WAIT_FOR_MPIRUN,
     )
     assert done.code == 128 + signal.SIGSEGV
     assert "[0] Fatal Python error: Segmentation fault" in done.err
@@ -165,7 +175,8 @@ def test_an_error_that_ends_mpi_is_shown(launch: Launch) -> None:
         "from mpi4py import MPI\n"
         "MPI.COMM_WORLD.Set_errhandler(MPI.ERRORS_ARE_FATAL)\n"
         "if RANK == 0: MPI.COMM_WORLD.Send(bytearray(8), dest=99)\n"
-        f"{WAIT_FOR_EVER}"
+        f"{WAIT_FOR_EVER}",
+        change=WAIT_FOR_MPIRUN,
     )
     assert done.code not in (0, 1), done.err
     assert "MPI_ERR_RANK: invalid rank" in done.err
@@ -195,6 +206,7 @@ def test_sigkill_while_the_others_wait_in_a_collective(launch: Launch) -> None:
         "if RANK == 1: os.kill(os.getpid(), signal.SIGKILL)\n"
         "MPI.COMM_WORLD.barrier()",
         ranks=3,
+        change=WAIT_FOR_MPIRUN,
     )
     assert done.code == 128 + signal.SIGKILL, done.err
     assert "rank 1 was ended by signal 9" in done.err
@@ -247,7 +259,7 @@ def test_a_job_stays_on_this_machine_in_an_allocation_of_two(
     }.items():
         monkeypatch.setenv(name, value)
     done = subprocess.run(
-        command("-n", 2, "--timeout", 30, write("print(os.uname().nodename)")),
+        command("-n", 2, "--timeout", TIMEOUT / 2, write("print(os.uname().nodename)")),
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,

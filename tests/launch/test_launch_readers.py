@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from launches import LIMIT, LIMIT_WHEN_READY, TIMEOUT, Start, command, gone, pids_of
+from launches import LIMIT, LIMIT_WHEN_READY, TIMEOUT, WAIT_FOR_GO, Start, command, gone, pids_of
 from waiting import wait_until
 
 
@@ -56,9 +56,10 @@ def test_a_time_limit_does_not_wait_for_the_reader(start: Start) -> None:
     assert gone(int(line.split()[-1]) for line in out.splitlines()[:1])
 
 
-def test_a_signal_does_not_wait_for_the_reader(start: Start) -> None:
-    job = start("print(os.getpid(), flush=True)\ntime.sleep(0.5)\nwhile True: print('x' * 1000)")
+def test_a_signal_does_not_wait_for_the_reader(start: Start, tmp_path: Path) -> None:
+    job = start(f"print(os.getpid(), flush=True)\n{WAIT_FOR_GO}\nwhile True: print('x' * 1000)")
     pids = pids_of(job)
+    (tmp_path / "my jobs" / "go").touch()
     time.sleep(3)  # all buffers are full
     job.send_signal(signal.SIGTERM)
     assert gone(pids)
@@ -66,9 +67,9 @@ def test_a_signal_does_not_wait_for_the_reader(start: Start) -> None:
     assert job.returncode == 128 + signal.SIGTERM
 
 
-def test_a_failing_rank_ends_the_job_without_a_reader(start: Start) -> None:
+def test_a_failing_rank_ends_the_job_without_a_reader(start: Start, tmp_path: Path) -> None:
     job = start(
-        "print(os.getpid(), flush=True); time.sleep(1)\n"
+        f"print(os.getpid(), flush=True)\n{WAIT_FOR_GO}\n"
         "end = time.monotonic() + 3\n"
         "while RANK == 0 or time.monotonic() < end:\n"
         "    if RANK == 0: print('x' * 1000)\n"
@@ -76,6 +77,7 @@ def test_a_failing_rank_ends_the_job_without_a_reader(start: Start) -> None:
         "raise ValueError('boom')"
     )
     pids = pids_of(job)
+    (tmp_path / "my jobs" / "go").touch()
     assert gone(pids)
     _, err = job.communicate(timeout=TIMEOUT)
     assert job.returncode == 1

@@ -79,7 +79,8 @@ def test_a_failure_on_sigterm_is_shown(start: Start) -> None:
 def test_a_second_signal_kills(start: Start) -> None:
     job = start(
         "import signal\n"
-        "signal.signal(signal.SIGTERM, lambda *_: print('received', flush=True))\n"
+        # Not by print: the handler may run within the print below, which is not reentrant.
+        "signal.signal(signal.SIGTERM, lambda *_: os.write(1, b'received\\n'))\n"
         "print(os.getpid(), flush=True)\n"
         "while True: time.sleep(1)",
         change=ENDLESS_GRACE,
@@ -129,7 +130,7 @@ def test_an_ignored_signal_stays_ignored(start: Start) -> None:
 
 
 def test_sigquit_shows_where_each_rank_stands(start: Start) -> None:
-    job = start(f"def stuck(): {WAIT_FOR_EVER}\nprint(os.getpid(), flush=True); stuck()")
+    job = start(f"def stuck(): print(os.getpid(), flush=True); {WAIT_FOR_EVER}\nstuck()")
     pids = pids_of(job)
     job.send_signal(signal.SIGQUIT)
     assert job.stderr is not None
@@ -141,12 +142,20 @@ def test_sigquit_shows_where_each_rank_stands(start: Start) -> None:
 
 
 def test_a_signal_after_the_time_limit_gives_no_more_time(start: Start) -> None:
+    # The clock stands still from the time limit to the signal, which would else come too late.
+    stands = """
+begun, stopped, handle = clock(), [], job._JobRun._handle_signal
+job._JobRun._handle_signal = lambda *given: (handle(*given), stopped.append(clock()))
+def standing():
+    return begun + 1e6 * all(map(Path.exists, ready)) + (clock() - stopped[0] if stopped else 0)
+job.time.monotonic = standing
+"""
     job = start(
         "import signal\n"
         "for number in (signal.SIGINT, signal.SIGTERM): signal.signal(number, signal.SIG_IGN)\n"
         f"ready(); {WAIT_FOR_EVER}",
         options=LIMIT,
-        change=LIMIT_WHEN_READY + ENDLESS_GRACE,
+        change=LIMIT_WHEN_READY + ENDLESS_GRACE + stands,
     )
     assert job.stderr is not None
     while "in <module>" not in (line := job.stderr.readline()):

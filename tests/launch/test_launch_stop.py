@@ -87,11 +87,11 @@ def test_a_single_rank_that_exits_with_75_has_failed(launch: Launch) -> None:
 def test_a_save_that_fails_on_one_rank_ends_all(start: Start) -> None:
     """The other ranks, which wait for it, are not given all the time for a save."""
     job = start(
-        "import signal, threading\n"
-        "stop = threading.Event()\n"
-        "signal.signal(signal.SIGTERM, lambda *_: stop.set())\n"
+        "import signal\n"
+        "stop = []\n"
+        "signal.signal(signal.SIGTERM, lambda *_: stop.append(1))\n"
         "print(os.getpid(), flush=True)\n"
-        "while not stop.wait(0.05): pass\n"
+        "while not stop: time.sleep(0.05)\n"
         "if RANK == 1: raise OSError('disk full')\n"
         f"{WAIT_FOR_EVER}"
     )

@@ -1,5 +1,7 @@
 """Jobs with parameter servers: which exits of members fail the job."""
 
+import re
+
 import pytest
 from launches import TIMEOUT, Launch
 
@@ -49,7 +51,8 @@ def test_a_rank_that_exits_without_leaving_is_lost(launch_with_server: Launch) -
     done = launch_with_server(TRAIN + end)
     assert done.code == 0, done.err
     assert "[1] left 1" in done.out
-    assert "rank 0 is lost (its connection broke)" in done.err
+    # Two threads of the launcher learn of it at the same moment.
+    assert re.search(r"rank 0 is lost \((its connection broke|it ended with exit code 0)", done.err)
 
 
 def test_a_rank_that_never_joins_has_failed(launch_with_server: Launch) -> None:

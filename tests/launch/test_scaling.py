@@ -6,9 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 #: Reports a speed; on two ranks it crashes until there is a file.
 SCRIPT = """
-import os, signal, time
+import os, signal
 from pathlib import Path
 from hpc_dl.launcher_env import find_place
 from hpc_dl.observe.heartbeat import RunPositionWriter
@@ -17,9 +19,10 @@ place = find_place()
 if place.size == 2 and not Path("ready").exists():
     os.kill(os.getpid(), signal.SIGSEGV)
 if place.rank == 0:
-    position = RunPositionWriter(Path(os.environ["HPC_DL_RUN_DIR"]), 1, 20)
+    seconds = 0.0
+    position = RunPositionWriter(Path(os.environ["HPC_DL_RUN_DIR"]), 1, 20, lambda: seconds)
     for step in range(1, 21):
-        time.sleep(0.01 * place.size)
+        seconds += 0.01 * place.size
         position.step(0, step, 32 * place.size)
 """
 
@@ -49,5 +52,5 @@ def test_a_size_that_has_failed_runs_again(tmp_path: Path) -> None:
     assert "1 rank(s)" not in said
     assert again[0] == rows[0]
     # Steps take twice as long on two ranks.
-    assert 0.35 < float(again[1]["efficiency"]) < 0.7
+    assert float(again[1]["efficiency"]) == pytest.approx(0.5)
     assert [*tmp_path.glob("runs/*/scaling.png")]

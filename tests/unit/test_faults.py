@@ -1,10 +1,9 @@
 """Injected faults hit the given rank at the given step."""
 
-from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
-from waiting import wait_until
 
 from hpc_dl import files
 from hpc_dl.checkpoint import files as checkpoint_files
@@ -67,16 +66,15 @@ def test_a_fault_waits_for_a_moment_within_its_step() -> None:
 def test_a_disk_is_full_for_a_while(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "os", files.os)  # gets its value back after the test
     monkeypatch.setattr(checkpoint_files, "os", checkpoint_files.os)
+    now = 0.0
+    monkeypatch.setattr(faults, "time", SimpleNamespace(monotonic=lambda: now))
     Injector(parse("full=0.2@0:0"), 0, 1).reach()
+    now = 0.19
     with pytest.raises(OSError, match="No space"):
         files.replace_file(tmp_path / "file", [b"text"])
-
-    def can_write() -> bool:
-        with suppress(OSError):
-            files.replace_file(tmp_path / "file", [b"text"])
-        return (tmp_path / "file").exists()
-
-    assert wait_until(can_write, 10)
+    now = 0.21
+    files.replace_file(tmp_path / "file", [b"text"])
+    assert (tmp_path / "file").read_bytes() == b"text"
 
 
 def test_one_message_is_dropped() -> None:

@@ -26,8 +26,9 @@ if sys.argv[2] == "ignore":
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
 handlers = [signal.getsignal(n) for n in (signal.SIGTERM, signal.SIGHUP)]
 settings = {"PATH": os.defpath}
+progress = lambda _: (folder / "followed").touch()
 try:
-    compile_wheel(folder / "source", folder / "python", settings, folder / "log", 60.0, print)
+    compile_wheel(folder / "source", folder / "python", settings, folder / "log", 240.0, progress)
 finally:
     assert handlers == [signal.getsignal(n) for n in (signal.SIGTERM, signal.SIGHUP)]
 """
@@ -40,7 +41,7 @@ def building(tmp_path: Path) -> Path:
     fake.write_text(
         f"#!/bin/sh\ncd '{tmp_path}'\n"
         "(sleep 300 & echo $! >compiler.part; mv compiler.part compiler; wait) &\n"
-        "echo $$ >pip\nwait\n"
+        "echo $$ >pip\necho '[ 1%] Building'\nwait\n"
     )
     fake.chmod(0o755)
     return tmp_path
@@ -50,7 +51,8 @@ def start(folder: Path, hangup: str) -> "subprocess.Popen[bytes]":
     command = [sys.executable, "-c", SCRIPT, str(folder), hangup]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     deadline = time.monotonic() + TIMEOUT
-    while not ((folder / "compiler").exists() and (folder / "pip").exists()):
+    # Then the file `pip` is complete, and the build has the process that it is to end.
+    while not ((folder / "compiler").exists() and (folder / "followed").exists()):
         assert process.poll() is None
         assert time.monotonic() < deadline, "the build did not start"
         time.sleep(0.02)

@@ -28,8 +28,8 @@ class ShellStarter:
 
     everywhere = False
 
-    def __init__(self, command: Callable[[int], str]):
-        self._command = command
+    def __init__(self, command: Callable[[int], str], end_at_once: bool = False):
+        self._command, self._end_at_once = command, end_at_once
         self.members: dict[int, Member] = {}
         self.started: list[int] = []
         self.processes: list[subprocess.Popen[bytes]] = []
@@ -44,6 +44,8 @@ class ShellStarter:
             command = "exec sleep 100"
         process = subprocess.Popen(["sh", "-c", command])
         self.processes.append(process)
+        if self._end_at_once:
+            process.wait(60)
         return StartedProcess(process, range(number, number + 1))
 
     def _join(self, roster: Roster, number: int) -> None:
@@ -66,7 +68,8 @@ def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(("command", "code"), [("exit 3", 3), ("kill -SEGV $$", 128 + 11)])
 def test_a_script_that_fails_on_all_ranks_is_not_started_again(command: str, code: int) -> None:
-    starter = ShellStarter(lambda number: command)
+    # While one is slow to fail, the other would rightly be started again.
+    starter = ShellStarter(lambda number: command, end_at_once=True)
     assert run(starter, "1:2", 2)[0] == code
     assert len(starter.started) <= 3
 
@@ -127,7 +130,7 @@ def test_a_job_that_has_lost_all_ranks_has_failed(capfd: pytest.CaptureFixture[s
 
     def lose_all() -> None:
         assert wait_until(lambda: len(starter.members) == 2, 30)
-        for member in starter.members.values():
+        for member in list(starter.members.values()):  # one may be replaced meanwhile
             member.disconnect()
 
     threading.Thread(target=lose_all).start()
@@ -151,7 +154,10 @@ def test_pauses_grow_with_each_failure_and_end_with_success() -> None:
     assert [round(pause / pauses[0]) for pause in pauses] == [1, 2, 4, 1, 2]
 
 
-def test_the_last_good_answer_of_the_discovery_holds(tmp_path: Path) -> None:
+def test_the_last_good_answer_of_the_discovery_holds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("hpc_dl.launch.discovery.INTERVAL", 1000.0)  # Its thread asks once.
     script, said = tmp_path / "hosts", list[str]()
     answers: Mapping[str, bool] = {
         "echo a:2; echo b": False,
@@ -163,8 +169,8 @@ def test_the_last_good_answer_of_the_discovery_holds(tmp_path: Path) -> None:
     script.write_text("#!/bin/sh\necho a:2\n")
     script.chmod(0o755)
     discovery = HostDiscovery(str(script), said.append)
-    discovery.close()
     assert wait_until(lambda: discovery.hosts is not None, 30)
+    discovery.close()
     for answer, warns in answers.items():
         script.write_text(f"#!/bin/sh\n{answer}\n")
         said.clear()

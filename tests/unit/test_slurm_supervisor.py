@@ -165,7 +165,8 @@ def test_a_signal_reaches_ranks_that_are_just_starting(job: Job) -> None:
         """set -T; trap '[[ $BASH_COMMAND != "step=\\$!" ]] || """
         """{ trap - DEBUG; until [[ -e $BIN/ready ]]; do :; done; kill -USR1 $$; }' DEBUG"""
     )
-    saves = f"trap '{ranks('saved')}' USR1; touch \"$BIN/ready\"; /bin/sleep 5 & wait; exit 1"
+    waits = "for _ in $(seq 600); do /bin/sleep 0.1; done; exit 1"
+    saves = f"trap '{ranks('saved')}' USR1; touch \"$BIN/ready\"; {waits}"
     assert job.start(saves, setup=(signals,)).reason == "saved; requeued"
 
 

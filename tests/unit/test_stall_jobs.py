@@ -16,7 +16,7 @@ from hpc_dl.launch.mpirun import Mpirun, start_environment, start_options
 
 #: ``fail`` is called by one rank, ``others`` by the rest.
 SCRIPT = """
-import logging, pathlib, sys, threading, time
+import logging, pathlib, re, sys, threading, time
 import numpy as np
 import hpc_dl.world as world
 
@@ -31,8 +31,8 @@ class Noted(logging.Handler):
 
 logging.getLogger("hpc_dl.comm").addHandler(Noted())
 
-def until_all_say(text):
-    while sum(text in each.read_text() for each in said.glob("by.*")) < comm.size - 1:
+def until_all_say(pattern):
+    while sum(bool(re.search(pattern, by.read_text())) for by in said.glob("by.*")) < comm.size - 1:
         time.sleep(0.05)
 
 comm.barrier()
@@ -157,8 +157,10 @@ def test_error_over_horovod_ends_the_job(run: Run) -> None:
 
 @pytest.mark.parametrize("waits", ["small all-reduce", "staged all-reduce"])
 def test_stalled_rank_is_named_and_the_job_goes_on(run: Run, waits: str) -> None:
+    # Not the report of the barrier before, to which that rank may have come late, too.
+    report = r"in allreduce.*: rank\(s\) 2 have not"
     outcome = run(
-        f"until_all_say('rank(s) 2 have not')\n{WAITS[waits]}",
+        f"until_all_say({report!r})\n{WAITS[waits]}",
         WAITS[waits],
         ranks=3,
         HPC_DL_STALL_WARN_SECONDS="0.5",

@@ -1,6 +1,6 @@
 """With ``HPC_DL_MEASURE_STEPS`` a run writes what ``hpc-dl plan --from`` needs."""
 
-import time
+import threading
 from pathlib import Path
 
 import numpy as np
@@ -8,14 +8,25 @@ import pytest
 
 from hpc_dl.arrays import Parameter
 from hpc_dl.comm import Communicator, Op
+from hpc_dl.gradients import reducers as reducers_module
 from hpc_dl.gradients import step_recorder
 from hpc_dl.gradients.reducers import Reducers
+from hpc_dl.reduce import Reducer
 from hpc_dl.reduce.measured_step import FILE, MeasuredStep
 from hpc_dl.testing import run_threads
 from hpc_dl.tracing import record
 from hpc_dl.world import Group
 
 PARAMETERS = tuple(Parameter(f"p{i}", (64, 100), np.dtype("float32")) for i in range(3))
+
+
+class Clock(threading.local):
+    """Each rank has its own, which moves only when it is told to."""
+
+    now = 0.0
+
+    def perf_counter(self) -> float:
+        return self.now
 
 
 @pytest.mark.parametrize("wanted", ["1", "0"])
@@ -26,11 +37,21 @@ def test_steps_are_recorded_without_waiting(
     monkeypatch.setenv("HPC_DL_RUN_DIR", str(tmp_path / "run"))
     monkeypatch.setattr(record, "run_folder", None)
     monkeypatch.setattr(step_recorder, "STEPS", 4)
+    clock, finish = Clock(), Reducer.finish
+    for module in (reducers_module, step_recorder):
+        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(reducers_module, "end_step", lambda group, began: None)  # by the real one
+
+    def finish_slowly(reducer: Reducer) -> None:
+        finish(reducer)
+        clock.now += 0.05 - clock.now % 0.05
+
+    monkeypatch.setattr(Reducer, "finish", finish_slowly)
 
     def train(comm: Communicator) -> None:
         reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, every_step=True)
         for _ in range(step_recorder.WARMUP + step_recorder.STEPS + 2):
-            time.sleep(0.01 + 0.02 * comm.rank)  # rank 0 waits for the other
+            clock.now += 0.01 + 0.02 * comm.rank  # rank 0 waits for the other
             buckets = reducers.find(PARAMETERS)
             for place in buckets.places:
                 buckets.reducer.ready(place.bucket)
@@ -41,6 +62,6 @@ def test_steps_are_recorded_without_waiting(
     if wanted == "1":
         found = MeasuredStep.read(tmp_path / "run" / FILE)
         assert (found.ranks, found.per_node, found.parameters) == (2, 2, PARAMETERS)
-        assert 0.03 <= found.compute <= found.step < 0.1
+        assert (found.compute, found.step) == pytest.approx((0.03, 0.05))
         assert found.links.node_bandwidth > 1e6
         assert found.links.bandwidth == 0
