@@ -54,7 +54,15 @@ def start(cluster: Cluster, folder: Path) -> None:
     for name, (options, _) in LOSING.items():
         alone = ("--set", f"exclude={nodes}", "--sbatch-arg=--exclusive")
         where = (*common, *alone, "--nodes", 2, *options, "--run-dir", name)
+        hold(folder / name)
         cluster.submit(folder, TRAINING, *where, "--", STEPS, 0.05)
+
+
+def hold(run: Path) -> Path:
+    """Keep a training from its end, until the file that is returned is removed."""
+    run.mkdir(exist_ok=True)
+    (run / "hold").touch()
+    return run / "hold"
 
 
 def lose_nodes(cluster: Cluster, folder: Path) -> Mapping[str, list[str]]:
@@ -74,6 +82,8 @@ def lose_nodes(cluster: Cluster, folder: Path) -> Mapping[str, list[str]]:
     # The elastic one has gone on in the same job, which now loses the node that leads it.
     assert wait_until(lambda: len(first_steps(folder / "elastic")) > 1, TIMEOUT)
     cut("elastic", 0)
+    for name in LOSING:
+        (folder / name / "hold").unlink()
     return lost
 
 

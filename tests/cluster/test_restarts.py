@@ -20,6 +20,7 @@ from disturbances import (
 from slurm_cluster import DIGITS, TIMEOUT, Cluster
 from waiting import wait_until
 
+SLOWLY = Path(__file__).with_name("slowly.py")
 #: Runs on until it is preempted; the second time it finishes.
 PREEMPTED = """\
 import os, time
@@ -78,8 +79,10 @@ def test_a_spare_node_steps_in(disturbed: Disturbed) -> None:
 
 
 def test_another_job_needs_its_nodes(cluster: Cluster, tmp_path: Path, digits: Path) -> None:
-    options = (*DIGITS.before, "--sbatch-arg=--exclusive", "--run-dir", "run")
-    cluster.submit(tmp_path, *options, *DIGITS.after)
+    script, *size = DIGITS.before
+    options = (*size, "--sbatch-arg=--exclusive", "--run-dir", "run")
+    # Else it might be through before the signal has reached its ranks.
+    cluster.submit(tmp_path, SLOWLY, *options, "--", script, *DIGITS.after[1:])
     run = tmp_path / "run"
     (job,) = json.loads((run / "submit.json").read_text())["jobs"]
     assert wait_until((run / "position.json").exists, TIMEOUT), log_of(run)

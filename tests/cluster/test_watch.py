@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from disturbances import TRAINING
+from disturbances import TRAINING, hold, log_of
 from slurm_cluster import TIMEOUT, Cluster
 from waiting import wait_until
 
@@ -72,11 +72,13 @@ def test_one_waits_for_another_and_both_are_cancelled(cluster: Cluster, tmp_path
 def test_a_cancelled_training_stays_so_until_it_is_resumed(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    cluster.submit(tmp_path, TRAINING, *PLAIN, "--run-dir", "run", "--", 100, 0.1)
     run = tmp_path / "run"
+    held = hold(run)
+    cluster.submit(tmp_path, TRAINING, *PLAIN, "--run-dir", "run", "--", 100, 0.1)
     assert wait_until(lambda: any(run.glob("checkpoints/*/manifest.json")), TIMEOUT)
     assert cluster.hpc_dl(tmp_path, "cancel", "run").returncode == 0
     assert reaches(cluster, tmp_path, "run", "cancelled")
+    held.unlink()
     assert cluster.hpc_dl(tmp_path, "resume", "run", "--wait").returncode == 0
     log = (run / "job.log").read_text()
     assert log.count("begins at step") == 2
@@ -87,6 +89,8 @@ def test_a_run_directory_belongs_to_one_job(cluster: Cluster, tmp_path: Path) ->
     """Of the tool, which asks first, and of a script that was handed in twice."""
     start(cluster, tmp_path, "run")
     assert reaches(cluster, tmp_path, "run", "running")
+    # Slurm says so before the job has claimed the directory.
+    assert wait_until(lambda: "waiting" in log_of(tmp_path / "run"), TIMEOUT)
     owner = json.loads((tmp_path / "run" / "submit.json").read_text())["jobs"][0]
     refused = cluster.hpc_dl(tmp_path, "submit", "waits.py", *PLAIN, "--run-dir", "run")
     assert refused.returncode == 2

@@ -1,7 +1,7 @@
 """A training without a framework, for tests: ``training.py STEPS SECONDS``, so long for a step.
 
 Each step depends on all before it and on all ranks, so that the result tells whether one was
-lost, or done twice.
+lost, or done twice. While its run directory has a file ``hold``, it stays before its last quarter.
 """
 
 import hashlib
@@ -49,6 +49,13 @@ def meet_rank_0() -> None:
         barrier()
 
 
+def wait_while_held() -> None:
+    """Wait in collectives, where the loss of a rank has the same effect as in a step."""
+    comm = world.current().group.comm
+    while comm.allreduce(np.array([float((RUN / "hold").exists())]))[0]:
+        time.sleep(0.05)
+
+
 def main(steps: int, seconds: float) -> None:
     if "HPC_DL_ELASTIC" in os.environ:  # The number of ranks may change.
         world.init_framework()
@@ -62,6 +69,8 @@ def main(steps: int, seconds: float) -> None:
         if world.rank() == 0:
             print(f"begins at step {begin} of {steps}", flush=True)
         for step in range(begin, steps):
+            if step == 3 * steps // 4:
+                wait_while_held()
             weights.step()
             time.sleep(seconds)
             checkpoint.step(step + 1)
