@@ -41,10 +41,15 @@ class Disturbed(NamedTuple):
     lost: "Future[Mapping[str, list[str]]]"
 
 
+def nodes_of_short_jobs(cluster: Cluster) -> str:
+    """Return the nodes that must keep their power, as some jobs are requeued to them."""
+    return ",".join(cluster.nodes[MAIN : MAIN + 2])
+
+
 def start(cluster: Cluster, folder: Path) -> None:
     """Submit all of them, to the partition that is theirs."""
     common = ("--partition", "rough", "--set", "preflight=false")
-    nodes = ",".join(cluster.nodes[MAIN : MAIN + 2])
+    nodes = nodes_of_short_jobs(cluster)
     short = ("--time", 1, "--set", "warn_seconds=5", f"--sbatch-arg=--nodelist={nodes}")
     (folder / "ignoring.py").write_text(IGNORES_SIGNALS)
     cluster.submit(folder, "ignoring.py", *common, *short, "--nodes", 2, "--run-dir", "ignoring")

@@ -1,8 +1,9 @@
 """An elastic job is joined by a node, loses another, and gives the first back."""
 
+import re
 from pathlib import Path
 
-from disturbances import TRAINING
+from disturbances import TRAINING, nodes_of_short_jobs
 from slurm_cluster import TIMEOUT, Cluster
 from waiting import wait_until
 
@@ -12,14 +13,15 @@ from hpc_dl.checkpoint import Store
 def test_nodes_join_are_lost_and_leave_while_the_ranks_go_on(cluster: Cluster, tmp_path: Path):
     run = tmp_path / "run"
 
-    def says(text: str) -> bool:
-        return text in (run / "job.log").read_text()
+    def says(pattern: str) -> bool:
+        return bool(re.search(pattern, (run / "job.log").read_text()))
 
     def has_saved_with_three_ranks() -> bool:
         saved = Store(run / "checkpoints").contents().complete
         return any(entry.manifest.size == 3 for entry in saved)
 
     options = ("--partition", "rough", "--sbatch-arg=--exclusive", "--set", "preflight=false")
+    options += ("--set", f"exclude={nodes_of_short_jobs(cluster)}")
     sizes = ("--nodes", 2, "--set", "spare_nodes=0", "--set", "least_nodes=1", "--grow", 1)
     cluster.submit(tmp_path, TRAINING, *options, *sizes, "--run-dir", run, "--", 100_000, 0.05)
     assert wait_until((run / "job.log").exists, TIMEOUT)
@@ -30,7 +32,8 @@ def test_nodes_join_are_lost_and_leave_while_the_ranks_go_on(cluster: Cluster, t
     nodes = cluster.slurm("scontrol", "show", "hostnames", nodes)
     lost = nodes.split()[1]
     cluster.power_off(lost)
-    assert wait_until(lambda: says(f"({lost}) was"), TIMEOUT), (run / "job.log").read_text()
+    loss = rf"\({lost}\) (was|is lost)"  # as srun or another rank tells it first
+    assert wait_until(lambda: says(loss), TIMEOUT), (run / "job.log").read_text()
     added = (run / "slurm" / "grow").read_text()
     # As before the end of its time, or where another job needs the node.
     cluster.slurm("scancel", "--batch", "--signal=USR1", added)

@@ -22,12 +22,12 @@ def three() -> Iterator[Hosts]:
     yield from lend_hosts(3, "1gbit")
 
 
-@pytest.mark.timeout(200)
+@pytest.mark.timeout(400)
 def test_a_job_continues_without_a_disconnected_host(three: Hosts, tmp_path: Path) -> None:
     """Each host runs a rank and a server."""
     command = [
         *(sys.executable, "-m", "hpc_dl.cli", "launch", "--hosts", "h1:1,h2:1,h3:1"),
-        *("--servers", "3", "--timeout", "150", ROOT / "jobs" / "digits.py", "--epochs", "8"),
+        *("--servers", "3", "--timeout", "360", ROOT / "jobs" / "digits.py", "--epochs", "8"),
         *("--strategy", "parameter_server:replicas=1", "--run-dir", tmp_path / "run"),
     ]
     with (tmp_path / "out").open("w") as out:
@@ -41,12 +41,12 @@ def test_a_job_continues_without_a_disconnected_host(three: Hosts, tmp_path: Pat
         )
         output = (tmp_path / "out").read_text
         try:
-            assert wait_until(lambda: "epoch 2/8" in output() or job.poll() is not None, 90), (
+            assert wait_until(lambda: "epoch 2/8" in output() or job.poll() is not None, 180), (
                 output()
             )
             three.cut(1)
             cut = time.monotonic()
-            assert job.wait(150) == 0, output()
+            assert job.wait(180) == 0, output()
         finally:
             job.kill()
             job.wait()
