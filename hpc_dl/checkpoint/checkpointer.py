@@ -3,9 +3,11 @@
 import logging
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
 from types import TracebackType
-from typing import Any, NoReturn, Self
+from typing import Any, NoReturn, Self, TypeVar
 
 from hpc_dl.checkpoint.elastic import ElasticRanks, FollowsMembers
 from hpc_dl.checkpoint.parts.union import known_to_some_rank
@@ -22,6 +24,12 @@ from hpc_dl.world import current
 from hpc_dl.world.elastic import has_elastic_functions
 
 log = logging.getLogger("hpc_dl.checkpoint")
+
+T = TypeVar("T")
+
+
+class _RankLostError(Exception):
+    """Unlike ``PeerFailedError``, all ranks that are left get it, and can go on at once."""
 
 
 class Checkpointer(Saver):
@@ -141,27 +149,47 @@ class Checkpointer(Saver):
             self._finish_save()
         except CheckpointError as error:  # there are older ones
             log.warning("%s", error)
+        while True:  # If a rank is lost meanwhile, the others begin again.
+            with suppress(_RankLostError):
+                return self._restore(step)
+
+    def _restore(self, step: int | None) -> int | None:
+        """Load a checkpoint with the ranks that there are now."""
+        self._follow_losses()
+        if self._elastic is not None:
+            self._elastic.follow(self._tracked.by_name.values())
         store, ranks, _, level = self._writer.destination
-        found = restore(store, ranks, step, level)
+        found = self._on_all_ranks(restore, store, ranks, step, level)
         if found is None:
             return None
         self._deferred = None
         # A rank that gets back its own state alone is like a job of one rank.
         place = (0, 1) if found.own else (ranks.rank, ranks.size)
         what, tracked = f"loading step {found.step}", self._tracked
+        run = partial(self._on_all_ranks, ranks.run_on_all_ranks, what)
         first = tracked.merge(found.states[0], found.union, found.own)
         # Where each rank has some of the layers, the others know the rest of the names.
-        elsewhere = ranks.run_on_all_ranks(
-            what, lambda: tracked.unknown_names(first), known_to_some_rank
-        )
-        ranks.run_on_all_ranks(
-            what, lambda: tracked.load([first, *found.states[1:]], *place, elsewhere)
-        )
+        elsewhere = run(lambda: tracked.unknown_names(first), known_to_some_rank)
+        # All ranks begin to load, or none: objects may make collective calls.
+        run(lambda: tracked.load([first, *found.states[1:]], *place, elsewhere))
         self._scheduler.start(found.step)
         self._writer.last_complete = found.step
         if ranks.rank == 0:
             log.info("resuming after step %d, from %s", found.step, store.root)
         return found.step
+
+    def _on_all_ranks(self, call: Callable[..., T], *arguments: Any) -> T:
+        """Make a call in which the ranks send each other messages; return its result.
+
+        Raises:
+            _RankLostError: on all ranks of an elastic job: one was lost meanwhile.
+        """
+        if self._elastic is None:
+            return call(*arguments)
+        results: list[T] = []
+        if self._elastic.is_interrupted(lambda: results.append(call(*arguments))):
+            raise _RankLostError
+        return results[0]
 
     def step(self, step: int, synchronised: bool = False, meeting: bool = False) -> None:
         """Report that a training step is complete. Call it after each one, on all ranks.

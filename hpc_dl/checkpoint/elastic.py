@@ -82,10 +82,10 @@ class ElasticRanks:
         return None if latest < 0 else latest
 
     def is_interrupted(self, call: Callable[[], object]) -> bool:
-        """Make a call in which all ranks save; tell whether one was lost meanwhile.
+        """Make a call in which all ranks save or restore; tell whether one was lost meanwhile.
 
         Raises:
-            CheckpointError: the save has failed for another reason.
+            CheckpointError: the call has failed for another reason.
         """
         lost, failure = False, None
         try:

@@ -11,6 +11,7 @@ from hpc_dl.checkpoint.save_scheduler import Interval, SaveScheduler
 from hpc_dl.checkpoint.stop import Reason, StopWatcher, exit_after_save
 from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.checkpoint.writer import Destination, Retention, Writer
+from hpc_dl.comm import Communicator
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.errors import CheckpointError, HpcDlError, OptionError
 from hpc_dl.tracing import clock
@@ -170,7 +171,7 @@ class Saver:
             joins: the other ranks have opened it before, and do so again.
         """
         try:
-            destination = self._open_again() if joins else self._open()
+            destination = self._open(again=joins)
             self._writer = Writer(destination, self._retention, self._async_save)
         except HpcDlError:
             if self._folder.lock is not None:
@@ -179,27 +180,29 @@ class Saver:
         self._scheduler = SaveScheduler(self._interval, len(self._folder.hosts))
         self._watcher = StopWatcher(self._folder.deadline).__enter__()
 
-    def _open(self, redundant: bool = True) -> Destination:
-        """Open the folder with the present ranks."""
+    def _open(self, again: bool) -> Destination:
+        """Open the folder with the present ranks; ``again``: others have opened it before."""
         comm, elastic = self._group.comm, self._elastic
-        call = partial(self._folder.open, redundant=redundant)
+        call = partial(self._open_with, again=again)
         destination = call(comm) if elastic is None else elastic.open(call)
         # Only now: after an error the next call must see that the folder is to be opened again.
         self._ranks = destination.ranks
         return destination
 
-    def _open_again(self) -> Destination:
-        """Open the folder with other ranks than before; they may be on too few nodes for copies."""
+    def _open_with(self, comm: Communicator, again: bool) -> Destination:
+        """Try to open the folder; ranks that have changed may be on too few nodes for copies."""
         try:
-            return self._open()
+            return self._folder.open(comm)
         except OptionError as error:
-            report = log.warning if self._group.comm.rank == 0 else log.debug
+            if not again and (self._elastic is None or not self._elastic.comm.view().lost):
+                raise
+            report = log.warning if comm.rank == 0 else log.debug
             report("the nodes that there are now keep no copies of each other's files: %s", error)
-            return self._open(redundant=False)
+            return self._folder.open(comm, redundant=False)
 
     def _reopen(self) -> None:
         """Go on to save with other ranks than before."""
-        self._writer.destination = self._open_again()
+        self._writer.destination = self._open(again=True)
         self._scheduler.nodes = len(self._folder.hosts)
 
     def _follow_losses(self) -> tuple[bool, bool]:
