@@ -31,6 +31,8 @@ START_TIMEOUT = timedelta(minutes=10)
 FOREVER = timedelta(days=24)
 #: For a rank that fails, and has to tell the others.
 _SEND_TIMEOUT = timedelta(seconds=5)
+#: Seconds between checks of a store that is a file; also how long torch waits for a missing one.
+_FILE_SECONDS = 0.5
 #: Seconds that the launcher has to end the other ranks when one fails, before they end themselves.
 LAUNCHER_GRACE = 5.0
 _LOOPBACK = ("127.0.0.1", "localhost", "::1")
@@ -223,6 +225,9 @@ class FailureListener:
 
     A thread waits for a key of this rank, over a connection of its own. A rank that fails writes
     the keys of all others.
+
+    Where the store is a file the thread polls instead: once that is removed, as some scripts
+    do after their training, no key could end a wait.
     """
 
     def __init__(self, job: Job):
@@ -230,6 +235,9 @@ class FailureListener:
         self._process = os.getpid()
         self._sending, self._waiting = job.store.clone(), job.store.clone()
         self._sending.set_timeout(_SEND_TIMEOUT)
+        self._polls, self._closing = _is_file(job.store), threading.Event()
+        if self._polls:
+            self._waiting.set_timeout(timedelta(seconds=_FILE_SECONDS))
         self._thread = threading.Thread(target=self._wait, name="hpc_dl.failures", daemon=True)
         self._thread.start()
         abort.before_end.append(self._tell_others)
@@ -237,8 +245,12 @@ class FailureListener:
     def _wait(self) -> None:
         key = f"end/{self._rank}"
         try:
-            self._waiting.wait([key], FOREVER)
-        except RuntimeError:  # The process with the store is gone: its launcher ends the job.
+            if not self._polls:
+                self._waiting.wait([key], FOREVER)
+            while self._polls and not self._waiting.check([key]):
+                if self._closing.wait(_FILE_SECONDS):
+                    return
+        except RuntimeError:  # The store is gone; if with its process, the launcher ends the job.
             return
         reason = "rank 0"  # It has the store, which may be gone by now.
         with suppress(RuntimeError):
@@ -263,6 +275,14 @@ class FailureListener:
         if not self._closed:
             self._closed = True
             abort.before_end.remove(self._tell_others)
-            with suppress(RuntimeError):
-                self._sending.set(f"end/{self._rank}", "")
+            self._closing.set()
+            if not self._polls:
+                with suppress(RuntimeError):
+                    self._sending.set(f"end/{self._rank}", "")
             self._thread.join()
+
+
+def _is_file(store: Any) -> bool:
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    return isinstance(store, dist.FileStore)
