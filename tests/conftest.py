@@ -27,6 +27,6 @@ sys.dont_write_bytecode = False
 
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from searching all modules and tests: that takes a second."""
-    # Not in ranks: what they hold of other ranks has to be freed before MPI ends.
+    # Not in ranks, which are to end as those of a script do.
     if "HPC_DL_TEST_FAILURES" not in os.environ:  # set by run_parallel.py
         gc.freeze()
