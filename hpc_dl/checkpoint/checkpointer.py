@@ -354,6 +354,8 @@ class Checkpointer(Saver):
         Raises:
             Interrupted: Python ends with exit code 75.
         """
+        if self._elastic is not None:  # Some have noticed the loss before `step`, others after it.
+            self._last_step = self._elastic.latest(self._last_step)
         self._follow_losses()
         self._stop(self._last_step, Reason.RANKS, save_again=True)
 

@@ -71,14 +71,17 @@ class ElasticRanks:
         """Tell whether a flag is set on any rank; all of them call this."""
         return bool(self.comm.allgather_into_array(np.array([flag], np.int64)).any())
 
+    def latest(self, step: int) -> int:
+        """Return the highest of the ranks' steps; all of them call this."""
+        return int(self.comm.allgather_into_array(np.array([step], np.int64)).max())
+
     def last_saved(self, step: int | None) -> int | None:
         """Return the last step that any rank knows to be saved; all of them call this.
 
         Some learn later than others that a checkpoint is complete, and those that have joined since
         know of none.
         """
-        row = np.array([-1 if step is None else step], np.int64)
-        latest = int(self.comm.allgather_into_array(row).max())
+        latest = self.latest(-1 if step is None else step)
         return None if latest < 0 else latest
 
     def is_interrupted(self, call: Callable[[], object]) -> bool:

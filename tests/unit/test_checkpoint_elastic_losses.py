@@ -1,7 +1,8 @@
-"""A rank of an elastic job is lost while a Checkpointer opens its folder, or restores."""
+"""A rank of an elastic job is lost while a Checkpointer opens its folder, restores or stops."""
 
 import itertools
 import shutil
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -9,12 +10,13 @@ import numpy as np
 import pytest
 from elastic_ranks import Job, kill
 
-from hpc_dl.checkpoint import Checkpointer, Store, run_folder
+from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, run_folder
 from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
 from hpc_dl.comm.elastic import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import CheckpointError, OptionError
+from hpc_dl.world import elastic
 
 SAMPLES, BATCH = 30, 2
 
@@ -135,3 +137,36 @@ def test_too_few_nodes_for_copies_are_left_when_the_folder_is_opened(
 def test_a_job_that_begins_with_too_few_nodes_for_copies_is_refused(tmp_path: Path) -> None:
     with pytest.raises(OptionError, match="needs 2 nodes"):
         Job(1, lambda comm, member: with_copies(tmp_path, member), "numpy").run()
+
+
+def test_too_few_ranks_save_the_same_step_if_one_notices_the_loss_a_step_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HPC_DL_ELASTIC", "3:3")
+    monkeypatch.setenv("HPC_DL_ELASTIC_TIMEOUT", "0.01")
+    monkeypatch.setattr(elastic, "_functions", [])
+    monkeypatch.setattr(Interrupted, "raised", False)
+    have_committed = threading.Barrier(3, timeout=30)
+
+    def work(comm: ElasticCommunicator, member: Member) -> str:
+        @elastic.run
+        def train(state: Any) -> None:
+            while True:
+                state.step += 1
+                state.commit()
+                if state.step == 2:
+                    have_committed.wait()
+                    if member.number == 2:
+                        kill(member)
+                    if member.number == 0:
+                        comm.barrier()  # which notices the loss
+                checkpoint.step(state.step)
+
+        state = elastic.ObjectState(step=0)
+        checkpoint = with_copies(tmp_path, member).track(state=state)
+        with pytest.raises(Interrupted) as end, checkpoint:
+            train(state)
+        return end.value.message.partition(" as ")[0]
+
+    assert Job(3, work, "numpy").run() == dict.fromkeys((0, 1), "saved at step 2")
+    assert [entry.step for entry in Store(tmp_path / "all").contents().complete] == [2]
