@@ -311,7 +311,11 @@ class _ElasticRun:
         """Let ranks join and leave; no rank knows here what others have done before."""
         comm = self._comm
         if comm.is_joining:
-            join_members(comm)
+            try:
+                join_members(comm)
+            except TooFewRanksError as error:  # It has no state; the others save without it.
+                comm.member.withdraw(str(error))
+                raise
         else:
             comm.vote(True)
             if self._state.is_divided and comm.is_change_due:

@@ -15,7 +15,8 @@ from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
 from hpc_dl.comm.elastic import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.data import ShardedSampler
-from hpc_dl.errors import CheckpointError, OptionError
+from hpc_dl.errors import CheckpointError, OptionError, TooFewRanksError
+from hpc_dl.testing.members import MemberKilled
 from hpc_dl.world import elastic
 
 SAMPLES, BATCH = 30, 2
@@ -170,3 +171,41 @@ def test_too_few_ranks_save_the_same_step_if_one_notices_the_loss_a_step_later(
 
     assert Job(3, work, "numpy").run() == dict.fromkeys((0, 1), "saved at step 2")
     assert [entry.step for entry in Store(tmp_path / "all").contents().complete] == [2]
+
+
+def test_too_few_ranks_save_also_if_one_has_joined_while_they_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The new one has no state yet, and ends alone."""
+    monkeypatch.setenv("HPC_DL_ELASTIC", "3:3")
+    monkeypatch.setenv("HPC_DL_ELASTIC_TIMEOUT", "0.01")
+    monkeypatch.setattr(elastic, "_functions", [])
+    monkeypatch.setattr(Interrupted, "raised", False)
+    have_stepped = threading.Barrier(3, timeout=30)
+
+    def work(comm: ElasticCommunicator, member: Member) -> str:
+        @elastic.run
+        def train(state: Any) -> None:
+            while True:
+                state.step += 1
+                state.commit()
+                checkpoint.step(state.step)
+                if state.step == 2:
+                    have_stepped.wait()
+                    if member.number:
+                        kill(member)
+                    assert member.wait(lambda: len(member.view.lost) == 2, 30)
+                    job.start()
+                    assert member.wait(lambda: bool(member.view.waiting), 30)
+
+        state = elastic.ObjectState(step=0)
+        checkpoint = Checkpointer(tmp_path).track(state=state)
+        with pytest.raises((Interrupted, TooFewRanksError)) as end, checkpoint:
+            train(state)
+        if end.type is TooFewRanksError and member._closed:
+            raise MemberKilled  # A process that withdraws has ended by now.
+        return end.type.__name__
+
+    job = Job(3, work, "numpy")
+    assert job.run() == {0: "Interrupted"}
+    assert [entry.step for entry in Store(tmp_path).contents().complete] == [2]
