@@ -27,6 +27,9 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 #: Signals that are only forwarded to the ranks.
 FORWARDED_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT)
 
+#: How often mpirun is started if it finds files that a killed one with its process id has left.
+START_ATTEMPTS = 3
+
 #: Seconds that ranks have to end after a stop signal, unless they handle SIGTERM.
 STOP_TIMEOUT = 10.0
 #: Seconds that mpirun has to end the job after a rank failed, before the launcher does it.
@@ -103,6 +106,14 @@ def run_job(job: Job, screen: Screen, terminal: Terminal | None) -> JobResult:
     Raises:
         LaunchError: the program could not be started.
     """
+    for _ in range(START_ATTEMPTS):
+        result = _run_once(job, screen, terminal)
+        if not result.needs_another_pid:
+            break
+    return result
+
+
+def _run_once(job: Job, screen: Screen, terminal: Terminal | None) -> JobResult:
     connections = RankConnections(screen)
     try:
         return _JobRun(job, screen, connections, terminal).run()

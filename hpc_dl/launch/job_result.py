@@ -71,6 +71,7 @@ class JobResult:
         mpirun_output: what mpirun and MPI printed, if that may explain the failure.
         interrupted: a signal or the time limit ended the job.
         lacks_ranks: too few were left; the job can go on when there are more.
+        needs_another_pid: mpirun has started no rank, and may do so with another process id.
     """
 
     code: int
@@ -80,6 +81,7 @@ class JobResult:
     mpirun_output: str = ""
     interrupted: bool = False
     lacks_ranks: bool = False
+    needs_another_pid: bool = False
 
 
 def determine_result(job: JobObservations) -> JobResult:
@@ -195,7 +197,8 @@ def _mpirun_result(job: JobObservations) -> JobResult:
             if _NO_SLOTS.search(job.mpirun_output)
             else "; its words are above. `hpc-dl doctor` checks the MPI installation"
         )
-        return JobResult(code, f"mpirun started no rank and ended with exit code {code}{hint}")
+        message = f"mpirun started no rank and ended with exit code {code}{hint}"
+        return JobResult(code, message, needs_another_pid=_NO_LISTENER in job.mpirun_output)
     aborting = _ABORTING_RANK.search(job.mpirun_output)
     if aborting is not None:
         message = f"rank {aborting[1]} ended the job with exit code {code}"
@@ -218,6 +221,8 @@ _ABORTING_RANK = re.compile(
     r"(?:MPI_ABORT was invoked on rank |Process name: \[[^\]]*,|process rank (?=\d+ .* calling))"
     r"(\d+)"
 )
+#: What Open MPI 5 says if its files in TMPDIR, which have its process id in their names, exist.
+_NO_LISTENER = "listener thread failed to start"
 _NO_SLOTS = re.compile(r"not enough slots|no allocated resources", re.IGNORECASE)
 
 

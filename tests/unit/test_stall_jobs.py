@@ -75,6 +75,8 @@ def run(tmp_path: Path, mpirun: Mpirun) -> Run:
         indented = {key: textwrap.indent(text, "    ") for key, text in parts.items()}
         script = tmp_path / "script.py"
         script.write_text(SCRIPT.format(comm=comm, **indented))
+        # It would not start where a killed one with the same process id has left its files.
+        environment["PRTE_MCA_prte_local_tmpdir_base"] = str(tmp_path)
         job = subprocess.run(
             [mpirun.path, *start_options(mpirun, ranks, ()), sys.executable, script],
             env=start_environment(mpirun, os.environ | environment),
