@@ -33,12 +33,13 @@ def rank_events(
         if thread not in threads:
             threads[thread] = len(threads)
             yield from _thread(rank, threads[thread], thread)
-        start = max(0.0, round(to_microseconds(begin), 1))  # A step may have begun before.
+        # Whole microseconds: Chrome's viewer rounds to them, each end by itself, to nest the bars.
+        start = max(0, round(to_microseconds(begin)))  # A step may have begun before.
         place = {"name": name, "pid": rank, "tid": threads[thread], "ts": start}
         if begin == end:
             yield {**place, "ph": "i", "s": "p"}
         else:
-            yield {**place, "ph": "X", "dur": round(max(0.0, to_microseconds(end) - start), 1)}
+            yield {**place, "ph": "X", "dur": max(0, round(to_microseconds(end)) - start)}
 
 
 def horovod_events(path: Path, began: float) -> Iterator[Event]:

@@ -45,3 +45,13 @@ def test_each_rank_is_a_process_with_threads(tmp_path: Path) -> None:
     assert log.left_out == 1
     (begun,) = [e for e in events if e["ph"] == "B"]
     assert (begun["ts"], begun["pid"]) == (1_000_005, trace_file.HOROVOD_PROCESS + 1)
+
+
+def test_bars_that_end_together_do_so_in_whole_microseconds() -> None:
+    """Chrome's viewer rounds to those, and would draw a reduction beside its step now and then."""
+    log = EventLog()
+    log.add_step(1.9351520, 2.0241306, 2.0278785)
+    bars = [e for e in trace_file.rank_events(log, 0, "n0", lambda t: t * 1e6) if e["ph"] == "X"]
+    assert all(bar["ts"] % 1 == bar["dur"] % 1 == 0 for bar in bars)
+    assert len(bars) == 2
+    assert len({bar["ts"] + bar["dur"] for bar in bars}) == 1
