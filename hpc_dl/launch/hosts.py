@@ -17,7 +17,7 @@ from functools import partial
 
 from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.launch import processes, protocol
-from hpc_dl.launch.job import Job, show_message
+from hpc_dl.launch.job import Job, show_message, until_started
 from hpc_dl.launch.job_result import JobObservations, JobResult, determine_result
 from hpc_dl.launch.mpirun import Mpirun
 from hpc_dl.launch.protocol import ExitReport
@@ -108,6 +108,10 @@ def run_on_hosts(job: Job, screen: Screen) -> JobResult:
     Raises:
         LaunchError: mpirun could not be started.
     """
+    return until_started(partial(_run_once, job, screen))
+
+
+def _run_once(job: Job, screen: Screen) -> JobResult:
     output = _TaggedOutput(
         screen, next(tag for option, tag in _TAGS.items() if option in job.command)
     )

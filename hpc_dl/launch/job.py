@@ -106,8 +106,13 @@ def run_job(job: Job, screen: Screen, terminal: Terminal | None) -> JobResult:
     Raises:
         LaunchError: the program could not be started.
     """
+    return until_started(partial(_run_once, job, screen, terminal))
+
+
+def until_started(run: Callable[[], JobResult]) -> JobResult:
+    """Run a job, and again if its mpirun needs another process id."""
     for _ in range(START_ATTEMPTS):
-        result = _run_once(job, screen, terminal)
+        result = run()
         if not result.needs_another_pid:
             break
     return result

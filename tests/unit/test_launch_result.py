@@ -138,6 +138,12 @@ def test_a_slow_mpirun_still_explains_the_loss_of_a_rank() -> None:
     assert result_of(2, {}, 137, mpirun_output=output, lost=(0, 1), forced=True).code == 1
 
 
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_the_signal_that_ends_a_hanging_mpirun_is_not_that_of_the_rank(number: int) -> None:
+    output = "MPI_ABORT was invoked on rank 1 in communicator MPI_COMM_WORLD"
+    assert result_of(2, {}, -number, mpirun_output=output, lost=(1,), forced=True).code == 1
+
+
 def test_a_timeout_has_its_own_code() -> None:
     result = result_of(2, {0: ExitReport(1, "KeyboardInterrupt")}, 1, timeout=3.0)
     assert result.code == TIMED_OUT
