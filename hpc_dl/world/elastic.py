@@ -244,6 +244,8 @@ class _ElasticRun:
         world.elastic_calls += 1
         self._has_state = not comm.is_joining
         """Whether this rank has a state of the job's training, or only one to begin with."""
+        self._waits_since: float | None = None
+        """When the wait for more ranks began; a loss meanwhile does not prolong it."""
 
     def call(self, train: Callable[[], T]) -> T:
         """Call the function until all ranks have finished it."""
@@ -291,6 +293,9 @@ class _ElasticRun:
             except HostsUpdatedInterrupt:
                 pass
             except Exception as error:
+                if isinstance(error, TooFewRanksError) and not self._has_state:
+                    comm.member.withdraw(str(error))  # so that the others save, without it
+                    raise
                 if not comm.is_broken and not isinstance(original_error(error), PeerFailedError):
                     raise
                 has_ended = comm.regroup()  # the last vote, as another rank knows, and has gone on
@@ -311,24 +316,24 @@ class _ElasticRun:
         """Let ranks join and leave; no rank knows here what others have done before."""
         comm = self._comm
         if comm.is_joining:
-            try:
-                join_members(comm)
-            except TooFewRanksError as error:  # It has no state; the others save without it.
-                comm.member.withdraw(str(error))
-                raise
+            join_members(comm)
         else:
             comm.vote(True)
             if self._state.is_divided and comm.is_change_due:
                 self._state.hand_over(leaving_members(comm))
             self._update_members()
+            self._waits_since = None
         self._discard_step()
 
     def _update_members(self) -> None:
         if self._world.elastic_calls > 1 and not has_too_few(self._comm):
             return  # Ranks that join begin with their first call.
         saver = self._world.state_saver
+        if self._waits_since is None:
+            self._waits_since = time.monotonic()
+        since = self._waits_since
         try:
-            update_members(self._comm, lambda: saver is not None and saver.stop_requested)
+            update_members(self._comm, lambda: saver is not None and saver.stop_requested, since)
         except TooFewRanksError as error:
             if saver is None:
                 raise

@@ -47,13 +47,16 @@ def join_members(comm: ElasticCommunicator) -> None:
     update_members(comm)  # The others are in this call, too, and may wait for more ranks.
 
 
-def update_members(comm: ElasticCommunicator, stop: Callable[[], bool] = lambda: False) -> bool:
+def update_members(
+    comm: ElasticCommunicator, stop: Callable[[], bool] = lambda: False, since: float | None = None
+) -> bool:
     """Take in the ranks that wait, let those leave that are to, and wait while there are too few.
 
     All ranks call this between two steps. Ranks that join need the state of the training then.
 
     Args:
         stop: ends the wait for more ranks if it returns True on any rank.
+        since: when that wait began, if a loss has interrupted it; by ``time.monotonic``.
 
     Returns:
         whether any have joined.
@@ -62,7 +65,8 @@ def update_members(comm: ElasticCommunicator, stop: Callable[[], bool] = lambda:
         SystemExit: with code 0, on a rank that is to leave.
         TooFewRanksError: on all ranks: not enough have come in time.
     """
-    limits, before, start = Limits.of_job(), comm.admission, time.monotonic()
+    limits, before = Limits.of_job(), comm.admission
+    start = time.monotonic() if since is None else since
     warned = False
     # All that is decided here is the same on all ranks; the size may change on some first.
     while comm.is_change_due or has_too_few(comm, limits):

@@ -17,7 +17,7 @@ from hpc_dl.comm.tcp.member import Member
 from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import CheckpointError, OptionError, TooFewRanksError
 from hpc_dl.testing.members import MemberKilled
-from hpc_dl.world import elastic
+from hpc_dl.world import elastic, membership
 
 SAMPLES, BATCH = 30, 2
 
@@ -173,15 +173,32 @@ def test_too_few_ranks_save_the_same_step_if_one_notices_the_loss_a_step_later(
     assert [entry.step for entry in Store(tmp_path / "all").contents().complete] == [2]
 
 
+class Clock(threading.local):
+    """Each rank has its own, and a hundred seconds pass whenever it sleeps."""
+
+    now = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+    time = monotonic
+
+    def sleep(self, seconds: float) -> None:
+        self.now += 100
+
+
+@pytest.mark.parametrize("ranks", [3, 4], ids=["alone", "and another is lost"])
 def test_too_few_ranks_save_also_if_one_has_joined_while_they_wait(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ranks: int
 ) -> None:
-    """The new one has no state yet, and ends alone."""
-    monkeypatch.setenv("HPC_DL_ELASTIC", "3:3")
-    monkeypatch.setenv("HPC_DL_ELASTIC_TIMEOUT", "0.01")
+    """The new one has no state yet, and ends alone; the others do not begin to wait anew."""
+    monkeypatch.setenv("HPC_DL_ELASTIC", f"{ranks}:{ranks}")
+    monkeypatch.setenv("HPC_DL_ELASTIC_TIMEOUT", "1000")
     monkeypatch.setattr(elastic, "_functions", [])
     monkeypatch.setattr(Interrupted, "raised", False)
-    have_stepped = threading.Barrier(3, timeout=30)
+    clock, have_stepped = Clock(), threading.Barrier(ranks, timeout=30)
+    for module in (elastic, membership):
+        monkeypatch.setattr(module, "time", clock)
 
     def work(comm: ElasticCommunicator, member: Member) -> str:
         @elastic.run
@@ -192,20 +209,24 @@ def test_too_few_ranks_save_also_if_one_has_joined_while_they_wait(
                 checkpoint.step(state.step)
                 if state.step == 2:
                     have_stepped.wait()
-                    if member.number:
+                    if member.number in (1, 2):
                         kill(member)
                     assert member.wait(lambda: len(member.view.lost) == 2, 30)
-                    job.start()
+                    if member.number == 0:
+                        job.start()
                     assert member.wait(lambda: bool(member.view.waiting), 30)
 
+        if (ranks, member.number) == (4, 3):
+            clock.sleep = lambda seconds: kill(member)
         state = elastic.ObjectState(step=0)
         checkpoint = Checkpointer(tmp_path).track(state=state)
         with pytest.raises((Interrupted, TooFewRanksError)) as end, checkpoint:
             train(state)
         if end.type is TooFewRanksError and member._closed:
             raise MemberKilled  # A process that withdraws has ended by now.
+        assert clock.now < 2000
         return end.type.__name__
 
-    job = Job(3, work, "numpy")
+    job = Job(ranks, work, "numpy")
     assert job.run() == {0: "Interrupted"}
     assert [entry.step for entry in Store(tmp_path).contents().complete] == [2]
