@@ -238,7 +238,27 @@ class HpcDlProcessGroup(dist.ProcessGroup):
 
         return self._start(run, options, outputs)
 
+    # If these were missing, torch would make them itself, but hold the GIL meanwhile. It would then
+    # wait for ever for a thread of gloo that needs the GIL to free the tensors of an earlier call.
+
+    def all_to_all_single(self, *arguments: Any, **named: Any) -> Any:
+        """Send each rank a part of a tensor, by torch's own backend."""
+        return _method(self._torch, "all_to_all_single", "alltoall_base")(*arguments, **named)
+
+    def barrier(self, *arguments: Any, **named: Any) -> Any:
+        """Wait for all ranks, by torch's own backend."""
+        return self._torch.barrier(*arguments, **named)
+
+    def send(self, *arguments: Any, **named: Any) -> Any:
+        """Send a tensor to one rank, by torch's own backend."""
+        return self._torch.send(*arguments, **named)
+
+    def recv(self, *arguments: Any, **named: Any) -> Any:
+        """Receive a tensor from one rank, by torch's own backend."""
+        return self._torch.recv(*arguments, **named)
+
     # The names in torch up to 2.12.
+    alltoall_base = all_to_all_single
     _allgather_base = all_gather_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
     _reduce_scatter_base = reduce_scatter_single
