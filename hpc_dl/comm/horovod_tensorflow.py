@@ -1,6 +1,7 @@
 """The binding to Horovod built for TensorFlow, which takes copies of NumPy arrays."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import lru_cache
 from typing import Any
 
@@ -76,7 +77,9 @@ class TensorFlowBinding:
     ) -> Any:
         kinds = tuple((x.ndim, x.dtype.name) for x in arrays)
         graph = self._graph(operation, options, group, kinds)
-        return graph(*(tf.convert_to_tensor(x) for x in arrays))
+        # While the script's function is traced, the call would become a part of its graph.
+        with nullcontext() if tf.executing_eagerly() else tf.init_scope():
+            return graph(*(tf.convert_to_tensor(x) for x in arrays))
 
 
 def _graph(
