@@ -2,6 +2,7 @@
 
 import copy
 import io
+import os
 import time
 
 import pytest
@@ -35,6 +36,9 @@ class Lamb(torch.optim.Optimizer):
 
 several = pytest.mark.skipif(
     "hvd.init() or hvd.size() == 1", reason="one rank has the whole optimizer"
+)
+joining = pytest.mark.skipif(
+    os.environ.get("HPC_DL_COMM") == "horovod", reason="after its join() Horovod only reduces"
 )
 
 
@@ -175,6 +179,8 @@ def test_models_of_several_types_are_saved_as_before():
 
 @pytest.mark.parametrize("compression", ["fp16", "powersgd:rank=2"])
 def test_gradients_may_be_compressed(compression):
+    if compression == "fp16" and os.environ.get("HPC_DL_COMM") == "horovod":
+        pytest.skip("Horovod's all-reduce rounds halves twice: it scales them before the sum")
     nets = [model(), model()]
     for net, shard in zip(nets, (None, "optimizer"), strict=True):
         train(net, optimizer_of(net, compression=compression, shard=shard))
@@ -332,6 +338,7 @@ def test_passes_are_added_up_and_groups_may_follow():
     assert_equal(*nets)
 
 
+@joining
 def test_a_rank_that_has_joined_updates_its_part():
     nets = [model(), model()]
     for net, shard in zip(nets, (None, "optimizer"), strict=True):
@@ -377,6 +384,7 @@ def clipped_in_groups(net, optimizer):
         (removed_and_replaced, True, {"shard": "optimizer", "compression": "powersgd:rank=2"}),
     ],
 )
+@joining
 def test_a_rank_that_has_joined_follows_changes_of_gradients(change, fused, options):
     nets, last = [model(), model()], hvd.size() - 1
     for net, given in zip(nets, ({**options, "shard": None}, options), strict=True):
@@ -398,6 +406,7 @@ def test_a_rank_that_has_joined_follows_changes_of_gradients(change, fused, opti
         torch.testing.assert_close(value, expected[name], msg=lambda text, n=name: f"{n}: {text}")
 
 
+@joining
 def test_a_rank_that_has_joined_follows_gradients_after_the_reduction():
     both, last = [torch.nn.ModuleList([model(), model()]) for _ in range(2)], hvd.size() - 1
     for nets, shard in zip(both, (None, "optimizer"), strict=True):

@@ -63,8 +63,8 @@ def test_the_rank_that_all_wait_for_is_named(part, cause, folder, monkeypatch):
     if hvd.rank() == last:
         assert getattr(times, part) > 3 * TICK
         assert times.waiting < 2 * TICK
-    else:
-        assert times.waiting > 2 * TICK
+    else:  # Horovod does not tell when the last rank has come.
+        assert (times.reduction if current().comm.negotiates else times.waiting) > 2 * TICK
     if hvd.rank() == 0:
         lines = record.read(folder)
         assert len(lines[0].ranks) == hvd.size()
