@@ -184,6 +184,8 @@ def test_what_cannot_be_divided_is_refused_before_the_first_step():
 
 @several
 def test_a_step_after_others_have_joined_is_an_error():
+    if current().comm.negotiates:
+        pytest.skip("a rank in Horovod's join() learns nothing of the steps of the others")
     net, optimizer = model(), hvd.DistributedOptimizer(MAKERS["clipped"](), shard="optimizer")
     take_given(net, optimizer, [0])
     with pytest.raises(Exception, match="some ranks have joined"):

@@ -40,6 +40,12 @@ class HostWeights:
             if part.is_cut and part.mine is not None:
                 part.own.assign(part.of(_native(part.whole)))
 
+    def keep_reductions(self, gradients: Sequence[Any]) -> None:
+        """Use a number of each: TensorFlow would remove Horovod's operation on this rank alone."""
+        if self._group.comm.negotiates and not tf.executing_eagerly():
+            dense = [g for g in gradients if isinstance(g, tf.Tensor)]
+            host.call(lambda *_: [], [tf.reshape(g, [-1])[:1] for g in dense], [], [])
+
     def gather(self, parts: Sequence[Part]) -> None:
         """Exchange the rows, in one call from the graph to the host."""
         divided = [part for part in parts if part.rows]

@@ -52,6 +52,9 @@ class TorchWeights:
                     _show(part.own, _rows(_native(part.whole), *part.mine[1:]))
         self._weights.check_places(self._names)
 
+    def keep_reductions(self, gradients: Sequence[Any]) -> None:
+        """Do nothing: they are reduced already."""
+
     def gather(self, parts: Sequence[Part]) -> None:
         """Receive the rows in their places."""
         call = CallSignature("gather", f"{self._label}.weights")

@@ -54,6 +54,9 @@ class Weights(Protocol):
     def prepare(self, parts: Sequence[Part]) -> None:
         """Give the parts what the variables have now, before a step; all ranks call this."""
 
+    def keep_reductions(self, gradients: Sequence[Any]) -> None:
+        """Let this rank take part in reducing these gradients, of which it uses only some."""
+
     def gather(self, parts: Sequence[Part]) -> None:
         """Receive the rows that other ranks have updated; all ranks call this."""
 

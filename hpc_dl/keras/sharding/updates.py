@@ -223,6 +223,7 @@ class ShardedUpdates:
             others = [(g, p) for g, p in zip(grads, parts, strict=True) if not p.is_here]
             here += [pair for pair in others if pair[0] is not None][:1] or others[:1]
         self._compare_once()
+        self._weights.keep_reductions(grads)
         self._weights.prepare(self._all_parts())
         self._gradients = list(zip(grads, parts, strict=True))
         self.slots.forget()
