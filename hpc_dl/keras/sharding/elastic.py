@@ -204,6 +204,9 @@ class _OnlyCut:
     def prepare(self, parts: Sequence[Part]) -> None:
         """Do nothing."""
 
+    def keep_reductions(self, gradients: Sequence[Any]) -> None:
+        """Do nothing: they are reduced already."""
+
     def gather(self, parts: Sequence[Part]) -> None:
         """Do nothing."""
 
