@@ -48,7 +48,7 @@ def test_weights_gradients_and_optimizer_take_what_is_planned(
     for module in (layout, reduction):  # so that the gradients fill all buffers
         monkeypatch.setattr(module, "BUCKET_BYTES", 1 << 19)
     hvd.init()
-    if current().comm.negotiates and precision == "float32":
+    if current().comm.negotiates and hvd.size() > 1 and (precision, shard) == ("float32", ""):
         pytest.skip("Horovod reduces these beside their buckets, which the plan does not count")
     torch.manual_seed(0)
     others = all_tensors()  # which stay, so that no new tensor gets their memory

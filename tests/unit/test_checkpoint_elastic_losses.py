@@ -140,13 +140,18 @@ def test_a_job_that_begins_with_too_few_nodes_for_copies_is_refused(tmp_path: Pa
         Job(1, lambda comm, member: with_copies(tmp_path, member), "numpy").run()
 
 
+def need_all_ranks(monkeypatch: pytest.MonkeyPatch, ranks: int, timeout: str) -> None:
+    """Let a job wait so many seconds for lost ranks; undo what its function and its end leave."""
+    monkeypatch.setenv("HPC_DL_ELASTIC", f"{ranks}:{ranks}")
+    monkeypatch.setenv("HPC_DL_ELASTIC_TIMEOUT", timeout)
+    monkeypatch.setattr(elastic, "_functions", [])
+    monkeypatch.setattr(Interrupted, "raised", False)
+
+
 def test_too_few_ranks_save_the_same_step_if_one_notices_the_loss_a_step_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("HPC_DL_ELASTIC", "3:3")
-    monkeypatch.setenv("HPC_DL_ELASTIC_TIMEOUT", "0.01")
-    monkeypatch.setattr(elastic, "_functions", [])
-    monkeypatch.setattr(Interrupted, "raised", False)
+    need_all_ranks(monkeypatch, 3, "0.01")
     have_committed = threading.Barrier(3, timeout=30)
 
     def work(comm: ElasticCommunicator, member: Member) -> str:
@@ -192,10 +197,7 @@ def test_too_few_ranks_save_also_if_one_has_joined_while_they_wait(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ranks: int
 ) -> None:
     """The new one has no state yet, and ends alone; the others do not begin to wait anew."""
-    monkeypatch.setenv("HPC_DL_ELASTIC", f"{ranks}:{ranks}")
-    monkeypatch.setenv("HPC_DL_ELASTIC_TIMEOUT", "1000")
-    monkeypatch.setattr(elastic, "_functions", [])
-    monkeypatch.setattr(Interrupted, "raised", False)
+    need_all_ranks(monkeypatch, ranks, "1000")
     clock, have_stepped = Clock(), threading.Barrier(ranks, timeout=30)
     for module in (elastic, membership):
         monkeypatch.setattr(module, "time", clock)
