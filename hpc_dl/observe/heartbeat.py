@@ -87,7 +87,7 @@ class HeartbeatWriter:
         self._steps = self._steps + 1 if done is None else done
         self._images += images
         now = time.monotonic()
-        if now < self._next:
+        if now < self._next or not self._folder.is_dir():  # which rank 0 may have yet to make
             return
         self._next = now + heartbeat_interval(self._size)
         known = details()

@@ -81,3 +81,17 @@ def test_top_of_a_run_that_is_over_says_so(tmp_path: Path) -> None:
     result = CliRunner().invoke(main, ["top", str(tmp_path)])
     assert result.exit_code == 1
     assert "no rank is training in" in result.output
+
+
+def test_a_heartbeat_before_the_run_has_a_folder_is_written_in_the_next_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 0 makes the folder with its first report, and another rank may be earlier."""
+    monkeypatch.setattr("hpc_dl.observe.heartbeat.INTERVAL", 1000.0)
+    monkeypatch.setattr("hpc_dl.tracing.record.run_folder", None)
+    writer = HeartbeatWriter(tmp_path / "run", 1, 2)
+    writer.step(8, dict)
+    (tmp_path / "run").mkdir()
+    for _ in range(2):
+        writer.step(8, dict)
+    assert [(beat.rank, beat.steps) for beat in read_heartbeats(tmp_path / "run")] == [(1, 2)]
