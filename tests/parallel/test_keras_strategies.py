@@ -108,7 +108,11 @@ def test_balance_gives_a_slow_rank_less_of_the_same_steps():
     optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(0.05), strategy=WEIGHTED)
     net.compile(optimizer, "mse")
     slowly = Slowly(sampler, 2e-3 if is_slow else 5e-4)
-    while sampler.epoch == 0 or (sampler.own_batch_size == each and hvd.size() > 1):
+    while sampler.epoch == 0 or not all(
+        # All ranks must leave together, also one whose own share has stayed as it was.
+        hvd.allgather_object(hvd.size() == 1 or (sampler.own_batch_size < each) == is_slow)
+    ):
+        assert sampler.epoch < 30, "the slow rank alone should have fewer samples by now"
         batches = ((x[chosen], y[chosen]) for chosen in sampler.batches)
         net.fit(batches, steps_per_epoch=steps, shuffle=False, callbacks=[slowly], verbose=0)
     optimizer.finish()
@@ -117,4 +121,3 @@ def test_balance_gives_a_slow_rank_less_of_the_same_steps():
         order = permutation(len(x), 0, epoch)
         alone.fit(x[order], y[order], each * hvd.size(), shuffle=False, verbose=0)
     assert training.furthest(net.get_weights(), alone.get_weights()) < 1e-4
-    assert hvd.size() == 1 or (sampler.own_batch_size < each) == is_slow

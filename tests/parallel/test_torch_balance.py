@@ -28,7 +28,11 @@ def test_balance_gives_a_slow_rank_less_of_the_same_steps():
     )
     sampler = ShardedSampler(len(x), hvd.rank(), hvd.size(), BATCH, balance="speed:smallest=2")
     loader = DataLoader(TensorDataset(x), batch_sampler=sampler.batches)
-    while sampler.epoch == 0 or (sampler.own_batch_size == BATCH and hvd.size() > 1):
+    while sampler.epoch == 0 or not all(
+        # All ranks must leave together, also one whose own share has stayed as it was.
+        hvd.allgather_object(hvd.size() == 1 or (sampler.own_batch_size < BATCH) == is_slow)
+    ):
+        assert sampler.epoch < 30, "the slow rank alone should have fewer samples by now"
         for (batch,) in sampler.count(loader):
             optimizer.zero_grad()
             time.sleep(len(batch) * SECONDS * (4 if is_slow else 1))
@@ -42,4 +46,3 @@ def test_balance_gives_a_slow_rank_less_of_the_same_steps():
             alone(x[numbers]).square().mean().backward()
             one.step()
     torch.testing.assert_close(net.state_dict(), alone.state_dict(), rtol=0, atol=1e-12)
-    assert hvd.size() == 1 or (sampler.own_batch_size < BATCH) == is_slow
