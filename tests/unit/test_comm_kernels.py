@@ -2,6 +2,7 @@
 
 import itertools
 import sys
+import threading
 import warnings
 from collections.abc import Sequence
 
@@ -201,13 +202,19 @@ def test_shares_cover_everything_once(length: int, size: int, align: int) -> Non
     assert max(lengths) - min(lengths) <= 2 * align
 
 
-def test_sums_of_other_numbers_of_ranks_are_compiled_beside() -> None:
+def test_sums_of_other_numbers_of_ranks_are_compiled_beside(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """NumPy takes them until then, to the same bits."""
     pytest.importorskip("numba")
+    # An earlier test may have compiled this sum, and the thread would be done at once.
+    may_compile, compiled_sum = threading.Event(), kernels._compiled_sum
+    monkeypatch.setattr(kernels, "_compiled_sum", lambda: may_compile.wait(60) and compiled_sum())
     kernels.compile_sums_in_background()
     parts = [np.random.default_rng(n).random(kernels.MIN_BYTES, np.float32) for n in range(3)]
     out = np.empty_like(parts[0])
     assert not kernels.sum_into(parts, [out], 0, len(out), 0.5)
     first = kernels.combine(parts, Op.SUM, 0.5)
+    may_compile.set()
     assert wait_until(lambda: kernels.sum_into(parts, [out], 0, len(out), 0.5), 60)
     np.testing.assert_array_equal(out, first)
