@@ -6,8 +6,11 @@ import signal
 import sys
 from pathlib import Path
 
+IS_RANK = "HPC_DL_TEST_FAILURES" in os.environ  # set by run_parallel.py
+
 # A shell starts background jobs with these ignored, and what tests start would inherit that.
-for _number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
+# A rank prints its stacks at SIGQUIT, by a handler that `getsignal` does not know of.
+for _number in (signal.SIGINT, signal.SIGHUP, *([] if IS_RANK else [signal.SIGQUIT])):
     if signal.getsignal(_number) is signal.SIG_IGN:
         default = signal.default_int_handler if _number == signal.SIGINT else signal.SIG_DFL
         signal.signal(_number, default)
@@ -28,5 +31,5 @@ sys.dont_write_bytecode = False
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from searching all modules and tests: that takes a second."""
     # Not in ranks, which are to end as those of a script do.
-    if "HPC_DL_TEST_FAILURES" not in os.environ:  # set by run_parallel.py
+    if not IS_RANK:
         gc.freeze()
