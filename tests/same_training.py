@@ -29,6 +29,11 @@ def runs_repeat() -> bool:
     return comm.name != "horovod" or comm.size <= 2
 
 
+def tolerance() -> dict[str, float]:
+    """Return by how much weights near 1 may differ after a few steps of such runs."""
+    return {"rtol": 0, "atol": 0 if runs_repeat() else 1e-4}
+
+
 def assert_same_training(one: Iterable[Array], other: Iterable[Array]) -> None:
     """Compare weights, or gradients that came out: to the bit, where runs repeat to the bit.
 

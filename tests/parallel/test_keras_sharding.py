@@ -4,6 +4,7 @@ import keras
 import numpy as np
 import pytest
 from keras_training import BACKEND, OPTIMIZERS, equal_on_all_ranks, take_given
+from same_training import assert_same_training
 
 import hpc_dl.keras as hvd
 from hpc_dl.errors import (
@@ -92,7 +93,7 @@ def test_fit_with_a_schedule_is_the_same():
         callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0)]
         net.fit(x, x[:, :3], batch_size=4, shuffle=False, verbose=0, callbacks=callbacks)
         weights.append(net.get_weights())
-    assert_equal(*weights)
+    assert_same_training(*weights)
 
 
 def test_the_state_is_saved_and_loaded_whole():

@@ -5,6 +5,7 @@ import os
 
 import pytest
 import torch
+from same_training import tolerance
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
 import hpc_dl.torch as hvd
@@ -139,7 +140,7 @@ def test_hooks_after_a_step_find_all_weights_updated():
         )
         backward(net, optimizer, 0)
         optimizer.step()
-    torch.testing.assert_close(*seen, rtol=0, atol=0)
+    torch.testing.assert_close(*seen, **tolerance())
 
 
 def test_a_parameter_finds_the_state_of_this_ranks_rows():
@@ -193,7 +194,7 @@ def test_the_state_of_a_parameter_can_be_reset(reset):
             optimizer.step()
             reset(optimizer.state, net[0].weight)
         results.append(net.state_dict())
-    torch.testing.assert_close(*results, rtol=0, atol=0)
+    torch.testing.assert_close(*results, **tolerance())
 
 
 @several

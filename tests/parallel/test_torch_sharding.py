@@ -7,6 +7,7 @@ import time
 
 import pytest
 import torch
+from same_training import tolerance
 
 import hpc_dl.torch as hvd
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
@@ -77,7 +78,7 @@ def train(net, optimizer, steps=3, first=0, clip=None):
 
 def assert_equal(one, other):
     for (name, p), q in zip(one.named_parameters(), other.parameters(), strict=True):
-        torch.testing.assert_close(p, q, rtol=0, atol=0, msg=f"{name} differs")
+        torch.testing.assert_close(p, q, **tolerance(), msg=f"{name} differs")
 
 
 def elements(optimizer) -> int:
@@ -140,7 +141,7 @@ def test_weights_may_arrive_during_the_next_forward_pass(model, monkeypatch):
             optimizer.gather_during_forward(net)
         train(net, optimizer, 2)
     for one, other in zip(*(net.state_dict().values() for net in nets), strict=True):
-        torch.testing.assert_close(one, other, rtol=0, atol=0)
+        torch.testing.assert_close(one, other, **tolerance())
 
 
 def test_optimizers_of_two_models_take_turns(monkeypatch):
@@ -166,7 +167,7 @@ def test_optimizers_of_two_models_take_turns(monkeypatch):
                 (made if turn else loss_of(critic, step) - made).backward()
                 optimizer.step()
     for one, other in zip(*(nets.state_dict().values() for nets in both), strict=True):
-        torch.testing.assert_close(one, other, rtol=0, atol=0)
+        torch.testing.assert_close(one, other, **tolerance())
 
 
 def test_models_of_several_types_are_saved_as_before():
@@ -351,7 +352,7 @@ def test_a_rank_that_has_joined_updates_its_part():
         hvd.join()
     last = hvd.broadcast_object(nets[0].state_dict(), hvd.size() - 1)
     for name, value in nets[1].state_dict().items():
-        torch.testing.assert_close(value, last[name], rtol=0, atol=0)
+        torch.testing.assert_close(value, last[name], **tolerance())
 
 
 def scaled_by_hand(net, optimizer):
@@ -419,7 +420,7 @@ def test_a_rank_that_has_joined_follows_gradients_after_the_reduction():
         hvd.join()
     expected = hvd.broadcast_object(both[0].state_dict(), last)
     for name, value in both[1].state_dict().items():
-        torch.testing.assert_close(value, expected[name], rtol=0, atol=0)
+        torch.testing.assert_close(value, expected[name], **tolerance())
 
 
 def test_states_of_whole_optimizers_go_in_and_out():
@@ -433,7 +434,7 @@ def test_states_of_whole_optimizers_go_in_and_out():
     second.consolidate_state_dict()
     states = hvd.broadcast_object(second.state_dict() if hvd.rank() == 0 else None)
     for number, state in first.state_dict()["state"].items():
-        torch.testing.assert_close(states["state"][number], state, rtol=0, atol=0)
+        torch.testing.assert_close(states["state"][number], state, **tolerance())
 
     resumed.load_state_dict(whole.state_dict())
     third = optimizer_of(resumed, shard="optimizer")
