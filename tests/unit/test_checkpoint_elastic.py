@@ -13,8 +13,9 @@ import numpy as np
 import pytest
 from waiting import wait_until
 
-from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, writer
+from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, checkpointer, writer
 from hpc_dl.checkpoint.elastic import ElasticRanks
+from hpc_dl.checkpoint.state_transfer import StateReceiver
 from hpc_dl.comm import Choice, Op
 from hpc_dl.comm.elastic import ElasticCommunicator
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
@@ -65,7 +66,7 @@ class Job:
             comm.close()
         except MemberKilled:
             self.killed.add(here)
-            for mailbox in member.connections._mailboxes.values():
+            for mailbox in list(member.connections._mailboxes.values()):  # messages still come
                 mailbox.abort("this member is killed")  # also a save that it is writing
             return
         except BaseException as error:
@@ -240,7 +241,7 @@ def test_a_rank_is_lost_while_it_sends_its_state(tmp_path: Path) -> None:
 
         def each(step: int) -> None:
             if training.number == 0 and (step == 3 or (training.comm.size == 1 and not second)):
-                training.job.start()
+                training.start_another()  # Else the training may be over before it is there.
                 second.extend([step] * (step > 3))
 
         with Checkpointer(tmp_path) as checkpoint:
@@ -259,9 +260,12 @@ def test_a_job_with_too_few_ranks_saves_and_ends(
 ) -> None:
     monkeypatch.setenv("HPC_DL_ELASTIC", "3:3")
     monkeypatch.setenv("HPC_DL_ELASTIC_TIMEOUT", "0.5")
+    have_stepped = threading.Barrier(3, timeout=30)  # Else the others may notice it a step sooner.
 
     def main(training: Training) -> None:
         def each(step: int) -> None:
+            if step == 4:
+                have_stepped.wait()
             if training.number == 0 and step == 4:
                 training.die()
 
@@ -349,10 +353,17 @@ def test_a_rank_is_lost_in_a_save_while_another_joins(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: int
 ) -> None:
     """The folder is opened for the new ranks, which do not change again; the save fails later."""
-    disk, earlier_threads = SlowDisk(monkeypatch, 2), set(threading.enumerate())
+    disk, receivers = SlowDisk(monkeypatch, 2), list[StateReceiver]()
 
-    def has_sent_the_state() -> bool:
-        return all(new.name != "hpc_dl.state" for new in {*threading.enumerate()} - earlier_threads)
+    def make_receiver(comm: ElasticCommunicator) -> StateReceiver:
+        receivers.append(StateReceiver(comm))
+        return receivers[0]
+
+    def state_has_arrived() -> bool:
+        """That it is sent is not enough: the news of the loss may overtake it."""
+        return bool(receivers) and all(receive.done() for receive in receivers[0]._receives)
+
+    monkeypatch.setattr(checkpointer, "StateReceiver", make_receiver)
 
     def main(training: Training) -> None:
         def each(step: int) -> None:
@@ -364,7 +375,7 @@ def test_a_rank_is_lost_in_a_save_while_another_joins(
         def lose_one() -> None:
             if training.number == lost:
                 assert wait_until(lambda: checkpoint._writer.last_complete == 2, 30)
-                assert wait_until(has_sent_the_state, 30)
+                assert wait_until(state_has_arrived, 30)
                 die_with_the_writer(training, disk)
             reopen()
 

@@ -1,5 +1,6 @@
 """Strategies in elastic jobs: ranks are lost at any moment, and the others go on training."""
 
+import copy
 from functools import partial
 from pathlib import Path
 
@@ -99,10 +100,11 @@ def test_a_rank_is_lost_and_another_joins(strategy: str, tmp_path: Path) -> None
     """All begin anew with the common model, and the servers' momentum goes on."""
     ends: dict[int, tuple[int, bytes]] = {}
     losses: dict[int, list[float]] = {}
+    torch.manual_seed(0)  # Not on the ranks: as threads they share the generator.
+    first = torch.nn.Linear(8, 4)
 
     def main(training: Training) -> None:
-        torch.manual_seed(0)
-        net, wanted = torch.nn.Linear(8, 4), torch.arange(4.0)
+        net, wanted = copy.deepcopy(first), torch.arange(4.0)
         optimizer = hvd.DistributedOptimizer(
             torch.optim.SGD(net.parameters(), 0.02, momentum=0.9),
             net.named_parameters(),

@@ -5,6 +5,7 @@ import importlib.util
 import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -53,8 +54,16 @@ def train(member: Member, folder: Path, each: Any, **options: Any) -> tuple[int,
 
 def test_ranks_are_lost_join_and_leave(tmp_path: Path) -> None:
     """Two that are neighbours leave together; the result is that of one whole optimizer."""
+    members: dict[int, Member] = {}
+
+    def retire(member: Member) -> None:
+        """Return when it knows: only then does it hand over its part."""
+        job.roster.retire(member.number)
+        assert member.wait(lambda: member.number in member.view.retiring, 30)
 
     def main(comm: Any, member: Member) -> Any:
+        members[member.number] = member
+
         def each(step: int, when: str) -> None:
             if (member.number, step, when) in ((1, 2, "backward"), (0, 5, "update")):
                 kill(member)
@@ -63,7 +72,7 @@ def test_ranks_are_lost_join_and_leave(tmp_path: Path) -> None:
                 assert member.wait(lambda: bool(member.view.waiting), 30)
             if (member.number, step, when) == (2, 8, "update"):
                 for number in (3, 4):
-                    job.roster.retire(number)
+                    retire(members[number])
 
         try:
             return train(member, tmp_path / "job", each, shard="optimizer")
@@ -126,9 +135,12 @@ def test_a_rank_that_has_run_out_of_batches_updates_its_part() -> None:
 
 
 def test_a_part_is_lost_with_its_copy(tmp_path: Path) -> None:
+    together = threading.Barrier(2, timeout=30)  # Else the second may pass the copy on in time.
+
     def main(comm: Any, member: Member) -> Any:
         def each(step: int, when: str) -> None:
             if member.number < 2 and (step, when) == (2, "backward"):
+                together.wait()
                 kill(member)
 
         with pytest.raises(RuntimeError, match=r"ranks 0, 1 are lost.*last checkpoint"):
