@@ -80,6 +80,9 @@ def test_thousands_of_reports_are_few_lines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(report_recorder, "ALL_RECORDED", 10)
+    monkeypatch.setattr(report_recorder, "PAUSE", 1000.0)
+    monkeypatch.setattr(step_progress, "FIRST_PAUSE", 1000.0)
+    monkeypatch.setattr(step_progress, "LONGEST_PAUSE", 1000.0)
     train(tmp_path, range(1, 5001), of=5000)
     assert steps_in(tmp_path) == [*range(1, 11), 5000]
     shown = capsys.readouterr().out.splitlines()
@@ -94,6 +97,7 @@ def test_the_length_need_be_given_only_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(heartbeat, "POSITION_INTERVAL", 0.0)
+    monkeypatch.setattr(heartbeat, "INTERVAL", 1000.0)  # Only the first report writes one.
     reporter = Reporter(tmp_path, 0, 1)
     reporter.report({"loss": 1.0}, 2, 10)
     reporter.report({"test_loss": 1.0}, 3)

@@ -2,6 +2,7 @@
 
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,13 +12,15 @@ from hpc_dl.comm import Communicator, Op
 from hpc_dl.gradients import reducers as reducers_module
 from hpc_dl.gradients import step_recorder
 from hpc_dl.gradients.reducers import Reducers
-from hpc_dl.reduce import Reducer
+from hpc_dl.reduce import Reducer, links, measure
 from hpc_dl.reduce.measured_step import FILE, MeasuredStep
 from hpc_dl.testing import run_threads
 from hpc_dl.tracing import record
 from hpc_dl.world import Group
 
 PARAMETERS = tuple(Parameter(f"p{i}", (64, 100), np.dtype("float32")) for i in range(3))
+#: Bytes a second between the two ranks, by their clocks.
+BANDWIDTH = 1e7
 
 
 class Clock(threading.local):
@@ -38,7 +41,7 @@ def test_steps_are_recorded_without_waiting(
     monkeypatch.setattr(record, "run_folder", None)
     monkeypatch.setattr(step_recorder, "STEPS", 4)
     clock, finish = Clock(), Reducer.finish
-    for module in (reducers_module, step_recorder):
+    for module in (reducers_module, step_recorder, measure):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(reducers_module, "end_step", lambda group, began: None)  # by the real one
 
@@ -46,7 +49,13 @@ def test_steps_are_recorded_without_waiting(
         finish(reducer)
         clock.now += 0.05 - clock.now % 0.05
 
+    def allreduce_slowly(comm: Communicator, x: np.ndarray, op: Op) -> None:
+        comm.allreduce(x, op)
+        clock.now += x.nbytes / BANDWIDTH
+
+    memory = SimpleNamespace(zeros=measure.memory_of(None).zeros, allreduce=allreduce_slowly)
     monkeypatch.setattr(Reducer, "finish", finish_slowly)
+    monkeypatch.setattr(links, "memory_of", lambda device: memory)
 
     def train(comm: Communicator) -> None:
         reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, every_step=True)
@@ -63,5 +72,5 @@ def test_steps_are_recorded_without_waiting(
         found = MeasuredStep.read(tmp_path / "run" / FILE)
         assert (found.ranks, found.per_node, found.parameters) == (2, 2, PARAMETERS)
         assert (found.compute, found.step) == pytest.approx((0.03, 0.05))
-        assert found.links.node_bandwidth > 1e6
+        assert found.links.node_bandwidth == pytest.approx(BANDWIDTH)
         assert found.links.bandwidth == 0

@@ -55,6 +55,10 @@ def trained(make: Any, weight: torch.Tensor, strategy: str | None, steps: int = 
     return run_threads(SIZE, on_rank)[0]
 
 
+def random_weight(*shape: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
+    return torch.randn(shape, dtype=dtype, generator=torch.Generator().manual_seed(100))
+
+
 def assert_same(one: torch.Tensor, other: torch.Tensor) -> None:
     torch.testing.assert_close(one, other, rtol=1e-5, atol=1e-6)
 
@@ -63,13 +67,13 @@ def assert_same(one: torch.Tensor, other: torch.Tensor) -> None:
     "strategy", ["local_sgd:every=1", "parameter_server", "gossip:topology=complete"]
 )
 def test_complex_weights_keep_their_imaginary_part(strategy: str) -> None:
-    weight = torch.randn(5, 3, dtype=torch.complex64)
+    weight = random_weight(5, 3, dtype=torch.complex64)
     make = lambda params: torch.optim.SGD(params, lr=0.1)  # noqa: E731
     assert_same(trained(make, weight, strategy), trained(make, weight, None))
 
 
 def test_an_optimizer_that_may_treat_complex_weights_otherwise_is_refused() -> None:
-    weight = torch.randn(2, dtype=torch.complex64)
+    weight = random_weight(2, dtype=torch.complex64)
     with pytest.raises(OptionError, match=r"Counting would run.*'w' is complex.*local_sgd"):
         trained(lambda params: Counting(params, lr=0.1), weight, "parameter_server")
 
@@ -86,7 +90,7 @@ def test_hooks_on_steps_are_refused_where_servers_take_the_steps() -> None:
 
 
 def test_options_that_are_none_whole_or_counted_by_steps_stay_so_on_servers() -> None:
-    weight = torch.randn(4, 3)
+    weight = random_weight(4, 3)
     make = lambda params: Counting(params, lr=0.05)  # noqa: E731
     expected = trained(make, weight, "allreduce:weighted=true")
     assert_same(trained(make, weight, "parameter_server"), expected)
@@ -113,7 +117,7 @@ def test_a_step_with_the_rates_of_another_rank_keeps_its_counters() -> None:
     ids=["adafactor", "muon"],
 )
 def test_optimizers_with_such_options_run_on_servers(make: Any) -> None:
-    weight = torch.randn(4, 3)
+    weight = random_weight(4, 3)
     assert_same(
         trained(make, weight, "parameter_server"), trained(make, weight, "allreduce:weighted=true")
     )
@@ -124,7 +128,7 @@ def test_optimizers_with_such_options_run_on_servers(make: Any) -> None:
 )
 def test_fused_optimizers_learn_the_same_on_channels_last(strategy: str) -> None:
     """They read weights and gradients in memory order."""
-    weight = torch.randn(4, 3, 2, 2).to(memory_format=torch.channels_last)
+    weight = random_weight(4, 3, 2, 2).to(memory_format=torch.channels_last)
     fused, plain = (
         trained(lambda p, f=f: torch.optim.AdamW(p, lr=0.1, fused=f), weight, strategy)  # type: ignore[misc]
         for f in (True, False)
