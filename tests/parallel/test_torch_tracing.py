@@ -9,7 +9,7 @@ import torch
 
 import hpc_dl.torch as hvd
 from hpc_dl.errors import OptionError
-from hpc_dl.gradients.step_monitor import SECONDS, StepMonitor
+from hpc_dl.gradients.step_monitor import FIRST_STEPS, SECONDS, StepMonitor
 from hpc_dl.tracing import clock, record
 from hpc_dl.world import current
 
@@ -53,23 +53,40 @@ def train(steps: int, data: float = 0.0, compute: float = 0.0) -> None:
         optimizer.step()
 
 
+def observe(part: str, delay: float, folder: Path) -> dict[str, object]:
+    """Train while a part of the last rank's steps takes longer; return the same on all ranks."""
+    last = hvd.size() - 1
+    current().group.cache.pop(StepMonitor, None)
+    before = clock.times()
+    train(20, **{part: delay if hvd.rank() == last else 0.0})
+    *others, slow = hvd.allgather_object(clock.times().since(before).per_step())
+    lines = hvd.broadcast_object(record.read(folder))
+    # Horovod does not tell when the last rank has come.
+    waits = [t.reduction if current().comm.negotiates else t.waiting for t in others]
+    return {
+        "it takes long": getattr(slow, part) > 0.75 * delay,
+        "it hardly waits": slow.waiting < delay / 2,
+        "the others wait": all(seconds > delay / 2 for seconds in waits),
+        "ranks": len(lines[0].ranks),
+        "named": {(line.slow.rank, line.slow.cause) for line in lines if line.slow is not None},
+    }
+
+
 @pytest.mark.parametrize(("part", "cause"), [("data", "data"), ("compute", "processor")])
 def test_the_rank_that_all_wait_for_is_named(part, cause, folder, monkeypatch):
+    """Ranks also wait for a core, so the delay grows until it stands out from that."""
     last = hvd.size() - 1
-    monkeypatch.setattr(record, "run_folder", record.RunFolder(folder, hvd.size()))
-    before = clock.times()
-    train(20, **{part: 4 * TICK if hvd.rank() == last else 0.0})
-    times = clock.times().since(before).per_step()
-    if hvd.rank() == last:
-        assert getattr(times, part) > 3 * TICK
-        assert times.waiting < 2 * TICK
-    else:  # Horovod does not tell when the last rank has come.
-        assert (times.reduction if current().comm.negotiates else times.waiting) > 2 * TICK
-    if hvd.rank() == 0:
-        lines = record.read(folder)
-        assert len(lines[0].ranks) == hvd.size()
-        named = {(line.slow.rank, line.slow.cause) for line in lines if line.slow is not None}
-        assert named == ({(last, cause)} if last else set())
+    expected = {
+        **dict.fromkeys(("it takes long", "it hardly waits", "the others wait"), True),
+        "ranks": hvd.size(),
+        "named": {(last, cause)} if last else set(),
+    }
+    for delay in (4 * TICK, 16 * TICK, 64 * TICK):
+        (run := folder / str(delay)).mkdir(exist_ok=True)
+        monkeypatch.setattr(record, "run_folder", record.RunFolder(run, hvd.size()))
+        if (found := observe(part, delay, run)) == expected:
+            break
+    assert found == expected
 
 
 class Unchanged(hvd.Compressor):
@@ -115,16 +132,20 @@ def test_steps_of_a_group_of_some_ranks_do_not_count_for_all(folder, monkeypatch
         hvd.DistributedOptimizer(torch.optim.SGD([weight], 0.1), process_set=process_set)
         for weight, process_set in zip(weights, sets, strict=True)
     ]
-    for _ in range(6):
+    ends = []  # of the steps that all ranks take, by the clock of this one
+    for _ in range(FIRST_STEPS + 1):
         for weight, optimizer in zip(weights, optimizers, strict=True):
-            time.sleep(TICK / len(sets))
             optimizer.zero_grad()
             weight.sum().backward()
             optimizer.step()
+            if optimizer is optimizers[0]:
+                ends.append(clock.times().total)
+    steps = FIRST_STEPS - 1  # The first one has no begin.
+    seconds = hvd.allgather_object((ends[steps] - ends[0]) / steps)
     if hvd.rank() == 0:
         line = record.read(folder)[0]
-        seconds = [t.total for t in line.ranks]
-        assert min(seconds) > 0.8 * max(seconds)
+        assert line.steps == steps
+        assert [t.total for t in line.ranks] == pytest.approx(seconds, rel=0.01)  # three digits
     hvd.remove_process_set(part)
 
 
