@@ -32,7 +32,8 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Mapping[str, st
     """Return the folder and the output of scripts on two ranks, those over Horovod last."""
     folder = tmp_path_factory.mktemp("two")
     # That of tf.distribute has to be the first to use TensorFlow.
-    scripts = {**own_scripts.scripts(["tf_distribute"], folder), "mnist": mnist(folder)}
+    scripts = own_scripts.scripts(["tf_distribute"], folder)
+    scripts |= {"seed": seed(folder), "mnist": mnist(folder)}
     if has_horovod():
         text = (EXAMPLES / "tensorflow" / "uneven_batches.py").read_text()
         script = folder / "uneven_batches.py"
@@ -40,6 +41,13 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Mapping[str, st
         scripts["uneven"] = Script(folder, [script])
         scripts["divergence"] = Script(folder, [ROOT / "benchmarks" / "keras_divergence.py"])
     return folder, in_turn.run(scripts, 2, TIMEOUT, KERAS_BACKEND="tensorflow")
+
+
+def seed(folder: Path) -> Script:
+    """Return a script that seeds the one after it; on each rank otherwise, so weights differ."""
+    script = folder / "seed.py"
+    script.write_text("import os, keras\nkeras.utils.set_random_seed(int(os.environ['RANK']))\n")
+    return Script(folder, [script])
 
 
 def mnist(folder: Path) -> Script:
@@ -59,7 +67,8 @@ def test_a_script_with_workers_of_tensorflow(two: tuple[Path, Mapping[str, str]]
 
 @pytest.mark.slow
 def test_keras_mnist_on_torch(tmp_path: Path) -> None:
-    said = in_turn.run({"mnist": mnist(tmp_path)}, 2, TIMEOUT, KERAS_BACKEND="torch")
+    scripts = {"seed": seed(tmp_path), "mnist": mnist(tmp_path)}
+    said = in_turn.run(scripts, 2, TIMEOUT, KERAS_BACKEND="torch")
     assert accuracy(said["mnist"]) >= 0.93
     assert len(list(tmp_path.glob("checkpoint-*.keras"))) == 6
 
@@ -76,6 +85,7 @@ def test_a_layer_that_keras_divides(tmp_path: Path, backend: str) -> None:
 def test_tensorflow_on_three_ranks(tmp_path: Path) -> None:
     folder = EXAMPLES / "tensorflow"
     scripts = {
+        "seed": seed(tmp_path),
         "mnist": Script(tmp_path, [folder / "mnist.py", "--checkpoint-dir", tmp_path]),
         "uneven": Script(tmp_path, [folder / "uneven_batches.py"]),
     }
