@@ -16,7 +16,10 @@ from in_turn import Script
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
-TIMEOUT = 240
+#: Seconds for a launch, in which some thirty scripts may run in turn beside other tests.
+TIMEOUT = 600
+
+pytestmark = pytest.mark.timeout(TIMEOUT + 60)
 
 LANGUAGES = {"sh", "python", "text"}
 

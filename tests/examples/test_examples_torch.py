@@ -12,9 +12,12 @@ from in_turn import Script
 from hpc_dl.comm.choice import installed_horovod
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "torch"
-TIMEOUT = 280
+#: Seconds for a launch, in which a dozen scripts may run in turn beside other tests.
+TIMEOUT = 600
 #: Scripts that know nothing of their launcher.
 OWN = (*own_scripts.PYTORCH, "jax")
+
+pytestmark = pytest.mark.timeout(TIMEOUT + 60)
 
 
 def last_accuracy(output: str) -> float:
