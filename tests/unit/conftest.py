@@ -10,8 +10,9 @@ from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
-from hpc_dl.comm import abort
+from hpc_dl.comm import abort, kernels
 from hpc_dl.errors import HpcDlError
 from hpc_dl.launch.mpirun import Mpirun, find_mpirun
 
@@ -22,6 +23,9 @@ settings.register_profile(
     "steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("steady")
+# Whatever the seed, it would also draw the constants of the project's modules that are imported:
+# the examples would depend on which tests a process has run before. No setting turns that off.
+providers.is_local_module_file = lambda path: False
 
 
 @pytest.fixture
@@ -39,6 +43,16 @@ def forget_elastic_functions() -> Iterator[None]:
     yield
     if "hpc_dl.world.elastic" in sys.modules:
         sys.modules["hpc_dl.world.elastic"]._functions.clear()
+
+
+@pytest.fixture(autouse=True)
+def no_sums_are_compiled_during_later_tests() -> Iterator[None]:
+    """After an elastic job threads would do so, and numba changes the filters of warnings."""
+    yield
+    kernels._background.enabled = False
+    for thread in threading.enumerate():
+        if thread.name == "hpc_dl.compile" and thread.is_alive():
+            thread.join()
 
 
 @pytest.fixture(autouse=True)
