@@ -4,10 +4,12 @@ import copy
 import io
 import os
 import time
+import weakref
 
 import pytest
 import torch
 from same_training import tolerance
+from waiting import is_freed
 
 import hpc_dl.torch as hvd
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
@@ -492,3 +494,24 @@ def test_what_cannot_be_divided_is_refused():
     net[0].weight.data = net[0].weight.data.clone()
     with pytest.raises(HpcDlError, match="was replaced"):
         train(net, optimizer)
+
+
+@pytest.mark.parametrize("shard", ["optimizer", "gradients"])
+def test_a_deleted_optimizer_and_its_model_are_freed(shard):
+    """A process may train several models."""
+    net = model()
+    parameter = weakref.ref(next(train(net, optimizer_of(net, shard=shard)).parameters()))
+    del net
+    assert is_freed(parameter)
+
+
+@several
+def test_gradients_go_with_their_optimizer_and_the_model_trains_on():
+    net = model()
+    optimizer = optimizer_of(net, shard="optimizer")
+    visible = weakref.ref(train(net, optimizer)[0].weight.grad._owner)
+    del optimizer
+    assert is_freed(visible)
+    with pytest.raises(UnsupportedError, match=r"optimizer .* deleted.* zero_grad"):
+        net[0].weight.grad.norm()
+    train(net, torch.optim.SGD(net.parameters(), 0.1))

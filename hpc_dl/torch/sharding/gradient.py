@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -44,8 +45,10 @@ class ShardedGradient(torch.Tensor):
     Everything else is an error.
     """
 
-    _owner: VisibleGradients
-    _parameter: torch.Tensor
+    # The garbage collector does not see that a parameter refers to its gradient. So a reference
+    # from here to either of these would keep the model and its optimizer for ever.
+    _weak_owner: weakref.ref[VisibleGradients]
+    _parameter_id: int
 
     @staticmethod
     def __new__(cls, p: torch.Tensor, owner: VisibleGradients) -> ShardedGradient:
@@ -53,8 +56,21 @@ class ShardedGradient(torch.Tensor):
         made: ShardedGradient = torch.Tensor._make_wrapper_subclass(
             cls, p.shape, strides=p.stride(), dtype=p.dtype, device=p.device
         )
-        made._owner, made._parameter = owner, p
+        made._weak_owner, made._parameter_id = weakref.ref(owner), id(p)
         return made
+
+    @property
+    def _owner(self) -> VisibleGradients:
+        if (owner := self._weak_owner()) is None:
+            raise UnsupportedError(
+                "the optimizer that had the parts of this gradient (shard=...) was deleted; remove "
+                "the gradient by zero_grad() with set_to_none=True"
+            )
+        return owner
+
+    @property
+    def _parameter(self) -> torch.Tensor:
+        return self._owner.by_id[self._parameter_id]
 
     def __repr__(self, **_: Any) -> str:  # type: ignore[override]
         """Describe it without its values, which no rank has."""
@@ -121,7 +137,9 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
             label: names the collectives, the same on all ranks.
         """
         super().__init__((p, ShardedGradient(p, self)) for p in parameters)
+        self.by_id = {id(p): p for p in parameters}
         self._sharded, self._group, self._label = sharded, group, label
+        sharded.visible.append(self)
         self._joined = JoinedStep(lambda _: self._join_norms())
         group.register(f"{label}.norms", self._joined)
 

@@ -114,6 +114,8 @@ class ShardedParameters:
         """Where the gradients lie of which the pieces have rows; 0: there is none."""
         self.norms: dict[float, dict[torch.Tensor, torch.Tensor]] = {}
         """Those of whole gradients, by their order, as long as no gradient may have changed."""
+        self.visible: list[object] = []
+        """What serves the gradients that a script has found, as long as the optimizer lives."""
         self.changes = ChangedGradients(self)
         self.for_joined: GradientsForJoined = self.changes
 
