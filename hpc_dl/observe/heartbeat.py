@@ -6,6 +6,7 @@ Each rank writes a `Heartbeat`, for ``hpc-dl top``, and rank 0 the `RunPosition`
 
 import contextlib
 import json
+import os
 import socket
 import time
 from collections import deque
@@ -87,7 +88,8 @@ class HeartbeatWriter:
         self._steps = self._steps + 1 if done is None else done
         self._images += images
         now = time.monotonic()
-        if now < self._next or not self._folder.is_dir():  # which rank 0 may have yet to make
+        # Rank 0 may have yet to make the folder. `Path.is_dir` raises if the file system fails.
+        if now < self._next or not os.path.isdir(self._folder):
             return
         self._next = now + heartbeat_interval(self._size)
         known = details()

@@ -1,6 +1,8 @@
 """Heartbeats of ranks, and ``hpc-dl top``, which shows them."""
 
+import errno
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -95,3 +97,14 @@ def test_a_heartbeat_before_the_run_has_a_folder_is_written_in_the_next_step(
     for _ in range(2):
         writer.step(8, dict)
     assert [(beat.rank, beat.steps) for beat in read_heartbeats(tmp_path / "run")] == [(1, 2)]
+
+
+def test_a_file_system_that_fails_does_not_end_the_training(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("hpc_dl.tracing.record.run_folder", None)
+    writer = HeartbeatWriter(tmp_path, 1, 2)
+    with mock.patch("os.stat", side_effect=OSError(errno.ESTALE, "Stale file handle")):
+        writer.step(8, dict)
+    writer.step(8, dict)
+    assert [beat.steps for beat in read_heartbeats(tmp_path)] == [2]
