@@ -149,7 +149,8 @@ def _result_without_reports(job: JobObservations, done: bool) -> JobResult:
     killed = _find_signal(job)
     by_launcher = job.forced and (killed is None or killed[0] in _LAUNCHER_SIGNALS)
     # An mpirun that is only slow still says what became of the rank that was lost first.
-    blamed = _blamed_rank(job.mpirun_output) if job.mpirun_code > 0 else None
+    explains = job.mpirun_code > 0 or _SIGNAL.search(job.mpirun_output)
+    blamed = _blamed_rank(job.mpirun_output) if explains else None
     if by_launcher and job.lost and blamed != job.lost[0]:
         return JobResult(
             1,

@@ -128,14 +128,15 @@ def test_signals_of_the_launcher_are_no_cause(number: int) -> None:
     assert crash.code == 139
 
 
-def test_a_slow_mpirun_still_explains_the_loss_of_a_rank() -> None:
+@pytest.mark.parametrize("code", [137, -signal.SIGKILL, -signal.SIGTERM])
+def test_a_slow_mpirun_still_explains_the_loss_of_a_rank(code: int) -> None:
     output = (
         "prterun noticed that process rank 1 with PID 7 on node n exited on\nsignal 9 (Killed)."
     )
-    result = result_of(2, {}, 137, mpirun_output=output, lost=(1, 0), forced=True)
+    result = result_of(2, {}, code, mpirun_output=output, lost=(1, 0), forced=True)
     assert result.code == 137
     assert result.message.startswith("rank 1 was ended by signal 9")
-    assert result_of(2, {}, 137, mpirun_output=output, lost=(0, 1), forced=True).code == 1
+    assert result_of(2, {}, code, mpirun_output=output, lost=(0, 1), forced=True).code == 1
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
