@@ -295,6 +295,7 @@ class HorovodCommunicator(BaseCommunicator):
                     "a rank has joined; over Horovod only all-reduce goes on after join(). Use "
                     "the communicator 'mpi', which also serves gathers"
                 ) from error
+            self._raise_if_mismatch(error)
             raise
 
     def _finish(self, handle: Any) -> None:
@@ -302,15 +303,18 @@ class HorovodCommunicator(BaseCommunicator):
         try:
             self._binding.finish(handle)
         except Exception as error:
-            text = str(error)
-            if "Mismatched" in text or "mismatched" in text:
-                raise MismatchError(f"ranks called different collectives: {text}") from error
-            if "has been shut down" in text:
-                raise MismatchError(
-                    f"another rank ended the program or called shutdown(), while rank {self.rank} "
-                    f"waits for it in {self.watchdog.describe_call()}. {REMEDY}"
-                ) from error
+            self._raise_if_mismatch(error)
             raise
+
+    def _raise_if_mismatch(self, error: Exception) -> None:
+        text = str(error)
+        if "Mismatched" in text or "mismatched" in text:
+            raise MismatchError(f"ranks called different collectives: {text}") from error
+        if "has been shut down" in text:
+            raise MismatchError(
+                f"another rank ended the program or called shutdown(), while rank {self.rank} "
+                f"waits for it in {self.watchdog.describe_call()}. {REMEDY}"
+            ) from error
 
     def join(self) -> int:
         """Serve the others' all-reduces with zeros until all ranks have joined."""

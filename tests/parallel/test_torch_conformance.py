@@ -3,9 +3,11 @@
 import os
 from collections.abc import Iterator
 
+import numpy as np
 import pytest
 
 from hpc_dl.comm import Communicator, PointToPoint, make
+from hpc_dl.errors import MismatchError
 from hpc_dl.testing.conformance import CommunicatorConformance
 
 if os.environ.get("HPC_DL_COMM") != "horovod":
@@ -29,3 +31,9 @@ class TestHorovod(CommunicatorConformance):
 
     def test_has_no_messages(self, comm: Communicator) -> None:
         assert not isinstance(comm, PointToPoint)
+
+    def test_gathers_of_different_things_are_a_mismatch(self, comm: Communicator) -> None:
+        if comm.size == 1:
+            pytest.skip("one rank agrees with itself")
+        with pytest.raises(MismatchError, match="different collectives"):
+            comm.allgather_into_array(np.zeros(3 + (comm.rank == 0)))
