@@ -7,6 +7,7 @@ with gloo in NCCL's place.
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -15,9 +16,10 @@ import torch
 import torch.distributed as dist
 
 from hpc_dl.arrays import convert, torch_view
-from hpc_dl.comm import Communicator, Op, torch_distributed
+from hpc_dl.comm import Communicator, Op, torch_distributed, torch_elastic
 from hpc_dl.comm.torch_distributed import SMALL_BYTES, Ranks, TorchCommunicator
 from hpc_dl.comm.torch_store import Job, meeting_address
+from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launcher_env import find_place
 from hpc_dl.testing.conformance import CommunicatorConformance, PointToPointConformance
 from hpc_dl.testing.conformance.suite import ALL, BOOL, COMPLEX, expected, inputs, values
@@ -142,3 +144,38 @@ def test_ranks_meet_at_the_address_of_the_launcher(
 ) -> None:
     monkeypatch.setenv("MASTER_ADDR", given)
     assert (meeting_address() == given) == is_taken
+
+
+@pytest.mark.parametrize("make_world", [torch_distributed.make_world, torch_elastic.make_world])
+@pytest.mark.parametrize(
+    ("backend", "error", "message"),
+    [
+        ("nccl", MissingComponentError, "without nccl; it has gloo, xccl. .*torch:backend=gloo"),
+        ("ncl", OptionError, "backend 'ncl'; valid: auto, gloo, nccl, xccl"),
+    ],
+)
+def test_a_backend_that_torch_does_not_have_is_refused_before_ranks_connect(
+    monkeypatch: pytest.MonkeyPatch,
+    make_world: Callable[[str], object],
+    backend: str,
+    error: type[Exception],
+    message: str,
+) -> None:
+    monkeypatch.setattr(dist, "is_backend_available", lambda name: name in ("gloo", "xccl"))
+    with pytest.raises(error, match=message):
+        make_world(backend)
+
+
+def test_a_missing_backend_of_a_gpu_is_named_at_its_first_tensor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """With ``backend=auto`` it is not known before which one is needed."""
+    monkeypatch.setattr(dist, "is_backend_available", lambda name: name == "gloo")
+    on_gpu = SimpleNamespace(device=torch.device("xpu"))
+
+    def check(comm: TorchCommunicator) -> None:
+        with pytest.raises(MissingComponentError, match=r"without xccl; it has gloo\. Install"):
+            comm._allreduce_device(on_gpu, Op.SUM, 1.0)
+
+    with ranks_of(2) as on_ranks:
+        on_ranks(check)
