@@ -10,6 +10,7 @@ import pytest
 from waiting import wait_until
 
 from hpc_dl.errors import MissingComponentError
+from hpc_dl.launch.mpirun import find_mpirun
 from hpc_dl.testing.hosts import Hosts
 
 #: Seconds for one launch, far more than it takes on a busy machine.
@@ -92,3 +93,26 @@ def lend_hosts(count: int, rate: str | None) -> Iterator[Hosts]:
             yield hosts
     except MissingComponentError as error:
         pytest.skip(str(error))
+
+
+def mpirun_with_left_files(folder: Path, taken: int) -> tuple[Path, Path]:
+    """Write an mpirun that finds files of its process id in TMPDIR, in its first ``taken`` starts.
+
+    Returns:
+        The program, and a file with a line for each of those starts.
+    """
+    real, starter = find_mpirun(), folder / "mpirun"
+    if "Open MPI) 5." not in real.version:
+        pytest.skip(f"these are not the files of {real.version}")
+    (folder / "starts").touch()
+    starter.write_text(
+        f"#!/bin/sh\ncd '{folder}'\nexport TMPDIR=$PWD\n"
+        f'if [ "$1" != --version ] && [ "$(wc -l <starts)" -lt {taken} ]; then\n'
+        "    echo $$ >>starts\n"
+        "    mkdir -m 700 ompi.$$\n"
+        '    touch "ompi.$$/pmix.$(uname -n | cut -d. -f1).tool.$$"\n'
+        "fi\n"
+        f"exec '{real.path}' \"$@\"\n"
+    )
+    starter.chmod(0o755)
+    return starter, folder / "starts"

@@ -6,10 +6,19 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from launches import TIMEOUT, WAIT_FOR_GO, Launch, Outcome, command, lend_hosts
+from launches import (
+    TIMEOUT,
+    WAIT_FOR_GO,
+    Launch,
+    Outcome,
+    command,
+    lend_hosts,
+    mpirun_with_left_files,
+)
 
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.hosts import count_ranks
+from hpc_dl.launch.job import START_ATTEMPTS
 from hpc_dl.testing.hosts import Hosts
 
 HELLO = """
@@ -84,6 +93,18 @@ def test_a_failure_on_another_host_is_shown(two: Hosts, write: Callable[[str], P
     assert done.code == 1
     assert "hpc-dl launch: rank 2 failed with exit code 1: ValueError: no such layer" in done.err
     assert "[2] Traceback" in done.err
+
+
+@pytest.mark.parametrize("taken", [1, pytest.param(100, marks=pytest.mark.slow)])
+def test_mpirun_is_started_again_if_files_of_its_process_id_are_left(
+    two: Hosts, write: Callable[[str], Path], tmp_path: Path, taken: int
+) -> None:
+    starter, starts = mpirun_with_left_files(tmp_path, taken)
+    done = on_hosts(two, write("print('trained')"), "--mpirun", starter)
+    trains = taken < START_ATTEMPTS
+    assert (done.code, done.out.count("trained")) == ((0, 3) if trains else (213, 0)), done.err
+    assert ("listener thread failed" in done.err) != trains
+    assert len(starts.read_text().split()) == min(taken, START_ATTEMPTS)
 
 
 def test_a_failed_job_is_restarted(launch: Launch, tmp_path: Path) -> None:

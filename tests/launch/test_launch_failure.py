@@ -19,10 +19,10 @@ from launches import (
     WAIT_FOR_MPIRUN,
     Launch,
     command,
+    mpirun_with_left_files,
 )
 
 from hpc_dl.launch import job
-from hpc_dl.launch.mpirun import find_mpirun
 
 
 def test_a_failed_job_is_ended_within_the_guaranteed_time(
@@ -322,24 +322,11 @@ def test_a_killed_mpirun_has_left_files_for_the_same_process_id(
     tmp_path: Path, launch: Launch, taken: int, code: int
 ) -> None:
     """Open MPI 5 names its files in TMPDIR by that id, and does not start if they exist."""
-    real, starter = find_mpirun(), tmp_path / "mpirun"
-    if "Open MPI) 5." not in real.version:
-        pytest.skip(f"these are not the files of {real.version}")
-    (tmp_path / "starts").touch()
-    starter.write_text(
-        f"#!/bin/sh\ncd '{tmp_path}'\nexport TMPDIR=$PWD\n"
-        f'if [ "$1" != --version ] && [ "$(wc -l <starts)" -lt {taken} ]; then\n'
-        "    echo $$ >>starts\n"
-        "    mkdir -m 700 ompi.$$\n"
-        '    touch "ompi.$$/pmix.$(uname -n | cut -d. -f1).tool.$$"\n'
-        "fi\n"
-        f"exec '{real.path}' \"$@\"\n"
-    )
-    starter.chmod(0o755)
+    starter, starts = mpirun_with_left_files(tmp_path, taken)
     done = launch("print('trained')", options=("--mpirun", starter))
     assert (done.code, done.out.count("trained")) == (code, 0 if code else 2), done.err
     assert ("listener thread failed" in done.err) == bool(code)
-    assert len((tmp_path / "starts").read_text().split()) == min(taken, job.START_ATTEMPTS)
+    assert len(starts.read_text().split()) == min(taken, job.START_ATTEMPTS)
 
 
 def test_a_world_of_another_size_is_an_error(tmp_path: Path, write: Callable[[str], Path]) -> None:

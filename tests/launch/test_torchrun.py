@@ -1,12 +1,16 @@
-"""Ranks that torchrun starts train together, without MPI."""
+"""Ranks that torchrun, `accelerate launch` or horovodrun start train together."""
 
 import os
+import re
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
+import pytest
 from launches import TIMEOUT
 
+from hpc_dl.comm.choice import installed_horovod
 from hpc_dl.framework_variables import NETWORK_VARIABLES
 from hpc_dl.launcher_env import LAUNCHER_VARIABLES
 
@@ -21,22 +25,51 @@ optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0))
 optimizer.step()
 print(f"rank {hvd.rank()} of {hvd.size()} has {weight.tolist()}\\n", end="", flush=True)
 """
+TRAINED = [f"rank {rank} of 2 has [-1.5, -1.5, -1.5]" for rank in range(2)]
 
 
-def test_ranks_of_torchrun_train_together(tmp_path: Path) -> None:
-    script = tmp_path / "train.py"
+def train(folder: Path, *launcher: str, **variables: str) -> "subprocess.CompletedProcess[str]":
+    """Start the script with ``python -m`` and these words, outside of any job."""
+    script = folder / "train.py"
     script.write_text(SCRIPT)
     kept = os.environ.keys() - LAUNCHER_VARIABLES - set(NETWORK_VARIABLES) - {"HPC_DL_COMM"}
     done = subprocess.run(
-        [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", script],
+        [sys.executable, "-m", *launcher, script],
+        stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
         timeout=TIMEOUT,
-        env={name: os.environ[name] for name in kept},
+        env={name: os.environ[name] for name in kept} | variables,
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert sorted(done.stdout.splitlines()) == [
-        f"rank {rank} of 2 has [-1.5, -1.5, -1.5]" for rank in range(2)
-    ]
+    return done
+
+
+def test_ranks_of_torchrun_train_together(tmp_path: Path) -> None:
+    done = train(tmp_path, "torch.distributed.run", "--nproc-per-node=2")
+    assert sorted(done.stdout.splitlines()) == TRAINED
     assert "communicator torch, 2 rank(s): started by torchrun" in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(find_spec("accelerate") is None, reason="accelerate is not installed")
+def test_ranks_of_accelerate_train_together(tmp_path: Path) -> None:
+    # Port 0 is any that is free; in HF_HOME it would find the user's own configuration.
+    options = ("--num_processes=2", "--multi_gpu", "--main_process_port=0")
+    done = train(tmp_path, "accelerate.commands.launch", *options, HF_HOME=str(tmp_path))
+    assert sorted(done.stdout.splitlines()) == TRAINED
+    assert "communicator torch, 2 rank(s): started by torchrun" in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(
+    "torch" not in getattr(installed_horovod(), "frameworks", ()),
+    reason="Horovod is not built for torch; run `hpc-dl horovod build`",
+)
+def test_ranks_of_horovodrun_train_together(tmp_path: Path) -> None:
+    """Without --gloo it calls mpirun with options that Open MPI 5 may refuse."""
+    options = ("-np", "2", "--gloo", "--disable-cache", "--start-timeout", str(int(TIMEOUT)))
+    done = train(tmp_path, "horovod.runner.launch", *options, sys.executable)
+    assert sorted(re.findall(r"rank \d of .*", done.stdout)) == TRAINED
+    assert "communicator horovod, 2 rank(s): started by horovodrun" in done.stderr
