@@ -3,6 +3,7 @@
 import os
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -178,3 +179,25 @@ def test_a_node_on_its_own_is_left_out_if_it_is_broken(
     (tmp_path / "excluded").touch()
     assert preflight._exit_code({"n1": ["problem"]}, [report_of("n1", broken=broken)]) == code
     assert (tmp_path / "excluded").read_text() == excluded
+
+
+@pytest.mark.parametrize(
+    ("pieces", "waited", "expected"),
+    [([0.01] * 16, 0.16, 0.16), ([0.4] * 16, 1.2, 6.4), ([2.0] + [0.01] * 15, 2.01, 2.15)],
+    ids=["fast", "slow", "a pause"],
+)
+def test_slow_links_are_timed_by_a_part_of_the_all_reduce(
+    monkeypatch: pytest.MonkeyPatch, pieces: list[float], waited: float, expected: float
+) -> None:
+    seconds, passed = iter([0.0, *pieces]), [0.0]
+
+    def allreduce(values, total) -> None:
+        total[:] = values
+        passed.append(next(seconds))
+
+    clock = mock.Mock(perf_counter=lambda: sum(passed))
+    monkeypatch.setattr("hpc_dl.launch.slurm.preflight.time", clock)
+    comm = mock.Mock(rank=0, size=2)
+    comm.Split.return_value.Allreduce = allreduce
+    assert time_links(comm, 1 << 16) == pytest.approx(expected)
+    assert sum(passed) == pytest.approx(waited)

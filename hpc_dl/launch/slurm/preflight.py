@@ -47,6 +47,8 @@ MAX_SLOWDOWN = 3.0
 Problems = Mapping[str, Sequence[str]]
 #: Float32 numbers of an all-reduce: 64 MB.
 COUNT = 1 << 24
+#: It is made in pieces, and after so many seconds the time of those that are left is estimated.
+PIECES, ENOUGH_SECONDS = 16, 0.5
 
 
 @dataclass(frozen=True)
@@ -283,17 +285,27 @@ def time_links(comm: Any, count: int = COUNT) -> float:
         count: float32 numbers to sum.
     """
     best = float("inf")
-    values = np.zeros(count, np.float32)
-    total = np.empty_like(values)
     for pairs in neighbour_pairs(comm.size):
         mine = next((i for i, pair in enumerate(pairs) if comm.rank in pair), None)
         # A node without a neighbour in this round gets a communicator of its own.
         pair = comm.Split(len(pairs) + comm.rank if mine is None else mine)
         comm.Barrier()
         if mine is not None:
-            pair.Allreduce(values[:1024], total[:1024])  # connect first
-            start = time.perf_counter()
-            pair.Allreduce(values, total)
-            best = min(best, time.perf_counter() - start)
+            best = min(best, _time_allreduce(pair, count))
         pair.Free()
     return best
+
+
+def _time_allreduce(pair: Any, count: int) -> float:
+    """Return the seconds that it takes, without waiting for all of it on a slow link."""
+    values = np.zeros(max(1, count // PIECES), np.float32)
+    total = np.zeros_like(values)
+    pair.Allreduce(values[:1024], total[:1024])  # connect first
+    taken: list[float] = []
+    while len(taken) < PIECES and not total[0]:
+        values[0] = sum(taken) > ENOUGH_SECONDS  # Both ranks stop if one has had enough.
+        start = time.perf_counter()
+        pair.Allreduce(values, total)
+        taken.append(time.perf_counter() - start)
+    # By the fastest piece: a pause of the node must not count many times.
+    return sum(taken) + (PIECES - len(taken)) * min(taken)
