@@ -215,6 +215,9 @@ class GradientSynchronizer:
 
     def _on_gradients(self) -> None:
         """Handle gradients during backward, and have those that follow handled at its end."""
+        if self._optimizer() is None:  # It was replaced, and the garbage collector has yet to come.
+            self._ready.reset()
+            return
         self._count_passes(in_hook=True)
         if not self._callback_queued:
             self._callback_queued = True

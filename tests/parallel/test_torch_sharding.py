@@ -1,6 +1,7 @@
 """Optimizers of which each rank has a part train as whole ones do, bit for bit."""
 
 import copy
+import gc
 import io
 import os
 import time
@@ -515,3 +516,17 @@ def test_gradients_go_with_their_optimizer_and_the_model_trains_on():
     with pytest.raises(UnsupportedError, match=r"optimizer .* deleted.* zero_grad"):
         net[0].weight.grad.norm()
     train(net, torch.optim.SGD(net.parameters(), 0.1))
+
+
+@pytest.mark.parametrize("shard", ["optimizer", "gradients"])
+def test_a_model_goes_on_with_another_optimizer(shard):
+    """Whenever the garbage collector comes, which differs from rank to rank."""
+    nets = [model(), model()]
+    gc.disable()
+    try:
+        for net, option in zip(nets, (None, shard), strict=True):
+            for make in ("sgd", "adamw"):
+                train(net, optimizer_of(net, make, shard=option), 2)
+    finally:
+        gc.enable()
+    assert_equal(*nets)
