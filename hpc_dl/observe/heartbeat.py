@@ -73,9 +73,10 @@ class HeartbeatWriter:
         """Write as this rank, of so many, from now on."""
         self._path, self._rank, self._size = self._folder / _file_name(rank), rank, size
         record_into(self._folder, size)
-        for path in self._folder.glob(_file_name("*")) if rank == 0 else ():
-            if _rank_of(path) >= size:
-                path.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):
+            for path in self._folder.glob(_file_name("*")) if rank == 0 else ():
+                if _rank_of(path) >= size:
+                    path.unlink(missing_ok=True)
 
     def step(self, images: int, details: Details, done: int | None = None) -> None:
         """Count a step, and write a heartbeat if it is time.
@@ -111,7 +112,8 @@ class HeartbeatWriter:
 
     def close(self) -> None:
         """Remove the file."""
-        self._path.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):
+            self._path.unlink()
 
 
 def read_heartbeats(folder: Path) -> list[Heartbeat]:

@@ -108,3 +108,7 @@ def test_a_file_system_that_fails_does_not_end_the_training(
         writer.step(8, dict)
     writer.step(8, dict)
     assert [beat.steps for beat in read_heartbeats(tmp_path)] == [2]
+    with mock.patch.object(Path, "unlink", side_effect=OSError(errno.EIO, "I/O error")) as unlink:
+        writer.close()
+        writer.follow_ranks(0, 1)
+    assert unlink.call_count == 2
