@@ -177,7 +177,7 @@ def memory(millions: int, shard: str | None) -> dict[str, int]:
     pieces = getattr(getattr(optimizer, "_sharded", None), "_gradients", {})
     return {
         "state": sum(x.nbytes for x in states if isinstance(x, torch.Tensor)),
-        "gradients": max(most, WIDTH**2 * 4 if reduction is None else 0)
+        "gradients": (most if reduction is not None else sum(p.grad.nbytes for p in parameters))
         + sum(x.nbytes for x in pieces.values()),
     }
 
