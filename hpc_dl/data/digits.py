@@ -4,7 +4,11 @@ Alpaydin and Kaynak, "Optical Recognition of Handwritten Digits", UCI Machine Le
 Repository, 1998: 1797 images of 8 x 8 pixels with values from 0 to 16.
 """
 
+import importlib.util
+from pathlib import Path
+
 import numpy as np
+from numpy.typing import NDArray
 
 from hpc_dl.data.images import ArrayImages, Split, normalised
 from hpc_dl.data.shard import permutation
@@ -13,6 +17,8 @@ from hpc_dl.errors import MissingComponentError
 #: Number of test images, and the seed that selects them: the same in every run.
 TEST_IMAGES = 360
 SPLIT_SEED = 0
+#: Where scikit-learn keeps them, which it does not promise.
+FILE = "datasets/data/digits.csv.gz"
 
 
 def digits() -> Split:
@@ -25,15 +31,8 @@ def digits() -> Split:
     Raises:
         MissingComponentError: scikit-learn is not installed.
     """
-    try:
-        from sklearn.datasets import load_digits
-    except ImportError as error:
-        raise MissingComponentError(
-            "the digits come with scikit-learn, which is not installed; "
-            "run `pip install 'hpc_dl[jobs]'`"
-        ) from error
-    found = load_digits()
-    pixels, labels = found.images, found.target.astype(np.int64)
+    table = _table()
+    pixels, labels = table[:, :-1].reshape(-1, 8, 8), table[:, -1].astype(np.int64)
     order = permutation(len(labels), SPLIT_SEED)
     test, train = order[:TEST_IMAGES], order[TEST_IMAGES:]
     mean, deviation = pixels[train].mean() / 16, pixels[train].std() / 16
@@ -42,3 +41,20 @@ def digits() -> Split:
         ArrayImages(images[train], labels[train], classes=10),
         ArrayImages(images[test], labels[test], classes=10),
     )
+
+
+def _table() -> NDArray[np.float64]:
+    """Return a row for each image: its pixels, then its label."""
+    package = importlib.util.find_spec("sklearn")
+    if package is None or package.origin is None:
+        raise MissingComponentError(
+            "the digits come with scikit-learn, which is not installed; "
+            "run `pip install 'hpc_dl[jobs]'`"
+        )
+    # Importing scikit-learn takes each rank nearly as long as importing torch.
+    path = Path(package.origin).parent / FILE
+    if path.is_file():
+        return np.loadtxt(path, delimiter=",")
+    from sklearn.datasets import load_digits
+
+    return np.column_stack(load_digits(return_X_y=True))

@@ -1,5 +1,6 @@
 """Image sets in memory, and their batches."""
 
+import sys
 import threading
 
 import numpy as np
@@ -37,6 +38,16 @@ def test_no_digit_is_in_both_parts() -> None:
     np.testing.assert_allclose(
         np.sort(restored.round(), axis=0), np.sort(original, axis=0), atol=1e-3
     )
+
+
+def test_the_digits_are_the_same_where_scikit_learn_has_moved_their_file(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    direct = digits().train
+    monkeypatch.setattr(sys.modules[digits.__module__], "FILE", "moved.csv")
+    loaded = digits().train
+    np.testing.assert_array_equal(direct.images, loaded.images)
+    np.testing.assert_array_equal(direct.labels, loaded.labels)
 
 
 def test_labels_of_the_split_have_all_classes() -> None:
