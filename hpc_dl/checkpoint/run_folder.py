@@ -32,6 +32,8 @@ class RunFolder:
         self.deadline: float | None = None
         """When the job will be ended, in seconds since 1970."""
         self._node_local, self._owner = node_local, ""
+        # This asks git. When the folder is opened again, all ranks would wait for that.
+        self._facts = facts()
 
     def open(self, comm: Communicator, redundant: bool = True) -> Destination:
         """Open it with all ranks of ``comm``, which all call this.
@@ -61,4 +63,4 @@ class RunFolder:
         store = Store(self.root, self.lock)
         redundancy = self._redundancy if redundant else None
         level = open_level(self._node_local, redundancy, store, ranks)
-        return Destination(store, ranks, facts(self.hosts), level)
+        return Destination(store, ranks, self._facts | {"hosts": self.hosts}, level)

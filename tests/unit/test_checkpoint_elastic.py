@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from waiting import wait_until
 
-from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, checkpointer, writer
+from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, checkpointer, manifest, writer
 from hpc_dl.checkpoint.elastic import ElasticRanks
 from hpc_dl.checkpoint.state_transfer import StateReceiver
 from hpc_dl.comm import Choice, Op
@@ -164,6 +164,27 @@ def test_ranks_are_lost_and_join_and_each_sample_is_used_once(tmp_path: Path) ->
     assert set(steps) == {2, 4}
     for number in steps:
         job.trainings[number].check(6, steps[number])
+
+
+def test_ranks_do_not_wait_for_git_when_another_joins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def main(training: Training) -> None:
+        def each(step: int) -> None:
+            if (training.number, step) == (0, 2):
+                training.start_another()
+
+        with Checkpointer(tmp_path, every_steps=5) as checkpoint:
+            training.train(checkpoint, 2, each)
+
+    def commit(_: str) -> str:
+        joining.append(state.current().comm.is_joining)
+        return "first"
+
+    joining: list[bool] = []
+    monkeypatch.setattr(manifest, "git_commit", commit)
+    Job(2, 3, main).wait()
+    assert joining == [False, False, True]
 
 
 def test_a_rank_joins_when_no_gradients_are_accumulated(tmp_path: Path) -> None:
