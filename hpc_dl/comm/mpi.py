@@ -18,7 +18,7 @@ from hpc_dl.comm.allreduce_by_shares import split_scale
 from hpc_dl.comm.cuda import CudaTensors, choose_cuda_mode
 from hpc_dl.comm.internode_allreduce import LinkSpeed
 from hpc_dl.comm.kernels import reduce_in_place, scale_in_place, share_bounds
-from hpc_dl.comm.mpi_messages import MpiMessages, MpiRingNeighbours
+from hpc_dl.comm.mpi_messages import MpiMessages, MpiRingNeighbours, wait_beside_training
 from hpc_dl.comm.node_collectives import SMALL_BYTES, STAGE_BYTES
 from hpc_dl.comm.node_memory import CACHE_LINE, NodeBarrier, SmallSums
 from hpc_dl.comm.protocol import Array, Op
@@ -184,7 +184,12 @@ class MpiCommunicator(QuickSums, MpiMessages, CudaTensors):
 
     def _allgather_into_array(self, row: Array) -> Array:
         table = np.empty((self.size, len(row)), row.dtype)
-        self._comm.Allgather([row, row.nbytes, MPI.BYTE], [table, row.nbytes, MPI.BYTE])
+        buffers = [row, row.nbytes, MPI.BYTE], [table, row.nbytes, MPI.BYTE]
+        # Ranks wait here for the slowest. Between nodes a sleep would delay each of many hops.
+        if self.local_size == self.size:
+            wait_beside_training(self._comm.Iallgather(*buffers))
+        else:
+            self._comm.Allgather(*buffers)
         return table
 
     def _barrier(self) -> None:

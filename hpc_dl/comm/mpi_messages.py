@@ -1,5 +1,6 @@
 """Messages over MPI."""
 
+import threading
 import time
 from collections.abc import Callable
 
@@ -11,6 +12,9 @@ from hpc_dl.comm.large_count import as_bytes
 from hpc_dl.comm.mailbox import message_too_long
 from hpc_dl.comm.protocol import ANY, Array, Status, Work
 from hpc_dl.errors import OptionError
+
+#: Seconds for which a thread beside the training polls without a pause, and its longest pause.
+_SPIN_SECONDS, _LONGEST_SLEEP = 5e-5, 2.5e-4
 
 
 class MpiMessages(BaseCommunicator):
@@ -98,6 +102,17 @@ def receive(comm: MPI.Comm, flat: Array, source: int, tag: int) -> Status:
     if too_long:
         raise message_too_long(flat.nbytes, status.source, status.tag)
     return status
+
+
+def wait_beside_training(request: MPI.Request) -> None:
+    """Wait for a request. MPI spins: on another thread it would take the core from the training."""
+    if threading.current_thread() is threading.main_thread():
+        request.Wait()
+        return
+    began = time.perf_counter()
+    while not request.Test():
+        if (waited := time.perf_counter() - began) > _SPIN_SECONDS:
+            time.sleep(min(waited / 8, _LONGEST_SLEEP))
 
 
 def wildcards(source: int, tag: int) -> tuple[int, int]:
