@@ -52,9 +52,9 @@ class MatrixOps:
 
     def multiply_m_q(self, m: Any, q: Any, out: Any) -> None:
         """Write M Q, with the columns of Q scaled to norm 1; ``out`` is of shape (height, rank)."""
-        columns = _unit(q).T.copy()
+        rows = _unit(q)
         for start in range(0, len(m), _ROWS):
-            np.matmul(m[start : start + _ROWS], columns, out=out[start : start + _ROWS])
+            out[start : start + _ROWS] = (rows @ m[start : start + _ROWS].T).T
 
     def multiply_p_m(self, p: Any, m: Any, out: Any) -> None:
         """Write Pᵀ M."""
@@ -165,10 +165,11 @@ orthonormalise = Kernel(_orthonormalise, _orthonormalise_reference)
 def _multiply(p: Any, q: Any, x: Any, out: Any, residual: Any, use_residual: bool) -> None:
     rank, height = p.shape
     width = q.shape[1]
+    # ``x`` may be ``out`` or ``residual``, and no loop over arrays that overlap is vectorised.
+    row, rest = np.empty(_COLUMNS, np.float32), np.empty(_COLUMNS, np.float32)
     for i in range(height):
         for start in range(0, width, _COLUMNS):
             stop = min(start + _COLUMNS, width)
-            row = out[i][start:stop]
             # Two directions at a time: fewer memory accesses, the same order of sums.
             a, qa = p[0][i], q[0][start:stop]
             if rank == 1:
@@ -189,19 +190,25 @@ def _multiply(p: Any, q: Any, x: Any, out: Any, residual: Any, use_residual: boo
             if use_residual:
                 given, error = x[i][start:stop], residual[i][start:stop]
                 for k in range(stop - start):
-                    error[k] = given[k] - row[k]
+                    rest[k] = given[k] - row[k]
+                for k in range(stop - start):
+                    error[k] = rest[k]
+            result = out[i][start:stop]
+            for k in range(stop - start):
+                result[k] = row[k]
 
 
 def _multiply_reference(
     p: Floats, q: Floats, x: Floats, out: Floats, residual: Floats, use_residual: bool
 ) -> None:
-    np.multiply(p[0][:, None], q[0], out=out)
+    product = p[0][:, None] * q[0]
     for column, row in zip(p[1:], q[1:], strict=True):
-        out += column[:, None] * row
+        product += column[:, None] * row
     if use_residual:
-        np.subtract(x, out, out=residual)
+        np.subtract(x, product, out=residual)
+    out[:] = product
 
 
 #: (p, q, x, out, residual, use_residual): ``out`` becomes the product of the transposed ``p`` and
-#: ``q``; if ``use_residual``, ``residual`` becomes ``x - out``.
+#: ``q``; if ``use_residual``, ``residual`` becomes ``x - out``. Either may be ``x``.
 multiply = Kernel(_multiply, _multiply_reference)

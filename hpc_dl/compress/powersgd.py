@@ -1,7 +1,7 @@
 """PowerSGD: low-rank approximation of gradients by power iteration.
 
 Vogels, Karimireddy, Jaggi: "PowerSGD: practical low-rank gradient compression", NeurIPS 2019.
-``PowerSgd.rounds_with`` is their algorithm 1; the matrix operations are in ``low_rank``.
+``PowerSgd.factorise`` is their algorithm 1; the matrix operations are in ``low_rank``.
 """
 
 import functools
@@ -15,6 +15,7 @@ import numpy as np
 from hpc_dl.compress import low_rank
 from hpc_dl.compress.base import AllReduced, Floats, Reduction, Round, Segment, State, Step, Unit
 from hpc_dl.compress.low_rank import MatrixOps
+from hpc_dl.compress.numerics import is_finite
 from hpc_dl.compress.random import generator, key_of
 from hpc_dl.errors import OptionError
 
@@ -72,33 +73,37 @@ class PowerSgd(AllReduced):
         self, ops: MatrixOps, x: Any, out: Any, residual: Any, state: State, unit: Unit, step: Step
     ) -> Generator[Round, None, None]:
         """Do the work of ``rounds`` with the operations of ``ops``; ``state`` is on the host."""
+        factors = yield from self.factorise(ops, x, state, unit, step)
+        factors.expand(ops, x, out, residual)
+
+    def factorise(
+        self, ops: MatrixOps, x: Any, state: State, unit: Unit, step: Step
+    ) -> Generator[Round, None, "Factors"]:
+        """Yield the rounds, and return the average in factors; ``x`` stays as it is."""
         layout = _layout(unit, self.rank)
         ms = [matrix.of(x) for matrix in layout.matrices]
         q_all = ops.from_host(self._initial_q(layout, state, step))
-        qs, ps = layout.qs(q_all), []
+        qs, ps, dense = layout.qs(q_all), [], ops.empty(0)
         for iteration in range(self.iterations):
             dense_size = 0 if iteration else layout.dense_size
             p_all = ops.empty(layout.p_size + dense_size)
-            p_part, dense_part = p_all[: layout.p_size], p_all[layout.p_size :]
+            p_part = p_all[: layout.p_size]
             if dense_size:
-                ops.join([x[start:stop] for start, stop in layout.dense], dense_part)
+                dense = p_all[layout.p_size :]
+                ops.join([x[start:stop] for start, stop in layout.dense], dense)
             for m, q, p in zip(ms, qs, layout.ps(p_part), strict=True):
                 ops.multiply_m_q(m, q, p)  # P = M Q
             if len(p_all):
                 yield Round(p_all, "average")
-            if dense_size:
-                layout.scatter_dense(dense_part, out, residual)
             ps = self._orthonormal(ops, layout, p_part)
             for m, q, p in zip(ms, qs, ps, strict=True):
                 ops.multiply_p_m(p, m, q)  # Qᵀ = Pᵀ M
             if len(q_all):
                 yield Round(q_all, "average")
-        for matrix, m, p, q in zip(layout.matrices, ms, ps, qs, strict=True):
-            error = None if residual is None else matrix.of(residual)
-            ops.multiply_p_q(p, q, m, matrix.of(out), error)  # P Qᵀ, and M - P Qᵀ
         if self.warm_start:
             for matrix, q in zip(layout.matrices, layout.qs(ops.to_host(q_all)), strict=True):
                 state[f"q.{matrix.segment.name}"] = q.copy()
+        return Factors(layout, ps, q_all, dense)
 
     def _orthonormal(self, ops: MatrixOps, layout: "_Layout", p_all: Any) -> list[Any]:
         """Return each P with orthonormal columns, transposed.
@@ -133,6 +138,27 @@ class PowerSgd(AllReduced):
     def _random_q(self, matrix: "_Matrix", *key: int | str) -> Floats:
         shape = self.rank, matrix.width
         return generator("powersgd", *key).standard_normal(shape, np.float32)
+
+
+class Factors(NamedTuple):
+    """The average over the ranks: P and Q of each matrix, and the other parameters."""
+
+    layout: "_Layout"
+    ps: list[Any]
+    q_all: Any
+    dense: Any
+
+    def is_finite(self) -> bool:
+        """Tell, on the host, whether the average surely is: no value of P is larger than 1."""
+        return is_finite(self.dense) and is_finite(self.q_all * np.float32(2 * self.layout.rank))
+
+    def expand(self, ops: MatrixOps, x: Any, out: Any, residual: Any) -> None:
+        """Write P Qᵀ to ``out``, and M - P Qᵀ to ``residual`` if that is given."""
+        layout = self.layout
+        layout.scatter_dense(self.dense, out, residual)
+        for matrix, p, q in zip(layout.matrices, self.ps, layout.qs(self.q_all), strict=True):
+            error = None if residual is None else matrix.of(residual)
+            ops.multiply_p_q(p, q, matrix.of(x), matrix.of(out), error)
 
 
 class _Matrix(NamedTuple):

@@ -43,24 +43,24 @@ class Float32Residual(Residual):
     """Stored as float32, without loss."""
 
     def __init__(self, size: int):
-        self._values = np.zeros(size, np.float32)
+        self.values = np.zeros(size, np.float32)
 
     def load(self) -> Floats:
         """Return a copy of the values."""
-        return self._values.copy()
+        return self.values.copy()
 
     def plus(self, x: Floats) -> Floats:
         """Return the sum with ``x``, in one pass over the memory."""
-        return self._values + x
+        return self.values + x
 
     def store(self, values: Floats) -> None:
         """Store the array itself."""
-        self._values = values
+        self.values = values
 
     @property
     def nbytes(self) -> int:
         """Four bytes for each value."""
-        return self._values.nbytes
+        return self.values.nbytes
 
 
 class BFloat16Residual(Residual):

@@ -10,6 +10,8 @@ from hpc_dl.comm import Communicator
 from hpc_dl.compress import AllReduced, Floats, Segment, State, Step, Unit, low_rank, make
 from hpc_dl.errors import OptionError
 from hpc_dl.reduce.exchange import make_exchange
+from hpc_dl.reduce.exchange.low_rank import LowRankExchange
+from hpc_dl.reduce.exchange.rounds import RoundsExchange
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.same import assert_same_bytes
 
@@ -264,3 +266,29 @@ def test_products_have_the_same_bytes(
     np.testing.assert_allclose(found[0][0], p.T @ q, atol=1e-4)
     if use_residual:
         np.testing.assert_array_equal(found[0][1], x - found[0][0])
+
+
+@pytest.mark.parametrize("spec", ["", ":rank=3,iterations=2", ":warmup=1"])
+def test_in_place_it_gives_the_same_bytes(spec: str) -> None:
+    """Also where a step does not count, and where only its result tells that it does."""
+    factors = [1, 1, np.nan, 1, 2.0**96, 1, 2.0**98, 2.0**101, 1]
+
+    def on_rank(comm: Communicator) -> list[bool]:
+        scheme, counted = make("powersgd" + spec), []
+        exchanges = [kind(comm, UNIT, scheme) for kind in (RoundsExchange, LowRankExchange)]
+        for number, factor in enumerate(factors):
+            gradient = _gradient(comm.rank, number) * np.float32(factor if comm.rank else 1)
+            buckets = gradient, gradient.copy()
+            for exchange, bucket in zip(exchanges, buckets, strict=True):
+                exchange.run(bucket, number, measure=True)
+            assert_same_bytes(*buckets)
+            copying, in_place = exchanges
+            np.testing.assert_equal(in_place.arrays(), copying.arrays())
+            counted.append(bool(np.isfinite(gradient).all()))
+            if counted[-1]:
+                np.testing.assert_equal(in_place.health, copying.health)
+        return counted
+
+    for counted in run_threads(2, on_rank):
+        assert counted[:6] == [True, True, False, True, True, True]
+        assert not counted[7]

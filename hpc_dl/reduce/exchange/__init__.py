@@ -5,8 +5,10 @@ from typing import Any
 
 from hpc_dl.comm import Communicator
 from hpc_dl.compress import AllReduced, Codec, Scheme, Unit
+from hpc_dl.compress.powersgd import PowerSgd
 from hpc_dl.reduce.exchange.base import Exchange, Health
 from hpc_dl.reduce.exchange.gather import GatherExchange
+from hpc_dl.reduce.exchange.low_rank import LowRankExchange
 from hpc_dl.reduce.exchange.rounds import RoundsExchange
 from hpc_dl.reduce.exchange.two_phase import TwoPhaseExchange
 
@@ -27,7 +29,10 @@ def make_exchange(
         exchange: Exchange = module.make_device_exchange(comm, unit, scheme, seed, device)
         return exchange
     kind: type[Exchange] = GatherExchange
-    if isinstance(scheme.compressor, AllReduced):
+    # Not a subclass, which may have rounds of its own.
+    if type(scheme.compressor) is PowerSgd and scheme.residual == "fp32":
+        kind = LowRankExchange
+    elif isinstance(scheme.compressor, AllReduced):
         kind = RoundsExchange
     elif isinstance(scheme.compressor, Codec):
         kind = TwoPhaseExchange

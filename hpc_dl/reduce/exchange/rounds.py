@@ -33,12 +33,17 @@ class RoundsExchange(Exchange):
         x = self._copy(bucket) if new.residual is None else new.residual
         if not finite:
             x[:] = np.nan  # This rank takes part in all rounds all the same.
+        sent = self._combine(self._rounds(x, bucket, new.residual, new.compressor, step))
+        return sent, self.memory.is_finite(bucket)
+
+    def _combine(self, rounds: Iterator[Round]) -> int:
+        """Combine the buffer of each round over the ranks; return the bytes sent."""
         sent = 0
         with np.errstate(all="ignore"):
-            for wanted in self._rounds(x, bucket, new.residual, new.compressor, step):
+            for wanted in rounds:
                 self.memory.allreduce(self.comm, wanted.buffer, Op(wanted.op))
                 sent += allreduce_bytes(wanted.buffer.nbytes, self.comm.size)
-        return sent, self.memory.is_finite(bucket)
+        return sent
 
     def _copy(self, bucket: Floats) -> Floats:
         """Return a copy in memory that is used again, as new memory costs more than the copy."""
