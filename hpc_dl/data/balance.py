@@ -76,13 +76,16 @@ class Balance:
             return ()
         return self.divide(samples, np.ones(size))
 
-    def divide(self, samples: int, speeds: NDArray[np.float64], fixed: float = 0.0) -> Shares:
+    def divide(
+        self, samples: int, speeds: NDArray[np.float64], fixed: float | NDArray[np.float64] = 0.0
+    ) -> Shares:
         """Return the shares with which the last rank is ready soonest.
 
         Args:
             samples: of a step, as ``check`` has accepted.
             speeds: of each rank, in samples per second.
-            fixed: beside its share, each rank needs as long in a step as for so many samples.
+            fixed: beside its share, each rank needs as long in a step as for so many samples;
+                one number for all, or one for each.
         """
         units, paces = samples // self.multiple_of, speeds / self.multiple_of
         least, most = self._least, self._most(samples)
@@ -91,7 +94,7 @@ class Balance:
         def ready_after(seconds: float) -> NDArray[np.int64]:
             return np.clip(np.floor(paces * seconds - more), least, most).astype(np.int64)
 
-        enough, short = 2 * (units + more) / float(paces.min()), 0.0
+        enough, short = 2 * float(np.max((units + more) / paces)), 0.0
         for _ in range(64):
             middle = (enough + short) / 2
             if ready_after(middle).sum() > units:

@@ -19,8 +19,10 @@ log = logging.getLogger("hpc_dl")
 
 #: Steps from a change of the shares to the next exchange of speeds; then twice as many each time.
 FIRST, MOST = 6, 96
-#: The part of a step that other shares must save: at two exchanges, or at one.
-GAIN, LARGE_GAIN = 0.05, 0.2
+#: The part of a step that shares must save, compared with equal ones.
+GAIN = 0.05
+#: What other shares must save beyond doubt, compared with the present: at two exchanges, or at one.
+SMALL_GAIN, LARGE_GAIN = 0.02, 0.2
 #: The part of a step that takes as long with any share is at most that of so many equal shares.
 #: So a rank that is much slower gets fewer samples, also if that part was overestimated.
 MOST_FIXED = 6
@@ -62,18 +64,20 @@ class Steps(NamedTuple):
         seconds = self.seconds / np.maximum(1 - doubt * self.error, 1e-9)
         return float((seconds * (np.array(shares) + fixed) / (self.samples + fixed)).max())
 
-    def fixed_part(self, before: "Steps") -> float:
+    def fixed_parts(self, before: "Steps") -> tuple[float, NDArray[np.float64]]:
         """Return what a step needs at least with any share, in samples.
 
-        Ranks tell that have more samples than before: the others may have been disturbed then.
+        Returns:
+            What the ranks tell that have more samples than before: the others may have been
+            disturbed then. And as much of that as the times of each rank confirm.
         """
-        grown = self.samples > before.samples
-        longer = (self.seconds / before.seconds * (1 + np.hypot(self.error, before.error)))[grown]
-        fixed = (self.samples[grown] - longer * before.samples[grown]) / np.maximum(
-            longer - 1, 1e-9
-        )
-        most = MOST_FIXED * self.samples.mean()
-        return float(np.clip(np.median(fixed), 0, most)) if grown.any() else 0.0
+        change = np.sign(self.samples - before.samples)
+        longer = self.seconds / before.seconds * (1 + change * np.hypot(self.error, before.error))
+        each = change * (self.samples - longer * before.samples)
+        each /= np.maximum(change * (longer - 1), 1e-9)
+        most, grown = MOST_FIXED * self.samples.mean(), change > 0
+        common = float(np.clip(np.median(each[grown]), 0, most)) if grown.any() else 0.0
+        return common, np.clip(each, 0, common)
 
 
 class SharesBySpeed:
@@ -105,6 +109,8 @@ class SharesBySpeed:
         """Those before a change of the shares, until the next exchange."""
         self._fixed = 0.0
         """What a step needs with any share, such as for the optimizer, in samples."""
+        self._confirmed = np.zeros(division.size)
+        """The part of that which each rank has been seen to need."""
 
     def at(self, position: Position) -> Shares:
         """Return the shares of the step that begins there."""
@@ -171,7 +177,8 @@ class SharesBySpeed:
         present = np.array(self._sizes(self._shares), np.float64)
         steps = Steps(present, present / speeds, errors / speeds)
         if self._former is not None:
-            self._fixed, self._former = steps.fixed_part(self._former), None
+            self._fixed, self._confirmed = steps.fixed_parts(self._former)
+            self._former = None
         shares = self._choose(steps)
         if self._sizes(shares) == self._sizes(self._shares):
             return
@@ -191,11 +198,12 @@ class SharesBySpeed:
             return equal
         present = self._sizes(self._shares)
         gain = 1 - steps.longest(best, fixed, 1) / steps.longest(present, fixed, -1)
-        gained, self._gained = self._gained, gain > GAIN
+        gained, self._gained = self._gained, gain > SMALL_GAIN
         if gain < LARGE_GAIN and not (gained and self._gained):
             return self._shares
-        # Shares in proportion to the speeds never go too far, whatever the fixed part is.
-        return balance.divide(samples, steps.samples / steps.seconds)
+        # With a fixed part that is too large the shares would go too far.
+        confirmed = self._confirmed
+        return balance.divide(samples, (steps.samples + confirmed) / steps.seconds, confirmed)
 
     def _sizes(self, shares: Shares) -> list[int]:
         """Return the samples of each rank in a full step."""

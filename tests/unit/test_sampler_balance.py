@@ -186,6 +186,14 @@ def test_a_slow_rank_keeps_fewer_samples_where_steps_have_a_fixed_part(
     assert all(96 <= first <= 108 for first, _ in lengths(trained)[60:])
 
 
+def test_two_changes_reach_the_best_shares_where_all_of_a_rank_is_slow(
+    clock: threading.local,
+) -> None:
+    """Then also its fixed part is, and shares in proportion to the speeds approach them slowly."""
+    trained = train(clock, [4, 1], 128 * 40, more=lambda r, _: 32 / (4, 1)[r], batch_size=64)
+    assert set(lengths(trained)[2 * speed.FIRST + 4 :]) == {(122, 6)}
+
+
 def test_a_run_that_was_stopped_goes_on_with_other_ranks(clock: threading.local) -> None:
     before = train(clock, [4, 1], steps=30)
     assert lengths(before)[-1] == (26, 6)
