@@ -15,7 +15,7 @@ from waiting import wait_until
 
 from hpc_dl.data import PackedDataset, PackedLoader, ShardedSampler, image_folder, packed_images
 from hpc_dl.data.image_decoding import decode_image_bytes, decode_image_file
-from hpc_dl.data.packed import dataset, reader
+from hpc_dl.data.packed import dataset, index, reader
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.nodes import nodes_of_ranks
 from hpc_dl.data.packed.tar import Sample
@@ -127,6 +127,15 @@ def test_samples_are_found_by_number_also_after_pickling_and_with_few_open_files
         data[-51]
 
 
+def test_samples_of_all_sizes_are_read_as_written(tmp_path: Path) -> None:
+    sizes = [0, 1, 511, 512, *range(index.LARGE_SAMPLE - 2048, index.LARGE_SAMPLE + 2048, 511)]
+    content = np.random.default_rng(0).bytes
+    samples = [Sample(f"a/é/{n}", {"bin": content(n), "b.bin": content(n % 7)}) for n in sizes]
+    columns = [Column("one", "bytes", ("bin",)), Column("other", "bytes", ("b.bin",))]
+    write_packed(tmp_path, columns, {"train": samples})
+    assert PackedDataset(tmp_path).reader.read(np.arange(len(sizes))) == samples
+
+
 def test_unknown_names_are_errors_that_list_the_known_ones(tmp_path: Path) -> None:
     with pytest.raises(OptionError, match="unknown split 'val'; valid: train"):
         PackedDataset(numbered(tmp_path, 1), "val")
@@ -135,7 +144,11 @@ def test_unknown_names_are_errors_that_list_the_known_ones(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("fault", ["missing", "short", "index", "header", "name", "image", "zeros"])
-def test_a_damaged_shard_is_named(tmp_path: Path, fault: str) -> None:
+@pytest.mark.parametrize("large", [0, index.LARGE_SAMPLE])
+def test_a_damaged_shard_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, large: int
+) -> None:
+    monkeypatch.setattr(index, "LARGE_SAMPLE", large)
     shard = numbered(tmp_path) / "train-000002.tar"
     {
         "missing": shard.unlink,

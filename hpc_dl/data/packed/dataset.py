@@ -120,26 +120,30 @@ class PackedDataset:
     def _columns(self, indices: ArrayLike, pixels: Callable[[Any], Any]) -> dict[str, list[Any]]:
         """Return the values of each column; ``pixels`` makes an array of an image."""
         numbers = np.asarray(indices, np.int64)
-        stored, columns = self.reader.read(numbers), {}
-        for name in self.columns:
-            if name in self._images:
-                pairs = zip(numbers.tolist(), stored, strict=True)
-                images = (self._value(name, *pair) for pair in pairs)
-                columns[name] = [None if image is None else pixels(image) for image in images]
-            else:
-                columns[name] = self._values(name, numbers, stored)
-        return columns
+        stored = self.reader.read(numbers)
+        return {
+            name: self._values(name, numbers, stored, pixels if name in self._images else None)
+            for name in self.columns
+        }
 
-    def _values(self, name: str, numbers: Indices, stored: Sequence[Sample]) -> list[Any]:
-        """Return the values of one column."""
+    def _values(
+        self,
+        name: str,
+        numbers: Indices,
+        stored: Sequence[Sample],
+        convert: Callable[[Any], Any] | None,
+    ) -> list[Any]:
+        """Return the values of one column; each is converted before the next is decoded."""
         if name != KEY:
             column = self._known[name]
             try:  # Most columns have one suffix, and a value in each sample.
-                suffix, decode = column.suffixes[0], self._decoder(column)
-                return [decode(sample.members[suffix]) for sample in stored]
+                suffix = column.suffixes[0]
+                decoded = map(self._decoder(column), [sample.members[suffix] for sample in stored])
+                return list(decoded if convert is None else map(convert, decoded))
             except (LookupError, ValueError):
                 pass
-        return [self._value(name, *pair) for pair in zip(numbers.tolist(), stored, strict=True)]
+        values = (self._value(name, *pair) for pair in zip(numbers.tolist(), stored, strict=True))
+        return [value if value is None or convert is None else convert(value) for value in values]
 
     def _value(self, name: str, number: int, stored: Sample) -> Any:
         if name == KEY:

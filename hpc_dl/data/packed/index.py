@@ -1,4 +1,4 @@
-"""Read any sample of a shard with one system call.
+"""Read any sample of a shard by its number.
 
 The index of a shard is a ``.npy`` file of little-endian uint64: the offset of each sample's first
 header, then the offset at which the last sample ends.
@@ -16,10 +16,12 @@ import xxhash
 from numpy.typing import NDArray
 
 from hpc_dl.data.packed.manifest import Shard
-from hpc_dl.data.packed.tar import Sample, decode_sample
+from hpc_dl.data.packed.tar import Sample, decode_sample, read_sample
 from hpc_dl.errors import DataError
 
 Offsets = NDArray[np.uint64]
+#: Bytes of a sample from which a copy of its members takes longer than system calls for each.
+LARGE_SAMPLE = 32 << 10
 _REPAIR = "run `hpc-dl data verify` on the data set, and copy or pack it again"
 
 
@@ -84,7 +86,15 @@ class ShardFile:
         Raises:
             DataError: it cannot be read, or its headers are damaged.
         """
-        return self._decode(number, self.read_bytes(number, number + 1), 0, None)
+        if number < 0:
+            raise IndexError(f"sample {number} of {self.path}")
+        first, last = self.offsets.item(number), self.offsets.item(number + 1)
+        try:
+            if last - first < LARGE_SAMPLE:
+                return decode_sample(self._read(first, last))
+            return read_sample(self._read, first, last)
+        except ValueError as error:
+            raise self._damaged(number) from error
 
     def read_range(self, begin: int, end: int) -> list[Sample]:
         """Return the samples from ``begin`` to before ``end``, which are read at once."""
@@ -96,7 +106,9 @@ class ShardFile:
         """Return the part of the tar file with the samples from ``begin`` to before ``end``."""
         if not 0 <= begin <= end < len(self.offsets):
             raise IndexError(f"samples {begin} to {end - 1} of {self.path}, which has {len(self)}")
-        first, last = self.offsets.item(begin), self.offsets.item(end)
+        return self._read(self.offsets.item(begin), self.offsets.item(end))
+
+    def _read(self, first: int, last: int) -> bytes:
         try:
             data = os.pread(self.descriptor, last - first, first)
             while len(data) < last - first:  # one call reads 2 GB at most
@@ -108,11 +120,14 @@ class ShardFile:
             raise DataError(f"{self.path}: cannot be read ({error.strerror})") from error
         return data
 
-    def _decode(self, number: int, data: bytes, begin: int, end: int | None) -> Sample:
+    def _decode(self, number: int, data: bytes, begin: int, end: int) -> Sample:
         try:
             return decode_sample(data, begin, end)
         except ValueError as error:
-            raise DataError(f"{self.path}: sample {number} is damaged; {_REPAIR}") from error
+            raise self._damaged(number) from error
+
+    def _damaged(self, number: int) -> DataError:
+        return DataError(f"{self.path}: sample {number} is damaged; {_REPAIR}")
 
     def close(self) -> None:
         """Close the file; a second call does nothing."""

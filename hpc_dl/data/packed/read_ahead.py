@@ -5,8 +5,6 @@ from collections import deque
 from collections.abc import Iterator
 from queue import SimpleQueue
 
-import numpy as np
-
 from hpc_dl.data.images import Indices
 from hpc_dl.data.packed.reader import SplitReader
 
@@ -20,7 +18,7 @@ def read_ahead(reader: SplitReader, block: int, batches: Iterator[Indices]) -> I
     This runs in the process of the sampler, which alone knows the order. The workers of a loader
     then find their samples in the page cache, so that the disk sees no small reads.
     """
-    loaded = np.zeros(len(reader) // block + len(reader.starts), bool)
+    loaded = bytearray(len(reader) // block + len(reader.starts))
     waiting, due, ended = deque[Indices](), SimpleQueue[int](), threading.Event()
 
     def load() -> None:
@@ -33,12 +31,10 @@ def read_ahead(reader: SplitReader, block: int, batches: Iterator[Indices]) -> I
         for batch in batches:
             # A block also ends where its shard does: the next shard may be another node's.
             blocks = batch // block + reader.starts.searchsorted(batch, "right")
-            new = ~loaded[blocks]
-            for sample in dict(
-                zip(blocks[new].tolist(), batch[new].tolist(), strict=True)
-            ).values():
-                due.put(sample)
-            loaded[blocks] = True
+            for block_number, sample in zip(blocks.tolist(), batch.tolist(), strict=True):
+                if not loaded[block_number]:
+                    loaded[block_number] = True
+                    due.put(sample)
             waiting.append(batch)
             if len(waiting) > BATCHES:
                 yield waiting.popleft()

@@ -5,8 +5,9 @@ sample does. They hold no time and no owner, so equal samples give equal bytes.
 """
 
 import re
+import struct
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from hpc_dl.errors import DataError
@@ -21,6 +22,8 @@ _STEM, LONGEST_SUFFIX = 59, 40
 _LARGEST = 8**11 - 1
 _MODE_AND_OWNER = b"0000644\0" + b"0000000\0" * 2
 _TYPE_TO_PREFIX = (b"0" + bytes(100) + b"ustar\x0000").ljust(345 - 156, b"\0")
+_NAME_AND_SIZE = struct.Struct(f"{_NAME}s24x11s").unpack_from
+_MISPLACED = "its members do not end where the index says"
 #: Parts of a path that lead out of a folder, or that WebDataset takes for metadata.
 _SPECIAL = re.compile(r"\.*|__.*__")
 
@@ -89,16 +92,47 @@ def decode_sample(data: bytes, begin: int = 0, end: int | None = None) -> Sample
     """
     end = len(data) if end is None else end
     members, stem, at = {}, b"", begin
-    while at < end:
-        stem, _, suffix = data[at : at + _NAME].rstrip(b"\0").partition(b".")
-        size = int(data[at + 124 : at + 135], 8)
-        if size < 0:
-            raise ValueError("a member has a negative size")
+    while at + BLOCK <= end:
+        stem, suffix, size = _parse_header(data, at)
         at += BLOCK
-        members[suffix.decode()] = data[at : at + size]
+        members[suffix] = data[at : at + size]
         at += size + -size % BLOCK
     if at != end or not members:
-        raise ValueError("its members do not end where the index says")
-    if data[begin + 345]:
-        stem = data[begin + 345 : begin + 345 + _PREFIX].rstrip(b"\0") + b"/" + stem
-    return Sample(stem.decode(), members)
+        raise ValueError(_MISPLACED)
+    return Sample(_key(data, begin, stem), members)
+
+
+def read_sample(read: Callable[[int, int], bytes], begin: int, end: int) -> Sample:
+    """Return a sample of a file, whose members are read one by one: they need no copy then.
+
+    Args:
+        read: returns the bytes from one offset to another.
+
+    Raises:
+        ValueError: those from ``begin`` to ``end`` are no sample.
+    """
+    members, stem, header, at = {}, b"", b"", begin
+    while at + BLOCK <= end:
+        header = read(at, at + BLOCK)
+        stem, suffix, size = _parse_header(header, 0)
+        at += BLOCK
+        members[suffix] = read(at, min(at + size, end))
+        at += size + -size % BLOCK
+    if at != end or not members:
+        raise ValueError(_MISPLACED)
+    return Sample(_key(header, 0, stem), members)
+
+
+def _parse_header(data: bytes, at: int) -> tuple[bytes, str, int]:
+    """Return the name of a member before and after its first dot, and its size."""
+    name, digits = _NAME_AND_SIZE(data, at)
+    stem, _, suffix = name.partition(b"\0")[0].partition(b".")
+    if (size := int(digits, 8)) < 0:
+        raise ValueError("a member has a negative size")
+    return stem, suffix.decode(), size
+
+
+def _key(data: bytes, at: int, stem: bytes) -> str:
+    if data[at + 345]:
+        stem = data[at + 345 : at + 345 + _PREFIX].partition(b"\0")[0] + b"/" + stem
+    return stem.decode()
