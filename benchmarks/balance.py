@@ -1,6 +1,6 @@
 """Time to the same loss with shares by speed, against equal batches, where a rank is slow.
 
-    python benchmarks/balance.py [--case work]
+    python benchmarks/balance.py [--case work] [--batch 64] [--plain-malloc]
 
 Real ranks train a small network on handwritten digits, on the same samples in each step:
 
@@ -11,8 +11,9 @@ Real ranks train a small network on handwritten digits, on the same samples in e
 Then they do so with equal ranks, where shares by speed must cost nothing.
 
 By arithmetic shares by speed end 2.5 and 3.25 times sooner: of two ranks the fast one then has 4/5
-of the samples, of four ranks each fast one 4/13. Runs take turns. The clock stands still while the
-loss is computed. The command fails if a target is missed.
+of the samples, of four ranks each fast one 4/13. The two runs take turns after each epoch, as a
+machine's speed drifts. The clock stands still while the loss is computed. The command fails if a
+target is missed.
 """
 
 import argparse
@@ -21,7 +22,8 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -37,8 +39,8 @@ from hpc_dl.models.digits_torch import digits_cnn
 
 SLOWNESS = 4
 HOW = {"equal batches": None, "balance": "speed"}
-#: The loss on the test images that ends a run, and steps between two looks at it.
-GOAL, EVERY = 0.15, 10
+#: The loss on the test images that ends a run.
+GOAL = 0.15
 
 
 class Case(NamedTuple):
@@ -47,8 +49,6 @@ class Case(NamedTuple):
     ranks: int
     batch: int
     """Samples of a step on each rank, if all have equally many."""
-    rounds: int
-    """Runs with equal ranks, where the best ones may differ by little."""
     rate: float
     """The learning rate: with these a run takes about 200 steps."""
     sleep: float
@@ -59,11 +59,14 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "work": Case(2, 64, 4, 0.04, 0.0, 2.5, 2.2),
-    "sleep": Case(4, 64, 1, 0.15, 7.5e-4, 3.25, 2.8),
+    "work": Case(2, 128, 0.04, 0.0, 2.5, 2.2),
+    "sleep": Case(4, 64, 0.15, 7.5e-4, 3.25, 2.8),
 }
 #: Where all ranks are equal: as soon, but for what two runs differ by.
 EQUAL_TARGET = 0.97
+#: Else glibc returns the activations of a large batch to the system after each step, and the page
+#: faults of the next one make it take longer than its samples do. For both runs.
+KEEP_MEMORY = {"MALLOC_TRIM_THRESHOLD_": str(1 << 30), "MALLOC_MMAP_THRESHOLD_": str(32 << 20)}
 
 
 def slow_down(
@@ -83,8 +86,8 @@ def slow_down(
     return repeat
 
 
-def train(case: Case, slowness: int, balance: str | None, data: Any) -> dict[str, Any]:
-    """Train until the loss is low enough; return the seconds and steps."""
+def train(case: Case, slowness: int, balance: str | None, data: Any) -> Iterator[float]:
+    """Train until the loss is low enough; yield the seconds of each epoch."""
     torch.manual_seed(1)
     net: torch.nn.Module = digits_cnn()
     if case.sleep:  # that takes next to no time
@@ -99,24 +102,19 @@ def train(case: Case, slowness: int, balance: str | None, data: Any) -> dict[str
     sampler = ShardedSampler(
         len(data.train), hvd.rank(), hvd.size(), case.batch, remainder="drop", balance=balance
     )
-    hvd.barrier()
-    begin, steps, loss = time.perf_counter(), 0, math.inf
+    loss = math.inf
     while loss > GOAL:
+        hvd.barrier()
+        begin = time.perf_counter()
         for batch in sampler.count(sampler.batches):
             x, y = map(torch.from_numpy, data.train.batch(np.array(batch)))
             optimizer.zero_grad()
             more(x, y)
             (cross_entropy(net(x), y) * sampler.weight).backward()
             optimizer.step()
-            steps += 1
-            if steps % EVERY == 0:
-                before = time.perf_counter()
-                with torch.no_grad():
-                    loss = float(hvd.broadcast(cross_entropy(net(test_x), test_y), 0))
-                begin += time.perf_counter() - before
-                if loss <= GOAL:
-                    break
-    return {"seconds": time.perf_counter() - begin, "steps": steps}
+        yield time.perf_counter() - begin
+        with torch.no_grad():
+            loss = float(hvd.broadcast(cross_entropy(net(test_x), test_y), 0))
 
 
 def rank_main(options: argparse.Namespace) -> None:
@@ -124,14 +122,14 @@ def rank_main(options: argparse.Namespace) -> None:
     torch.set_num_threads(1)
     hvd.init("mpi")
     case, cores = CASES[options.case], sorted(os.sched_getaffinity(0))
+    case = case._replace(batch=options.batch or case.batch)
     if not case.sleep and len(cores) >= hvd.size():
         os.sched_setaffinity(0, {cores[hvd.rank()]})
-    data, found = digits(), dict[str, dict[str, list[dict[str, Any]]]]()
+    data, found = digits(), dict[str, dict[str, list[float]]]()
+    next(train(case, SLOWNESS, None, data))  # The first steps of a process load libraries.
     for name, slowness in (("one slow", SLOWNESS), ("equal", 1)):
-        runs = found[name] = {how: [] for how in HOW}
-        for _ in range(case.rounds if slowness == 1 else 1):
-            for how, balance in HOW.items():
-                runs[how].append(train(case, slowness, balance, data))
+        turns = [*zip_longest(*(train(case, slowness, how, data) for how in HOW.values()))]
+        found[name] = {how: [t[i] for t in turns if t[i] is not None] for i, how in enumerate(HOW)}
     if hvd.rank() == 0:
         Path(options.out).write_text(json.dumps(found))
 
@@ -140,23 +138,26 @@ def main() -> None:
     """Launch the jobs, print what they measured, and compare it with the targets."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--case", choices=list(CASES), help="only this one")
+    parser.add_argument("--batch", type=int, default=0, help="of each rank, instead of the case's")
+    parser.add_argument("--plain-malloc", action="store_true", help="with glibc's defaults")
     parser.add_argument("--out", help="(used between the processes of a run)")
     options = parser.parse_args()
     if options.out:
         rank_main(options)
         return
+    if not options.plain_malloc:
+        os.environ.update(KEEP_MEMORY)
     rows, missed = [], []
     for name, case in CASES.items():
         if options.case not in (None, name):
             continue
-        found = run_ranks(__file__, {"case": name}, case.ranks)
+        found = run_ranks(__file__, {"case": name, "batch": options.batch}, case.ranks)
         limits = {"one slow": (case.target, case.most), "equal": (EQUAL_TARGET, 1.0)}
         for ranks, (target, most) in limits.items():
             runs = found[ranks]
-            best = [min(run["seconds"] for run in runs[how]) for how in HOW]
-            steps = [runs[how][0]["steps"] for how in HOW]
-            cells = [f"{s:.1f} ({n} steps)" for s, n in zip(best, steps, strict=True)]
-            sooner, label = best[0] / best[1], f"{case.ranks} ranks, {name}, {ranks}"
+            seconds = [sum(runs[how]) for how in HOW]
+            cells = [f"{sum(runs[how]):.1f} ({len(runs[how])} epochs)" for how in HOW]
+            sooner, label = seconds[0] / seconds[1], f"{case.ranks} ranks, {name}, {ranks}"
             rows.append([label, *cells, f"{sooner:.2f}", f"{target:.2f}", f"{most:.2f}"])
             if sooner < target:
                 missed.append(label)

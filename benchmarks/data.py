@@ -4,13 +4,13 @@
 
 With 1 and 2 workers on as many cores; small pictures and those of ImageNet's size, cut from the
 photos of scikit-learn. Not decoded, reading is the limit: from the page cache, or an epoch from the
-disk. Then the time and memory that opening a million samples takes.
+disk. Then what reading adds to decoding, and the time and memory that opening a million samples
+takes.
 """
 
 import gc
 import io
 import os
-import statistics
 import tempfile
 import time
 import tracemalloc
@@ -54,6 +54,8 @@ COLUMNS = {
 }
 #: Different pictures in a set.
 DISTINCT = 100
+#: Batches of each way, where these take turns.
+TURNS = 100
 Clock = Callable[[], float]
 
 
@@ -120,19 +122,22 @@ def measure(name: str, pictures: Pictures, column: str, seconds: float, clock: C
 
 
 def compare(sets: list[Pictures], rounds: int, seconds: float, clock: Clock) -> list[Results]:
-    """Return a table for each set: medians of some rounds, in which the readers take turns."""
+    """Return a table for each set: the best of some rounds, in which the readers take turns.
+
+    What disturbs a round only makes it slower.
+    """
     rates: dict[tuple[str, str, str], list[float]] = {}
     for names in ([name for name in READERS if name != RECORDS], [RECORDS]):
         for pictures in sets:
             (readers.write_records if RECORDS in names else readers.write_formats)(pictures)
             os.sync()
             gc.freeze()  # else each collection looks at all that the frameworks have imported
-            for column, (decode, _, from_disk) in COLUMNS.items():
-                for name in names * (1 if from_disk else rounds):
+            for column, (decode, _, _) in COLUMNS.items():
+                for name in names * rounds:
                     if decode or name != ALONE:
                         found = measure(name, pictures, column, seconds, clock)
                         rates.setdefault((pictures.name, name, column), []).append(found)
-    cells = {key: f"{statistics.median(found):,.0f}" for key, found in rates.items()}
+    cells = {key: f"{max(found):,.0f}" for key, found in rates.items()}
     return [
         Results(
             f"Pictures per second, by workers: {pictures.name}, "
@@ -142,6 +147,24 @@ def compare(sets: list[Pictures], rounds: int, seconds: float, clock: Clock) -> 
         )
         for pictures in sets
     ]
+
+
+def beside_decoding(sets: list[Pictures], clock: Clock) -> Results:
+    """Return what reading adds to decoding. Batches take turns: it is less than a drift."""
+    rows = []
+    for pictures in sets:
+        ways, generator = list(readers.batch_decoders(pictures)), np.random.default_rng(0)
+        seconds = np.empty((TURNS, len(ways)))
+        for turn in range(-1, TURNS):
+            for way in generator.permutation(len(ways)):
+                batch = generator.integers(0, len(pictures.files), pictures.batch_size).tolist()
+                began = clock()
+                ways[way](batch)
+                seconds[turn, way] = clock() - began
+        more = np.median(seconds[:, 1:] / seconds[:, :1], axis=0) - 1
+        rows.append([pictures.name, *(f"{part:.1%}" for part in more)])
+    columns = ("pictures", "a bare pread of each", "PackedDataset")
+    return Results("Time beyond decoding alone", columns, rows)
 
 
 def opening(folder: Path, count: int, clock: Clock) -> Results:
@@ -198,7 +221,7 @@ def main(
     processor: bool,
     as_markdown: bool,
 ) -> None:
-    """Print three tables; needs 3 GB on the disk."""
+    """Print four tables; needs 3 GB on the disk."""
     os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
     readers.install_peers(peers.absolute())
     clock = processor_time if processor else time.perf_counter
@@ -209,7 +232,8 @@ def main(
             Pictures("100 x 100", root / "small", jpegs(round(30e3 * scale), (100, 100), 90), 256),
             Pictures("500 x 375", root / "large", jpegs(round(3e3 * scale), (500, 375), 98), 16),
         ]
-        for table in (*compare(sets, rounds, seconds, clock), opened):
+        compared = compare(sets, rounds, seconds, clock)
+        for table in (*compared, beside_decoding(sets, clock), opened):
             print(markdown(table)) if as_markdown else show(table)
 
 

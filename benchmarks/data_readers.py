@@ -11,7 +11,8 @@ import os
 import subprocess
 import sys
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import accumulate
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -165,6 +166,26 @@ def decoding_alone(case: Case) -> Iterable[int]:
     """Decode pictures that are in memory, with the decoder of ``PackedDataset``."""
     files = case.pictures.files
     return _loader(_ByNumber(len(files), lambda i: np.array(decode_image_bytes(files[i]))), case)
+
+
+def batch_decoders(pictures: Pictures) -> Iterator[Callable[[list[int]], object]]:
+    """Yield what decodes pictures: from memory, after the least reading, and from a packed set."""
+    files, path = pictures.files, pictures.folder / "joined"
+    path.write_bytes(b"".join(files))
+    starts, data = [0, *accumulate(map(len, files))], PackedDataset(pictures.folder / "packed")
+    data.reader.read(np.arange(len(data)))  # into the page cache
+
+    def decode(contents: Iterable[bytes]) -> list[Any]:
+        return [np.array(decode_image_bytes(content)) for content in contents]
+
+    def read(batch: list[int]) -> list[bytes]:
+        with path.open("rb", buffering=0) as file:
+            descriptor = file.fileno()
+            return [os.pread(descriptor, len(files[i]), starts[i]) for i in batch]
+
+    yield lambda batch: decode(files[i] for i in batch)
+    yield lambda batch: decode(read(batch))
+    yield data.__getitems__
 
 
 def folders(case: Case) -> Iterable[int]:

@@ -4,12 +4,12 @@
                              [--markdown FILE]
 
 The model is a chain of linear layers with a small batch, so that most of a step is the reduction of
-the gradients. In ``DDP, no reduction`` a hook leaves it out: what a step takes beyond that is the
-reduction, as far as it was not hidden behind the computation. The second table is the all-reduce by
-itself.
+the gradients. The second table is that reduction by itself: the time from a complete gradient,
+which is one bucket, to the end of backward. It includes DDP's division by the number of ranks.
+Beside it is ``torch.distributed.all_reduce`` of any other tensor.
 
-All peers are in the same processes and take turns in every round, so that a drift of the machine's
-speed hits all alike. Figures are medians.
+All peers are in the same processes and take turns after every step, so that a drift of the
+machine's speed hits all alike. Figures are medians.
 """
 
 import argparse
@@ -19,6 +19,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,44 +34,72 @@ WIDTHS = {25: 1024, 110: 2048}
 BATCH = 16
 #: Calls before those that count, in which DDP arranges its buckets, and those in each round.
 WARM_UP, REPEATS = 3, 3
-IDLE, GLOO, OURS, ADAPTER = "DDP, no reduction", "DDP over gloo", "DDP over hpc_dl", "hpc_dl.torch"
+GLOO, OURS, ADAPTER = "DDP over gloo", "DDP over hpc_dl", "hpc_dl.torch"
+PLAIN_GLOO, PLAIN_OURS = "all_reduce, gloo", "all_reduce, hpc_dl"
 
 #: Of each peer, the seconds of a call in each repetition.
 Seconds = dict[str, list[float]]
+#: What is timed; it may return the seconds of it that count.
+Call = Callable[[], float | None]
 
 
 def measure(
-    makers: dict[str, Callable[[], Callable[[], object]]],
+    makers: dict[str, Callable[[], Call]],
     rounds: int,
     times: int = 1,
     warm_up: int = WARM_UP,
     repeats: int = REPEATS,
-):
+) -> Seconds:
     """Time all peers in turn; each exists only while it is measured, as models are large."""
     seconds: Seconds = {peer: [] for peer in makers}
     for turn in range(rounds):
         order = list(makers)
         shift = turn % len(order)
         for peer in order[shift:] + order[:shift]:
-            call = makers[peer]()
-            for repeat in range(-warm_up, repeats):
-                dist.barrier()
-                start = time.perf_counter()
-                for _ in range(times):
-                    call()
-                taken = torch.tensor((time.perf_counter() - start) / times)
-                dist.all_reduce(taken, dist.ReduceOp.MAX)
-                if repeat >= 0:
-                    seconds[peer].append(taken.item())
-            del call
-            gc.collect()
+            seconds[peer] += measure_together({peer: makers[peer]}, times, warm_up, repeats)[peer]
     return seconds
 
 
-def _as_it_is(state: object, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
-    done: torch.futures.Future[torch.Tensor] = torch.futures.Future()
-    done.set_result(bucket.buffer())
-    return done
+def measure_together(
+    makers: dict[str, Callable[[], Call]], times: int, warm_up: int, repeats: int
+) -> Seconds:
+    """Time peers that exist at the same time, and take turns after each repetition."""
+    made = {peer: make() for peer, make in makers.items()}
+    seconds: Seconds = {peer: [] for peer in makers}
+    for repeat in range(-warm_up, repeats):
+        for peer in makers:
+            dist.barrier()
+            start = time.perf_counter()
+            own = sum(made[peer]() or 0.0 for _ in range(times))
+            taken = torch.tensor((own or time.perf_counter() - start) / times)
+            dist.all_reduce(taken, dist.ReduceOp.MAX)
+            if repeat >= 0:
+                seconds[peer].append(taken.item())
+    made.clear()
+    gc.collect()
+    return seconds
+
+
+def bucket_reduction(nbytes: int, group: dist.ProcessGroup | None) -> Callable[[], float]:
+    """Return a function that lets DDP reduce a bucket, and returns the seconds of that."""
+    model, began = torch.nn.Linear(nbytes // 4, 1, bias=False), 0.0
+
+    def begin(_: torch.Tensor) -> None:
+        nonlocal began
+        dist.barrier()
+        began = time.perf_counter()
+
+    model.weight.register_post_accumulate_grad_hook(begin)  # runs before that of DDP
+    wrapped = torch.nn.parallel.DistributedDataParallel(
+        model, process_group=group, gradient_as_bucket_view=True
+    )
+    x = torch.zeros(1, nbytes // 4)
+
+    def reduce() -> float:
+        wrapped(x).sum().backward()
+        return time.perf_counter() - began
+
+    return reduce
 
 
 def makers_of_steps(
@@ -103,13 +132,7 @@ def makers_of_steps(
 
     ddp = torch.nn.parallel.DistributedDataParallel
 
-    def idle(model: torch.nn.Module) -> torch.nn.Module:
-        wrapped = ddp(model, process_group=gloo)
-        wrapped.register_comm_hook(None, _as_it_is)
-        return wrapped
-
     return {
-        IDLE: lambda: stepper(idle),
         GLOO: lambda: stepper(lambda model: ddp(model, process_group=gloo)),
         OURS: lambda: stepper(ddp),
         ADAPTER: lambda: stepper(None, adapter=True),
@@ -127,16 +150,20 @@ def rank_main(options: argparse.Namespace) -> None:
     dist.init_process_group("hpc_dl", meeting, rank=hvd.rank(), world_size=hvd.size())
     gloo = dist.new_group(backend="gloo")
     results: dict[str, dict[str, Seconds]] = {"steps": {}, "reductions": {}}
+    repeats = options.rounds * REPEATS
     for size in options.sizes.split(","):
         nbytes = bytes_of(size)
         x = torch.zeros(nbytes // 4)
         peers = {
-            GLOO: lambda x=x: lambda: dist.all_reduce(x, group=gloo),
-            OURS: lambda x=x: lambda: dist.all_reduce(x),
+            GLOO: partial(bucket_reduction, nbytes, gloo),
+            OURS: partial(bucket_reduction, nbytes, None),
+            PLAIN_GLOO: lambda x=x: lambda: dist.all_reduce(x, group=gloo),
+            PLAIN_OURS: lambda x=x: lambda: dist.all_reduce(x),
         }
-        results["reductions"][size] = measure(peers, options.rounds, calls(nbytes))
+        results["reductions"][size] = measure_together(peers, calls(nbytes), WARM_UP, repeats)
     for millions in map(int, options.parameters.split(",")):
-        results["steps"][str(millions)] = measure(makers_of_steps(millions, gloo), options.rounds)
+        peers = makers_of_steps(millions, gloo)
+        results["steps"][str(millions)] = measure_together(peers, 1, WARM_UP, repeats)
     if hvd.rank() == 0:
         Path(options.out).write_text(json.dumps(results))
     dist.destroy_process_group()
@@ -148,24 +175,22 @@ def tables(by_ranks: dict[int, dict[str, dict[str, Seconds]]]) -> list[Results]:
     for ranks, results in by_ranks.items():
         for millions, seconds in results["steps"].items():
             median = {peer: float(np.median(taken)) * 1e3 for peer, taken in seconds.items()}
-            reduction = {peer: median[peer] - median[IDLE] for peer in median}
-            ratio = reduction[OURS] / reduction[GLOO]
-            cells = [f"{median[peer]:.1f}" for peer in (IDLE, GLOO, OURS, ADAPTER)]
-            steps.append([f"{ranks} ranks, {millions} M", *cells, f"{ratio:.2f}"])
+            cells = [f"{median[peer]:.0f}" for peer in (GLOO, OURS, ADAPTER)]
+            steps.append([f"{ranks} ranks, {millions} M", *cells])
         for size, seconds in results["reductions"].items():
             median = {peer: float(np.median(taken)) * 1e3 for peer, taken in seconds.items()}
-            cells = [f"{median[GLOO]:.3f}", f"{median[OURS]:.3f}"]
-            ratio = median[OURS] / median[GLOO]
-            reductions.append([f"{ranks} ranks, {size}", *cells, f"{ratio:.2f}"])
+            cells = []
+            for gloo, ours in (
+                (median[GLOO], median[OURS]),
+                (median[PLAIN_GLOO], median[PLAIN_OURS]),
+            ):
+                cells += [f"{gloo:.3g}", f"{ours:.3g}", f"{ours / gloo:.2f}"]
+            reductions.append([f"{ranks} ranks, {size}", *cells])
     return [
+        Results("ms a training step", ("parameters", GLOO, OURS, ADAPTER), steps),
         Results(
-            "ms a training step",
-            ("parameters", IDLE, GLOO, OURS, ADAPTER, "reduction, hpc_dl / gloo"),
-            steps,
-        ),
-        Results(
-            "ms of torch.distributed.all_reduce",
-            ("float32", "gloo", "hpc_dl", "hpc_dl / gloo"),
+            "ms of a reduction",
+            ("float32", GLOO, OURS, "ratio", PLAIN_GLOO, PLAIN_OURS, "ratio"),
             reductions,
         ),
     ]

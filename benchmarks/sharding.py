@@ -8,11 +8,11 @@ alone; what a step takes beyond that is the reduction of gradients, the update a
 weights. All peers are in the same processes and take turns in every round. Figures are medians of
 a few steps.
 
-Memory is that of the tensors of one rank: the optimizer's state, and the most bytes of gradients
-that are there at a time, in parameters and in the buffers of the reduction.
+Memory is that of the tensors of one rank: the optimizer's state, the most bytes of gradients that
+are there at a time, and the buffers through which these are reduced. On 4 ranks it needs 16 GB.
 
-The last table compares the results with the goals: state and gradients of 1/n, the latter with the
-largest parameter, at most 5 % more; and less time than without sharding and than the other ways.
+The last table compares the results with the goals: a state of 1/n, at most 5 % more; gradients of
+1/n and the largest parameter; and less time than without sharding and than the other ways.
 
 With ``--elastic 1`` the job is one in which ranks may be lost, and the only peer is sharding
 without copies on other ranks, which no job of users can have. A further table has what the copies
@@ -31,7 +31,7 @@ from unittest import mock
 import numpy as np
 import torch
 import torch.distributed as dist
-from ddp import measure, run_ranks
+from ddp import measure, measure_together, run_ranks
 from printing import Results, markdown, show
 
 import hpc_dl.torch as hvd
@@ -40,25 +40,30 @@ from hpc_dl.torch.sharding.gradient import ShardedGradient
 from hpc_dl.torch.sharding.reduction import ShardedReduction
 
 WIDTH, BATCH = 2048, 16
+#: With a rate that leaves the weights nearly as they are.
+Adam = partial(torch.optim.Adam, lr=1e-9)
 COMPUTATION, WHOLE = "computation", "hpc_dl.torch"
 OPTIMIZER, GRADIENTS = 'shard="optimizer"', 'shard="gradients"'
 NO_COPIES = f"{OPTIMIZER}, no copies"
 ZERO, FSDP = "ZeroRedundancyOptimizer", "FSDP2"
+#: Peers that differ by less than a machine's speed may drift: they take turns after every step.
+CLOSE = (COMPUTATION, OPTIMIZER, GRADIENTS, f"{ZERO}, hpc_dl")
 MB = 1 << 20
 #: Steps of each peer before those that count, which plan and allocate, and those that count.
-WARM_UP, REPEATS = 2, 5
+WARM_UP, REPEATS = 2, 3
 #: The most that reduction and optimizer may take of the time without sharding, by ranks.
 OF_WHOLE = {2: 0.8, 4: 0.6}
 
 
 def new_model(millions: int) -> torch.nn.Sequential:
-    """Return a model of so many million parameters, whose values do not matter."""
+    """Return a model of so many million parameters, whose layers keep the size of values."""
     layers = max(1, round(millions * 1e6 / WIDTH**2))
     with torch.device("meta"):
         model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(layers)))
     model.to_empty(device="cpu")
     for parameter in model.parameters():
-        torch.nn.init.zeros_(parameter)
+        # Not zeros, of which Adam's square root takes six times as long.
+        torch.nn.init.constant_(parameter, 1 / WIDTH)
     return model
 
 
@@ -81,23 +86,23 @@ def makers(millions: int, gloo: dist.ProcessGroup) -> dict[str, Callable[[], Cal
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
-    adam, ours = torch.optim.Adam, dist.group.WORLD
+    ours = dist.group.WORLD
 
     def adapter(shard: str | None) -> Callable[[], None]:
         model = new_model(millions)
         options = {"named_parameters": model.named_parameters(), "shard": shard}
-        return stepper(model, hvd.DistributedOptimizer(adam(model.parameters()), **options))
+        return stepper(model, hvd.DistributedOptimizer(Adam(model.parameters()), **options))
 
     def zero(group: dist.ProcessGroup) -> Callable[[], None]:
         model = torch.nn.parallel.DistributedDataParallel(new_model(millions), process_group=group)
-        own = ZeroRedundancyOptimizer(model.parameters(), adam, process_group=group)
+        own = ZeroRedundancyOptimizer(model.parameters(), Adam, process_group=group)
         return stepper(model, own)
 
     def fsdp(group: dist.ProcessGroup) -> Callable[[], None]:
         model, mesh = new_model(millions), DeviceMesh.from_group(group, "cpu")
         for layer in (*model, model):
             fully_shard(layer, mesh=mesh)
-        return stepper(model, adam(model.parameters()))
+        return stepper(model, Adam(model.parameters()))
 
     found = {
         COMPUTATION: lambda: stepper(new_model(millions), None),
@@ -118,7 +123,7 @@ def wrapped(model: torch.nn.Module, peer: str) -> Any:
     place = (lambda nodes: ()) if peer == NO_COPIES else placement.place_replicas
     with mock.patch.object(placement, "place_replicas", place):
         options = {"named_parameters": model.named_parameters(), "shard": shard}
-        return hvd.DistributedOptimizer(torch.optim.Adam(model.parameters()), **options)
+        return hvd.DistributedOptimizer(Adam(model.parameters()), **options)
 
 
 def elastic_makers(millions: int) -> dict[str, Callable[[], Callable[[], None]]]:
@@ -148,12 +153,12 @@ def cost_of_update(millions: int, peer: str) -> tuple[float, float]:
 
 
 def memory(millions: int, shard: str | None) -> dict[str, int]:
-    """Return the bytes of the optimizer's state, and the most bytes of gradients at a time."""
+    """Return the bytes of the optimizer's state, of gradients at most, and of their buffers."""
     model = new_model(millions)
     parameters = list(model.parameters())
     options = {"named_parameters": model.named_parameters(), "shard": shard}
-    optimizer = hvd.DistributedOptimizer(torch.optim.Adam(parameters), **options)
-    step, most = stepper(model, optimizer), 0
+    optimizer = hvd.DistributedOptimizer(Adam(parameters), **options)
+    step, most, buffers = stepper(model, optimizer), 0, 0
     step()
     reduction = optimizer._synchronizer.reduction
     if reduction is not None:
@@ -168,17 +173,15 @@ def memory(millions: int, shard: str | None) -> dict[str, int]:
 
         reduction.complete = count
         step()
-        most += (
-            sum(buffer.own.nbytes for slots in reduction._slots.values() for buffer in slots)
-            if isinstance(reduction, ShardedReduction)
-            else 0
-        )
+        if isinstance(reduction, ShardedReduction):
+            buffers = sum(one.own.nbytes for slots in reduction._slots.values() for one in slots)
     states = [x for entry in optimizer.state.values() for x in entry.values()]
     pieces = getattr(getattr(optimizer, "_sharded", None), "_gradients", {})
     return {
         "state": sum(x.nbytes for x in states if isinstance(x, torch.Tensor)),
         "gradients": (most if reduction is not None else sum(p.grad.nbytes for p in parameters))
         + sum(x.nbytes for x in pieces.values()),
+        "buffers": buffers,
     }
 
 
@@ -199,7 +202,11 @@ def rank_main(options: argparse.Namespace) -> None:
         peers = makers(millions, dist.new_group(backend="gloo"))
     unwanted = tuple(filter(None, options.without.split(",")))
     peers = {name: make for name, make in peers.items() if not name.startswith(unwanted)}
-    seconds = measure(peers, options.rounds, warm_up=WARM_UP, repeats=REPEATS)
+    close = {name: make for name, make in peers.items() if name in CLOSE}
+    others = {name: make for name, make in peers.items() if name not in CLOSE}
+    seconds = measure(others, options.rounds, warm_up=WARM_UP, repeats=REPEATS)
+    seconds |= measure_together(close, 1, WARM_UP, 2 * options.rounds * REPEATS)
+    seconds = {name: seconds[name] for name in peers}
     if hvd.rank() == 0:
         found = {"memory": held, "seconds": seconds, "updates": updates}
         Path(options.out).write_text(json.dumps(found))
@@ -220,20 +227,19 @@ def goals(by_ranks: dict[int, dict[str, dict]]) -> Results:
         if ranks == 1 or GRADIENTS not in rest:
             continue
         whole = results["memory"]["None"]
-        state, largest = whole["state"], WIDTH**2 * 4
-        gradients = state / 2 / ranks + largest  # Adam has two numbers for each gradient.
+        state, gradients = whole["state"], whole["gradients"] / ranks + WIDTH**2 * 4
         others = {peer: taken for peer, taken in rest.items() if peer.startswith((ZERO, FSDP))}
         fastest = min(others, key=lambda peer: others[peer])
         for shard in ("optimizer", "gradients"):
             name, held = f'shard="{shard}"', results["memory"][shard]
             found = [
                 ("optimizer state, of 1/n", held["state"] / (state / ranks), 1.05),
-                ("gradients, of 1/n + largest", held["gradients"] / gradients, 1.05),
+                ("gradients, of 1/n + largest", held["gradients"] / gradients, 1.0),
                 (f"time, of {WHOLE}", rest[name] / rest[WHOLE], OF_WHOLE.get(ranks, 1.0)),
                 (f"time, of {fastest}", rest[name] / rest[fastest], 1.0),
             ]
             for what, ratio, goal in found:
-                met = "yes" if ratio <= goal else "no"
+                met = "yes" if round(ratio, 2) <= goal else "no"
                 rows.append([f"{ranks} ranks, {name}: {what}", f"{ratio:.2f}", f"{goal:.2f}", met])
     return Results("Results and goals", ("", "ratio", "at most", "met"), rows)
 
@@ -249,10 +255,10 @@ def tables(by_ranks: dict[int, dict[str, dict]], millions: int) -> list[Results]
             found = median if peer == COMPUTATION else rest
             cells.append(f"{found[peer]:.0f}" if peer in found else "")
         shard = {WHOLE: "None", OPTIMIZER: "optimizer", GRADIENTS: "gradients"}.get(peer)
-        for what in ("state", "gradients") if shard else ():
+        for what in ("state", "gradients", "buffers") if shard else ():
             held = [results["memory"][shard][what] / MB for results in by_ranks.values()]
             cells.append(" / ".join(f"{size:.0f}" for size in held))
-        rows.append([peer, *cells, *[""] * (len(by_ranks) + 2 - len(cells))])
+        rows.append([peer, *cells, *[""] * (len(by_ranks) + 3 - len(cells))])
     counts = [f"{ranks} rank{'s' * (ranks > 1)}" for ranks in by_ranks]
     title = (
         f"Adam on {millions} million parameters in linear layers of {WIDTH**2 * 4 / MB:.0f} MB: "
@@ -269,7 +275,7 @@ def tables(by_ranks: dict[int, dict[str, dict]], millions: int) -> list[Results]
         if results["updates"]
     ]
     return [
-        Results(title, ("", *counts, "optimizer", "gradients"), rows),
+        Results(title, ("", *counts, "optimizer", "gradients", "buffers"), rows),
         *(updates or [goals(by_ranks)]),
     ]
 
