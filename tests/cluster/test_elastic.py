@@ -1,9 +1,10 @@
-"""An elastic job is joined by a node, loses another, and gives the first back."""
+"""Nodes join an elastic job, are lost and replaced, and are given back."""
 
 import re
 from pathlib import Path
 
-from disturbances import TRAINING, nodes_of_short_jobs
+import pytest
+from disturbances import TRAINING, first_steps, log_of, nodes_of_short_jobs
 from slurm_cluster import TIMEOUT, Cluster
 from waiting import wait_until
 
@@ -42,3 +43,23 @@ def test_nodes_join_are_lost_and_leave_while_the_ranks_go_on(cluster: Cluster, t
     assert cluster.hpc_dl(tmp_path, "cancel", run).returncode == 0
     assert wait_until(lambda: says("hpc-dl: saved"), TIMEOUT), (run / "job.log").read_text()
     assert (run / "job.log").read_text().count("begins at step") == 1
+
+
+@pytest.mark.slow
+def test_a_rank_on_a_spare_node_takes_the_place_of_a_lost_one(cluster: Cluster, tmp_path: Path):
+    run = tmp_path / "run"
+    options = ("--nodes", 2, "--elastic", "--set", "spare_nodes=1", "--set", "preflight=false")
+    options += ("--set", "exclude=h4", "--run-dir", run)
+    cluster.submit(tmp_path, TRAINING, *options, "--", 100_000, 0.05)
+    saved = run / "checkpoints"
+    assert wait_until(lambda: any(saved.glob("*/manifest.json")), TIMEOUT), log_of(run)
+    assert "has joined" not in log_of(run)
+    cluster.power_off("h2")
+    try:
+        assert wait_until(lambda: "(h3) has joined" in log_of(run), TIMEOUT), log_of(run)
+        assert cluster.hpc_dl(tmp_path, "cancel", run).returncode == 0
+        assert wait_until(lambda: "hpc-dl: saved" in log_of(run), TIMEOUT), log_of(run)
+    finally:
+        cluster.power_on("h2")
+    assert first_steps(run) == [0]
+    assert Store(saved).contents().complete[0].manifest.size == 2

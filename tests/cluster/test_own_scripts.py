@@ -6,6 +6,7 @@ prints a table. Each cell is a training on two ranks, on two hosts if the launch
 """
 
 import json
+import math
 import re
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -88,16 +89,20 @@ def test_it_trains_under_srun(cluster: Cluster, tmp_path: Path, name: str, cells
 
 
 def interrupt(cluster: Cluster, folder: Path, name: str) -> str:
-    """Tell a job after some steps that its time ends; return what it prints to its end."""
+    """Let a job's time limit come after some steps; return what it prints to its end."""
     script, *options = own_scripts.words(name, nodes=2)
     slowly = Path(__file__).with_name("slowly.py")
-    limit = ("--time", 60, "--set", "warn_seconds=5")
+    limit = ("--time", 60, "--set", "warn_seconds=30")
     cluster.submit(folder, slowly, *PLAIN, *limit, "--", script, *options)
     run = folder / "run"
     assert wait_until((run / "saved").exists, 2 * TIMEOUT), log_of(run)
     (job,) = json.loads((run / "submit.json").read_text())["jobs"]
-    cluster.slurm("scancel", "--signal=USR1", "--batch", job)
+    # Only now is it known how long its start has taken. Limits are in minutes.
+    minutes, seconds = cluster.slurm("squeue", "--noheader", "--format=%M", "-j", job).split(":")
+    soon = int(minutes) + math.ceil((int(seconds) + 60) / 60)
+    cluster.slurm("scontrol", "update", f"JobId={job}", f"TimeLimit={soon}")
     assert wait_until(lambda: "; requeued" in log_of(run), 2 * TIMEOUT), log_of(run)
+    cluster.slurm("scontrol", "update", f"JobId={job}", "TimeLimit=60")
     wait_for_the_end(run)
     shown = cluster.slurm("scontrol", "show", "job", job)
     assert "Restarts=1 " in shown, shown
