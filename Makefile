@@ -151,15 +151,16 @@ smoke: .venv/stamp-all
 test-the-tests: horovod
 	$(PYTHON) tests/planted/run.py $(FAULT)
 
-# Three processes for two cores: these tests also wait for disks and clocks.
-test-unit: horovod
-	$(PYTHON) -m pytest -n 3 --dist loadfile --doctest-modules hpc_dl tests/unit $(SELECTED) \
-	    $(OR_NOTHING)
+# Three processes for two cores: these tests also wait for disks and clocks. The order of the files
+# is that of tests/conftest.py.
+IN_PARALLEL = -n 3 --dist loadfile --no-loadscope-reorder
 
-# Those named first wait longest; without the option files with few tests would come last.
+test-unit: horovod
+	$(PYTHON) -m pytest $(IN_PARALLEL) --doctest-modules hpc_dl tests/unit $(SELECTED) $(OR_NOTHING)
+
 test-jobs: horovod
-	$(PYTHON) -m pytest -n 3 --dist loadfile --no-loadscope-reorder tests/launch/test_partition.py \
-	    tests/jobs tests/examples tests/faults tests/launch $(SELECTED) $(OR_NOTHING)
+	$(PYTHON) -m pytest $(IN_PARALLEL) tests/jobs tests/examples tests/faults tests/launch \
+	    $(SELECTED) $(OR_NOTHING)
 
 test-parallel: horovod
 	$(PYTHON) tests/run_parallel.py --sizes '$(SIZES)' --comm '$(COMM)' $(if $(ALL),--all) \

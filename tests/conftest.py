@@ -6,6 +6,8 @@ import signal
 import sys
 from pathlib import Path
 
+import pytest
+
 IS_RANK = "HPC_DL_TEST_FAILURES" in os.environ  # set by run_parallel.py
 
 # A shell starts background jobs with these ignored, and what tests start would inherit that.
@@ -26,6 +28,22 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _path))
 # Containers often set this. Each rank would then compile the package, which takes half a second.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+
+#: Files that begin first, so that no process is still busy with one when the others have ended.
+#: Those of launches mostly wait, which they do best beside others that compute.
+FIRST = (
+    *("test_compress_conformance", "test_comm_tcp", "test_strategies_conformance"),
+    *("test_stall_jobs", "test_strategies_servers", "test_slurm_supervisor"),
+    *("test_launch_failure", "test_docs", "test_examples_torch", "test_partition"),
+    *("test_launch_readers", "test_launch_signals", "test_lost_node", "test_mismatch"),
+)
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Move the tests of these files to the front."""
+    places = {name: number for number, name in enumerate(FIRST)}
+    items.sort(key=lambda item: places.get(item.path.stem, len(FIRST)))
 
 
 def pytest_collection_finish() -> None:

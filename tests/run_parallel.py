@@ -5,9 +5,10 @@
 
 Without a path the files of each framework get launches of their own; those of Keras one for each
 of its backends. Over MPI one launch holds worlds of all sizes (`worlds.py`); Horovod has one in a
-process. The backends of Keras have some of the sizes each; over Horovod only its conformance and
-parity are tested, each framework on another size. With --all everything is, on all sizes, and the
-tests that are marked as slow run, too. What is not an option of this program goes to pytest.
+process. Tests with many cases run each in one of the worlds, and Keras on TensorFlow has one size;
+over Horovod only its conformance and parity are tested, each framework on another size. With --all
+everything is, on all sizes, and the tests that are marked as slow run, too. What is not an option
+of this program goes to pytest.
 """
 
 import argparse
@@ -92,14 +93,12 @@ def launches(
     for comm in comms:
         if comm.partition(":")[0] == "mpi":
             worlds = tuple(pack(sizes))
-            on_keras = cycle(worlds)
+            # Keras on TensorFlow takes longest; the code below it has all sizes in other launches.
+            few = min((size for size in sizes if size > 1), default=1)
             plan += [
-                Launch(
-                    group,
-                    comm,
-                    max(sizes),
-                    (next(on_keras),) if group.keras_backend and not everything else worlds,
-                )
+                Launch(group, comm, few, (str(few),))
+                if group.keras_backend == "tensorflow" and not everything
+                else Launch(group, comm, max(sizes), worlds)
                 for group in chosen
             ]
         elif everything:

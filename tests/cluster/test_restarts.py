@@ -78,6 +78,7 @@ def test_a_spare_node_steps_in(disturbed: Disturbed) -> None:
     assert first in before
 
 
+@pytest.mark.slow
 def test_another_job_needs_its_nodes(cluster: Cluster, tmp_path: Path, digits: Path) -> None:
     script, *size = DIGITS.before
     options = (*size, "--sbatch-arg=--exclusive", "--run-dir", "run")

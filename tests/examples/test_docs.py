@@ -79,6 +79,9 @@ ELSEWHERE = {
     ),
 }
 
+#: Commands that take long, and whose parts other tests run.
+SLOW = {"hpc-dl doctor", "python -m pytest -q test_ternary.py"}
+
 #: What a page's commands run, where the page does not show it itself.
 STAND_INS = {"train.py": "import hpc_dl\n", "my_project/train.py": "import hpc_dl\n"}
 
@@ -154,7 +157,7 @@ def test_every_block_says_its_language():
 
 
 def test_every_exception_is_still_in_use():
-    assert set(ELSEWHERE) <= {command for _, command in commands()}
+    assert {*ELSEWHERE, *SLOW} <= {command for _, command in commands()}
 
 
 def test_every_python_example_is_marked():
@@ -238,7 +241,10 @@ def test_example(script: Run, said: Callable[[Run], str | None]) -> None:
     check(said(script))
 
 
-@pytest.mark.parametrize(("page", "command"), commands())
+@pytest.mark.parametrize(
+    ("page", "command"),
+    [pytest.param(*each, marks=[pytest.mark.slow] * (each[1] in SLOW)) for each in commands()],
+)
 def test_command(
     page: str, command: str, tmp_path: Path, said: Callable[[Run], str | None]
 ) -> None:

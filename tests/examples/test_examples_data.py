@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 SCRIPT = Path(__file__).parents[2] / "examples" / "data" / "resume.py"
 TIMEOUT = 180
 
@@ -22,6 +24,7 @@ def launch(ranks: int, folder: Path, *arguments: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_no_image_is_missed_when_two_ranks_become_three(tmp_path: Path) -> None:
     first = launch(2, tmp_path, "--stop-after", "10")
     assert "steps 1 to 10 on 2 ranks" in first

@@ -82,6 +82,7 @@ def test_a_layer_that_keras_divides(tmp_path: Path, backend: str) -> None:
     assert float(re.findall(r"loss (\S+),", said)[0]) < 0.5
 
 
+@pytest.mark.slow
 def test_tensorflow_on_three_ranks(tmp_path: Path) -> None:
     folder = EXAMPLES / "tensorflow"
     scripts = {

@@ -38,6 +38,7 @@ def test_a_strategy_of_ones_own_learns() -> None:
     assert float(output.split()[-1]) < 0.01
 
 
+@pytest.mark.slow
 def test_an_epoch_goes_on_without_a_rank_that_is_lost() -> None:
     launch = ("-m", "hpc_dl.cli", "launch", "-n", "3", "--servers", "2")
     faults = ("-m", "hpc_dl.testing.faults", "kill@1:5")

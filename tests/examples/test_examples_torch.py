@@ -105,14 +105,17 @@ def test_a_script_for_another_launcher(two: Mapping[str, str], name: str) -> Non
     own_scripts.check(two[name])
 
 
+@pytest.mark.slow
 def test_mnist_over_three_ranks_with_options(three: Mapping[str, str]) -> None:
     assert last_accuracy(three["mnist"]) >= 0.93
 
 
+@pytest.mark.slow
 def test_uneven_batches(three: Mapping[str, str]) -> None:
     assert three["uneven batches"].count("rank 2 was the last") == 3
 
 
+@pytest.mark.slow
 def test_an_elastic_script_where_the_ranks_stay(three: Mapping[str, str]) -> None:
     assert last_accuracy(three["elastic"]) >= 0.9
 

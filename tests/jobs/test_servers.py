@@ -24,6 +24,7 @@ def run(run_job: RunJob, faults: str, *options: object, **more: object) -> Finis
     return run_job("digits", *chosen, ranks=RANKS, by=by, **more)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * TIMEOUT)
 def test_a_lost_server_changes_nothing(run_job: RunJob) -> None:
     undisturbed = run(run_job, "slow=1@0:0").summary

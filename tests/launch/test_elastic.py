@@ -88,6 +88,7 @@ if RANK == 2 and step[0] == 30: os.kill(os.getpid(), signal.SIGSTOP)"""
     assert "[3] ValueError: no GPU here" in done.err
 
 
+@pytest.mark.slow
 def test_a_sharded_optimizer_survives_a_rank(launch_elastic: Launch) -> None:
     """It ends with the weights of a whole one, also on the rank that replaces the lost one."""
     script = """

@@ -22,6 +22,7 @@ def three() -> Iterator[Hosts]:
     yield from lend_hosts(3, "1gbit")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_a_job_continues_without_a_disconnected_host(three: Hosts, tmp_path: Path) -> None:
     """Each host runs a rank and a server."""

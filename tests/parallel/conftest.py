@@ -5,9 +5,11 @@ shown at once, with that rank's traceback, and ends the job: the other ranks wou
 in a collective that the failed rank never calls.
 """
 
+import gc
 import os
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 import pytest
@@ -19,6 +21,8 @@ from hpc_dl.comm.abort import end_job
 
 #: Seconds that the other ranks get to report a failure of their own before the job ends.
 GRACE = 1.0
+#: From so many cases of a test on, `make test` runs each in one of the worlds of a launch.
+MANY_CASES = 4
 
 
 def _number(*names: str, default: int) -> int:
@@ -48,6 +52,33 @@ if WORLDS in os.environ:
         with formed(request.param):
             yield
             world.shutdown()
+
+    @pytest.hookimpl(tryfirst=True)  # before tests are selected by their marks
+    def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+        """Deal the cases of a test out to the worlds, and mark them as slow in the others."""
+        worlds, cases = os.environ[WORLDS].split(","), defaultdict(list)
+        for item in items:
+            if "conformance" not in item.path.name:
+                place = worlds.index(item.callspec.params["_world_of_this_launch"])
+                cases[item.parent, item.originalname, place].append(item)
+        for (*_, place), same in cases.items():
+            for number, item in enumerate(same if len(same) >= MANY_CASES else ()):
+                # Not in turn: an option with two values would have each in one world only.
+                if number.bit_count() % len(worlds) != place:
+                    item.add_marker(pytest.mark.slow)
+
+
+@pytest.fixture(scope="session")
+def _unfrozen_at_the_end() -> Iterator[None]:
+    """Let ranks end as those of a script do."""
+    yield
+    gc.unfreeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _only_objects_of_this_file_are_collected(_unfrozen_at_the_end: None) -> None:
+    """A search of all objects takes a second, and tests of memory ask for dozens."""
+    gc.freeze()
 
 
 @pytest.fixture(scope="module", autouse=True)

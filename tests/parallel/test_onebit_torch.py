@@ -224,6 +224,7 @@ def _digits(optimizer_of, seed):
         return float((net(images[test]).argmax(1) == labels[test]).float().mean())
 
 
+@pytest.mark.slow
 def test_digits_are_learnt_as_well_as_by_adam():
     """Some of their pixels are nearly always zero: without a floor 1-bit Adam diverges."""
     adam = np.mean([_digits(lambda p: torch.optim.Adam(p, lr=1e-2), s) for s in (0, 2)])
