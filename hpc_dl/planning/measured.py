@@ -10,7 +10,7 @@ from hpc_dl.compress import Policy, make, policy_of
 from hpc_dl.planning.layout import BUCKET_BYTES
 from hpc_dl.planning.strategies import Traffic, price
 from hpc_dl.reduce.compression import compression_unit
-from hpc_dl.reduce.cost import ExchangeCost, MeasuredCosts, StepLoad, predict
+from hpc_dl.reduce.cost import MeasuredCosts, StepLoad, predict
 from hpc_dl.reduce.measure import casts_of, elements_of, measure_cast, measure_work, schemes_of
 from hpc_dl.reduce.measured_step import MeasuredStep
 from hpc_dl.reduce.reducer import BucketPlan, plan_buckets
@@ -18,9 +18,8 @@ from hpc_dl.strategies import Strategy
 from hpc_dl.strategies import make as make_strategy
 from hpc_dl.strategies.allreduce import AllReduce
 
-#: Simulated ranks with which the work of an exchange is measured. More of it is taken to grow
-#: linearly, as where each rank decodes what all others send.
-FEW, MORE = 4, 32
+#: How often an exchange is timed: it is for each number of ranks, with which its messages change.
+RUNS = 3
 #: Flags of the gradients that a rank has, which are sent with them and not compressed.
 FLAGS = "presence flags"
 
@@ -65,26 +64,18 @@ class Work:
     """What a rank does beside the network for each compression, measured on this machine."""
 
     def __init__(self, plans: Sequence[BucketPlan]):
-        """Measure all that these plans need."""
-        elements, schemes, casts = elements_of(plans), schemes_of(plans), casts_of(plans)
-        with _one_thread() if schemes or casts else contextlib.nullcontext():
-            self._exchanges = {
-                scheme: tuple(measure_work(scheme, size, elements) for size in (FEW, MORE))
-                for scheme in schemes
-            }
-            self._casts = {name: measure_cast(name, elements) for name in casts}
+        """Take the plans whose costs are asked for."""
+        self._elements, self._schemes = elements_of(plans), schemes_of(plans)
+        self._casts = casts_of(plans)
 
     def costs(self, measured: MeasuredStep, ranks: int) -> MeasuredCosts:
-        """Return all costs of a step on so many ranks."""
-
-        def exchange(few: ExchangeCost, more: ExchangeCost) -> ExchangeCost:
-            slope = max(0.0, more.seconds - few.seconds) / (MORE - FEW)
-            nearest = few if ranks < MORE / 2 else more
-            return ExchangeCost(max(0.0, few.seconds + slope * (ranks - FEW)), nearest.calls)
-
+        """Measure all costs of a step on so many ranks."""
+        elements = self._elements
+        with _one_thread() if self._schemes or self._casts else contextlib.nullcontext():
+            exchanges = {s: measure_work(s, ranks, elements, runs=RUNS) for s in self._schemes}
+            casts = {name: measure_cast(name, elements) for name in self._casts}
         network = measured.links.network(ranks, min(ranks, measured.per_node))
-        exchanges = {scheme: exchange(*both) for scheme, both in self._exchanges.items()}
-        return MeasuredCosts(network, exchanges, self._casts)
+        return MeasuredCosts(network, exchanges, casts)
 
 
 def plan_of(measured: MeasuredStep, compression: str) -> BucketPlan:
@@ -116,11 +107,11 @@ def predict_ranks(
         price(strategy)  # fails here and now if it has none
     plans = {spec: plan_of(measured, spec) for _, spec in pairs}
     work = Work([*plans.values()])
+    costs = {size: work.costs(measured, size) for size in ranks}
     found = []
     for name, spec in pairs:
         for size in ranks:
-            costs = work.costs(measured, size)
-            step, copies = _predict(measured, size, strategies[name], plans[spec], costs)
+            step, copies = _predict(measured, size, strategies[name], plans[spec], costs[size])
             bytes_kept = sum(p.size for p in measured.parameters) * (kept(spec) + 4 * copies)
             memory = measured.memory + bytes_kept
             found.append(Outlook(size, name, spec, step, measured.compute / step, memory))

@@ -141,6 +141,7 @@ def measure_work(
     elements: int = ELEMENTS,
     device: Any = None,
     barrier: Callable[[], object] = _no_barrier,
+    runs: int = RUNS,
 ) -> ExchangeCost:
     """Measure the work of a rank in an exchange of one bucket, on this machine.
 
@@ -153,6 +154,7 @@ def measure_work(
             host, and copies to the host and back count.
         barrier: called before each run, so that all ranks of a machine work at the same time, as
             they do in training.
+        runs: how often it is timed.
     """
     unit = _unit(scheme, size, elements)
     gradient = _gradient(scheme, unit.size)
@@ -178,7 +180,7 @@ def measure_work(
         barrier()
 
     try:
-        seconds = _seconds(run, prepare)
+        seconds = _seconds(run, prepare, runs)
     finally:
         comm.close()  # ends the thread that watches for stalls
     payload = max(1.0, scheme.compressor.payload_bytes(unit, size))
@@ -204,10 +206,10 @@ def measure_cast(
     return _seconds(cast, barrier) / (4 * elements)
 
 
-def _seconds(call: Callable[[], object], prepare: Callable[[], object]) -> float:
+def _seconds(call: Callable[[], object], prepare: Callable[[], object], runs: int = RUNS) -> float:
     """Return the seconds of a call: the median of a few, after a first one that may compile."""
     taken = []
-    for _ in range(RUNS + 1):
+    for _ in range(runs + 1):
         prepare()
         begin = time.perf_counter()
         call()

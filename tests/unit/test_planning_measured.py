@@ -44,6 +44,17 @@ def test_buckets_are_sent_when_they_are_full(tmp_path: Path) -> None:
     assert found["allreduce", 8]["step"] > found["allreduce", 2]["step"] + 0.7 * WIRE
 
 
+@pytest.mark.parametrize("ranks", [2, 8, 1024])
+def test_int8_takes_a_quarter_of_the_time_on_slow_links(tmp_path: Path, ranks: int) -> None:
+    """What a rank gathers of each other one shrinks with their number."""
+    options = ("--strategy", "allreduce", "--ranks", str(ranks), "--compression")
+    dense, int8 = (
+        steps(tmp_path, *options, name, links=Links(1e4, 0.0, 0.0))["allreduce", ranks]["step"]
+        for name in ("none", "int8")
+    )
+    assert int8 / dense == pytest.approx(0.25, rel=0.05)
+
+
 def test_strategies_send_less_often_or_to_fewer(tmp_path: Path) -> None:
     specs = ("local_sgd:every=4", "gossip:kind=sgp", "parameter_server", "gossip:kind=adpsgd")
     found = steps(tmp_path, *NONE, *(word for spec in specs for word in ("--strategy", spec)))
