@@ -1,5 +1,6 @@
 """A packed data set returns what was packed, in any order, and names what is damaged."""
 
+import errno
 import io
 import json
 import pickle
@@ -165,6 +166,20 @@ def test_a_damaged_shard_is_named(
         list(PackedLoader(data, sampler_of(data)))
     with pytest.raises(DataError, match=r"train-000002\."):
         packed_images(tmp_path, size=4).batch(np.arange(50))
+
+
+@pytest.mark.parametrize("large", [0, index.LARGE_SAMPLE])
+def test_a_failing_file_system_is_no_damaged_shard(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large: int
+) -> None:
+    def pread(*_: int) -> bytes:
+        raise OSError(errno.ESTALE, "Stale file handle")
+
+    data = PackedDataset(numbered(tmp_path))
+    monkeypatch.setattr(index, "LARGE_SAMPLE", large)
+    monkeypatch.setattr(index.os, "pread", pread)
+    with pytest.raises(DataError, match=r"cannot be read \(Stale file handle\)"):
+        data[3]
 
 
 def test_verify_finds_a_changed_value_that_decodes(tmp_path: Path) -> None:

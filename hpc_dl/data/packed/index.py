@@ -93,6 +93,8 @@ class ShardFile:
             if last - first < LARGE_SAMPLE:
                 return decode_sample(self._read(first, last))
             return read_sample(self._read, first, last)
+        except DataError:  # of the file system, and a ValueError, too
+            raise
         except ValueError as error:
             raise self._damaged(number) from error
 
