@@ -52,7 +52,7 @@ def measure(
 ) -> Seconds:
     """Time all peers in turn; each exists only while it is measured, as models are large."""
     seconds: Seconds = {peer: [] for peer in makers}
-    for turn in range(rounds):
+    for turn in range(rounds if makers else 0):
         order = list(makers)
         shift = turn % len(order)
         for peer in order[shift:] + order[:shift]:

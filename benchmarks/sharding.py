@@ -5,11 +5,12 @@
 
 The model is a chain of linear layers, the optimizer Adam. ``computation`` is forward and backward
 alone; what a step takes beyond that is the reduction of gradients, the update and the exchange of
-weights. All peers are in the same processes and take turns in every round. Figures are medians of
-a few steps.
+weights. All peers are in the same processes; those that are close take turns after every step.
+Figures are medians of a few steps. With one backward pass in a step, as here, ``shard="gradients"``
+does the same as ``shard="optimizer"``.
 
 Memory is that of the tensors of one rank: the optimizer's state, the most bytes of gradients that
-are there at a time, and the buffers through which these are reduced. On 4 ranks it needs 16 GB.
+are there at a time, and the buffers through which these are reduced. On 4 ranks it needs 20 GB.
 
 The last table compares the results with the goals: a state of 1/n, at most 5 % more; gradients of
 1/n and the largest parameter; and less time than without sharding and than the other ways.
@@ -43,11 +44,11 @@ WIDTH, BATCH = 2048, 16
 #: With a rate that leaves the weights nearly as they are.
 Adam = partial(torch.optim.Adam, lr=1e-9)
 COMPUTATION, WHOLE = "computation", "hpc_dl.torch"
-OPTIMIZER, GRADIENTS = 'shard="optimizer"', 'shard="gradients"'
+OPTIMIZER = 'shard="optimizer"'
 NO_COPIES = f"{OPTIMIZER}, no copies"
 ZERO, FSDP = "ZeroRedundancyOptimizer", "FSDP2"
 #: Peers that differ by less than a machine's speed may drift: they take turns after every step.
-CLOSE = (COMPUTATION, OPTIMIZER, GRADIENTS, f"{ZERO}, hpc_dl")
+CLOSE = (COMPUTATION, WHOLE, OPTIMIZER, NO_COPIES, f"{ZERO}, hpc_dl")
 MB = 1 << 20
 #: Steps of each peer before those that count, which plan and allocate, and those that count.
 WARM_UP, REPEATS = 2, 3
@@ -108,7 +109,6 @@ def makers(millions: int, gloo: dist.ProcessGroup) -> dict[str, Callable[[], Cal
         COMPUTATION: lambda: stepper(new_model(millions), None),
         WHOLE: lambda: adapter(None),
         OPTIMIZER: lambda: adapter("optimizer"),
-        GRADIENTS: lambda: adapter("gradients"),
     }
     if hvd.size() > 1:
         for name, group in (("gloo", gloo), ("hpc_dl", ours)):
@@ -192,8 +192,8 @@ def rank_main(options: argparse.Namespace) -> None:
     store = f"file://{options.out}.store"
     backend = "gloo" if options.elastic else "hpc_dl"
     dist.init_process_group(backend, store, rank=hvd.rank(), world_size=hvd.size())
-    millions, shards = options.parameters, (None, "optimizer", "gradients")
-    held = {str(shard): memory(millions, shard) for shard in shards[: 2 if options.elastic else 3]}
+    millions = options.parameters
+    held = {str(shard): memory(millions, shard) for shard in (None, "optimizer")}
     updates = {}
     if options.elastic:
         peers = elastic_makers(millions)
@@ -224,23 +224,22 @@ def goals(by_ranks: dict[int, dict[str, dict]]) -> Results:
     rows = []
     for ranks, results in by_ranks.items():
         _, rest = medians(results)
-        if ranks == 1 or GRADIENTS not in rest:
+        if ranks == 1 or NO_COPIES in rest:
             continue
         whole = results["memory"]["None"]
         state, gradients = whole["state"], whole["gradients"] / ranks + WIDTH**2 * 4
         others = {peer: taken for peer, taken in rest.items() if peer.startswith((ZERO, FSDP))}
         fastest = min(others, key=lambda peer: others[peer])
-        for shard in ("optimizer", "gradients"):
-            name, held = f'shard="{shard}"', results["memory"][shard]
-            found = [
-                ("optimizer state, of 1/n", held["state"] / (state / ranks), 1.05),
-                ("gradients, of 1/n + largest", held["gradients"] / gradients, 1.0),
-                (f"time, of {WHOLE}", rest[name] / rest[WHOLE], OF_WHOLE.get(ranks, 1.0)),
-                (f"time, of {fastest}", rest[name] / rest[fastest], 1.0),
-            ]
-            for what, ratio, goal in found:
-                met = "yes" if round(ratio, 2) <= goal else "no"
-                rows.append([f"{ranks} ranks, {name}: {what}", f"{ratio:.2f}", f"{goal:.2f}", met])
+        held = results["memory"]["optimizer"]
+        found = [
+            ("optimizer state, of 1/n", held["state"] / (state / ranks), 1.05),
+            ("gradients, of 1/n + largest", held["gradients"] / gradients, 1.0),
+            (f"time, of {WHOLE}", rest[OPTIMIZER] / rest[WHOLE], OF_WHOLE.get(ranks, 1.0)),
+            (f"time, of {fastest}", rest[OPTIMIZER] / rest[fastest], 1.0),
+        ]
+        for what, ratio, goal in found:
+            met = "yes" if ratio <= goal else "no"
+            rows.append([f"{ranks} ranks: {what}", f"{ratio:.2f}", f"{goal:.2f}", met])
     return Results("Results and goals", ("", "ratio", "at most", "met"), rows)
 
 
@@ -254,7 +253,7 @@ def tables(by_ranks: dict[int, dict[str, dict]], millions: int) -> list[Results]
             median, rest = medians(results)
             found = median if peer == COMPUTATION else rest
             cells.append(f"{found[peer]:.0f}" if peer in found else "")
-        shard = {WHOLE: "None", OPTIMIZER: "optimizer", GRADIENTS: "gradients"}.get(peer)
+        shard = {WHOLE: "None", OPTIMIZER: "optimizer"}.get(peer)
         for what in ("state", "gradients", "buffers") if shard else ():
             held = [results["memory"][shard][what] / MB for results in by_ranks.values()]
             cells.append(" / ".join(f"{size:.0f}" for size in held))

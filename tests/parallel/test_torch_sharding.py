@@ -150,7 +150,7 @@ def test_weights_may_arrive_during_the_next_forward_pass(model, monkeypatch):
 def test_optimizers_of_two_models_take_turns(monkeypatch):
     """All of them exchange gradients and weights in the background, on ranks of different speed."""
     monkeypatch.setattr(reduction, "OVERLAP_BYTES", 0)
-    monkeypatch.setattr(reduction, "HOST_BUCKET_BYTES", 1 << 16)
+    monkeypatch.setattr(reduction, "BUCKET_BYTES", 1 << 16)
     monkeypatch.setattr(weights, "BUFFER_BYTES", 1)
     both = []
     for shard in (None, "optimizer"):

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 import torch
 
-from hpc_dl.arrays import host_view, is_device_tensor, is_host_device, torch_view
+from hpc_dl.arrays import host_view, is_device_tensor, torch_view
 from hpc_dl.comm import Op, Work
 from hpc_dl.comm.sharded_buffers import Buffer, Shards
 from hpc_dl.errors import UnsupportedError
@@ -30,9 +30,6 @@ from hpc_dl.world.group import JoinedStep
 #: Buffers that buckets use in turn: one is filled while another is reduced, and a third may still
 #: be read by a slower rank.
 SLOTS = 3
-#: Bytes of a bucket on the host: what one rank has written, another reads from the cache. Buffers
-#: are then small beside any model. Horovod and GPUs take longer for each call, and larger buckets.
-HOST_BUCKET_BYTES = 4 << 20
 
 
 class PlacedBucket(NamedTuple):
@@ -109,10 +106,7 @@ class ShardedReduction(UnfusedReduction):
             wire = policy.wire_format(*described(name, p)).dtype
             sent[p] = torch_view(np.empty(0, wire)).dtype
         size, rows = self._group.comm.size, self._sharded.rows
-        on_host = all(is_host_device(p.device) for p in learning)
-        is_small = on_host and not self._group.comm.negotiates
-        capacity = min(BUCKET_BYTES, HOST_BUCKET_BYTES) if is_small else BUCKET_BYTES
-        buckets = plan_buckets(learning, rows, sent, size, capacity)
+        buckets = plan_buckets(learning, rows, sent, size, BUCKET_BYTES)
         for device in dict.fromkeys(p.device for p in learning):
             here = [b for b in buckets if b.segments[0].parameter.device == device]
             self._allocate(device, max(b.bounds[-1] * b.dtype.itemsize for b in here))
