@@ -35,6 +35,8 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, str]:
         "mnist": Script(folder, [EXAMPLES / "mnist.py", "--epochs", 8]),
         "imagenet": Script(folder, [*imagenet, 2]),
         "imagenet again": Script(folder, [*imagenet, 3]),
+        "uneven batches": Script(folder, [EXAMPLES / "uneven_batches.py"]),
+        "elastic": Script(folder, [EXAMPLES.parent / "elastic" / "digits.py"]),
         "two nodes": sharded(folder, 1, 20),
         "one node": sharded(folder, 2, 30),
         **own_scripts.scripts(OWN, folder),
@@ -45,19 +47,6 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, str]:
 def sharded(folder: Path, node_size: int, steps: int) -> Script:
     options = ("--node-size", node_size, "--steps", steps, "--compression", "bf16")
     return Script(folder, [EXAMPLES / "fsdp_nodes.py", *options])
-
-
-@pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, str]:
-    """Return what scripts say on three ranks."""
-    folder = tmp_path_factory.mktemp("three")
-    options = ("--epochs", 8, "--fp16-allreduce", "--gradient-predivide-factor", 2)
-    scripts = {
-        "mnist": Script(folder, [EXAMPLES / "mnist.py", *options]),
-        "uneven batches": Script(folder, [EXAMPLES / "uneven_batches.py"]),
-        "elastic": Script(folder, [EXAMPLES.parent / "elastic" / "digits.py"]),
-    }
-    return in_turn.run(scripts, 3, TIMEOUT)
 
 
 def test_mnist(two: Mapping[str, str]) -> None:
@@ -106,18 +95,18 @@ def test_a_script_for_another_launcher(two: Mapping[str, str], name: str) -> Non
 
 
 @pytest.mark.slow
-def test_mnist_over_three_ranks_with_options(three: Mapping[str, str]) -> None:
-    assert last_accuracy(three["mnist"]) >= 0.93
+def test_mnist_over_three_ranks_with_options(tmp_path: Path) -> None:
+    options = ("--epochs", 8, "--fp16-allreduce", "--gradient-predivide-factor", 2)
+    said = in_turn.run({"mnist": Script(tmp_path, [EXAMPLES / "mnist.py", *options])}, 3, TIMEOUT)
+    assert last_accuracy(said["mnist"]) >= 0.93
 
 
-@pytest.mark.slow
-def test_uneven_batches(three: Mapping[str, str]) -> None:
-    assert three["uneven batches"].count("rank 2 was the last") == 3
+def test_uneven_batches(two: Mapping[str, str]) -> None:
+    assert two["uneven batches"].count("rank 1 was the last") == 2
 
 
-@pytest.mark.slow
-def test_an_elastic_script_where_the_ranks_stay(three: Mapping[str, str]) -> None:
-    assert last_accuracy(three["elastic"]) >= 0.9
+def test_an_elastic_script_where_the_ranks_stay(two: Mapping[str, str]) -> None:
+    assert last_accuracy(two["elastic"]) >= 0.9
 
 
 def test_the_import_is_all_that_differs_from_a_horovod_script(tmp_path: Path) -> None:

@@ -57,6 +57,8 @@ if WORLDS in os.environ:
     def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
         """Deal the cases of a test out to the worlds, and mark them as slow in the others."""
         worlds, cases = os.environ[WORLDS].split(","), defaultdict(list)
+        if "1" in worlds:  # One rank alone stands for no other size.
+            return
         for item in items:
             if "conformance" not in item.path.name:
                 place = worlds.index(item.callspec.params["_world_of_this_launch"])
@@ -78,6 +80,7 @@ def _unfrozen_at_the_end() -> Iterator[None]:
 @pytest.fixture(scope="module", autouse=True)
 def _only_objects_of_this_file_are_collected(_unfrozen_at_the_end: None) -> None:
     """A search of all objects takes a second, and tests of memory ask for dozens."""
+    gc.collect()
     gc.freeze()
 
 
