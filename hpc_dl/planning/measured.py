@@ -64,18 +64,22 @@ class Work:
     """What a rank does beside the network for each compression, measured on this machine."""
 
     def __init__(self, plans: Sequence[BucketPlan]):
-        """Take the plans whose costs are asked for."""
-        self._elements, self._schemes = elements_of(plans), schemes_of(plans)
-        self._casts = casts_of(plans)
+        """Measure the casts of these plans, which take as long on any number of ranks."""
+        self._elements, self._schemes, casts = (
+            elements_of(plans),
+            schemes_of(plans),
+            casts_of(plans),
+        )
+        with _one_thread() if casts else contextlib.nullcontext():
+            self._casts = {name: measure_cast(name, self._elements) for name in casts}
 
     def costs(self, measured: MeasuredStep, ranks: int) -> MeasuredCosts:
-        """Measure all costs of a step on so many ranks."""
+        """Measure the exchanges of so many ranks, and return all costs of their step."""
         elements = self._elements
-        with _one_thread() if self._schemes or self._casts else contextlib.nullcontext():
+        with _one_thread() if self._schemes else contextlib.nullcontext():
             exchanges = {s: measure_work(s, ranks, elements, runs=RUNS) for s in self._schemes}
-            casts = {name: measure_cast(name, elements) for name in self._casts}
         network = measured.links.network(ranks, min(ranks, measured.per_node))
-        return MeasuredCosts(network, exchanges, casts)
+        return MeasuredCosts(network, exchanges, self._casts)
 
 
 def plan_of(measured: MeasuredStep, compression: str) -> BucketPlan:
