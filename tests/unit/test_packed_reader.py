@@ -137,6 +137,43 @@ def test_samples_of_all_sizes_are_read_as_written(tmp_path: Path) -> None:
     assert PackedDataset(tmp_path).reader.read(np.arange(len(sizes))) == samples
 
 
+@pytest.mark.parametrize("large", [0, index.LARGE_SAMPLE])
+@pytest.mark.parametrize("odd", ["none", "lacks", "more", "order", "suffix", "prefix"])
+def test_a_batch_has_the_values_of_its_samples_whatever_members_they_have(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, odd: str, large: int
+) -> None:
+    monkeypatch.setattr(reader, "LARGE_SAMPLE", large)
+    content = np.random.default_rng(0).bytes
+    members = [{"a": content(n), "b.a": content(n % 7)} for n in (0, 1, 511, 512, 513, 3000)]
+    members[3] = {
+        "none": members[3],
+        "lacks": {"a": b"1"},
+        "more": {"a": b"1", "b.a": b"2", "c": b"3"},
+        "order": {"b.a": b"2", "a": b"1"},
+        "suffix": {"z": b"1", "b.a": b"2"},
+        "prefix": {"ab": b"1", "b.a": b"2"},
+    }[odd]
+    suffixes = {"one": ("a", "z", "ab"), "two": ("b.a",), "three": ("c",)}
+    columns = [Column(name, "bytes", own) for name, own in suffixes.items()]
+    samples = [Sample(f"v1.0/{'é' * n}x", own) for n, own in enumerate(members)]
+    write_packed(tmp_path, columns, {"train": samples}, 4)
+    for batch in ([5, 0, 1, 2, 4, 0], [3, 5, 1], [4, 3], [3], []):
+        data = PackedDataset(tmp_path)
+        expected = [
+            {c.name: members[i].get(c.suffix_in(members[i])) for c in columns} for i in batch
+        ]
+        assert data.__getitems__(batch) == expected
+        if batch and (odd == "none" or 3 not in batch):
+            assert data.reader.read_members(np.array(batch)) is not None
+
+
+def test_two_columns_may_have_the_same_member(tmp_path: Path) -> None:
+    content = encoded(pixels(0))
+    columns = [IMAGE, Column("file", "bytes", ("png",))]
+    write_packed(tmp_path, columns, {"train": [Sample("a", {"png": content})]})
+    np.testing.assert_equal(PackedDataset(tmp_path)[0], {"image": pixels(0), "file": content})
+
+
 def test_unknown_names_are_errors_that_list_the_known_ones(tmp_path: Path) -> None:
     with pytest.raises(OptionError, match="unknown split 'val'; valid: train"):
         PackedDataset(numbered(tmp_path, 1), "val")
@@ -150,6 +187,7 @@ def test_a_damaged_shard_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, large: int
 ) -> None:
     monkeypatch.setattr(index, "LARGE_SAMPLE", large)
+    monkeypatch.setattr(reader, "LARGE_SAMPLE", large)
     shard = numbered(tmp_path) / "train-000002.tar"
     {
         "missing": shard.unlink,
@@ -177,6 +215,7 @@ def test_a_failing_file_system_is_no_damaged_shard(
 
     data = PackedDataset(numbered(tmp_path))
     monkeypatch.setattr(index, "LARGE_SAMPLE", large)
+    monkeypatch.setattr(reader, "LARGE_SAMPLE", large)
     monkeypatch.setattr(index.os, "pread", pread)
     with pytest.raises(DataError, match=r"cannot be read \(Stale file handle\)"):
         data[3]

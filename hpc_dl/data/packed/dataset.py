@@ -3,7 +3,8 @@
 import hashlib
 import operator
 import os
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,6 @@ from numpy.typing import ArrayLike
 
 from hpc_dl.data.blocks import Blocks
 from hpc_dl.data.image_decoding import require_pillow
-from hpc_dl.data.images import Indices
 from hpc_dl.data.packed.decoding import DECODERS, collate, with_arrays
 from hpc_dl.data.packed.manifest import Column, read_manifest
 from hpc_dl.data.packed.nodes import find_placement
@@ -74,6 +74,9 @@ class PackedDataset:
                 raise OptionError.unknown("column", name, [*known, KEY])
         self._known, self._raw = known, raw
         self._suffixes = {suffix for column in known.values() for suffix in column.suffixes}
+        # `_decoded` knows no keys, and uses up the members of a column.
+        distinct = len(self._suffixes) == sum(len(column.suffixes) for column in known.values())
+        self._reads_members = distinct and KEY not in self.columns
         decoded = [known[name] for name in self.columns if name != KEY and name not in raw]
         self._images = {column.name for column in decoded if column.type in ("image", "mask")}
         if self._images:
@@ -120,30 +123,35 @@ class PackedDataset:
     def _columns(self, indices: ArrayLike, pixels: Callable[[Any], Any]) -> dict[str, list[Any]]:
         """Return the values of each column; ``pixels`` makes an array of an image."""
         numbers = np.asarray(indices, np.int64)
-        stored = self.reader.read(numbers)
-        return {
-            name: self._values(name, numbers, stored, pixels if name in self._images else None)
-            for name in self.columns
-        }
+        members = self.reader.read_members(numbers) if self._reads_members else None
+        if members is not None and members.keys() <= self._suffixes:
+            with suppress(ValueError):  # `_value` says which sample it is
+                return {name: self._decoded(name, members, pixels) for name in self.columns}
+        pairs = list(zip(numbers.tolist(), self.reader.read(numbers), strict=True))
+        columns = {}
+        for name in self.columns:
+            values: Iterable[Any] = (self._value(name, *pair) for pair in pairs)
+            if name in self._images:
+                values = (None if image is None else pixels(image) for image in values)
+            columns[name] = list(values)
+        return columns
 
-    def _values(
-        self,
-        name: str,
-        numbers: Indices,
-        stored: Sequence[Sample],
-        convert: Callable[[Any], Any] | None,
+    def _decoded(
+        self, name: str, members: dict[str, list[bytes]], pixels: Callable[[Any], Any]
     ) -> list[Any]:
-        """Return the values of one column; each is converted before the next is decoded."""
-        if name != KEY:
-            column = self._known[name]
-            try:  # Most columns have one suffix, and a value in each sample.
-                suffix = column.suffixes[0]
-                decoded = map(self._decoder(column), [sample.members[suffix] for sample in stored])
-                return list(decoded if convert is None else map(convert, decoded))
-            except (LookupError, ValueError):
-                pass
-        values = (self._value(name, *pair) for pair in zip(numbers.tolist(), stored, strict=True))
-        return [value if value is None or convert is None else convert(value) for value in values]
+        """Return the values of one column of samples that all have the same members."""
+        column = self._known[name]
+        suffix = column.suffix_in(members)
+        if suffix is None:
+            return [None for _ in next(iter(members.values()))]
+        if name not in self._images:
+            return list(map(self._decoder(column), members[suffix]))
+        # An image takes the place of its file, whose memory then serves the next one.
+        values: list[Any] = members[suffix]
+        decode = self._decoder(column)
+        for number, content in enumerate(values):
+            values[number] = pixels(decode(content))
+        return values
 
     def _value(self, name: str, number: int, stored: Sample) -> Any:
         if name == KEY:

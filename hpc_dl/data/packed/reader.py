@@ -5,17 +5,18 @@ import resource
 import time
 import weakref
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from hpc_dl.data.images import Indices
-from hpc_dl.data.packed.index import Offsets, ShardFile, read_index
+from hpc_dl.data.packed.index import LARGE_SAMPLE, Offsets, ShardFile, read_index
 from hpc_dl.data.packed.manifest import Shard
-from hpc_dl.data.packed.tar import Sample
+from hpc_dl.data.packed.tar import Sample, decode_sample, split_members
 from hpc_dl.data.packed.verify import verify_shard
 from hpc_dl.errors import DataError
 
@@ -60,6 +61,9 @@ class SplitReader:
         self._files: dict[int, ShardFile] = {}
         self._looked = time.monotonic()
         self._intact: set[Path] = set()
+        self._are_small = sum(shard.bytes for shard in shards) < LARGE_SAMPLE * len(self)
+        self._are_alike = True
+        """Whether the samples of each batch have had the same members so far."""
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._most_files = 1024 if limit < 0 else max(1, min(1024, limit // 4))
 
@@ -76,17 +80,56 @@ class SplitReader:
             IndexError: there is no such sample.
             DataError: a shard is missing or damaged; names it.
         """
+        opened = self._files.get
+        return [
+            (opened(shard) or self._open(shard)).read(number)
+            for shard, number in self._locate(indices)
+        ]
+
+    def read_members(self, indices: Indices) -> dict[str, list[bytes]] | None:
+        """Return the contents of samples by suffix, which is faster than `read`.
+
+        Returns:
+            None if the samples differ in their members or one is damaged, and from then on.
+
+        Raises:
+            IndexError: there is no such sample.
+            DataError: a shard is missing or cannot be read; names it.
+        """
+        if not (self._are_alike and len(indices)):
+            return None
+        if self._are_small:
+            members = self._split(indices)
+        else:
+            samples = [sample.members for sample in self.read(indices)]
+            alike = all(sample.keys() == samples[0].keys() for sample in samples)
+            members = {s: [sample[s] for sample in samples] for s in samples[0]} if alike else None
+        self._are_alike &= members is not None
+        return members
+
+    def _split(self, indices: Indices) -> dict[str, list[bytes]] | None:
+        opened = self._files.get
+        encoded = (
+            (opened(shard) or self._open(shard)).read_bytes(number, number + 1)
+            for shard, number in self._locate(indices)
+        )
+        try:
+            first = next(encoded)
+            return split_members(chain([first], encoded), list(decode_sample(first).members))
+        except DataError:  # of the file system, and a ValueError, too
+            raise
+        except ValueError:
+            return None
+
+    def _locate(self, indices: Indices) -> Iterator[tuple[int, int]]:
+        """Return the shard of each sample, and its number there."""
         if len(indices) and not 0 <= indices.min() <= indices.max() < len(self):
             wrong = indices[(indices < 0) | (indices >= len(self))][0]
             raise IndexError(f"sample {wrong} of {self.folder}: the split has {len(self)}")
         if self._original is not None and time.monotonic() > self._looked + LOOK_AGAIN:
             self._prefer_copies()
         shards = self.starts.searchsorted(indices, "right") - 1
-        numbers, opened = (indices - self.starts[shards]).tolist(), self._files.get
-        return [
-            (opened(shard) or self._open(shard)).read(number)
-            for shard, number in zip(shards.tolist(), numbers, strict=True)
-        ]
+        return zip(shards.tolist(), (indices - self.starts[shards]).tolist(), strict=True)
 
     def load_block(self, index: int, block: int) -> None:
         """Bring the block of a sample into the page cache, which a node's processes share.

@@ -7,7 +7,7 @@ sample does. They hold no time and no owner, so equal samples give equal bytes.
 import re
 import struct
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from hpc_dl.errors import DataError
@@ -100,6 +100,30 @@ def decode_sample(data: bytes, begin: int = 0, end: int | None = None) -> Sample
     if at != end or not members:
         raise ValueError(_MISPLACED)
     return Sample(_key(data, begin, stem), members)
+
+
+def split_members(samples: Iterable[bytes], suffixes: Sequence[str]) -> dict[str, list[bytes]]:
+    """Return by suffix the contents of encoded samples that all have these members, in this order.
+
+    To compare names takes half as long as to parse them, as `decode_sample` does.
+
+    Raises:
+        ValueError: a sample has other members, or is none.
+    """
+    members: dict[str, list[bytes]] = {suffix: [] for suffix in suffixes}
+    expected = [(f".{suffix}\0".encode(), own.append) for suffix, own in members.items()]
+    for data in samples:
+        at, dot = 0, data.index(b".", 0, _NAME)
+        for ending, append in expected:
+            begin = at + BLOCK
+            end = begin + int(data[at + 124 : at + 135], 8)
+            if end < begin or not data.startswith(ending, at + dot):
+                raise ValueError("a sample has other members")
+            append(data[begin:end])
+            at = end + -end % BLOCK
+        if at != len(data):
+            raise ValueError(_MISPLACED)
+    return members
 
 
 def read_sample(read: Callable[[int, int], bytes], begin: int, end: int) -> Sample:
