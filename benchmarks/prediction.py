@@ -1,14 +1,16 @@
 """The error of ``hpc-dl plan --from``: predicted steps against those of real runs.
 
-    python benchmarks/prediction.py [--hosts 2,4,8] [--rate 100mbit] [--delay 0,1] [--peer PEER ...]
-                                    [--markdown FILE]
+    python benchmarks/prediction.py [--hosts 2,4,8] [--rate 25mbit] [--side 256] [--delay 0,1]
+                                    [--peer PEER ...] [--markdown FILE]
 
 Hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py), one rank on each.
 The run that is measured has the first number of hosts. Its record predicts the steps of all, with
 each peer: a strategy and a compression, as ``local_sgd:every=4 fp16``.
 
 The hosts share the cores of this machine, so a step is mostly a sleep that stands for an
-accelerator: a part before each layer in forward, and twice as long a part in backward.
+accelerator: a part before each layer in forward, and twice as long a part in backward. The model
+is small and the links slow for the same reason: hosts of a cluster do not wait for each other's
+cores while they compress. ``--side 512 --rate 100mbit`` has as long steps, and four times the work.
 """
 
 import argparse
@@ -31,8 +33,8 @@ from hpc_dl.planning.measured import predict_ranks
 from hpc_dl.reduce.measured_step import FILE, MeasuredStep
 from hpc_dl.testing.hosts import Hosts
 
-#: Layers, and values of each side: 3.1 million parameters, in two buckets.
-LAYERS, SIDE = 12, 512
+#: Layers, and values of each side: 0.8 million parameters.
+LAYERS, SIDE = 12, 256
 #: Seconds of a layer in forward; backward takes twice as long.
 FORWARD = 0.008
 PEERS = (
@@ -40,6 +42,7 @@ PEERS = (
     "allreduce fp16",
     "allreduce int8",
     "local_sgd:every=4 none",
+    "gossip:kind=sgp none",
 )
 #: Steps that are measured with each peer: they have one average of local SGD.
 MEASURED = 4
@@ -49,7 +52,7 @@ UNMEASURED = 2
 Results = Mapping[int, Mapping[str, float]]
 
 
-def network() -> Any:
+def network(side: int) -> Any:
     """Build the model, whose layers sleep."""
     import torch
 
@@ -69,24 +72,24 @@ def network() -> Any:
             return Sleep.apply(super().forward(x))
 
     torch.manual_seed(0)
-    return torch.nn.Sequential(*(Layer(SIDE, SIDE, bias=False) for _ in range(LAYERS)))
+    return torch.nn.Sequential(*(Layer(side, side, bias=False) for _ in range(LAYERS)))
 
 
-def train(compression: str, strategy: str, before: int, comm: Any) -> float:
+def train(compression: str, strategy: str, before: int, comm: Any, side: int) -> float:
     """Train on the ranks of ``comm``; return the seconds of a step after so many others."""
     import torch
     from mpi4py import MPI
 
     import hpc_dl.torch as hvd
 
-    model = network()
+    model = network(side)
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=1e-4),
         named_parameters=model.named_parameters(),
         compression=compression,
         strategy=strategy,
     )
-    x = torch.randn(2, SIDE)
+    x = torch.randn(2, side)
     ends = []
     for _ in range(before + MEASURED):
         optimizer.zero_grad()
@@ -97,7 +100,7 @@ def train(compression: str, strategy: str, before: int, comm: Any) -> float:
     return float(comm.allreduce(ends[-1] - ends[before - 1], MPI.MAX)) / MEASURED
 
 
-def rank_main(counts: Sequence[int], peers: Sequence[str], result: Path) -> None:
+def rank_main(counts: Sequence[int], peers: Sequence[str], side: int, result: Path) -> None:
     """Train with each peer on the first hosts, more and more of them; rank 0 writes the times."""
     import torch
     from mpi4py import MPI
@@ -113,13 +116,13 @@ def rank_main(counts: Sequence[int], peers: Sequence[str], result: Path) -> None
             hvd.init(comm)
             if count == counts[0]:
                 os.environ[VARIABLE] = "1"
-                train("none", "allreduce", WARMUP + STEPS - MEASURED, comm)
+                train("none", "allreduce", WARMUP + STEPS - MEASURED, comm, side)
                 del os.environ[VARIABLE]
             found[count] = {}
             for peer in peers:
                 strategy, _, compression = peer.partition(" ")
                 before = UNMEASURED if strategy == "allreduce" else MEASURED
-                found[count][peer] = train(compression, strategy, before, comm)
+                found[count][peer] = train(compression, strategy, before, comm, side)
             hvd.shutdown()
         # The other hosts share the cores: a barrier of MPI would keep one busy.
         done = world.Ibarrier()
@@ -129,11 +132,14 @@ def rank_main(counts: Sequence[int], peers: Sequence[str], result: Path) -> None
         result.write_text(json.dumps(found))
 
 
-def run(hosts: Hosts, counts: Sequence[int], peers: Sequence[str], folder: Path) -> Results:
+def run(
+    hosts: Hosts, counts: Sequence[int], peers: Sequence[str], side: int, folder: Path
+) -> Results:
     """Run this program on the hosts; return the seconds of a step, by their number and peer."""
     result = folder / "result.json"
     arguments = [word for peer in peers for word in ("--peer", peer)]
-    arguments += ["--hosts", ",".join(map(str, counts)), "--result", str(result)]
+    arguments += ["--hosts", ",".join(map(str, counts)), "--side", str(side)]
+    arguments += ["--result", str(result)]
     request = Request(
         script=__file__,
         arguments=arguments,
@@ -172,7 +178,8 @@ def main() -> None:
     """Measure, predict, and print a table for each delay."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--hosts", default="2,4,8", help="the first number is that of the record")
-    parser.add_argument("--rate", default="100mbit", help="of links")
+    parser.add_argument("--rate", default="25mbit", help="of links")
+    parser.add_argument("--side", type=int, default=SIDE, help="of the layers")
     parser.add_argument("--delay", default="0,1", help="of packets, in milliseconds")
     parser.add_argument("--peer", action="append", help="may be repeated (default: several)")
     parser.add_argument("--markdown", type=Path)
@@ -180,14 +187,14 @@ def main() -> None:
     options = parser.parse_args()
     peers, counts = options.peer or PEERS, [*map(int, options.hosts.split(","))]
     if options.result:
-        rank_main(counts, peers, options.result)
+        rank_main(counts, peers, options.side, options.result)
         return
     tables = []
     for delay in map(float, options.delay.split(",")):
         with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
             with ahead_of_ranks():
                 hosts = stack.enter_context(Hosts(max(counts), options.rate, delay / 1e3))
-            real = run(hosts, counts, peers, Path(folder))
+            real = run(hosts, counts, peers, options.side, Path(folder))
             measured = MeasuredStep.read(Path(folder, FILE))
         tables.append(table(options.rate, delay, measured, real))
         printing.show(tables[-1], width=150)

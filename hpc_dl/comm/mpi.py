@@ -81,6 +81,8 @@ class MpiCommunicator(QuickSums, MpiMessages, CudaTensors):
         self._one_node = bool(sizes.min() == comm.size)
         # For the messages of collectives between nodes, which must not meet those of the user.
         self._pairs = None if self._one_node else self._comm.Dup()
+        self.eager_bytes = 0 if self._one_node else pairwise.PIECE_BYTES
+        """Of a message that goes to another node without asking the receiver; 0: there is none."""
         self._node_group = MpiNode(self._node)
         self._node_barrier = NodeBarrier(self._node_group)
         self._small_sums = (

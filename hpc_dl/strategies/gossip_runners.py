@@ -30,7 +30,9 @@ class GossipRunner(StrategyRunner):
         self.model, self._topology, self.seed = setting.model, topology, seed
         self.comm = self.connect(setting)
         self.rank, self.size = self.comm.rank, self.comm.size
-        self.channel = MessageChannel(self.comm)
+        # Neighbours send to each other at the same time. A long message waits for the receiver's
+        # consent, and that may wait on the link behind the other message: twice the time.
+        self.channel = MessageChannel(self.comm, piece_bytes=getattr(self.comm, "eager_bytes", 0))
         self.last_steps: dict[int, int] = {}
         """The number of steps of each rank that has taken its last one."""
         self.steps = 0
@@ -131,6 +133,11 @@ class GossipRunner(StrategyRunner):
             self.last_steps[peer] = message.number
         return message
 
+    def finish_sending(self) -> None:
+        """Hand all pieces to the network: MPI sends none while this rank computes."""
+        if self.channel.piece_bytes:
+            self.channel.flush()
+
     def _delta_codec(self, codecs: dict[int, DeltaCodec], peer: int, sender: int) -> DeltaCodec:
         if peer not in codecs:
             codecs[peer] = DeltaCodec(self._codec(sender), self._start)
@@ -180,6 +187,7 @@ class DPsgd(GossipRunner):
             if (message := self.receive_from(peer)) is not None:
                 change += share * (self.decode_weights(message) - known)
         self.weights += change
+        self.finish_sending()
 
 
 class Sgp(GossipRunner):
@@ -216,6 +224,7 @@ class Sgp(GossipRunner):
                 self._scalar += message.value
         self._model = self._sum / self._sum.dtype.type(self._scalar)
         self.weights = self._model.copy()
+        self.finish_sending()
 
     def final_sum(self) -> tuple[Array, float]:
         """Return the weights before they are divided, and the scalar."""

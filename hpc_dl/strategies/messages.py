@@ -49,8 +49,14 @@ class Message(NamedTuple):
 class MessageChannel:
     """Sends and receives messages with one tag."""
 
-    def __init__(self, comm: Messages, tag: int = 0):
-        self._comm, self._tag = comm, tag
+    def __init__(self, comm: Messages, tag: int = 0, piece_bytes: int = 0):
+        """Use a communicator.
+
+        Args:
+            piece_bytes: send the length of each message, then pieces of this size; 0: all at once.
+                The same on all ranks, and only where one thread sends and receives.
+        """
+        self._comm, self._tag, self.piece_bytes = comm, tag, piece_bytes
         self._watchdog: StallWatchdog | None = getattr(comm, "watchdog", None)
         self._sending: list[Work] = []
         self._put_back: list[Message] = []
@@ -80,7 +86,8 @@ class MessageChannel:
         data[_HEADER.size : start] = prefix
         data[start:] = body
         self._sending = [work for work in self._sending if not work.done()]
-        self._sending.append(self._comm.isend(data, dest, self._tag))
+        parts = [np.array([len(data)], "<i8"), *self._pieces(data)] if self.piece_bytes else [data]
+        self._sending += [self._comm.isend(part, dest, self._tag) for part in parts]
         self.bytes_sent += len(data)
         self.bytes_dense += len(data) if dense is None else start + dense
 
@@ -94,8 +101,15 @@ class MessageChannel:
             return None
         data = np.empty(found.nbytes, np.uint8)
         self._comm.recv(data, found.source, self._tag)
+        if self.piece_bytes:
+            data = np.empty(data.view("<i8").item(), np.uint8)
+            for piece in self._pieces(data):
+                self._comm.recv(piece, found.source, self._tag)
         kind, number, value, *extra = _HEADER.unpack_from(data.data)
         return Message(found.source, kind, number, value, data[_HEADER.size :], tuple(extra))
+
+    def _pieces(self, data: Bytes) -> list[Bytes]:
+        return [data[at : at + self.piece_bytes] for at in range(0, len(data), self.piece_bytes)]
 
     def put_back(self, message: Message) -> None:
         """Make a message the next one of its source again."""

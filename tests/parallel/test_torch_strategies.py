@@ -71,6 +71,29 @@ def test_is_an_allreduce(spec, optimizer):
     assert furthest(train(spec, optimizer=optimizer), train(None, optimizer=optimizer)) < 1e-10
 
 
+@pytest.fixture
+def a_node_for_each_rank(monkeypatch):
+    """Begin anew with ranks that count as nodes, and with pieces of a few bytes between them."""
+    if current().comm.name != "mpi":
+        pytest.skip("only MPI sends in pieces")
+    from hpc_dl.comm import pairwise
+
+    monkeypatch.setattr(pairwise, "PIECE_BYTES", 64)
+    hvd.shutdown()
+    hvd.init("mpi:node_size=1")
+    yield
+    hvd.shutdown()
+    hvd.init()
+
+
+@pytest.mark.usefixtures("a_node_for_each_rank")
+def test_gossip_between_nodes_sends_in_pieces():
+    assert current().comm.eager_bytes == (64 if hvd.size() > 1 else 0)
+    assert furthest(train("gossip:topology=complete"), train(None)) < 1e-10
+    for kind in ("dpsgd", "sgp", "adpsgd"):
+        assert equal_on_all_ranks(train(f"gossip:kind={kind}", steps=3 + 2 * hvd.rank()))
+
+
 def test_a_strategy_with_messages_names_the_remedy():
     if served("gossip"):
         pytest.skip("this communicator has messages, or one rank needs none")

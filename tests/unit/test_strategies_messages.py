@@ -10,9 +10,10 @@ from hpc_dl.comm import run_threads
 from hpc_dl.strategies.messages import MessageChannel
 
 
-def test_messages_of_a_rank_arrive_whole_and_in_order() -> None:
+@pytest.mark.parametrize("piece_bytes", [0, 1, 8, 25, 1000])
+def test_messages_of_a_rank_arrive_whole_and_in_order(piece_bytes: int) -> None:
     def on_rank(comm) -> list[tuple[int, float, bytes]]:
-        channel = MessageChannel(comm, tag=3)
+        channel = MessageChannel(comm, tag=3, piece_bytes=piece_bytes)
         if comm.rank == 0:
             for number in range(5):
                 body = np.full(number, number, np.uint8)
