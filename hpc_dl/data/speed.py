@@ -18,7 +18,10 @@ from hpc_dl.tracing import clock
 log = logging.getLogger("hpc_dl")
 
 #: Steps from a change of the shares to the next exchange of speeds; then twice as many each time.
-FIRST, MOST = 6, 96
+FIRST, MOST = 4, 96
+#: From so many steps on the interval only grows up to these seconds, in which an exchange costs
+#: next to nothing: speeds change during a run.
+ENOUGH, SECONDS = 8, 0.5
 #: The part of a step that shares must save, compared with equal ones.
 GAIN = 0.05
 #: What other shares must save beyond doubt, compared with the present: at two exchanges, or at one.
@@ -167,7 +170,7 @@ class SharesBySpeed:
 
     def _agree(self, position: Position) -> None:
         """Exchange the speeds, and change the shares if that pays."""
-        self._interval = min(2 * self._interval, MOST)
+        interval, self._interval = self._interval, min(2 * self._interval, MOST)
         last = max(self._last_read, position)
         rows = _exchange(Row(*_median(self._speeds), *last))
         if any(row.speed <= 0 for row in rows):
@@ -176,6 +179,8 @@ class SharesBySpeed:
         speeds, errors = np.array([row[:2] for row in rows]).T
         present = np.array(self._sizes(self._shares), np.float64)
         steps = Steps(present, present / speeds, errors / speeds)
+        if interval >= ENOUGH and self._interval * steps.seconds.max() > SECONDS:
+            self._interval = interval
         if self._former is not None:
             self._fixed, self._confirmed = steps.fixed_parts(self._former)
             self._former = None

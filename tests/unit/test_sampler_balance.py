@@ -194,6 +194,15 @@ def test_two_changes_reach_the_best_shares_where_all_of_a_rank_is_slow(
     assert set(lengths(trained)[2 * speed.FIRST + 4 :]) == {(122, 6)}
 
 
+def test_shares_follow_a_change_of_speed_late_in_a_run(clock: threading.local) -> None:
+    def more(rank: int, step: int) -> float:
+        return 64 * (rank == 1 and step >= 100)
+
+    sizes = lengths(train(clock, [1, 1], 128 * 130, more=more, batch_size=64))
+    assert sizes[99] == (64, 64)
+    assert all(first > 80 for first, _ in sizes[118:])
+
+
 def test_a_run_that_was_stopped_goes_on_with_other_ranks(clock: threading.local) -> None:
     before = train(clock, [4, 1], steps=30)
     assert lengths(before)[-1] == (26, 6)
