@@ -110,7 +110,7 @@ class SplitReader:
     def _split(self, indices: Indices) -> dict[str, list[bytes]] | None:
         opened = self._files.get
         encoded = (
-            (opened(shard) or self._open(shard)).read_bytes(number, number + 1)
+            (opened(shard) or self._open(shard)).read_encoded(number)
             for shard, number in self._locate(indices)
         )
         try:
