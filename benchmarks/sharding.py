@@ -13,7 +13,8 @@ Memory is that of the tensors of one rank: the optimizer's state, the most bytes
 are there at a time, and the buffers through which these are reduced. On 4 ranks it needs 20 GB.
 
 The last table compares the results with the goals: a state of 1/n, at most 5 % more; gradients of
-1/n and the largest parameter; and less time than without sharding and than the other ways.
+1/n and the largest parameter, with their buffers at most 5 % more; and less time than without
+sharding and than the other ways.
 
 With ``--elastic 1`` the job is one in which ranks may be lost, and the only peer is sharding
 without copies on other ranks, which no job of users can have. A further table has what the copies
@@ -234,12 +235,13 @@ def goals(by_ranks: dict[int, dict[str, dict]]) -> Results:
         found = [
             ("optimizer state, of 1/n", held["state"] / (state / ranks), 1.05),
             ("gradients, of 1/n + largest", held["gradients"] / gradients, 1.0),
+            ("the same with buffers", (held["gradients"] + held["buffers"]) / gradients, 1.05),
             (f"time, of {WHOLE}", rest[OPTIMIZER] / rest[WHOLE], OF_WHOLE.get(ranks, 1.0)),
             (f"time, of {fastest}", rest[OPTIMIZER] / rest[fastest], 1.0),
         ]
         for what, ratio, goal in found:
             met = "yes" if ratio <= goal else "no"
-            rows.append([f"{ranks} ranks: {what}", f"{ratio:.2f}", f"{goal:.2f}", met])
+            rows.append([f"{ranks} ranks: {what}", f"{ratio:.3f}", f"{goal:.2f}", met])
     return Results("Results and goals", ("", "ratio", "at most", "met"), rows)
 
 

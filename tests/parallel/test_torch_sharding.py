@@ -173,6 +173,18 @@ def test_optimizers_of_two_models_take_turns(monkeypatch):
         torch.testing.assert_close(one, other, **tolerance())
 
 
+@several
+def test_buffers_in_a_node_are_a_small_part_of_the_gradients(monkeypatch):
+    monkeypatch.setattr(reduction, "SMALLEST_BUCKET_BYTES", 1)
+    net = torch.nn.Sequential(*(torch.nn.Linear(8, 2048, bias=False) for _ in range(8)))
+    optimizer = optimizer_of(net, shard="optimizer")
+    sum(layer(torch.ones(1, 8)).sum() for layer in net).backward()
+    optimizer.step()
+    (buffers,) = optimizer._synchronizer.reduction._slots.values()
+    held = net[0].weight.nbytes * (len(net) / hvd.size() + 1)
+    assert 0.04 < sum(buffer.own.nbytes for buffer in buffers) / held < 0.055
+
+
 def test_models_of_several_types_are_saved_as_before():
     net = model()
     net[2].to(torch.bfloat16)
@@ -343,7 +355,10 @@ def test_passes_are_added_up_and_groups_may_follow():
 
 
 @joining
-def test_a_rank_that_has_joined_updates_its_part():
+@pytest.mark.parametrize("bucket_bytes", [1 << 15, reduction.BUCKET_BYTES])
+def test_a_rank_that_has_joined_updates_its_part(bucket_bytes, monkeypatch):
+    """Also where a gradient fills several buckets, on which ranks agree only once."""
+    monkeypatch.setattr(reduction, "BUCKET_BYTES", bucket_bytes)
     nets = [model(), model()]
     for net, shard in zip(nets, (None, "optimizer"), strict=True):
         optimizer = optimizer_of(net, shard=shard)

@@ -3,12 +3,13 @@
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
+from itertools import takewhile
 from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
 
-from hpc_dl.arrays import host_view, is_device_tensor, torch_view
+from hpc_dl.arrays import host_view, is_device_tensor, is_host_device, torch_view
 from hpc_dl.comm import Op, Work
 from hpc_dl.comm.sharded_buffers import Buffer, Shards
 from hpc_dl.errors import UnsupportedError
@@ -30,6 +31,9 @@ from hpc_dl.world.group import JoinedStep
 #: Buffers that buckets use in turn: one is filled while another is reduced, and a third may still
 #: be read by a slower rank.
 SLOTS = 3
+#: In one node they are together at most this part of the gradients that a rank holds, unless a
+#: bucket would then have fewer bytes than these.
+OF_GRADIENTS, SMALLEST_BUCKET_BYTES = 0.05, 1 << 20
 
 
 class PlacedBucket(NamedTuple):
@@ -106,7 +110,7 @@ class ShardedReduction(UnfusedReduction):
             wire = policy.wire_format(*described(name, p)).dtype
             sent[p] = torch_view(np.empty(0, wire)).dtype
         size, rows = self._group.comm.size, self._sharded.rows
-        buckets = plan_buckets(learning, rows, sent, size, BUCKET_BYTES)
+        buckets = plan_buckets(learning, rows, sent, size, self._capacity(learning))
         for device in dict.fromkeys(p.device for p in learning):
             here = [b for b in buckets if b.segments[0].parameter.device == device]
             self._allocate(device, max(b.bounds[-1] * b.dtype.itemsize for b in here))
@@ -117,10 +121,19 @@ class ShardedReduction(UnfusedReduction):
                 self._numbers[p].append(number)
         self._overlap = sum(p.nbytes for p in learning) >= OVERLAP_BYTES
         del self._joined[1:]  # which refer to the buckets before
-        for number, placed in enumerate(self._buckets):
-            take = partial(self._reduce_zeros, placed, number)
-            self._joined.append(self._register(f"{self._plans}.{number}", take))
+        for number, bucket in enumerate(buckets):
+            if not bucket.continues:
+                take = partial(self._reduce_zeros, number)
+                self._joined.append(self._register(f"{self._plans}.{number}", take))
         self._begin_pass()
+
+    def _capacity(self, learning: Sequence[torch.Tensor]) -> int:
+        """Return the most bytes of a bucket; small ones are slow between nodes and GPUs."""
+        comm, sizes = self._group.comm, [p.nbytes for p in learning]
+        if comm.local_size < comm.size or not all(is_host_device(p.device) for p in learning):
+            return BUCKET_BYTES
+        held = sum(sizes) // comm.size + max(sizes, default=0)
+        return min(BUCKET_BYTES, max(SMALLEST_BUCKET_BYTES, int(held * OF_GRADIENTS) // SLOTS))
 
     def _register(self, name: str, take: Callable[[JoinedStep], object]) -> JoinedStep:
         step = JoinedStep(take)
@@ -235,20 +248,23 @@ class ShardedReduction(UnfusedReduction):
         if self._failed:
             return
         self._failed = True
-        name = f"{self._label}.{self._plans}.{number}"
-        what = step_call(self._group)
-        self._group.agree(CallSignature(what, name, op=self._op.value, rates=self._rates))
+        if not placed.bucket.continues:
+            name = f"{self._label}.{self._plans}.{number}"
+            what = step_call(self._group)
+            self._group.agree(CallSignature(what, name, op=self._op.value, rates=self._rates))
         if number == 0:
             self._group.tell_joined(bool(self._added))
         self._combine(placed)
         self._failed = False
 
-    def _reduce_zeros(self, placed: PlacedBucket, number: int, _: JoinedStep) -> None:
-        """Reduce a bucket of the others, and take what belongs to this rank."""
+    def _reduce_zeros(self, number: int, _: JoinedStep) -> None:
+        """Reduce a bucket of the others and those that continue it; take this rank's part."""
         if number == 0 and not self._group.tell_joined():
             self.begin_step()  # The others may have dropped the last one, as a GradScaler does.
-        placed.buffer.own[:] = 0
-        self._combine(placed)
+        first, *later = self._buckets[number:]
+        for placed in (first, *takewhile(lambda one: one.bucket.continues, later)):
+            placed.buffer.own[:] = 0
+            self._combine(placed)
 
     def _combine(self, placed: PlacedBucket) -> None:
         bucket, size = placed.bucket, self._group.comm.size
