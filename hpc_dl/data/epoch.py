@@ -165,7 +165,7 @@ class DistributedEpoch:
         if self._shares is not None and samples >= division.size:  # Else some ranks have no batch.
             if not self._looped:
                 self._shares.end_step(began, own)
-            self._shares.count(began, steps)
+            self._shares.count(began)
             if not self._looped and self.epoch == epoch:  # After an epoch a test may follow.
                 self._shares.begin_step()
         return samples

@@ -150,18 +150,18 @@ class SharesBySpeed:
 
     # --- the exchange -------------------------------------------------------------------
 
-    def count(self, position: Position, steps: int = 1) -> None:
+    def count(self, position: Position) -> None:
         """Agree with the other ranks on new shares now and then.
 
-        All ranks call this after the same steps.
+        All ranks call this after the same steps. Several that are counted at once give one speed,
+        so they are one step here.
 
         Args:
             position: of the step that is counted.
-            steps: so many are counted at once.
         """
         if position <= self._after:
             return
-        self._steps += steps
+        self._steps += 1
         if self._steps < self._interval:
             return
         with self._lock:

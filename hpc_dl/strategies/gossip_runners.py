@@ -25,14 +25,18 @@ WEIGHTS, REPLY, LEAVING, RATES = 1, 2, 3, 4
 class GossipRunner(StrategyRunner):
     """One rank among its neighbours."""
 
+    synchronous = True
+    """Whether it waits for them in each step."""
+
     def __init__(self, setting: Setting, topology: Topology, seed: int):
         """Begin with weights that all ranks have; all of them call this alike."""
         self.model, self._topology, self.seed = setting.model, topology, seed
         self.comm = self.connect(setting)
         self.rank, self.size = self.comm.rank, self.comm.size
-        # Neighbours send to each other at the same time. A long message waits for the receiver's
-        # consent, and that may wait on the link behind the other message: twice the time.
-        self.channel = MessageChannel(self.comm, piece_bytes=getattr(self.comm, "eager_bytes", 0))
+        # A long message waits for the receiver's consent. Where neighbours send to each other at
+        # the same time, that may wait on the link behind the other message: twice the time.
+        eager_bytes = getattr(self.comm, "eager_bytes", 0) if self.synchronous else 0
+        self.channel = MessageChannel(self.comm, piece_bytes=eager_bytes)
         self.last_steps: dict[int, int] = {}
         """The number of steps of each rank that has taken its last one."""
         self.steps = 0
@@ -252,6 +256,8 @@ class AdPsgd(GossipRunner):
     Learning rates are those of the rank with the most steps, as far as is known: the schedule of a
     slow one would stay behind.
     """
+
+    synchronous = False
 
     def begin(self, weights: Array) -> None:
         """Begin a training period with weights that all ranks have."""

@@ -13,8 +13,10 @@ from same_training import tolerance
 from waiting import is_freed
 
 import hpc_dl.torch as hvd
+from hpc_dl.comm.sharded_buffers import HostShards
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
 from hpc_dl.torch.sharding import chunks, reduction, weights
+from hpc_dl.world import current
 
 MAKERS = {
     "adamw": lambda p: torch.optim.AdamW(p, lr=0.01, weight_decay=0.1),
@@ -183,6 +185,22 @@ def test_buffers_in_a_node_are_a_small_part_of_the_gradients(monkeypatch):
     (buffers,) = optimizer._synchronizer.reduction._slots.values()
     held = net[0].weight.nbytes * (len(net) / hvd.size() + 1)
     assert 0.04 < sum(buffer.own.nbytes for buffer in buffers) / held < 0.055
+
+
+@several
+def test_a_rank_that_stops_within_a_gradient_would_be_reported(monkeypatch):
+    """The watchdog sees each of its buckets, though ranks agree only on the first."""
+    monkeypatch.setattr(reduction, "BUCKET_BYTES", 1 << 15)
+    reduce_scatter, watched = HostShards.reduce_scatter, []
+
+    def note(*given):
+        watched.append(current().comm.watchdog.describe_call())
+        reduce_scatter(*given)
+
+    monkeypatch.setattr(HostShards, "reduce_scatter", note)
+    train(net := model(), optimizer_of(net, shard="optimizer"), 1)
+    assert len(watched) >= 8
+    assert all(call.startswith("reduce_scatter") for call in watched)
 
 
 def test_models_of_several_types_are_saved_as_before():

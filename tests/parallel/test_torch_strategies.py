@@ -90,7 +90,7 @@ def a_node_for_each_rank(monkeypatch):
 def test_gossip_between_nodes_sends_in_pieces():
     assert current().comm.eager_bytes == (64 if hvd.size() > 1 else 0)
     assert furthest(train("gossip:topology=complete"), train(None)) < 1e-10
-    for kind in ("dpsgd", "sgp", "adpsgd"):
+    for kind in ("dpsgd", "sgp"):
         assert equal_on_all_ranks(train(f"gossip:kind={kind}", steps=3 + 2 * hvd.rank()))
 
 

@@ -163,7 +163,7 @@ def test_a_batch_has_the_values_of_its_samples_whatever_members_they_have(
             {c.name: members[i].get(c.suffix_in(members[i])) for c in columns} for i in batch
         ]
         assert data.__getitems__(batch) == expected
-        if batch and (odd == "none" or 3 not in batch):
+        if large and batch and (odd == "none" or 3 not in batch):
             assert data.reader.read_members(np.array(batch)) is not None
 
 

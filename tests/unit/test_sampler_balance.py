@@ -203,6 +203,27 @@ def test_shares_follow_a_change_of_speed_late_in_a_run(clock: threading.local) -
     assert all(first > 80 for first, _ in sizes[118:])
 
 
+@pytest.mark.parametrize("together", [2, 4, 8])
+def test_steps_that_are_counted_together_are_timed_often_enough(
+    clock: threading.local, caplog: pytest.LogCaptureFixture, together: int
+) -> None:
+    def on_rank(comm: Communicator) -> set[int]:
+        clock.seconds, random, sizes = 0.0, np.random.default_rng(comm.rank), set()
+        world.init_framework(comm)
+        try:
+            sampler = ShardedSampler(128 * 1000, comm.rank, comm.size, 64, balance="speed")
+            for _ in range(100):
+                sizes.add(sampler.own_batch_size)
+                clock.seconds += together * sampler.own_batch_size * (1 + 0.08 * random.normal())
+                sampler.advance(together)
+            return sizes
+        finally:
+            world.shutdown()
+
+    assert run_threads(2, on_rank) == [{64}, {64}]
+    assert "no steps could be timed" not in caplog.text
+
+
 def test_a_run_that_was_stopped_goes_on_with_other_ranks(clock: threading.local) -> None:
     before = train(clock, [4, 1], steps=30)
     assert lengths(before)[-1] == (26, 6)

@@ -3,7 +3,7 @@
 import hashlib
 import operator
 import os
-from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import repeat
@@ -15,6 +15,7 @@ from numpy.typing import ArrayLike
 
 from hpc_dl.data.blocks import Blocks
 from hpc_dl.data.image_decoding import require_pillow
+from hpc_dl.data.images import Indices
 from hpc_dl.data.packed.decoding import DECODERS, collate, with_arrays
 from hpc_dl.data.packed.manifest import Column, read_manifest
 from hpc_dl.data.packed.nodes import find_placement
@@ -128,14 +129,11 @@ class PackedDataset:
         if members is not None and members.keys() <= self._suffixes:
             with suppress(ValueError):  # `_value` says which sample it is
                 return {name: self._decoded(name, members, pixels) for name in self.columns}
-        pairs = list(zip(numbers.tolist(), self.reader.read(numbers), strict=True))
-        columns = {}
-        for name in self.columns:
-            values: Iterable[Any] = (self._value(name, *pair) for pair in pairs)
-            if name in self._images:
-                values = (None if image is None else pixels(image) for image in values)
-            columns[name] = list(values)
-        return columns
+        stored = self.reader.read(numbers)
+        return {
+            name: self._values(name, numbers, stored, pixels if name in self._images else None)
+            for name in self.columns
+        }
 
     def _decoded(
         self, name: str, members: dict[str, list[bytes]], pixels: Callable[[Any], Any]
@@ -153,6 +151,25 @@ class PackedDataset:
         for number, content in enumerate(values):
             values[number] = pixels(decode(content))
         return values
+
+    def _values(
+        self,
+        name: str,
+        numbers: Indices,
+        stored: Sequence[Sample],
+        convert: Callable[[Any], Any] | None,
+    ) -> list[Any]:
+        """Return the values of one column; each is converted before the next is decoded."""
+        if name != KEY:
+            column = self._known[name]
+            try:  # Most columns have one suffix, and a value in each sample.
+                suffix = column.suffixes[0]
+                decoded = map(self._decoder(column), [sample.members[suffix] for sample in stored])
+                return list(decoded if convert is None else map(convert, decoded))
+            except (LookupError, ValueError):
+                pass
+        values = (self._value(name, *pair) for pair in zip(numbers.tolist(), stored, strict=True))
+        return [value if value is None or convert is None else convert(value) for value in values]
 
     def _value(self, name: str, number: int, stored: Sample) -> Any:
         if name == KEY:

@@ -61,9 +61,8 @@ class SplitReader:
         self._files: dict[int, ShardFile] = {}
         self._looked = time.monotonic()
         self._intact: set[Path] = set()
-        self._are_small = sum(shard.bytes for shard in shards) < LARGE_SAMPLE * len(self)
-        self._are_alike = True
-        """Whether the samples of each batch have had the same members so far."""
+        self._splits = sum(shard.bytes for shard in shards) < LARGE_SAMPLE * len(self)
+        """Whether samples are small, and those of each batch have had the same members so far."""
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._most_files = 1024 if limit < 0 else max(1, min(1024, limit // 4))
 
@@ -87,27 +86,18 @@ class SplitReader:
         ]
 
     def read_members(self, indices: Indices) -> dict[str, list[bytes]] | None:
-        """Return the contents of samples by suffix, which is faster than `read`.
+        """Return the contents of small samples by suffix, which is faster than `read`.
 
         Returns:
-            None if the samples differ in their members or one is damaged, and from then on.
+            None for large ones; and once those of a batch have differed in their members, or one
+            was damaged.
 
         Raises:
             IndexError: there is no such sample.
             DataError: a shard is missing or cannot be read; names it.
         """
-        if not (self._are_alike and len(indices)):
+        if not (self._splits and len(indices)):
             return None
-        if self._are_small:
-            members = self._split(indices)
-        else:
-            samples = [sample.members for sample in self.read(indices)]
-            alike = all(sample.keys() == samples[0].keys() for sample in samples)
-            members = {s: [sample[s] for sample in samples] for s in samples[0]} if alike else None
-        self._are_alike &= members is not None
-        return members
-
-    def _split(self, indices: Indices) -> dict[str, list[bytes]] | None:
         opened = self._files.get
         encoded = (
             (opened(shard) or self._open(shard)).read_encoded(number)
@@ -119,6 +109,7 @@ class SplitReader:
         except DataError:  # of the file system, and a ValueError, too
             raise
         except ValueError:
+            self._splits = False
             return None
 
     def _locate(self, indices: Indices) -> Iterator[tuple[int, int]]:

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 import torch
 
-from hpc_dl.arrays import host_view, is_device_tensor, is_host_device, torch_view
+from hpc_dl.arrays import host_view, is_device_tensor, torch_view
 from hpc_dl.comm import Op, Work
-from hpc_dl.comm.sharded_buffers import Buffer, Shards
+from hpc_dl.comm.sharded_buffers import Buffer, HostShards, Shards
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.gradients.parameters import check_parameters
 from hpc_dl.gradients.reducers import BUCKET_BYTES
@@ -129,10 +129,11 @@ class ShardedReduction(UnfusedReduction):
 
     def _capacity(self, learning: Sequence[torch.Tensor]) -> int:
         """Return the most bytes of a bucket; small ones are slow between nodes and GPUs."""
-        comm, sizes = self._group.comm, [p.nbytes for p in learning]
-        if comm.local_size < comm.size or not all(is_host_device(p.device) for p in learning):
+        shards = [self._shards(device) for device in {p.device for p in learning}]
+        if not all(isinstance(one, HostShards) and one.in_one_node for one in shards):
             return BUCKET_BYTES
-        held = sum(sizes) // comm.size + max(sizes, default=0)
+        sizes = [p.nbytes for p in learning]
+        held = sum(sizes) // self._group.comm.size + max(sizes, default=0)
         return min(BUCKET_BYTES, max(SMALLEST_BUCKET_BYTES, int(held * OF_GRADIENTS) // SLOTS))
 
     def _register(self, name: str, take: Callable[[JoinedStep], object]) -> JoinedStep:
@@ -216,8 +217,8 @@ class ShardedReduction(UnfusedReduction):
             if gradient is None or not segment.parameter.requires_grad:
                 view.zero_()
                 continue
-            if gradient.is_sparse:
-                gradient = self._dense(segment.parameter, gradient)
+            if gradient.is_sparse:  # once for all of its segments
+                gradient = segment.parameter.grad = self._dense(segment.parameter, gradient)
             self._present.add(segment.parameter)
             views.append(view)
             gradients.append(segment.of(gradient))
@@ -271,16 +272,21 @@ class ShardedReduction(UnfusedReduction):
         scale = self._options.predivide / (size if self._op is Op.AVERAGE else 1)
         added = [s.parameter in self._added for s in bucket.segments if s.rows.rank == self._rank]
         if placed.outs and not any(added):
-            placed.shards.reduce_scatter(placed.buffer, bucket.bounds, placed.outs, Op.SUM, scale)
+            self._reduce_scatter(placed, placed.outs, scale)
         else:
             self._reduce_and_convert(placed, added, scale)
+
+    def _reduce_scatter(self, placed: PlacedBucket, outs: list[Any], scale: float) -> None:
+        given = placed.buffer, placed.bucket.bounds, outs, Op.SUM, scale
+        reduce = partial(placed.shards.reduce_scatter, *given)
+        self._group.watch("reduce_scatter", placed.buffer.own, reduce)
 
     def _reduce_and_convert(self, placed: PlacedBucket, added: list[bool], scale: float) -> None:
         """Reduce a bucket of another type than its results, or add to these."""
         lo, hi = placed.bucket.bounds[self._rank : self._rank + 2]
         out = placed.buffer.own[lo:hi]
         out = out.clone() if isinstance(out, torch.Tensor) else out.copy()
-        placed.shards.reduce_scatter(placed.buffer, placed.bucket.bounds, [out], Op.SUM, scale)
+        self._reduce_scatter(placed, [out], scale)
         parts = as_tensor(out).split([result.numel() for result in placed.results])
         for result, part, adds in zip(placed.results, parts, added, strict=True):
             values = part.view(result.shape)
