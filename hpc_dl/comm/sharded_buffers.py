@@ -85,11 +85,6 @@ class HostShards:
         ranks = next(ranks for ranks in self._nodes if comm.rank in ranks)
         self._local = ranks.index(comm.rank)
 
-    @property
-    def in_one_node(self) -> bool:
-        """Whether all ranks share memory."""
-        return len(self._nodes) == 1
-
     def _share_memory(self, comm: Communicator) -> None:
         """Let the ranks of each node share memory, or treat each as a node of its own."""
         node, cross = comm, None

@@ -13,10 +13,8 @@ from same_training import tolerance
 from waiting import is_freed
 
 import hpc_dl.torch as hvd
-from hpc_dl.comm.sharded_buffers import HostShards
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
 from hpc_dl.torch.sharding import chunks, reduction, weights
-from hpc_dl.world import current
 
 MAKERS = {
     "adamw": lambda p: torch.optim.AdamW(p, lr=0.01, weight_decay=0.1),
@@ -176,31 +174,17 @@ def test_optimizers_of_two_models_take_turns(monkeypatch):
 
 
 @several
-def test_buffers_in_a_node_are_a_small_part_of_the_gradients(monkeypatch):
-    monkeypatch.setattr(reduction, "SMALLEST_BUCKET_BYTES", 1)
-    net = torch.nn.Sequential(*(torch.nn.Linear(8, 2048, bias=False) for _ in range(8)))
-    optimizer = optimizer_of(net, shard="optimizer")
-    sum(layer(torch.ones(1, 8)).sum() for layer in net).backward()
+def test_a_sparse_gradient_is_made_dense_once(monkeypatch):
+    to_dense, calls = reduction.to_dense, []
+    monkeypatch.setattr(reduction, "to_dense", lambda x: calls.append(x) or to_dense(x))
+    monkeypatch.setattr(reduction, "BUCKET_BYTES", 1 << 16)
+    net = torch.nn.Embedding(2048, 32, sparse=True)
+    before = net.weight.detach().clone()
+    optimizer = optimizer_of(net, "sgd", shard="optimizer", sparse_as_dense=True, guard=False)
+    net(torch.tensor([0, 2047])).sum().backward()
     optimizer.step()
-    (buffers,) = optimizer._synchronizer.reduction._slots.values()
-    held = net[0].weight.nbytes * (len(net) / hvd.size() + 1)
-    assert 0.04 < sum(buffer.own.nbytes for buffer in buffers) / held < 0.055
-
-
-@several
-def test_a_rank_that_stops_within_a_gradient_would_be_reported(monkeypatch):
-    """The watchdog sees each of its buckets, though ranks agree only on the first."""
-    monkeypatch.setattr(reduction, "BUCKET_BYTES", 1 << 15)
-    reduce_scatter, watched = HostShards.reduce_scatter, []
-
-    def note(*given):
-        watched.append(current().comm.watchdog.describe_call())
-        reduce_scatter(*given)
-
-    monkeypatch.setattr(HostShards, "reduce_scatter", note)
-    train(net := model(), optimizer_of(net, shard="optimizer"), 1)
-    assert len(watched) >= 8
-    assert all(call.startswith("reduce_scatter") for call in watched)
+    assert len(calls) == 1
+    assert (net.weight != before).any(dim=1).nonzero().flatten().tolist() == [0, 2047]
 
 
 def test_models_of_several_types_are_saved_as_before():
@@ -373,10 +357,7 @@ def test_passes_are_added_up_and_groups_may_follow():
 
 
 @joining
-@pytest.mark.parametrize("bucket_bytes", [1 << 15, reduction.BUCKET_BYTES])
-def test_a_rank_that_has_joined_updates_its_part(bucket_bytes, monkeypatch):
-    """Also where a gradient fills several buckets, on which ranks agree only once."""
-    monkeypatch.setattr(reduction, "BUCKET_BYTES", bucket_bytes)
+def test_a_rank_that_has_joined_updates_its_part():
     nets = [model(), model()]
     for net, shard in zip(nets, (None, "optimizer"), strict=True):
         optimizer = optimizer_of(net, shard=shard)

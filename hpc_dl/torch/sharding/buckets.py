@@ -37,8 +37,6 @@ class Bucket(NamedTuple):
     """Of what is sent."""
     last: tuple[torch.Tensor, ...]
     """The parameters of which this bucket has the last rows."""
-    continues: bool
-    """Whether it only has further rows of the bucket before: then it is sent right after that."""
 
 
 def plan_buckets(
@@ -72,10 +70,7 @@ def plan_buckets(
             for segment in segments:
                 sizes[segment.rows.rank] += segment.size
             bounds = tuple(sum(sizes[:rank]) for rank in range(ranks + 1))
-            before = {segment.parameter for segment in buckets[-1].segments} if buckets else set()
-            continues = before.issuperset(segment.parameter for segment in segments)
-            dtype = sent[filled[0].parameter]
-            buckets.append(Bucket(segments, bounds, dtype, tuple(complete), continues))
+            buckets.append(Bucket(segments, bounds, sent[filled[0].parameter], tuple(complete)))
         filled.clear()
         complete.clear()
         nbytes = 0

@@ -3,7 +3,6 @@
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from itertools import takewhile
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -11,7 +10,7 @@ import torch
 
 from hpc_dl.arrays import host_view, is_device_tensor, torch_view
 from hpc_dl.comm import Op, Work
-from hpc_dl.comm.sharded_buffers import Buffer, HostShards, Shards
+from hpc_dl.comm.sharded_buffers import Buffer, Shards
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.gradients.parameters import check_parameters
 from hpc_dl.gradients.reducers import BUCKET_BYTES
@@ -31,9 +30,6 @@ from hpc_dl.world.group import JoinedStep
 #: Buffers that buckets use in turn: one is filled while another is reduced, and a third may still
 #: be read by a slower rank.
 SLOTS = 3
-#: In one node they are together at most this part of the gradients that a rank holds, unless a
-#: bucket would then have fewer bytes than these.
-OF_GRADIENTS, SMALLEST_BUCKET_BYTES = 0.05, 1 << 20
 
 
 class PlacedBucket(NamedTuple):
@@ -110,7 +106,7 @@ class ShardedReduction(UnfusedReduction):
             wire = policy.wire_format(*described(name, p)).dtype
             sent[p] = torch_view(np.empty(0, wire)).dtype
         size, rows = self._group.comm.size, self._sharded.rows
-        buckets = plan_buckets(learning, rows, sent, size, self._capacity(learning))
+        buckets = plan_buckets(learning, rows, sent, size, BUCKET_BYTES)
         for device in dict.fromkeys(p.device for p in learning):
             here = [b for b in buckets if b.segments[0].parameter.device == device]
             self._allocate(device, max(b.bounds[-1] * b.dtype.itemsize for b in here))
@@ -121,20 +117,10 @@ class ShardedReduction(UnfusedReduction):
                 self._numbers[p].append(number)
         self._overlap = sum(p.nbytes for p in learning) >= OVERLAP_BYTES
         del self._joined[1:]  # which refer to the buckets before
-        for number, bucket in enumerate(buckets):
-            if not bucket.continues:
-                take = partial(self._reduce_zeros, number)
-                self._joined.append(self._register(f"{self._plans}.{number}", take))
+        for number, placed in enumerate(self._buckets):
+            take = partial(self._reduce_zeros, placed, number)
+            self._joined.append(self._register(f"{self._plans}.{number}", take))
         self._begin_pass()
-
-    def _capacity(self, learning: Sequence[torch.Tensor]) -> int:
-        """Return the most bytes of a bucket; small ones are slow between nodes and GPUs."""
-        shards = [self._shards(device) for device in {p.device for p in learning}]
-        if not all(isinstance(one, HostShards) and one.in_one_node for one in shards):
-            return BUCKET_BYTES
-        sizes = [p.nbytes for p in learning]
-        held = sum(sizes) // self._group.comm.size + max(sizes, default=0)
-        return min(BUCKET_BYTES, max(SMALLEST_BUCKET_BYTES, int(held * OF_GRADIENTS) // SLOTS))
 
     def _register(self, name: str, take: Callable[[JoinedStep], object]) -> JoinedStep:
         step = JoinedStep(take)
@@ -249,44 +235,36 @@ class ShardedReduction(UnfusedReduction):
         if self._failed:
             return
         self._failed = True
-        if not placed.bucket.continues:
-            name = f"{self._label}.{self._plans}.{number}"
-            what = step_call(self._group)
-            self._group.agree(CallSignature(what, name, op=self._op.value, rates=self._rates))
+        name = f"{self._label}.{self._plans}.{number}"
+        what = step_call(self._group)
+        self._group.agree(CallSignature(what, name, op=self._op.value, rates=self._rates))
         if number == 0:
             self._group.tell_joined(bool(self._added))
         self._combine(placed)
         self._failed = False
 
-    def _reduce_zeros(self, number: int, _: JoinedStep) -> None:
-        """Reduce a bucket of the others and those that continue it; take this rank's part."""
+    def _reduce_zeros(self, placed: PlacedBucket, number: int, _: JoinedStep) -> None:
+        """Reduce a bucket of the others, and take what belongs to this rank."""
         if number == 0 and not self._group.tell_joined():
             self.begin_step()  # The others may have dropped the last one, as a GradScaler does.
-        first, *later = self._buckets[number:]
-        for placed in (first, *takewhile(lambda one: one.bucket.continues, later)):
-            placed.buffer.own[:] = 0
-            self._combine(placed)
+        placed.buffer.own[:] = 0
+        self._combine(placed)
 
     def _combine(self, placed: PlacedBucket) -> None:
         bucket, size = placed.bucket, self._group.comm.size
         scale = self._options.predivide / (size if self._op is Op.AVERAGE else 1)
         added = [s.parameter in self._added for s in bucket.segments if s.rows.rank == self._rank]
         if placed.outs and not any(added):
-            self._reduce_scatter(placed, placed.outs, scale)
+            placed.shards.reduce_scatter(placed.buffer, bucket.bounds, placed.outs, Op.SUM, scale)
         else:
             self._reduce_and_convert(placed, added, scale)
-
-    def _reduce_scatter(self, placed: PlacedBucket, outs: list[Any], scale: float) -> None:
-        given = placed.buffer, placed.bucket.bounds, outs, Op.SUM, scale
-        reduce = partial(placed.shards.reduce_scatter, *given)
-        self._group.watch("reduce_scatter", placed.buffer.own, reduce)
 
     def _reduce_and_convert(self, placed: PlacedBucket, added: list[bool], scale: float) -> None:
         """Reduce a bucket of another type than its results, or add to these."""
         lo, hi = placed.bucket.bounds[self._rank : self._rank + 2]
         out = placed.buffer.own[lo:hi]
         out = out.clone() if isinstance(out, torch.Tensor) else out.copy()
-        self._reduce_scatter(placed, [out], scale)
+        placed.shards.reduce_scatter(placed.buffer, placed.bucket.bounds, [out], Op.SUM, scale)
         parts = as_tensor(out).split([result.numel() for result in placed.results])
         for result, part, adds in zip(placed.results, parts, added, strict=True):
             values = part.view(result.shape)
