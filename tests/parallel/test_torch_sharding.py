@@ -178,6 +178,7 @@ def test_a_sparse_gradient_is_made_dense_once(monkeypatch):
     to_dense, calls = reduction.to_dense, []
     monkeypatch.setattr(reduction, "to_dense", lambda x: calls.append(x) or to_dense(x))
     monkeypatch.setattr(reduction, "BUCKET_BYTES", 1 << 16)
+    torch.manual_seed(0)
     net = torch.nn.Embedding(2048, 32, sparse=True)
     before = net.weight.detach().clone()
     optimizer = optimizer_of(net, "sgd", shard="optimizer", sparse_as_dense=True, guard=False)
