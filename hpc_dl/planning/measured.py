@@ -65,11 +65,8 @@ class Work:
 
     def __init__(self, plans: Sequence[BucketPlan]):
         """Measure the casts of these plans, which take as long on any number of ranks."""
-        self._elements, self._schemes, casts = (
-            elements_of(plans),
-            schemes_of(plans),
-            casts_of(plans),
-        )
+        self._elements, self._schemes = elements_of(plans), schemes_of(plans)
+        casts = casts_of(plans)
         with _one_thread() if casts else contextlib.nullcontext():
             self._casts = {name: measure_cast(name, self._elements) for name in casts}
 

@@ -6,7 +6,6 @@ import os
 from collections.abc import Callable, Collection, Hashable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from itertools import repeat
 from pathlib import Path
 from typing import Any
 
@@ -108,7 +107,7 @@ class PackedDataset:
         """Return several samples; a ``DataLoader`` calls this for each batch."""
         if self.transform is None:
             values = self._columns(indices, np.array).values()
-            return list(map(dict, map(zip, repeat(self.columns), zip(*values, strict=True))))
+            return [dict(zip(self.columns, row, strict=True)) for row in zip(*values, strict=True)]
         numbers, samples = np.asarray(indices, np.int64), []
         # One after the other, so that only one image at a time has its full size.
         for number, stored in zip(numbers.tolist(), self.reader.read(numbers), strict=True):

@@ -110,10 +110,6 @@ class ShardFile:
             raise IndexError(f"samples {begin} to {end - 1} of {self.path}, which has {len(self)}")
         return self._read(self.offsets.item(begin), self.offsets.item(end))
 
-    def read_encoded(self, number: int) -> bytes:
-        """Return the part of the tar file with a sample; its number is not checked."""
-        return self._read(self.offsets.item(number), self.offsets.item(number + 1))
-
     def _read(self, first: int, last: int) -> bytes:
         try:
             data = os.pread(self.descriptor, last - first, first)

@@ -100,7 +100,7 @@ class SplitReader:
             return None
         opened = self._files.get
         encoded = (
-            (opened(shard) or self._open(shard)).read_encoded(number)
+            (opened(shard) or self._open(shard)).read_bytes(number, number + 1)
             for shard, number in self._locate(indices)
         )
         try:

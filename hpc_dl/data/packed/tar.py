@@ -105,7 +105,7 @@ def decode_sample(data: bytes, begin: int = 0, end: int | None = None) -> Sample
 def split_members(samples: Iterable[bytes], suffixes: Sequence[str]) -> dict[str, list[bytes]]:
     """Return by suffix the contents of encoded samples that all have these members, in this order.
 
-    To compare names takes half as long as to parse them, as `decode_sample` does.
+    To compare names is faster than to parse them, as `decode_sample` does.
 
     Raises:
         ValueError: a sample has other members, or is none.
