@@ -41,10 +41,11 @@ PEERS = (
     "allreduce int8",
     "local_sgd:every=4 none",
 )
-#: Steps that are measured with each peer: they have one average of local SGD.
-MEASURED = 4
-#: Steps of an all-reduce before these, which allocate memory and plan buckets.
-UNMEASURED = 2
+#: Steps that are measured with each peer. What a job does only now and then, as to time its links,
+#: would count many times in a few. They have three averages of local SGD.
+MEASURED = 12
+#: Steps before these, which allocate memory and plan buckets: of an all-reduce, and of others.
+UNMEASURED, PERIOD = 2, 4
 #: Seconds of a step, by the number of hosts and peer.
 Results = Mapping[int, Mapping[str, float]]
 
@@ -118,7 +119,7 @@ def rank_main(counts: Sequence[int], peers: Sequence[str], side: int, result: Pa
             found[count] = {}
             for peer in peers:
                 strategy, _, compression = peer.partition(" ")
-                before = UNMEASURED if strategy == "allreduce" else MEASURED
+                before = UNMEASURED if strategy == "allreduce" else PERIOD
                 found[count][peer] = train(compression, strategy, before, comm, side)
             hvd.shutdown()
         # The other hosts share the cores: a barrier of MPI would keep one busy.

@@ -8,6 +8,7 @@ import numpy as np
 
 from hpc_dl.comm import Communicator
 from hpc_dl.network import neighbour_pairs
+from hpc_dl.tracing.slow import MIN_FACTOR
 from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.group import Group
 
@@ -15,6 +16,32 @@ from hpc_dl.world.group import Group
 FEWEST_BYTES, MOST_BYTES = 1 << 20, 1 << 26
 #: Seconds that this should take: more than processors and full buffers add to it.
 LONG_ENOUGH = 0.025
+#: Seconds that healthy links are timed for each comparison of the ranks, on average: a hundredth of
+#: the time between two. The training waits meanwhile, and longest on the slowest networks.
+BUDGET = 0.1
+
+
+class ProbeSchedule:
+    """Says at which comparisons of the ranks the links are timed; all ranks tell it the same."""
+
+    def __init__(self) -> None:
+        """Begin with the next one."""
+        self._left_out, self._on_links = 0, 0.0
+
+    def is_due(self, on_links: float) -> bool:
+        """Count a comparison, at which a step has waited so many seconds for the links."""
+        self._left_out -= 1
+        return self._left_out < 0 or on_links > MIN_FACTOR * self._on_links
+
+    def record(self, seconds: Sequence[float], on_links: float, healthy: bool) -> None:
+        """Leave out comparisons after healthy links, unless steps wait longer for them than now.
+
+        Args:
+            seconds: what each rank has measured; 0: nothing.
+        """
+        rounds = len([*neighbour_pairs(sum(each > 0 for each in seconds))])
+        self._left_out = int(rounds * max(seconds) / BUDGET) if healthy else 0
+        self._on_links = on_links
 
 
 def next_probe_bytes(nbytes: int, seconds: Sequence[float]) -> int:

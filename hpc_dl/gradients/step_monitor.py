@@ -15,16 +15,18 @@ import numpy as np
 
 from hpc_dl.comm.elastic import last_admission
 from hpc_dl.errors import OptionError
-from hpc_dl.gradients.link_times import FEWEST_BYTES, next_probe_bytes, time_links
+from hpc_dl.gradients.link_times import FEWEST_BYTES, ProbeSchedule, next_probe_bytes, time_links
 from hpc_dl.launcher_env import EXCLUDE_SLOW, RUN_DIR, node_name
 from hpc_dl.tracing import clock, record
 from hpc_dl.tracing.loaders import time_torch_loaders
 from hpc_dl.tracing.slow import (
     SlowRank,
     SlowRankWatch,
+    Suspect,
     find_late,
     find_slow_link,
     is_bound_by_links,
+    seconds_on_links,
     separate_waiting,
 )
 from hpc_dl.tracing.steps import StepTimes
@@ -89,7 +91,7 @@ class StepMonitor:
         self._hosts, self._numbers = tuple[str, ...](), list[int]()
         """Of each rank: its host, and its number among all ranks of the job."""
         self._leaders: list[int] = []
-        self._watch = SlowRankWatch(())
+        self._watch, self._probes = SlowRankWatch(()), ProbeSchedule()
         self._next_line, self._probe_bytes = 0.0, FEWEST_BYTES
 
     def end_step(self) -> None:
@@ -119,18 +121,27 @@ class StepMonitor:
         ranks = separate_waiting(ranks)
         suspect = find_late(ranks, self._hosts)
         if suspect is None and len(self._leaders) > 2 and is_bound_by_links(ranks):
-            with clock.measuring_links():
-                seconds = time_links(self._group, self._leaders, self._probe_bytes)
-                links = self._gather(np.array([seconds]))[:, 0].tolist()
-            suspect = find_slow_link(ranks, links)
-            if self._group.comm.rank == 0:
-                log.debug("%d bytes take %s s over the links", self._probe_bytes, links)
-            self._probe_bytes = next_probe_bytes(self._probe_bytes, links)
+            suspect = self._probe_links(ranks)
         changed = self._watch.update(suspect, since)
         if changed and self._group.comm.rank == 0:
             slow = self._watch.slow
             report_slow_rank(slow and slow._replace(rank=self._numbers[slow.rank]))
         self._write(step, mine.steps, ranks, changed)
+
+    def _probe_links(self, ranks: list[StepTimes]) -> Suspect | None:
+        """Time the links if that is due, and return the rank with a slow one."""
+        on_links = seconds_on_links(ranks)
+        if not self._probes.is_due(on_links):
+            return None
+        with clock.measuring_links():
+            seconds = time_links(self._group, self._leaders, self._probe_bytes)
+            links = self._gather(np.array([seconds]))[:, 0].tolist()
+        if self._group.comm.rank == 0:
+            log.debug("%d bytes take %s s over the links", self._probe_bytes, links)
+        suspect = find_slow_link(ranks, links)
+        self._probes.record(links, on_links, healthy=suspect is None and self._watch.slow is None)
+        self._probe_bytes = next_probe_bytes(self._probe_bytes, links)
+        return suspect
 
     def _gather(self, row: np.ndarray) -> np.ndarray:
         """Return the rows of all ranks."""
@@ -149,7 +160,7 @@ class StepMonitor:
         self._numbers = [int(text.partition(" ")[0]) for text in texts]
         self._hosts = tuple(text.partition(" ")[2] for text in texts)
         self._leaders = [self._hosts.index(host) for host in dict.fromkeys(self._hosts)]
-        self._watch = SlowRankWatch(self._hosts)
+        self._watch, self._probes = SlowRankWatch(self._hosts), ProbeSchedule()
 
     def _write(self, step: int, steps: int, ranks: list[StepTimes], changed: bool) -> None:
         """Add a line to the file of the run, unless the last one is recent."""

@@ -116,10 +116,10 @@ def _is_whole_host(own: Sequence[float], rank: int, hosts: Sequence[str]) -> boo
 
 def is_bound_by_links(ranks: Sequence[StepTimes]) -> bool:
     """Tell whether a slow link could slow down these steps."""
-    return _on_links(ranks) > MIN_REDUCTION * fmean(t.total for t in ranks)
+    return seconds_on_links(ranks) > MIN_REDUCTION * fmean(t.total for t in ranks)
 
 
-def _on_links(ranks: Sequence[StepTimes]) -> float:
+def seconds_on_links(ranks: Sequence[StepTimes]) -> float:
     """Return the seconds of messages: also what the last rank to come waits for those of others."""
     return fmean(t.reduction for t in ranks) + min(t.waiting for t in ranks)
 
@@ -137,7 +137,7 @@ def find_slow_link(ranks: Sequence[StepTimes], links: Sequence[float]) -> Suspec
         return None
     slowest = max(measured, key=links.__getitem__)
     ratio = links[slowest] / median(links[rank] for rank in measured if rank != slowest)
-    factor = _factor(ranks, _on_links(ranks) * (1 - 1 / ratio))
+    factor = _factor(ranks, seconds_on_links(ranks) * (1 - 1 / ratio))
     if ratio < MIN_LINK_RATIO or factor < MIN_FACTOR:
         return None
     return Suspect(slowest, NETWORK, factor, whole_host=True)
