@@ -1,6 +1,6 @@
 """The error of ``hpc-dl plan --from``: predicted steps against those of real runs.
 
-    python benchmarks/prediction.py [--hosts 2,4,8] [--rate 100mbit] [--side 512] [--delay 0,1]
+    python benchmarks/prediction.py [--hosts 2,4,8] [--rate 25mbit] [--side 256] [--delay 0.02,1]
                                     [--peer PEER ...] [--markdown FILE]
 
 Hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py), one rank on each.
@@ -8,7 +8,12 @@ The run that is measured has the first number of hosts. Its record predicts the 
 each peer: a strategy and a compression, as ``local_sgd:every=4 fp16``.
 
 The hosts share the cores of this machine, so a step is mostly a sleep that stands for an
-accelerator: a part before each layer in forward, and twice as long a part in backward.
+accelerator: a part before each layer in forward, and twice as long a part in backward. With
+a larger model on faster links, as ``--side 512 --rate 100mbit``, ranks also wait for a core, which
+those of real hosts do not.
+
+Packets take as long as in a cluster, and a millisecond. With ``--delay 0`` the hosts are joined by
+a bridge instead, whose token buckets let 256 kB pass at once after each pause.
 """
 
 import argparse
@@ -31,8 +36,8 @@ from hpc_dl.planning.measured import predict_ranks
 from hpc_dl.reduce.measured_step import FILE, MeasuredStep
 from hpc_dl.testing.hosts import Hosts
 
-#: Layers, and values of each side: 3.1 million parameters, in two buckets.
-LAYERS, SIDE = 12, 512
+#: Layers, and values of each side: 0.8 million parameters.
+LAYERS, SIDE = 12, 256
 #: Seconds of a layer in forward; backward takes twice as long.
 FORWARD = 0.008
 PEERS = (
@@ -176,9 +181,9 @@ def main() -> None:
     """Measure, predict, and print a table for each delay."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--hosts", default="2,4,8", help="the first number is that of the record")
-    parser.add_argument("--rate", default="100mbit", help="of links")
+    parser.add_argument("--rate", default="25mbit", help="of links")
     parser.add_argument("--side", type=int, default=SIDE, help="of the layers")
-    parser.add_argument("--delay", default="0,1", help="of packets, in milliseconds")
+    parser.add_argument("--delay", default="0.02,1", help="of packets, in milliseconds")
     parser.add_argument("--peer", action="append", help="may be repeated (default: several)")
     parser.add_argument("--markdown", type=Path)
     parser.add_argument("--result", type=Path, help=argparse.SUPPRESS)

@@ -36,7 +36,13 @@ class Links(NamedTuple):
             per_node,
             self.node_bandwidth or math.inf,
         )
-        return found._replace(agreement=rounds(nodes) * self.latency)
+        # Before parts of any length are sent, the ranks tell each other how long these are.
+        telling = rounds(nodes) * self.latency
+        return found._replace(
+            alltoall=found.alltoall._replace(start=found.alltoall.start + telling),
+            allgather=found.allgather._replace(start=found.allgather.start + telling),
+            agreement=telling,
+        )
 
 
 def rounds(nodes: int) -> int:
