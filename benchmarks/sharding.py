@@ -13,8 +13,8 @@ Memory is that of the tensors of one rank: the optimizer's state, the most bytes
 are there at a time, and the buffers through which these are reduced. On 4 ranks it needs 20 GB.
 
 The last table compares the results with the goals: a state of 1/n, at most 5 % more; gradients of
-1/n and the largest parameter, with their buffers at most 5 % more; and less time than without
-sharding and than the other ways.
+1/n and the largest parameter, buffers included; and less time than without sharding and than the
+other ways.
 
 With ``--elastic 1`` the job is one in which ranks may be lost, and the only peer is sharding
 without copies on other ranks, which no job of users can have. A further table has what the copies
@@ -175,7 +175,7 @@ def memory(millions: int, shard: str | None) -> dict[str, int]:
         reduction.complete = count
         step()
         if isinstance(reduction, ShardedReduction):
-            buffers = sum(one.own.nbytes for slots in reduction._slots.values() for one in slots)
+            buffers = reduction.exchange.buffer_bytes
     states = [x for entry in optimizer.state.values() for x in entry.values()]
     pieces = getattr(getattr(optimizer, "_sharded", None), "_gradients", {})
     return {
@@ -228,14 +228,15 @@ def goals(by_ranks: dict[int, dict[str, dict]]) -> Results:
         if ranks == 1 or NO_COPIES in rest:
             continue
         whole = results["memory"]["None"]
-        state, gradients = whole["state"], whole["gradients"] / ranks + WIDTH**2 * 4
+        largest = (WIDTH + 1) * WIDTH * 4  # with its bias, whose gradient comes from the same call
+        state, gradients = whole["state"], whole["gradients"] / ranks + largest
         others = {peer: taken for peer, taken in rest.items() if peer.startswith((ZERO, FSDP))}
         fastest = min(others, key=lambda peer: others[peer])
         held = results["memory"]["optimizer"]
+        with_buffers = held["gradients"] + held["buffers"]
         found = [
             ("optimizer state, of 1/n", held["state"] / (state / ranks), 1.05),
-            ("gradients, of 1/n + largest", held["gradients"] / gradients, 1.0),
-            ("the same with buffers", (held["gradients"] + held["buffers"]) / gradients, 1.05),
+            ("gradients and buffers, of 1/n + largest", with_buffers / gradients, 1.0),
             (f"time, of {WHOLE}", rest[OPTIMIZER] / rest[WHOLE], OF_WHOLE.get(ranks, 1.0)),
             (f"time, of {fastest}", rest[OPTIMIZER] / rest[fastest], 1.0),
         ]

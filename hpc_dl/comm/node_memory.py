@@ -10,9 +10,9 @@ import secrets
 import tempfile
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,6 +21,7 @@ from hpc_dl.comm.node_group import NodeGroup
 from hpc_dl.comm.protocol import Array
 from hpc_dl.errors import HpcDlError
 
+T = TypeVar("T")
 #: Where Linux keeps files in memory.
 SHARED_MEMORY = "/dev/shm"
 #: A counter that each rank writes has a cache line of its own.
@@ -234,7 +235,7 @@ class NodeBarrier:
         counters = [part.data.cast("q") for part in segment.parts]
         self._own = counters[node.rank]
         self._others = counters[: node.rank] + counters[node.rank + 1 :]
-        self._counters = counters
+        self._counters, self._rank = counters, node.rank
         self._process = os.getpid()
         self.timeout = math.inf
         """Seconds after which a rank waits no longer for the others, and raises an error."""
@@ -247,13 +248,8 @@ class NodeBarrier:
 
     def wait(self) -> None:
         """Return once all ranks of the node have called this as often as this one."""
-        if self._failed and (error := self.failure()) is not None:
-            raise error
-        if self._own[7]:
-            raise HpcDlError(
-                "this process group was destroyed, or a rank did not come to an earlier collective "
-                "in time; make a new one, or start the job again"
-            )
+        if self._failed or self._own[7]:
+            self._check_usable()
         self._arrivals += 1
         # The fences order what was written to shared memory before the arrival, and what is
         # read from it afterwards.
@@ -263,32 +259,61 @@ class NodeBarrier:
             checks = 0
             while counter[0] < self._arrivals and checks < SPINS:
                 checks += 1
-            checks = 0
-            while counter[0] < self._arrivals:
-                checks += 1
-                if checks < EAGER_CHECKS:
-                    _yield_core()
-                    continue
-                if (error := self.failure()) is not None:
-                    self._fence()
-                    if counter[0] >= self._arrivals:  # It has come since.
-                        break
-                    # One that counts as lost, and runs again, must not take this for an arrival,
-                    # and write to the memory of this rank.
-                    self._own[0] -= 1
-                    self._failed = True
-                    raise error
-                if counter[7]:
-                    self._fence()  # It may have come before it left.
-                    if counter[0] < self._arrivals:
-                        raise HpcDlError(self._left())
-                if checks == EAGER_CHECKS:
-                    deadline = time.monotonic() + self.timeout
-                elif time.monotonic() > deadline:
-                    self.leave()  # The ranks would take each other's later calls for this one.
-                    raise HpcDlError(self._late())
-                time.sleep(SLEEP_SECONDS)
+            if counter[0] < self._arrivals:
+                self._wait_for(counter)
         self._fence()
+
+    def in_rank_order(self, items: Iterable[T]) -> Iterator[T]:
+        """Yield each item when the rank before this one has asked for its next.
+
+        All ranks loop over equally many. None waits for those after it.
+        """
+        self._check_usable()
+        for item in items:
+            self._arrivals += 1
+            if self._rank:
+                self._wait_for(self._counters[self._rank - 1])
+            self._fence()
+            yield item
+            self._fence()
+            self._own[0] = self._arrivals
+
+    def _check_usable(self) -> None:
+        if self._failed and (error := self.failure()) is not None:
+            raise error
+        if self._own[7]:
+            raise HpcDlError(
+                "this process group was destroyed, or a rank did not come to an earlier collective "
+                "in time; make a new one, or start the job again"
+            )
+
+    def _wait_for(self, counter: Any) -> None:
+        """Return once another rank has counted as many arrivals as this one."""
+        checks = 0
+        while counter[0] < self._arrivals:
+            checks += 1
+            if checks < EAGER_CHECKS:
+                _yield_core()
+                continue
+            if (error := self.failure()) is not None:
+                self._fence()
+                if counter[0] >= self._arrivals:  # It has come since.
+                    break
+                # One that counts as lost, and runs again, must not take this for an arrival,
+                # and write to the memory of this rank.
+                self._own[0] -= 1
+                self._failed = True
+                raise error
+            if counter[7]:
+                self._fence()  # It may have come before it left.
+                if counter[0] < self._arrivals:
+                    raise HpcDlError(self._left())
+            if checks == EAGER_CHECKS:
+                deadline = time.monotonic() + self.timeout
+            elif time.monotonic() > deadline:
+                self.leave()  # The ranks would take each other's later calls for this one.
+                raise HpcDlError(self._late())
+            time.sleep(SLEEP_SECONDS)
 
     def leave(self) -> None:
         """Let the other ranks raise an error where they wait for this one, which comes no more."""

@@ -7,8 +7,8 @@ what these need.
 
 import itertools
 import logging
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
@@ -20,6 +20,7 @@ from hpc_dl.comm.protocol import Array, Communicator, Op
 from hpc_dl.errors import HpcDlError
 
 log = logging.getLogger("hpc_dl.comm")
+T = TypeVar("T")
 
 #: Ranges of a flat buffer, each from its first element to the one after its last.
 Ranges = Sequence[tuple[int, int]]
@@ -154,6 +155,16 @@ class HostShards:
                     for lo, hi in ranges[ranks[local]]:
                         own[lo:hi] = view[lo:hi]
         self._wait()  # Who goes on may change its part.
+
+    @property
+    def is_one_node(self) -> bool:
+        """Whether there are several ranks, and all share memory."""
+        return self._cross is None
+
+    def in_rank_order(self, items: Iterable[T]) -> Iterator[T]:
+        """Yield each when the ranks before this one are done with it; only if ``is_one_node``."""
+        assert self._barrier is not None
+        return self._barrier.in_rank_order(items)
 
     def _wait(self) -> None:
         if self._barrier is not None:

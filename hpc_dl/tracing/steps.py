@@ -9,7 +9,7 @@ exclusive, and their sum is the time that has passed, without that of measuring 
 ``compute``
     forward, backward, the optimizer, and all that no other part names
 ``reduction``
-    after backward: gradients are on their way
+    after backward, or while it stands still for them: gradients are on their way
 ``waiting``
     after backward: other ranks have not come to the reduction yet
 ``checkpoint``
@@ -67,7 +67,7 @@ class StepClock:
 
     def __init__(self) -> None:
         """Begin with no step."""
-        self.data = self.checkpoint = 0.0
+        self.data = self.checkpoint = self.reduction = 0.0
         """Seconds of these parts since the last step ended; see ``timed``."""
         self._measuring = 0.0
         self._steps = 0
@@ -118,6 +118,7 @@ class StepClock:
         now, ended, self._ended = time.perf_counter(), self._ended, None
         data, self.data = self.data, 0.0
         checkpoint, self.checkpoint = self.checkpoint, 0.0
+        reduction, self.reduction = self.reduction, 0.0
         measuring, self._measuring = self._measuring, 0.0
         self._ended, ready, waiting = now, 0.0, 0.0
         with suppress(IndexError):
@@ -134,15 +135,15 @@ class StepClock:
         data += max(0.0, min(ready, began) - ended - measuring)
         sums = self._sums
         sums[0] += data
-        sums[1] += max(0.0, began - ended - measuring - data - checkpoint)
-        sums[2] += max(0.0, now - began - waiting)
+        sums[1] += max(0.0, began - ended - measuring - data - checkpoint - reduction)
+        sums[2] += max(0.0, now - began - waiting) + reduction
         sums[3] += waiting
         sums[4] += checkpoint
         self._steps += 1
 
     def since_last_step(self) -> float:
-        """Return the seconds since the last step has ended; 0 before the first."""
-        return 0.0 if self._ended is None else time.perf_counter() - self._ended
+        """Return the seconds since the last step has ended, without reduction; 0 at first."""
+        return 0.0 if self._ended is None else time.perf_counter() - self._ended - self.reduction
 
     def move_to_compute(self, seconds: float) -> None:
         """Correct the last steps: so much of their reduction was compute, or compute was reduction.

@@ -137,6 +137,16 @@ class Group:
         work = self.comm.submit(lambda: self._agree_and_make(call, make, changed))
         return self.reserve_name(call.what, call.name, work)
 
+    def watch(self, name: str, x: Any, make: Callable[[], object]) -> None:
+        """Make a collective on ``x`` that bypasses the communicator, and report it if it stalls."""
+        if self._watchdog is not None:
+            self._watchdog.begin(name, x)
+        try:
+            make()
+        finally:
+            if self._watchdog is not None:
+                self._watchdog.end()
+
     def as_one(self, calls: Callable[[], T]) -> T:
         """Make several calls; if a rank is lost in one of them, all are made again.
 

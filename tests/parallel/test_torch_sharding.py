@@ -14,7 +14,7 @@ from waiting import is_freed
 
 import hpc_dl.torch as hvd
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
-from hpc_dl.torch.sharding import chunks, reduction, weights
+from hpc_dl.torch.sharding import buffered, chunks, in_place, reduction, weights
 
 MAKERS = {
     "adamw": lambda p: torch.optim.AdamW(p, lr=0.01, weight_decay=0.1),
@@ -50,6 +50,17 @@ joining = pytest.mark.skipif(
 def world(monkeypatch):
     hvd.init()
     monkeypatch.setattr(chunks, "ELEMENTS", 1 << 12)
+    monkeypatch.setattr(in_place, "CHUNK_BYTES", 1 << 14)
+
+
+@pytest.fixture(params=["in a node", "as between nodes"])
+def exchange(request, monkeypatch):
+    """Reduce in either way, during backward and in several buckets."""
+    monkeypatch.setattr(reduction, "OVERLAP_BYTES", 0)
+    monkeypatch.setattr(buffered, "BUCKET_BYTES", 1 << 16)
+    monkeypatch.setattr(in_place, "FULL_BYTES", 1 << 10)
+    if request.param == "as between nodes":
+        monkeypatch.setattr(reduction, "can_add_in_place", lambda *_: False)
 
 
 def model() -> torch.nn.Sequential:
@@ -91,7 +102,7 @@ def elements(optimizer) -> int:
 
 @pytest.mark.parametrize("shard", ["optimizer", "gradients"])
 @pytest.mark.parametrize("make", MAKERS)
-def test_trains_to_the_same_bits(make, shard):
+def test_trains_to_the_same_bits(make, shard, exchange):
     nets = [model(), model()]
     whole, divided = optimizer_of(nets[0], make), optimizer_of(nets[1], make, shard=shard)
     schedules = [torch.optim.lr_scheduler.ExponentialLR(o, 0.5) for o in (whole, divided)]
@@ -147,10 +158,8 @@ def test_weights_may_arrive_during_the_next_forward_pass(model, monkeypatch):
         torch.testing.assert_close(one, other, **tolerance())
 
 
-def test_optimizers_of_two_models_take_turns(monkeypatch):
+def test_optimizers_of_two_models_take_turns(exchange, monkeypatch):
     """All of them exchange gradients and weights in the background, on ranks of different speed."""
-    monkeypatch.setattr(reduction, "OVERLAP_BYTES", 0)
-    monkeypatch.setattr(reduction, "BUCKET_BYTES", 1 << 16)
     monkeypatch.setattr(weights, "BUFFER_BYTES", 1)
     both = []
     for shard in (None, "optimizer"):
@@ -174,10 +183,9 @@ def test_optimizers_of_two_models_take_turns(monkeypatch):
 
 
 @several
-def test_a_sparse_gradient_is_made_dense_once(monkeypatch):
+def test_a_sparse_gradient_is_made_dense_once(exchange, monkeypatch):
     to_dense, calls = reduction.to_dense, []
     monkeypatch.setattr(reduction, "to_dense", lambda x: calls.append(x) or to_dense(x))
-    monkeypatch.setattr(reduction, "BUCKET_BYTES", 1 << 16)
     torch.manual_seed(0)
     net = torch.nn.Embedding(2048, 32, sparse=True)
     before = net.weight.detach().clone()
@@ -310,7 +318,7 @@ def test_norms_are_those_of_unscaled_gradients():
 
 @pytest.mark.parametrize("shard", ["optimizer", "gradients"])
 @pytest.mark.parametrize("reentrant", [False, True])
-def test_passes_with_checkpoints_are_added_up(shard, reentrant):
+def test_passes_with_checkpoints_are_added_up(shard, reentrant, exchange):
     nets = [model(), model()]
     for net, division in zip(nets, (None, shard), strict=True):
         optimizer = optimizer_of(net, "sgd", backward_passes_per_step=2, shard=division)
@@ -328,7 +336,7 @@ def test_passes_with_checkpoints_are_added_up(shard, reentrant):
 
 
 @several
-def test_a_step_after_an_error_is_reduced():
+def test_a_step_after_an_error_is_reduced(exchange):
     nets = [model(), model()]
     optimizers = [optimizer_of(n, shard=s) for n, s in zip(nets, (None, "optimizer"), strict=True)]
     group = optimizers[1].param_groups[0]
@@ -341,7 +349,7 @@ def test_a_step_after_an_error_is_reduced():
     assert_equal(*nets)
 
 
-def test_passes_are_added_up_and_groups_may_follow():
+def test_passes_are_added_up_and_groups_may_follow(exchange):
     nets = [model(), model()]
     for net, shard in zip(nets, (None, "optimizer"), strict=True):
         first, last = list(net.parameters())[:3], list(net.parameters())[3:]
@@ -358,7 +366,7 @@ def test_passes_are_added_up_and_groups_may_follow():
 
 
 @joining
-def test_a_rank_that_has_joined_updates_its_part():
+def test_a_rank_that_has_joined_updates_its_part(exchange):
     nets = [model(), model()]
     for net, shard in zip(nets, (None, "optimizer"), strict=True):
         optimizer = optimizer_of(net, shard=shard)

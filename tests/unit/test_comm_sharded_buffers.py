@@ -1,6 +1,7 @@
 """Buffers of which each rank has certain ranges, on threads that play the ranks of some nodes."""
 
 import threading
+import time
 
 import numpy as np
 import pytest
@@ -80,5 +81,37 @@ def test_nobody_waits_for_a_rank_that_is_lost() -> None:
             raise MemberKilled
         with pytest.raises(PeerFailedError, match=r"rank\(s\) 1 of 2 were killed"):
             shards.allgather(buffer, [[(0, 4)], [(4, 8)]])
+
+    run_members(2, work)
+
+
+def test_ranks_of_a_node_take_each_item_in_their_order() -> None:
+    seen: list[list[int]] = [[] for _ in range(20)]
+
+    def run(comm: ThreadsCommunicator) -> None:
+        shards = HostShards(comm)
+        assert shards.is_one_node
+        buffer = shards.allocate(8)
+        for first in (0, 10):  # with barriers in between
+            for ranks in shards.in_rank_order(seen[first : first + 10]):
+                time.sleep(0.001 * (comm.size - comm.rank))
+                ranks.append(comm.rank)
+            shards.allgather(buffer, [[]] * comm.size)
+
+    run_threads(3, run)
+    assert seen == [[0, 1, 2]] * 20
+
+
+def test_nobody_waits_for_the_turn_of_a_rank_that_is_lost() -> None:
+    complete = threading.Barrier(2)
+
+    def work(comm: TcpCommunicator, member: Member) -> None:
+        shards = HostShards(comm)
+        complete.wait(60)
+        if member.number == 0:
+            member.disconnect()
+            raise MemberKilled
+        with pytest.raises(PeerFailedError, match=r"rank\(s\) 0 of 2 were killed"):
+            list(shards.in_rank_order([0]))
 
     run_members(2, work)

@@ -1,8 +1,8 @@
 """Plan the buckets in which gradients are reduced to the ranks that need them."""
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple, Protocol
 
 import torch
 
@@ -37,6 +37,42 @@ class Bucket(NamedTuple):
     """Of what is sent."""
     last: tuple[torch.Tensor, ...]
     """The parameters of which this bucket has the last rows."""
+
+    @property
+    def nbytes(self) -> int:
+        """The bytes that are reduced."""
+        return self.bounds[-1] * self.dtype.itemsize
+
+
+class BucketExchange(Protocol):
+    """Gives each rank the sum of its rows; all ranks make the same calls in one order."""
+
+    @property
+    def in_background(self) -> bool:
+        """Whether a bucket may be loaded while those before it are reduced."""
+
+    @property
+    def buffer_bytes(self) -> int:
+        """The memory that gradients pass through."""
+
+    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:
+        """Lay out buckets, which the other calls name by their numbers.
+
+        Args:
+            sent: the type in which each gradient is sent, in the order in which they are complete.
+        """
+
+    def load(self, number: int, gradients: Mapping[torch.Tensor, torch.Tensor]) -> None:
+        """Take the dense gradients of a bucket, by parameter; those that are missing are zero."""
+
+    def reduce(self, number: int, added: Collection[torch.Tensor]) -> None:
+        """Reduce a bucket that was loaded, in a call that all ranks have agreed on.
+
+        The results are complete when all ranks have met after that.
+
+        Args:
+            added: parameters whose results are added to those before; the same on all ranks.
+        """
 
 
 def plan_buckets(

@@ -259,6 +259,14 @@ class ShardedParameters:
         first = piece.rows.start
         return take_rows(self._gradients[p], slice(rows.first - first, rows.stop - first))
 
+    def move_gradient(self, p: torch.Tensor, memory: torch.Tensor) -> None:
+        """Keep the gradient of this rank's rows in other memory from now on."""
+        if p in self._gradients:
+            memory.copy_(self._gradients[p])
+            if self.pieces[p].values.grad is not None:
+                self.pieces[p].values.grad = memory
+        self._gradients[p] = memory
+
     def show_gradients(self, present: Collection[torch.Tensor]) -> None:
         """Let the optimizer see what is in that memory."""
         self._places = dict.fromkeys(present, 1)

@@ -1,0 +1,123 @@
+"""How gradients reach the ranks that update them: in place inside a node, else through buffers."""
+
+import time
+import weakref
+
+import pytest
+import torch
+from test_torch_sharding import (  # noqa: F401
+    assert_equal,
+    exchange,
+    joining,
+    loss_of,
+    model,
+    optimizer_of,
+    several,
+    train,
+    world,
+)
+
+import hpc_dl.torch as hvd
+from hpc_dl.torch.sharding import in_place, reduction
+from hpc_dl.tracing import clock
+
+either_way = pytest.mark.usefixtures("exchange")
+
+
+@several
+def test_a_node_needs_no_more_than_the_own_rows_and_one_gradient(monkeypatch):
+    monkeypatch.setattr(reduction, "OVERLAP_BYTES", 0)
+    monkeypatch.setattr(in_place, "FULL_BYTES", 1)
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(*(torch.nn.Linear(512, 512, bias=False) for _ in range(6)))
+    optimizer, computed, alive = optimizer_of(net, shard="optimizer"), [], []
+    train(net, optimizer, 1)
+
+    def count(gradient):
+        computed.append(weakref.ref(gradient.untyped_storage()))
+        alive.append(sum(one() is not None for one in computed))
+
+    for p in net.parameters():
+        p.register_hook(count)
+    train(net, optimizer, 1)
+    assert alive == [1] * 6
+    assert optimizer._synchronizer.reduction.exchange.buffer_bytes == 0
+    own = sum(x.untyped_storage().nbytes() for x in optimizer._sharded._gradients.values())
+    assert own <= 1.01 * sum(p.nbytes for p in net.parameters()) / hvd.size()
+
+
+@either_way
+@pytest.mark.parametrize("options", [{"op": hvd.Sum}, {"gradient_predivide_factor": 3.0}], ids=str)
+def test_gradients_are_scaled_as_without_sharding(options):
+    nets = [model(), model()]
+    for net, shard in zip(nets, (None, "optimizer"), strict=True):
+        train(net, optimizer_of(net, "sgd", shard=shard, **options))
+    for p, q in zip(*(net.parameters() for net in nets), strict=True):
+        torch.testing.assert_close(p, q)
+
+
+@either_way
+def test_gradients_have_the_type_and_order_of_their_weights():
+    nets = []
+    for shard in (None, "optimizer"):
+        torch.manual_seed(0)
+        net = torch.nn.Conv2d(32, 256, 3).double().to(memory_format=torch.channels_last)
+        net.scale = torch.nn.Parameter(torch.tensor(2.0))
+        optimizer = torch.optim.SGD(net.parameters(), 0.1, momentum=0.9, fused=True)
+        optimizer = hvd.DistributedOptimizer(optimizer, net.named_parameters(), shard=shard)
+        x = torch.randn(2, 32, 4, 4, generator=torch.Generator().manual_seed(hvd.rank()))
+        for _ in range(2):
+            optimizer.zero_grad()
+            (net.scale * net(x.double()).square().mean()).backward()
+            optimizer.step()
+        nets.append(net)
+    for p, q in zip(*(net.parameters() for net in nets), strict=True):
+        torch.testing.assert_close(p, q)
+
+
+def test_layers_of_any_type_may_thaw_and_freeze():
+    """With one of 16 bits the ranks of a node need buffers."""
+    nets = [model(), model()]
+    for net, shard in zip(nets, (None, "optimizer"), strict=True):
+        net.scale = torch.nn.Parameter(torch.tensor(1.0, dtype=torch.bfloat16))
+        optimizer = optimizer_of(net, "sgd", shard=shard)
+        for step, frozen in enumerate([(net[0], net.scale), (net.scale,), (), (net.scale,)]):
+            net.requires_grad_(True)
+            for part in frozen:
+                part.requires_grad_(False)
+            optimizer.zero_grad()
+            (loss_of(net, step) + net.scale).backward()
+            optimizer.step()
+    assert_equal(*nets)
+
+
+@either_way
+@joining
+def test_a_rank_that_has_joined_adds_up_passes():
+    nets, last = [model(), model()], hvd.size() - 1
+    for net, shard in zip(nets, (None, "gradients"), strict=True):
+        optimizer = optimizer_of(net, "sgd", shard=shard, backward_passes_per_step=2)
+        for step in range(1 + hvd.rank()):
+            optimizer.zero_grad()
+            loss_of(net[:2], step).backward()  # The other layers have only the second pass.
+            loss_of(net, step).backward()
+            optimizer.step()
+        hvd.join()
+    expected = hvd.broadcast_object(nets[0].state_dict(), last)
+    torch.testing.assert_close(nets[1].state_dict(), expected)
+
+
+@either_way
+@several
+def test_to_wait_for_a_slow_rank_in_backward_is_not_to_compute():
+    """Else no rank would be named as slow, and shares by speed would stay equal."""
+    net = model()
+    train(net, optimizer := optimizer_of(net, shard="optimizer", guard=False))
+    for delay in (0.2, 0.8, 3.2):  # until it stands out from the time in which ranks wait for cores
+        before = clock.times()
+        time.sleep(delay if hvd.rank() == 0 else 0)
+        train(net, optimizer, 1)
+        slow, *others = hvd.allgather_object(clock.times().since(before).compute)
+        if stands_out := slow - max(others) > delay / 2:
+            break
+    assert stands_out
