@@ -106,8 +106,11 @@ class PackedDataset:
     def __getitems__(self, indices: ArrayLike) -> list[Any]:
         """Return several samples; a ``DataLoader`` calls this for each batch."""
         if self.transform is None:
-            values = self._columns(indices, np.array).values()
-            return [dict(zip(self.columns, row, strict=True)) for row in zip(*values, strict=True)]
+            rows: list[dict[str, Any]] = [{} for _ in np.asarray(indices).tolist()]
+            for name, values in self._columns(indices, np.array).items():
+                for row, value in zip(rows, values, strict=True):
+                    row[name] = value
+            return rows
         numbers, samples = np.asarray(indices, np.int64), []
         # One after the other, so that only one image at a time has its full size.
         for number, stored in zip(numbers.tolist(), self.reader.read(numbers), strict=True):

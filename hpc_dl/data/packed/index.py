@@ -68,6 +68,8 @@ class ShardFile:
         """
         self.path = Path(folder, shard.path)
         self.offsets = read_index(folder, shard) if offsets is None else offsets
+        self.places = memoryview(np.require(self.offsets, np.uint64, "A"))
+        """The same, of which a single one is read faster."""
         try:
             self.descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
@@ -88,7 +90,7 @@ class ShardFile:
         """
         if number < 0:
             raise IndexError(f"sample {number} of {self.path}")
-        first, last = self.offsets.item(number), self.offsets.item(number + 1)
+        first, last = self.places[number], self.places[number + 1]
         try:
             if last - first < LARGE_SAMPLE:
                 return decode_sample(self._read(first, last))
@@ -108,7 +110,7 @@ class ShardFile:
         """Return the part of the tar file with the samples from ``begin`` to before ``end``."""
         if not 0 <= begin <= end < len(self.offsets):
             raise IndexError(f"samples {begin} to {end - 1} of {self.path}, which has {len(self)}")
-        return self._read(self.offsets.item(begin), self.offsets.item(end))
+        return self._read(self.places[begin], self.places[end])
 
     def _read(self, first: int, last: int) -> bytes:
         try:

@@ -2,11 +2,12 @@
 
 import os
 import resource
+import threading
 import time
 import weakref
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,26 @@ STAGED_FROM = "staged-from"
 LOOK_AGAIN = 1.0
 #: The shards that the readers of this process have opened, the oldest first: they share one limit.
 _opened: "deque[tuple[weakref.ref[SplitReader], int]]" = deque()
+#: Seconds in which a small sample is read, if it is in the page cache.
+CACHED_SECONDS = 3e-5
+#: By process, as a fork may copy one while it is held.
+_reading: defaultdict[int, threading.Lock] = defaultdict(threading.Lock)
+
+
+@contextmanager
+def _in_turn(samples: int) -> Iterator[None]:
+    """Wait for a thread that reads as many small samples, unless that one waits for a disk.
+
+    Threads that read at once pass Python's lock to each other at each sample, which takes longer
+    than to read it.
+    """
+    lock = _reading[os.getpid()]
+    is_held = lock.acquire(timeout=samples * CACHED_SECONDS)
+    try:
+        yield
+    finally:
+        if is_held:
+            lock.release()
 
 
 def _original_folder(folder: str | os.PathLike[str]) -> Path | None:
@@ -90,27 +111,33 @@ class SplitReader:
 
         Returns:
             None for large ones; and once those of a batch have differed in their members, or one
-            was damaged.
+            was damaged or could not be read.
 
         Raises:
             IndexError: there is no such sample.
-            DataError: a shard is missing or cannot be read; names it.
+            DataError: a shard cannot be opened; names it.
         """
         if not (self._splits and len(indices)):
             return None
-        opened = self._files.get
-        encoded = (
-            (opened(shard) or self._open(shard)).read_bytes(number, number + 1)
-            for shard, number in self._locate(indices)
-        )
+        encoded = self._read_encoded(indices)
         try:
-            first = next(encoded)
-            return split_members(chain([first], encoded), list(decode_sample(first).members))
+            with _in_turn(len(indices)):
+                first = next(encoded)
+                return split_members(chain([first], encoded), list(decode_sample(first).members))
         except DataError:  # of the file system, and a ValueError, too
             raise
-        except ValueError:
+        except (OSError, ValueError):  # `read` says what is wrong
             self._splits = False
             return None
+
+    def _read_encoded(self, indices: Indices) -> Iterator[bytes]:
+        """Yield what one call reads of each sample, unchecked: checks would take as long again."""
+        opened, pread = self._files.get, os.pread
+        for shard, number in self._locate(indices):
+            if (file := opened(shard)) is None:
+                file = self._open(shard)
+            first = file.places[number]
+            yield pread(file.descriptor, file.places[number + 1] - first, first)
 
     def _locate(self, indices: Indices) -> Iterator[tuple[int, int]]:
         """Return the shard of each sample, and its number there."""

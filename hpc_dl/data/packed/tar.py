@@ -23,6 +23,7 @@ _LARGEST = 8**11 - 1
 _MODE_AND_OWNER = b"0000644\0" + b"0000000\0" * 2
 _TYPE_TO_PREFIX = (b"0" + bytes(100) + b"ustar\x0000").ljust(345 - 156, b"\0")
 _NAME_AND_SIZE = struct.Struct(f"{_NAME}s24x11s").unpack_from
+_DOT = ord(".")
 _MISPLACED = "its members do not end where the index says"
 #: Parts of a path that lead out of a folder, or that WebDataset takes for metadata.
 _SPECIAL = re.compile(r"\.*|__.*__")
@@ -111,13 +112,14 @@ def split_members(samples: Iterable[bytes], suffixes: Sequence[str]) -> dict[str
         ValueError: a sample has other members, or is none.
     """
     members: dict[str, list[bytes]] = {suffix: [] for suffix in suffixes}
-    expected = [(f".{suffix}\0".encode(), own.append) for suffix, own in members.items()]
+    endings = [f".{suffix}\0".encode() for suffix in members]
+    expected = [(x, len(x), own.append) for x, own in zip(endings, members.values(), strict=True)]
     for data in samples:
-        at, dot = 0, data.index(b".", 0, _NAME)
-        for ending, append in expected:
+        at, dot = 0, data.find(_DOT)
+        for ending, length, append in expected:
             begin = at + BLOCK
             end = begin + int(data[at + 124 : at + 135], 8)
-            if end < begin or not data.startswith(ending, at + dot):
+            if end < begin or data[at + dot : at + dot + length] != ending or dot >= _NAME:
                 raise ValueError("a sample has other members")
             append(data[begin:end])
             at = end + -end % BLOCK
