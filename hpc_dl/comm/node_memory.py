@@ -54,13 +54,16 @@ class Segment(NamedTuple):
         return [part[start : start + flat.nbytes].view(flat.dtype) for part in self.parts]
 
 
-def allocate(node: NodeGroup, nbytes: int) -> Segment:
+def allocate(node: NodeGroup, nbytes: int, used: int | None = None) -> Segment:
     """Allocate ``nbytes`` for each rank of ``node``, zeroed; all of them call it alike.
 
     The memory is a file without a name that every rank maps. Unlike a window of MPI each rank frees
     it by itself, with its last view: MPI frees the windows that are left when the program ends in
     the order of its handles, and ranks whose groups differ then wait for each other for ever (seen
     with Open MPI 5.0).
+
+    Args:
+        used: the bytes at the front of this rank's part that are ever touched; None: all.
 
     Raises:
         HpcDlError: on all ranks of the node: there is not that much, or no shared memory.
@@ -72,7 +75,8 @@ def allocate(node: NodeGroup, nbytes: int) -> Segment:
     stride = -(-nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
     file = _open_shared(node)
     try:
-        error = _reserve(file, node.rank * stride, stride)
+        reserved = stride if used is None else max(1, used)
+        error = _reserve(file, node.size * stride, node.rank * stride, reserved)
         _raise_on_all(node, error is None, _no_room(node.size, nbytes, error))
         memory = mmap.mmap(file, node.size * stride)
     finally:
@@ -157,9 +161,10 @@ def _open(path: str, flags: int) -> tuple[int, OSError | None]:
         return -1, error
 
 
-def _reserve(file: int, start: int, nbytes: int) -> OSError | None:
+def _reserve(file: int, length: int, start: int, nbytes: int) -> OSError | None:
     """Reserve the memory now: later, its lack would be a bus error at the first access."""
     try:
+        os.ftruncate(file, length)
         os.posix_fallocate(file, start, nbytes)
     except OSError as error:
         return error

@@ -109,8 +109,11 @@ class HostShards:
         else:
             self._nodes = [[rank] for rank in range(comm.size)]
 
-    def allocate(self, nbytes: int) -> Buffer:
+    def allocate(self, nbytes: int, used: int | None = None) -> Buffer:
         """Return buffers of bytes; see ``Shards``.
+
+        Args:
+            used: those at the front of this rank's that are ever touched; None: all.
 
         Raises:
             HpcDlError: on all ranks of the node: there is not enough shared memory.
@@ -118,7 +121,7 @@ class HostShards:
         if self._group is None:
             own = np.zeros(nbytes, np.uint8)
             return Buffer(own, [own])
-        segment = allocate(self._group, nbytes)
+        segment = allocate(self._group, nbytes, used)
         return Buffer(segment.own(), segment.parts)
 
     def reduce_scatter(

@@ -108,6 +108,17 @@ def test_it_goes_on_from_a_trained_model(trained: Mapping[str, Finished]) -> Non
     assert summary["test_perplexity"] < 8
 
 
+@pytest.mark.slow  # It downloads 350 MB.
+def test_a_pretrained_model_by_name_computes_what_transformers_does() -> None:
+    from transformers import AutoModelForCausalLM
+
+    name = "distilbert/distilgpt2"
+    ours = load_model(open_pretrained(name)).eval()
+    theirs, tokens = AutoModelForCausalLM.from_pretrained(name), torch.arange(100, 116)[None]
+    with torch.no_grad():
+        torch.testing.assert_close(ours(tokens), theirs(tokens).logits, atol=1e-3, rtol=1e-4)
+
+
 @pytest.mark.parametrize(
     ("options", "said"),
     [

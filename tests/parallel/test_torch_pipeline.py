@@ -1,12 +1,17 @@
 """Models whose layers lie on different ranks; true for any number of them."""
 
+import time
+import weakref
+
 import pytest
 import torch
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
 import hpc_dl.torch as hvd
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
+from hpc_dl.torch.pipelining.costs import Cost, balance
 
 WIDTH = 6
 
@@ -79,7 +84,7 @@ def train_alone(steps, rows):
     return model, loss.detach()
 
 
-def train_divided(steps, rows, make=Model, **options):
+def train_divided(steps, rows, make=Model, reduction=None, **options):
     torch.manual_seed(3)
     mesh = options["mesh"]
     stage = hvd.pipeline(make, example_inputs=tokens(0, rows), **options)
@@ -87,6 +92,7 @@ def train_divided(steps, rows, make=Model, **options):
         torch.optim.AdamW(stage.parameters(), lr=0.01),
         stage.named_parameters(),
         process_set=mesh.data,
+        **(reduction or {}),
     )
     for step in range(steps):
         x = tokens(step, rows * mesh.data_size)[mesh.data_rank :: mesh.data_size]
@@ -129,6 +135,52 @@ def test_copies_average_their_gradients(schedule):
     stage, _ = train_divided(3, 4, microbatches=2, schedule=schedule, mesh=mesh)
     alone, _ = train_alone(3, 4 * hvd.size())
     torch.testing.assert_close(stage.state_dict(), alone.state_dict(), atol=1e-5, rtol=1e-4)
+
+
+@pytest.mark.parametrize(
+    "reduction", [{"shard": "gradients"}, {"compression": "topk:ratio=1.0"}], ids=str
+)
+def test_copies_shard_and_compress_their_gradients(reduction):
+    mesh = hvd.mesh(pipeline=2 if hvd.size() == 4 else 1)
+    stage, _ = train_divided(3, 4, reduction=reduction, microbatches=2, mesh=mesh)
+    own, whole = stage.state_dict(), train_alone(3, 4 * mesh.data_size)[0].state_dict()
+    torch.testing.assert_close(own, {name: whole[name] for name in own}, atol=1e-5, rtol=1e-4)
+
+
+def layers_of_ranks(stage):
+    """Return for each rank the numbers of its layers in a ``Sequential``."""
+    own = {int(name.partition(".")[0]) for name, _ in stage.named_parameters()}
+    return hvd.allgather_object(sorted(own))
+
+
+def test_a_function_chooses_where_stages_begin():
+    size = hvd.size()
+    model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(size + 2)))
+    x = torch.ones(size, WIDTH)
+    stage = hvd.pipeline(model, split=lambda names: names[3:], microbatches=size, example_inputs=x)
+    assert layers_of_ranks(stage) == [[0, 1, 2], *([n] for n in range(3, size + 2))]
+
+
+class Slow(nn.Linear):
+    def forward(self, x):
+        time.sleep(0.1)
+        return super().forward(x)
+
+
+def test_stages_are_balanced_by_measured_time():
+    """Each slow layer gets a stage, though equally many layers would put them together."""
+    size = hvd.size()
+    fast = [nn.Linear(WIDTH, WIDTH) for _ in range(3 * size)]
+    model = nn.Sequential(*(Slow(WIDTH, WIDTH) for _ in range(size)), *fast)
+    stage = hvd.pipeline(model, microbatches=size, example_inputs=torch.ones(size, WIDTH))
+    assert [numbers[0] for numbers in layers_of_ranks(stage)] == list(range(size))
+
+
+def test_of_equally_fast_divisions_that_with_least_memory_is_taken():
+    free, heavy = Cost(0.0, 10, 0), Cost(1.0, 1, 0)
+    assert balance([heavy, *[free] * 4, heavy], range(1, 6), 2, 4) == [3]
+    # The first stage keeps the activations of two micro-batches.
+    assert balance([heavy, *[Cost(0.0, 0, 10)] * 3, heavy], range(1, 5), 2, 4) == [2]
 
 
 class Returns(nn.Module):
@@ -258,6 +310,39 @@ def test_a_model_without_memory_is_filled():
     assert stage.step(x, x, nn.functional.mse_loss) > 0
     with pytest.raises(OptionError, match=r"'scale' is on the device 'meta'; give .* a function"):
         hvd.pipeline(unknown, example_inputs=tokens(0, 8))
+
+
+@pytest.mark.parametrize("by_function", [False, True])
+def test_no_rank_ever_holds_all_layers(by_function):
+    size, side = hvd.size(), 100
+
+    def make():
+        return nn.Sequential(*(nn.Linear(side, side) for _ in range(2 * size)))
+
+    with torch.device("meta"):
+        model = make if by_function else make()
+    x, split = torch.ones(size, side), [str(2 * rank) for rank in range(1, size)]
+    with Weights((side, side)) as weights:
+        stage = hvd.pipeline(model, split=split, microbatches=size, example_inputs=x)
+    # Beside its own two, with gradients: one that is made only to draw its random numbers.
+    assert 2 <= weights.most <= 5
+    assert layers_of_ranks(stage) == [[2 * rank, 2 * rank + 1] for rank in range(size)]
+    assert stage.step(x, x, nn.functional.mse_loss) > 0
+
+
+class Weights(TorchDispatchMode):
+    """Counts the most tensors of one shape that have memory at a time."""
+
+    def __init__(self, shape):
+        super().__init__()
+        self.shape, self.most, self.alive = shape, 0, weakref.WeakSet()
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        x = func(*args, **(kwargs or {}))
+        if type(x) is torch.Tensor and x.shape == self.shape and not x.is_meta:
+            self.alive.add(x.untyped_storage())
+            self.most = max(self.most, sum(one.nbytes() > 0 for one in self.alive))
+        return x
 
 
 def test_a_mesh_divides_the_ranks():

@@ -10,7 +10,7 @@ from hpc_dl.planning import layout
 from hpc_dl.planning.cluster import Cluster
 from hpc_dl.planning.layout import memory_use
 from hpc_dl.planning.model import OPTIMIZERS, PRECISIONS, ModelSize
-from hpc_dl.torch.sharding import reduction
+from hpc_dl.torch.sharding import buffered, reduction
 from hpc_dl.world import current
 
 WIDTH, LAYERS = 256, 12
@@ -45,8 +45,9 @@ def bytes_beside(others: list[torch.Tensor]) -> int:
 def test_weights_gradients_and_optimizer_take_what_is_planned(
     name: str, precision: str, shard: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (layout, reduction):  # so that the gradients fill all buffers
+    for module in (layout, buffered):  # so that the gradients fill all buffers
         monkeypatch.setattr(module, "BUCKET_BYTES", 1 << 19)
+    monkeypatch.setattr(reduction, "can_add_in_place", lambda *_: False)  # as on a cluster
     hvd.init()
     if current().comm.negotiates and hvd.size() > 1 and (precision, shard) == ("float32", ""):
         pytest.skip("Horovod reduces these beside their buckets, which the plan does not count")

@@ -2,6 +2,7 @@
 
 import time
 import weakref
+from functools import partial
 
 import pytest
 import torch
@@ -18,10 +19,12 @@ from test_torch_sharding import (  # noqa: F401
 )
 
 import hpc_dl.torch as hvd
+from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.torch.sharding import in_place, reduction
 from hpc_dl.tracing import clock
 
 either_way = pytest.mark.usefixtures("exchange")
+linear = partial(torch.nn.Linear, bias=False)
 
 
 @several
@@ -29,7 +32,7 @@ def test_a_node_needs_no_more_than_the_own_rows_and_one_gradient(monkeypatch):
     monkeypatch.setattr(reduction, "OVERLAP_BYTES", 0)
     monkeypatch.setattr(in_place, "FULL_BYTES", 1)
     torch.manual_seed(0)
-    net = torch.nn.Sequential(*(torch.nn.Linear(512, 512, bias=False) for _ in range(6)))
+    net = torch.nn.Sequential(*(linear(512, 512) for _ in range(6)))
     optimizer, computed, alive = optimizer_of(net, shard="optimizer"), [], []
     train(net, optimizer, 1)
 
@@ -44,6 +47,51 @@ def test_a_node_needs_no_more_than_the_own_rows_and_one_gradient(monkeypatch):
     assert optimizer._synchronizer.reduction.exchange.buffer_bytes == 0
     own = sum(x.untyped_storage().nbytes() for x in optimizer._sharded._gradients.values())
     assert own <= 1.01 * sum(p.nbytes for p in net.parameters()) / hvd.size()
+
+
+@several
+def test_gradients_stay_where_they_are_when_groups_follow():
+    """Else each group would take the shared memory for all of them again."""
+    net = model()
+    optimizer = hvd.DistributedOptimizer(
+        torch.optim.SGD(net[0].parameters(), 0.1), shard="optimizer", guard=False
+    )
+    train(net, optimizer, 1)
+    before = {p: x.data_ptr() for p, x in optimizer._sharded._gradients.items()}
+    optimizer.add_param_group({"params": [*net[2:].parameters()]})
+    train(net, optimizer, 1)
+    assert before == {p: optimizer._sharded._gradients[p].data_ptr() for p in before}
+
+
+@several
+def test_a_model_that_is_converted_before_its_first_step_is_refused():
+    optimizer = optimizer_of(net := model(), shard="optimizer")
+    with pytest.raises(HpcDlError, match="was replaced"):
+        net.double()(torch.ones(512, dtype=torch.float64)).sum().backward()
+    del optimizer
+
+
+@several
+def test_only_whole_gradients_can_be_compressed_by_a_scheme():
+    with pytest.raises(OptionError, match="the others compress whole gradients"):
+        train(net := model(), optimizer_of(net, shard="gradients", compression="topk"))
+
+
+def test_mixed_precision_and_muon_train_to_the_same_bits():
+    nets = []
+    for shard in (None, "gradients"):
+        torch.manual_seed(0)
+        nets.append(net := torch.nn.Sequential(*(linear(512, n) for n in (512, 128))))
+        optimizer = hvd.DistributedOptimizer(torch.optim.Muon(net[1:].parameters()), shard=shard)
+        first = hvd.DistributedOptimizer(torch.optim.Adam(net[0].parameters()), shard=shard)
+        for step in range(2):
+            net.zero_grad()
+            with torch.autocast("cpu", torch.bfloat16):
+                loss = loss_of(net, step)
+            loss.backward()
+            optimizer.step()
+            first.step()
+    assert_equal(*nets)
 
 
 @either_way

@@ -1,5 +1,6 @@
 """Checkpoints in which ranks have different tensors, or parts of them."""
 
+import tracemalloc
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -129,6 +130,28 @@ def test_any_other_split_restores_it(tmp_path: Path) -> None:
     for command in ("ls", "verify", "show"):
         shown = CliRunner().invoke(cli, ["checkpoint", command, str(tmp_path)])
         assert shown.exit_code == 0, shown.output
+
+
+def test_an_export_holds_few_tensors_at_a_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(40):
+        monkeypatch.setitem(SHAPES, f"{number % 3}.w{number}", (400, 200))
+
+    def save(rank: int) -> None:
+        with Checkpointer(tmp_path).track(model=Model(rank, (2, 2, 1))) as checkpoint:
+            checkpoint.save(1)
+
+    on_ranks(4, save)
+    target = tmp_path / "model.safetensors"
+    tracemalloc.start()
+    try:
+        done = CliRunner().invoke(cli, ["checkpoint", "export", "--to", str(target), str(tmp_path)])
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert done.exit_code == 0, done.output
+    assert peak < target.stat().st_size / 2
 
 
 def test_the_nodes_have_it_where_a_copy_was_not_complete(tmp_path: Path) -> None:

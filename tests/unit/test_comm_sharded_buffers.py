@@ -1,5 +1,6 @@
 """Buffers of which each rank has certain ranges, on threads that play the ranks of some nodes."""
 
+import os
 import threading
 import time
 
@@ -83,6 +84,19 @@ def test_nobody_waits_for_a_rank_that_is_lost() -> None:
             shards.allgather(buffer, [[(0, 4)], [(4, 8)]])
 
     run_members(2, work)
+
+
+def test_only_the_used_part_of_a_buffer_takes_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    reserve, reserved = os.posix_fallocate, []
+    monkeypatch.setattr(os, "posix_fallocate", lambda *x: (reserved.append(x[2]), reserve(*x)))
+
+    def run(comm: ThreadsCommunicator) -> int:
+        buffer = HostShards(comm).allocate(1 << 20, (1 << 20, 10, 0)[comm.rank])
+        buffer.views[1][9] = 7
+        return int(buffer.views[1][9])
+
+    assert run_threads(3, run) == [7] * 3
+    assert sum(reserved) < 1.5 * (1 << 20)
 
 
 def test_ranks_of_a_node_take_each_item_in_their_order() -> None:

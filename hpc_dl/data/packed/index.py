@@ -68,7 +68,7 @@ class ShardFile:
         """
         self.path = Path(folder, shard.path)
         self.offsets = read_index(folder, shard) if offsets is None else offsets
-        self.places = memoryview(np.require(self.offsets, np.uint64, "A"))
+        self.places = np.require(self.offsets, np.uint64, "A").data
         """The same, of which a single one is read faster."""
         try:
             self.descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)

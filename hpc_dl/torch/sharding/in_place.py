@@ -59,8 +59,7 @@ class InPlaceExchange:
         self._sharded, self._before, self._after = sharded, before, after
         self._comm = sharded.group.comm
         self._shards = cast(HostShards, next(iter(sharded.weights.shards.values())))
-        self._totals: dict[tuple[torch.Tensor, int], torch.Tensor] = {}
-        """The rows of each gradient that each rank has."""
+        self._totals = sharded.shared_gradients  # which later exchanges use, too
         self._chunks: list[list[Chunk]] = []
         """Those of each bucket."""
         self._gradients: Mapping[torch.Tensor, torch.Tensor] = {}
@@ -89,7 +88,7 @@ class InPlaceExchange:
             start, nbytes = ends[segment.rows.rank], segment.size * segment.parameter.itemsize
             places.append(slice(start, start + nbytes))
             ends[segment.rows.rank] += math.ceil(nbytes / BUFFER_ALIGNMENT) * BUFFER_ALIGNMENT
-        buffer = self._comm.run(partial(self._shards.allocate, max(ends)))
+        buffer = self._comm.run(partial(self._shards.allocate, max(ends), ends[self._comm.rank]))
         for segment, place in zip(segments, places, strict=True):
             p, rank = segment.parameter, segment.rows.rank
             flat = as_tensor(buffer.views[rank][place]).view(p.dtype)

@@ -95,6 +95,10 @@ class ChangedGradients:
         self._sharded = sharded
         self._changes: list[_Change] = []
 
+    def forget(self) -> None:
+        """Begin anew, with other gradients."""
+        self._changes = []
+
     def note(self, p: torch.Tensor, call: Any, *args: Any, **options: Any) -> None:
         """Note that a gradient is changed by one of torch's operators."""
         kept = tuple(x.clone() if isinstance(x, torch.Tensor) else x for x in args)

@@ -110,6 +110,8 @@ class ShardedParameters:
         self.weights = Weights(group, self._label)
         """The memory of all parameters."""
         self._gradients: dict[torch.Tensor, torch.Tensor] = {}
+        self.shared_gradients: dict[tuple[torch.Tensor, int], torch.Tensor] = {}
+        """By parameter and rank, the rows that lie in shared memory; see ``in_place``."""
         self._places: dict[torch.Tensor, int] = {}
         """Where the gradients lie of which the pieces have rows; 0: there is none."""
         self.norms: dict[float, dict[torch.Tensor, torch.Tensor]] = {}

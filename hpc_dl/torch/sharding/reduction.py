@@ -62,8 +62,6 @@ class ShardedReduction(UnfusedReduction):
         """What a rank does in the steps of others after ``join``."""
         self._added = set[torch.Tensor]()
         """Parameters of which earlier passes of this step have given the pieces a gradient."""
-        self._send_changes: Callable[[], None] | None = None
-        """Tells ranks that have joined what was done with those gradients since."""
         self._begin_pass()
 
     def _begin_pass(self) -> None:
@@ -85,6 +83,7 @@ class ShardedReduction(UnfusedReduction):
         learning = [p for p in self._order if p.requires_grad]
         if self._plans and self._numbers.keys() == set(learning):
             return
+        self._sharded.weights.check_places(self._sharded.names)
         self._plans += 1
         policy, sent = self._options.policy, {}
         check_parameters(self._group, describe([x for x in self._named if x[1].requires_grad]))
@@ -140,8 +139,7 @@ class ShardedReduction(UnfusedReduction):
         """Prepare for the first gradients of a pass."""
         self._plan_if_changed()
         self._visible.forget_norms()
-        send = self._sharded.changes.prepare()
-        self._send_changes = send if self._added else None
+        self._sharded.changes.forget()
         self._rates = self._options.rates()
 
     @property
@@ -201,20 +199,14 @@ class ShardedReduction(UnfusedReduction):
         what = step_call(self._group)
         self._group.agree(CallSignature(what, name, op=self._op.value, rates=self._rates))
         if number == 0:
-            self._group.tell_joined([name for name, p in self._named if p in self._added])
-            if self._send_changes is not None:
-                self._send_changes()
+            self._group.tell_joined(bool(self._added))
         self.exchange.reduce(number, self._added)
         self._failed = False
 
     def _reduce_zeros(self, number: int, _: JoinedStep) -> None:
         """Reduce a bucket of the others, and take what belongs to this rank."""
-        if number == 0:
-            # None also where the others have dropped the last step, as a GradScaler does.
-            added = set(self._group.tell_joined())
-            self._added = {p for name, p in self._named if name in added}
-            if added:
-                self._sharded.changes.receive()
+        if number == 0 and not self._group.tell_joined():
+            self.begin_step()  # The others may have dropped the last one, as a GradScaler does.
         self.exchange.load(number, {})
         self.exchange.reduce(number, self._added)
 
