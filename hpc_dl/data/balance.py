@@ -95,13 +95,15 @@ class Balance:
             return np.clip(np.floor(paces * seconds - more), least, most).astype(np.int64)
 
         enough, short = 2 * float(np.max((units + more) / paces)), 0.0
+        shares, too_many = ready_after(short), ready_after(enough)
         for _ in range(64):
+            if (too_many - shares).max() <= 1:
+                break
             middle = (enough + short) / 2
-            if ready_after(middle).sum() > units:
-                enough = middle
+            if (ready := ready_after(middle)).sum() > units:
+                enough, too_many = middle, ready
             else:
-                short = middle
-        shares = ready_after(short)
+                short, shares = middle, ready
         # The few that are left go to those that are ready with them first.
         order = np.argsort((shares + 1 + more) / paces, kind="stable")
         shares[order[shares[order] < most][: units - shares.sum()]] += 1

@@ -21,11 +21,13 @@ log = logging.getLogger("hpc_dl")
 FIRST, MOST = 4, 96
 #: From so many steps on the interval only grows up to these seconds, in which an exchange costs
 #: next to nothing: speeds change during a run.
-ENOUGH, SECONDS = 8, 0.5
+ENOUGH, SECONDS = 4, 0.25
 #: The part of a step that shares must save, compared with equal ones.
 GAIN = 0.05
 #: What other shares must save beyond doubt, compared with the present: at two exchanges, or at one.
 SMALL_GAIN, LARGE_GAIN = 0.02, 0.2
+#: The same at one exchange, once ranks are known to be unequal.
+FURTHER_GAIN = 0.04
 #: The part of a step that takes as long with any share is at most that of so many equal shares.
 #: So a rank that is much slower gets fewer samples, also if that part was overestimated.
 MOST_FIXED = 6
@@ -112,6 +114,8 @@ class SharesBySpeed:
         """Those before a change of the shares, until the next exchange."""
         self._fixed = 0.0
         """What a step needs with any share, such as for the optimizer, in samples."""
+        self._change = 0.0
+        """The largest change of a share, as a logarithm, from which that was estimated."""
         self._confirmed = np.zeros(division.size)
         """The part of that which each rank has been seen to need."""
 
@@ -182,7 +186,7 @@ class SharesBySpeed:
         if interval >= ENOUGH and self._interval * steps.seconds.max() > SECONDS:
             self._interval = interval
         if self._former is not None:
-            self._fixed, self._confirmed = steps.fixed_parts(self._former)
+            self._estimate_fixed_part(steps, self._former)
             self._former = None
         shares = self._choose(steps)
         if self._sizes(shares) == self._sizes(self._shares):
@@ -191,6 +195,13 @@ class SharesBySpeed:
         self._before, self._shares = self._shares, shares
         self._after = max(Position(int(row.epoch), int(row.consumed)) for row in rows)
         self._interval, self._gained = FIRST, False
+
+    def _estimate_fixed_part(self, steps: Steps, former: Steps) -> None:
+        """Compare steps with those before a change; in small changes drifts would count most."""
+        change = float(np.abs(np.log(steps.samples / former.samples)).max())
+        if change >= self._change / 2:
+            self._change = max(self._change, change)
+            self._fixed, self._confirmed = steps.fixed_parts(former)
 
     def _choose(self, steps: Steps) -> Shares:
         """Return the shares of the next steps: equal ones, unless others pay."""
@@ -204,7 +215,8 @@ class SharesBySpeed:
         present = self._sizes(self._shares)
         gain = 1 - steps.longest(best, fixed, 1) / steps.longest(present, fixed, -1)
         gained, self._gained = self._gained, gain > SMALL_GAIN
-        if gain < LARGE_GAIN and not (gained and self._gained):
+        enough = LARGE_GAIN if present == self._sizes(equal) else FURTHER_GAIN
+        if gain < enough and not (gained and self._gained):
             return self._shares
         # With a fixed part that is too large the shares would go too far.
         confirmed = self._confirmed

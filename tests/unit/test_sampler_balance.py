@@ -203,6 +203,15 @@ def test_shares_follow_a_change_of_speed_late_in_a_run(clock: threading.local) -
     assert all(first > 80 for first, _ in sizes[118:])
 
 
+def test_unequal_shares_follow_a_small_change_at_the_next_exchange(clock: threading.local) -> None:
+    def more(rank: int, step: int) -> float:
+        return 8 * (rank == 1 and step > 40)
+
+    sizes = lengths(train(clock, [4, 1], 128 * 60, more=more, batch_size=64))
+    assert sizes[39] == (103, 25)
+    assert all(second <= 21 for _, second in sizes[41 + speed.ENOUGH :])
+
+
 @pytest.mark.parametrize("together", [2, 4, 8])
 def test_steps_that_are_counted_together_are_timed_often_enough(
     clock: threading.local, caplog: pytest.LogCaptureFixture, together: int
