@@ -205,7 +205,9 @@ def job_options(
         ),
         click.option(
             "--balance",
-            metavar="speed|speed:multiple_of=8,largest=96",
+            metavar="[speed|speed:multiple_of=8,largest=96]",
+            is_flag=False,
+            flag_value="speed",
             callback=_check_balance,
             help=f"Give faster ranks more {samples} of each step, which has as many as without.",
         ),

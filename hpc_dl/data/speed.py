@@ -19,9 +19,9 @@ log = logging.getLogger("hpc_dl")
 
 #: Steps from a change of the shares to the next exchange of speeds; then twice as many each time.
 FIRST, MOST = 4, 96
-#: From so many steps on the interval only grows up to these seconds, in which an exchange costs
-#: next to nothing: speeds change during a run.
-ENOUGH, SECONDS = 4, 0.25
+#: The interval only grows up to these seconds, in which an exchange costs next to nothing: speeds
+#: change during a run.
+SECONDS = 0.25
 #: The part of a step that shares must save, compared with equal ones.
 GAIN = 0.05
 #: What other shares must save beyond doubt, compared with the present: at two exchanges, or at one.
@@ -114,8 +114,8 @@ class SharesBySpeed:
         """Those before a change of the shares, until the next exchange."""
         self._fixed = 0.0
         """What a step needs with any share, such as for the optimizer, in samples."""
-        self._change = 0.0
-        """The largest change of a share, as a logarithm, from which that was estimated."""
+        self._change = 1.0
+        """The largest change of a share, as a factor, from which that was estimated."""
         self._confirmed = np.zeros(division.size)
         """The part of that which each rank has been seen to need."""
 
@@ -183,7 +183,7 @@ class SharesBySpeed:
         speeds, errors = np.array([row[:2] for row in rows]).T
         present = np.array(self._sizes(self._shares), np.float64)
         steps = Steps(present, present / speeds, errors / speeds)
-        if interval >= ENOUGH and self._interval * steps.seconds.max() > SECONDS:
+        if self._interval * steps.seconds.max() > SECONDS:
             self._interval = interval
         if self._former is not None:
             self._estimate_fixed_part(steps, self._former)
@@ -198,8 +198,11 @@ class SharesBySpeed:
 
     def _estimate_fixed_part(self, steps: Steps, former: Steps) -> None:
         """Compare steps with those before a change; in small changes drifts would count most."""
-        change = float(np.abs(np.log(steps.samples / former.samples)).max())
-        if change >= self._change / 2:
+        # Without a logarithm, whose last bit may differ between the processors of the ranks.
+        change = float(
+            np.maximum(steps.samples / former.samples, former.samples / steps.samples).max()
+        )
+        if change * change >= self._change:
             self._change = max(self._change, change)
             self._fixed, self._confirmed = steps.fixed_parts(former)
 

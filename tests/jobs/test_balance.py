@@ -21,7 +21,7 @@ def test_unequal_shares_learn_what_equal_ones_do(framework: str, tmp_path: Path)
     # Keras may have read all of the first epoch before the shares change. A low learning rate
     # keeps differences of rounding small.
     options = ("--framework", framework, "--epochs", 2, "--lr", 0.005)
-    runs = {"equal": [ROOT / "jobs" / "digits.py"], "balanced": [UNEVEN, "--balance", "speed"]}
+    runs = {"equal": [ROOT / "jobs" / "digits.py"], "balanced": [UNEVEN, "--balance"]}
     scripts = {
         name: in_turn.Script(tmp_path, [*words, *options, "--run-dir", tmp_path / name])
         for name, words in runs.items()

@@ -156,6 +156,24 @@ def test_a_rank_that_has_joined_adds_up_passes():
 
 
 @either_way
+@joining
+@several
+def test_a_rank_may_join_between_the_passes_of_a_step():
+    """What it has added in the first pass counts."""
+    nets = [model(), model()]
+    for net, joins in zip(nets, (False, hvd.rank() == 0), strict=True):
+        optimizer = optimizer_of(net, "sgd", shard="gradients", backward_passes_per_step=2)
+        loss_of(net, 0).backward()
+        if joins:
+            optimizer.zero_grad()
+        else:
+            (loss_of(net, 1) * (hvd.rank() != 0)).backward()
+            optimizer.step()
+        hvd.join()
+    assert_equal(*nets)
+
+
+@either_way
 @several
 def test_to_wait_for_a_slow_rank_in_backward_is_not_to_compute():
     """Else no rank would be named as slow, and shares by speed would stay equal."""

@@ -209,7 +209,7 @@ def test_unequal_shares_follow_a_small_change_at_the_next_exchange(clock: thread
 
     sizes = lengths(train(clock, [4, 1], 128 * 60, more=more, batch_size=64))
     assert sizes[39] == (103, 25)
-    assert all(second <= 21 for _, second in sizes[41 + speed.ENOUGH :])
+    assert all(second <= 21 for _, second in sizes[41 + speed.FIRST :])
 
 
 @pytest.mark.parametrize("together", [2, 4, 8])

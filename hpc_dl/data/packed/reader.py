@@ -8,7 +8,6 @@ import weakref
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,7 @@ import numpy as np
 from hpc_dl.data.images import Indices
 from hpc_dl.data.packed.index import LARGE_SAMPLE, Offsets, ShardFile, read_index
 from hpc_dl.data.packed.manifest import Shard
-from hpc_dl.data.packed.tar import Sample, decode_sample, split_members
+from hpc_dl.data.packed.tar import Sample, split_members
 from hpc_dl.data.packed.verify import verify_shard
 from hpc_dl.errors import DataError
 
@@ -111,22 +110,23 @@ class SplitReader:
 
         Returns:
             None for large ones; and once those of a batch have differed in their members, or one
-            was damaged or could not be read.
+            was damaged; and where one cannot be read.
 
         Raises:
             IndexError: there is no such sample.
-            DataError: a shard cannot be opened; names it.
+            DataError: a shard cannot be opened, or the first sample is damaged; names it.
         """
         if not (self._splits and len(indices)):
             return None
-        encoded = self._read_encoded(indices)
         try:
             with _in_turn(len(indices)):
-                first = next(encoded)
-                return split_members(chain([first], encoded), list(decode_sample(first).members))
+                suffixes = list(self.read(indices[:1])[0].members)
+                return split_members(self._read_encoded(indices), suffixes)
         except DataError:  # of the file system, and a ValueError, too
             raise
-        except (OSError, ValueError):  # `read` says what is wrong
+        except OSError:  # `read` says what is wrong
+            return None
+        except ValueError:
             self._splits = False
             return None
 

@@ -199,14 +199,16 @@ class ShardedReduction(UnfusedReduction):
         what = step_call(self._group)
         self._group.agree(CallSignature(what, name, op=self._op.value, rates=self._rates))
         if number == 0:
-            self._group.tell_joined(bool(self._added))
+            self._group.tell_joined([name for name, p in self._named if p in self._added])
         self.exchange.reduce(number, self._added)
         self._failed = False
 
     def _reduce_zeros(self, number: int, _: JoinedStep) -> None:
         """Reduce a bucket of the others, and take what belongs to this rank."""
-        if number == 0 and not self._group.tell_joined():
-            self.begin_step()  # The others may have dropped the last one, as a GradScaler does.
+        if number == 0:
+            # Either side may have dropped passes: a GradScaler does, and zero_grad() before join().
+            added = set(self._group.tell_joined())
+            self._added = {p for name, p in self._named if name in added}
         self.exchange.load(number, {})
         self.exchange.reduce(number, self._added)
 
