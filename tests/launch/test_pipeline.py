@@ -89,7 +89,7 @@ def alone(steps):
         optimizer.step()
     return model.state_dict()
 
-def train(stages, first, shard):
+def train(stages, first, way):
     mesh = hvd.mesh(pipeline=stages)
     def own(step):
         return batch(step)[mesh.data_rank :: mesh.data_size]
@@ -99,10 +99,11 @@ def train(stages, first, shard):
     else:
         split = [str(layer) for layer in range(0, 4, 4 // stages)][1:]
         model = hvd.pipeline(make, split=split, microbatches=4, example_inputs=own(0), mesh=mesh)
+    options = {"compression": "topk:ratio=1.0"} if way == "compressed" else {"shard": way}
     optimizer = hvd.DistributedOptimizer(
-        sgd(model), model.named_parameters(), process_set=mesh.data, shard=shard
+        sgd(model), model.named_parameters(), process_set=mesh.data, **options
     )
-    with Checkpointer(f"{folder}/{shard}").track(model=model, optimizer=optimizer) as checkpoint:
+    with Checkpointer(f"{folder}/{way}").track(model=model, optimizer=optimizer) as checkpoint:
         assert (checkpoint.restore() or 0) == first
         for x in map(own, (first, first + 1)):
             optimizer.zero_grad()
@@ -115,12 +116,12 @@ def train(stages, first, shard):
     weights, expected = model.state_dict(), alone(first + 2)
     torch.testing.assert_close(weights, {name: expected[name] for name in weights})
     layers = "".join(sorted({name[0] for name in weights}))
-    print(f"{stages} x {mesh.data_size}, shard={shard}: layers {layers}")
+    print(f"{stages} x {mesh.data_size}, {way}: layers {layers}")
 
 hvd.init()
 for number, stages in enumerate(divisions):
-    for shard in (None, "optimizer"):
-        train(stages, first + 2 * number, shard)
+    for way in (None, "optimizer", "gradients", "compressed"):
+        train(stages, first + 2 * number, way)
 """
 
 
@@ -138,8 +139,8 @@ def test_copies_of_stages_train_like_one_process_and_resume_in_other_divisions(
         said += done.out
     layers = {"2 x 2": ("01", "01", "23", "23"), "4 x 1": "0123", "1 x 1": ("0123",)}
     assert sorted(said.splitlines()) == sorted(
-        f"{division}, shard={shard}: layers {own}"
+        f"{division}, {way}: layers {own}"
         for division, of_ranks in layers.items()
         for own in of_ranks
-        for shard in (None, "optimizer")
+        for way in (None, "optimizer", "gradients", "compressed")
     )

@@ -129,22 +129,18 @@ def test_stages_train_like_one_process(schedule, per_rank):
     torch.testing.assert_close(stage.evaluate(x, x, loss_fn), loss_fn(alone(x), x).detach())
 
 
-@pytest.mark.parametrize("schedule", ["1f1b", "zbv"])
-def test_copies_average_their_gradients(schedule):
+@pytest.mark.parametrize(
+    ("schedule", "reduction"),
+    [("1f1b", {}), ("zbv", {}), ("1f1b", {"shard": "gradients"})],
+    ids=str,
+)
+def test_copies_average_their_gradients(schedule, reduction):
     mesh = hvd.mesh(pipeline=1)
-    stage, _ = train_divided(3, 4, microbatches=2, schedule=schedule, mesh=mesh)
+    stage, _ = train_divided(
+        3, 4, reduction=reduction, microbatches=2, schedule=schedule, mesh=mesh
+    )
     alone, _ = train_alone(3, 4 * hvd.size())
     torch.testing.assert_close(stage.state_dict(), alone.state_dict(), atol=1e-5, rtol=1e-4)
-
-
-@pytest.mark.parametrize(
-    "reduction", [{"shard": "gradients"}, {"compression": "topk:ratio=1.0"}], ids=str
-)
-def test_copies_shard_and_compress_their_gradients(reduction):
-    mesh = hvd.mesh(pipeline=2 if hvd.size() == 4 else 1)
-    stage, _ = train_divided(3, 4, reduction=reduction, microbatches=2, mesh=mesh)
-    own, whole = stage.state_dict(), train_alone(3, 4 * mesh.data_size)[0].state_dict()
-    torch.testing.assert_close(own, {name: whole[name] for name in own}, atol=1e-5, rtol=1e-4)
 
 
 def layers_of_ranks(stage):
