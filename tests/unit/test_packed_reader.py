@@ -3,9 +3,12 @@
 import errno
 import io
 import json
+import os
 import pickle
 import shutil
 import threading
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +18,7 @@ from PIL import Image
 from waiting import wait_until
 
 from hpc_dl.data import PackedDataset, PackedLoader, ShardedSampler, image_folder, packed_images
+from hpc_dl.data.blocks import CHUNK
 from hpc_dl.data.image_decoding import decode_image_bytes, decode_image_file
 from hpc_dl.data.packed import dataset, index, reader
 from hpc_dl.data.packed.manifest import Column
@@ -219,6 +223,83 @@ def test_a_failing_file_system_is_no_damaged_shard(
     monkeypatch.setattr(index.os, "pread", pread)
     with pytest.raises(DataError, match=r"cannot be read \(Stale file handle\)"):
         data[3]
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("large", [0, index.LARGE_SAMPLE])
+@pytest.mark.parametrize("batch", [[3], [0, 3], [2, 3, 1]], ids=str)
+def test_a_shard_that_is_cut_after_it_was_opened_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, batch: list[int], large: int
+) -> None:
+    monkeypatch.setattr(index, "LARGE_SAMPLE", large)
+    monkeypatch.setattr(reader, "LARGE_SAMPLE", large)
+    shard = numbered(tmp_path, 4, 2) / "train-000001.tar"
+    whole = shard.read_bytes()
+    begin, end = np.load(shard.with_suffix(".idx.npy"))[1:].tolist()
+    # Before each header and each content of the last sample, and within them.
+    for size in (0, *range(begin, end, 512), begin + 130, begin + 520):
+        shard.write_bytes(whole)
+        data = PackedDataset(tmp_path, raw=["image", "label", "n"])  # no decoder notices it
+        assert data.batch(batch)["n"] == [b"%d" % n for n in batch]
+        os.truncate(shard, size)
+        with pytest.raises(DataError, match=r"train-000001\.tar ends within a sample"):
+            data.batch(batch)
+        assert data.batch([1, 0])["n"] == [b"1", b"0"]
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(("patience", "files"), [(0, 1024), (0, 8), (1, 8)])
+def test_threads_get_their_own_samples_at_once_or_in_turn_and_with_few_open_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, patience: int, files: int
+) -> None:
+    monkeypatch.setattr(reader, "CACHED_SECONDS", patience)
+    monkeypatch.setattr(reader.resource, "getrlimit", lambda _: (files, files))
+    data = PackedDataset(numbered(tmp_path, 50, 16), raw="image")
+    images, together = [encoded(pixels(i)) for i in range(50)], threading.Barrier(4, timeout=60)
+
+    def read(seed: int) -> None:
+        together.wait()
+        for numbers in np.random.default_rng(seed).integers(0, 50, (10, 100)):
+            batch = data.batch(numbers)
+            assert batch["n"].tolist() == numbers.tolist()
+            assert batch["image"] == [images[n] for n in numbers]
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(read, range(4)))
+    # Else a wrong read was noticed, and hidden by reading again in the slow way.
+    assert data.reader.read_members(np.arange(50)) is not None
+
+
+@pytest.mark.timeout(120)
+def test_opening_takes_less_than_32_bytes_a_sample(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    count = 30_000
+    # Intermediate arrays have a fixed size: give them the part that they have of a million samples.
+    monkeypatch.setattr("hpc_dl.data.blocks.CHUNK", CHUNK * count // 10**6)
+    samples = (Sample(str(i), {"cls": b"1"}) for i in range(count))
+    write_packed(tmp_path, [LABEL], {"train": samples})
+
+    def first_batch(nodes: int, state: dict[str, Any] | None = None) -> ShardedSampler:
+        data = PackedDataset(tmp_path)
+        blocks = data.blocks([rank // 4 for rank in range(4 * nodes)])
+        sampler = ShardedSampler(count, 0, 4 * nodes, 32, blocks=blocks)
+        if state is not None:
+            sampler.load_state_dict(state)
+        assert len(data.batch(next(iter(sampler.batches)))["label"]) == 32
+        data.batch(data.reader.starts[:-1])  # reads each index
+        return sampler
+
+    before = first_batch(2)  # and all is imported
+    before.advance(before.steps // 3)
+    for case in ((1, None), (3, before.state_dict())):
+        tracemalloc.start()
+        try:
+            first_batch(*case)
+            peak = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+        assert 8 < peak / count < 32  # the index has 8
 
 
 def test_verify_finds_a_changed_value_that_decodes(tmp_path: Path) -> None:

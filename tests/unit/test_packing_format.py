@@ -1,7 +1,10 @@
 """The files of a packed data set, and the commands that look at them."""
 
+import errno
 import io
 import json
+import os
+import re
 import subprocess
 import sys
 import tarfile
@@ -14,8 +17,9 @@ from click.testing import CliRunner, Result
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from packing_sources import class_folders, files, json_lines, picture, write
+from rich.console import Console
 
-from hpc_dl.cli import main
+from hpc_dl.cli import data_output, main
 from hpc_dl.data.packed.index import ShardFile
 from hpc_dl.data.packed.manifest import MANIFEST, Column, read_manifest
 from hpc_dl.data.packed.tar import END, Sample, decode_sample, encode_sample, valid_key
@@ -110,6 +114,82 @@ def test_pack_list_and_show(tmp_path: Path) -> None:
     assert "give 0 to 5" in data("show", out, 6).stderr
     assert "valid: train" in data("show", out, "--split", "val").stderr
     assert "is no packed data set" in data("ls", source).stderr
+
+
+def small_pack(folder: Path, out: str = "out") -> Result:
+    """Pack a table in several parts, which are then shuffled into several shards."""
+    if not (source := folder / "a.jsonl").exists():
+        json_lines(source, ({"text": str(n) * 1500} for n in range(6)))
+    return data("pack", source, folder / out, "--shard-size", "8kB", "--workers", 1)
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(
+    ("name", "code"),
+    [
+        ("arguments.json", errno.ENOSPC),
+        ("train-000001.unmixed.tar", errno.ENOSPC),
+        ("train-000001.idx.npy", errno.EDQUOT),
+        ("train-000001.receipt", errno.ENOSPC),
+        (MANIFEST, errno.ENOSPC),
+    ],
+)
+def test_a_full_disk_is_named_and_the_same_command_goes_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, code: int
+) -> None:
+    real, filled = os.write, []
+
+    def write_or_fail(descriptor: int, content: bytes) -> int:
+        if filled:
+            raise OSError(code, os.strerror(code))
+        if Path(f"/proc/self/fd/{descriptor}").readlink().name.startswith(name):
+            filled.append(name)
+            return real(descriptor, content[:10])
+        return real(descriptor, content)
+
+    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", write_or_fail)
+        failed = small_pack(tmp_path)
+    assert failed.exit_code == 1
+    assert f"out: cannot be written ({os.strerror(code)}); free some space" in failed.stderr
+    assert not (tmp_path / "out" / MANIFEST).exists()
+    again = small_pack(tmp_path)
+    assert again.exit_code == 0
+    assert ("resuming: " in again.stderr) == (name != "arguments.json")
+    small_pack(tmp_path, "undisturbed")
+    assert files(tmp_path / "out") == files(tmp_path / "undisturbed")
+
+
+@pytest.mark.timeout(120)
+def test_progress_is_a_line_now_and_then_without_a_terminal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(data_output, "Console", lambda **own: Console(force_terminal=False, **own))
+    monkeypatch.setattr(data_output, "_INTERVAL", float("inf"))
+    assert not small_pack(tmp_path, "quiet").stderr
+    monkeypatch.setattr(data_output, "_INTERVAL", -1)
+    lines = [re.split(": | of ", line) for line in small_pack(tmp_path).stderr.splitlines()]
+    last = {stage: (done, total) for stage, done, total in lines}
+    assert list(last) == ["scanning", "packing", "shuffling train"]
+    assert all(done == total for done, total in last.values())
+    assert {stage for stage, done, total in lines if done != total} == set(last)
+
+
+@pytest.mark.timeout(120)
+def test_progress_is_a_bar_for_each_stage_on_a_terminal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    screen = {"force_terminal": True, "width": 120, "color_system": None, "_environ": {}}
+    monkeypatch.setattr(data_output, "Console", lambda **own: Console(**screen, **own))
+    result = small_pack(tmp_path)
+    for stage in ("packing", "shuffling train"):
+        sizes = re.findall(rf"{stage} [^\r\n]*?([\d.]+ \w+) of ([\d.]+ \w+)", result.stderr)
+        assert sizes[0][0] != sizes[-1][0] == sizes[-1][1]
+    assert re.findall(r"\x1b\[\?25(.)", result.stderr)[-1] == "h"  # the cursor is shown again
+    assert result.stderr.endswith("\x1b[2K")  # and the bar erased
+    assert "6 samples (train 6)" in result.stdout
+    assert "\x1b" not in result.stdout
 
 
 def test_class_names_from_a_file_of_windows(tmp_path: Path) -> None:

@@ -3,14 +3,16 @@
 import datetime
 import gzip
 import json
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from packing_sources import array, json_lines, packed, picture, samples, write
 
 from hpc_dl.data.packing.text import Piece, find_tokenizer, windows
-from hpc_dl.errors import DataError, OptionError
+from hpc_dl.errors import DataError, MissingComponentError, OptionError
 
 ROWS = [
     {"text": "café\u2028au lait", "label": "yes", "price": 1, "ids": [1, 2], "more": {"a": 1}},
@@ -178,6 +180,36 @@ def test_pieces_of_a_text_have_the_tokens_of_the_whole(tmp_path: Path) -> None:
     pieces = [Piece(text, text == "e", "k", 0) for text in ("one th", "ree on", "e")]
     ((sample, _),) = windows(pieces, find_tokenizer(str(tmp_path), None), 4)
     assert array(sample.members["npy"]).tolist() == [1, 2, 1, 300]
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(("config", "end"), [('{"eos_token": "$"}', 300), (None, 3)])
+def test_a_tokenizer_of_the_hub(
+    config: str | None, end: int, tmp_path: Path, out: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model = {"type": "WordLevel", "vocab": {"?": 0, "one": 1, "two": 2, "</s>": 3, "$": 300}}
+    stored = {"model": {**model, "unk_token": "?"}, "pre_tokenizer": {"type": "Whitespace"}}
+    hub = {
+        "our/model/tokenizer.json": json.dumps(stored),
+        "our/model/tokenizer_config.json": config,
+    }
+
+    def download(name: str, file: str) -> str:
+        if (content := hub.get(f"{name}/{file}")) is None:
+            raise RuntimeError("\n404 Client Error\n\nmany more lines")
+        return str(write(tmp_path / "cache" / file, content))
+
+    monkeypatch.setitem(sys.modules, "huggingface_hub", SimpleNamespace(hf_hub_download=download))
+    source = write(tmp_path / "a.txt", "two one six")
+    details = packed(source, out / "1", tokenizer="our/model", length=4).details["tokenizer"]
+    assert (details["name"], details["size"], details["end"]) == ("our/model", 301, end)
+    assert [array(s["tokens"]).tolist() for s in samples(out / "1")] == [[2, 1, 0, end]]
+    with pytest.raises(OptionError, match=r"our/typo is neither .*\(404 Client Error\); without"):
+        packed(source, out / "2", tokenizer="our/typo")
+    monkeypatch.setitem(sys.modules, "huggingface_hub", None)
+    with pytest.raises(MissingComponentError, match=r"pip install 'hpc_dl\[transformers\]'"):
+        packed(source, out / "2", tokenizer="our/model")
+    assert not (out / "2").exists()
 
 
 def test_text_needs_a_tokenizer(tmp_path: Path, out: Path) -> None:

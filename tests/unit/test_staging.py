@@ -30,6 +30,17 @@ from hpc_dl.staging.wrapper import Copies
 
 TIMEOUT = 120
 NAMES = ["a", "b", "c"]
+#: An agent on the host "full", whose disk takes the listing and three pieces.
+FILLING_AGENT = """
+import errno, itertools, os, runpy, socket, sys
+real, writes = os.open, itertools.count()
+def open_or_fail(path, flags, *rest, **options):
+    if flags & os.O_WRONLY and "/parts/" in str(path) and next(writes) > 3:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    return real(path, flags, *rest, **options)
+os.open, socket.gethostname = open_or_fail, lambda: "full"
+runpy.run_path(sys.argv.pop(1), run_name="__main__")
+"""
 
 
 class Job(NamedTuple):
@@ -38,23 +49,25 @@ class Job(NamedTuple):
     coordinator: Coordinator
     agents: dict[str, "subprocess.Popen[bytes]"]
     lines: list[str]
+    copies: Copies
 
 
 @contextmanager
 def started(here: Path, keep: bool = True, names: list[str] = NAMES) -> Iterator[Job]:
     nodes, lines = Nodes(names, "127.0.0.1"), list[str]()
     write_agent(here / "agent.pyz")
-    command = [sys.executable, "-IS", here / "agent.pyz", "127.0.0.1", str(nodes.port), "7"]
-    agents = {}
+    command = [here / "agent.pyz", "127.0.0.1", str(nodes.port), "7"]
+    agents, copies = {}, Copies(str(here / "data"))
     for name in names:
         (here / name).mkdir(exist_ok=True)
         own = {SECRET: nodes.secret, "SLURMD_NODENAME": name, "HPC_DL_SCRATCH": str(here / name)}
-        agents[name] = subprocess.Popen(command, env=os.environ | own)
+        python = [sys.executable, "-IS", *(["-c", FILLING_AGENT] if name == "full" else [])]
+        agents[name] = subprocess.Popen([*python, *command], env=os.environ | own)
     try:
         nodes.wait_for_agents(lambda: True)
-        coordinator = Coordinator(nodes, here, Copies(str(here / "data")), lines.append)
+        coordinator = Coordinator(nodes, here, copies, lines.append)
         coordinator.claim(names, ended=["5"])
-        yield Job(coordinator, agents, lines)
+        yield Job(coordinator, agents, lines, copies)
     finally:
         nodes.end(keep)
         for agent in agents.values():
@@ -204,6 +217,29 @@ def test_a_node_whose_disk_hangs_is_left_behind(
         job.coordinator.stage_data(["a"], 1, True, ready)
     assert job.lines[-1].endswith(f"the shared file system on a: {nodes_module.LOST}")
     assert copy_of(tmp_path, "a").read_text() == "one"
+
+
+@pytest.mark.timeout(TIMEOUT)
+@pytest.mark.parametrize("background", [False, True])
+def test_a_node_whose_disk_fills_reads_the_original(tmp_path: Path, background: bool) -> None:
+    data, names = make_data(tmp_path / "data", [PIECE_BYTES + 1] * 3), ["full", "b"]
+    copy = copy_of(tmp_path, "full")
+    with started(tmp_path, keep=False, names=names) as job:
+        job.coordinator.stage_data(names, 2, background, lambda: None)
+        said = "\n".join(job.lines)
+        assert "read from the shared file system on full: No space left on device" in said
+        assert "copied to 1 node" in said
+        assert contents(copy_of(tmp_path, "b")) == contents(data)
+        assert not any(path.is_symlink() for path in copy_of(tmp_path, "b").rglob("*"))
+        assert job.copies.data.pop(socket.gethostname()) == str(copy_of(tmp_path, "b"))
+        if background:  # its ranks use the copy already
+            assert job.copies.data == {"full": str(copy)}
+            assert contents(copy) == contents(data)
+            assert sum(path.is_symlink() for path in copy.rglob("*.bin")) >= 2
+        else:
+            assert not job.copies.data
+            assert not contents(folder_of(tmp_path, "full"))
+    assert not any(folder_of(tmp_path, name).exists() for name in names)
 
 
 def test_a_packed_set_that_lacks_a_shard_is_not_staged(tmp_path: Path) -> None:
