@@ -128,7 +128,7 @@ def report(run: str | None, metric: str | None, lowest: bool) -> None:
         return (value is None, 0.0) if value is None else (False, value if lowest else -value)
 
     results.sort(key=order)
-    _write_table(results, folder / "sweep.csv")
+    _write_table(results, folder / "sweep.csv", metric)
     lines = [(_label(result.task), result.epochs) for result in results]
     comparison(lines, folder / "sweep.png", metric)
     console().print(_table(results, metric))
@@ -192,8 +192,9 @@ def _table(results: list[Result], metric: str) -> Table:
     return table
 
 
-def _write_table(results: list[Result], path: Path) -> None:
-    columns = _columns(results, _COLUMNS[0])
+def _write_table(results: list[Result], path: Path, metric: str) -> None:
+    # The usual columns keep their places, whatever the runs are compared by.
+    columns = [name for name in dict.fromkeys((*_COLUMNS, metric)) if _has(results, name)]
     with path.open("w", newline="") as file:
         writer = csv.writer(file)
         writer.writerow([*results[0].task, *columns, _counted(results)])
