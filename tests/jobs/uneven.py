@@ -1,9 +1,10 @@
-"""Run the digits job as if rank 0 were three times as fast as the others; print their shares.
+"""Run a job as if rank 0 were three times as fast as the others; print their shares.
 
-python tests/jobs/uneven.py OPTION ...
+python tests/jobs/uneven.py JOB OPTION ...
 """
 
 import runpy
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from unittest.mock import patch
@@ -25,7 +26,7 @@ def main() -> None:
         """The job must have timed its steps, but how long they took does not count."""
         return (3.0 if world.rank() == 0 else 1.0) * bool(speeds), 0.0
 
-    job = Path(__file__).parents[2] / "jobs" / "digits.py"
+    job = Path(__file__).parents[2] / "jobs" / f"{sys.argv.pop(1)}.py"
     with (
         patch.object(speed.SharesBySpeed, "end_step", note_size),
         patch.object(speed, "_median", median),

@@ -1,5 +1,6 @@
 """The commands for Slurm, with programs that only note what they are called with."""
 
+import csv
 import json
 import re
 import time
@@ -15,6 +16,7 @@ from hpc_dl.gradients.step_monitor import report_slow_rank
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.submission import submit_environment
 from hpc_dl.observe.heartbeat import RunPosition
+from hpc_dl.observe.reporter import Reporter
 from hpc_dl.tracing.slow import SlowRank
 
 #: Answers with the next number; scontrol knows each job by the state in a file of its name.
@@ -90,6 +92,24 @@ def test_scaling_submits_each_size_once(here: Path) -> None:
     assert len(calls(here)) == 4, "with other settings it is another job"
     refused = hpc_dl("scaling", "train.py", "-n", "1", "--dry-run")
     assert "--dry-run goes with --nodes" in refused.output
+
+
+def test_scaling_divides_a_global_batch_among_the_ranks_of_all_nodes(here: Path) -> None:
+    for number in (101, 102):
+        (here / str(number)).write_text("RUNNING\n")
+    scaling = ("scaling", "train.py", "--nodes", "1,2", "--tasks-per-node", "4", "--run-dir", "all")
+    refused = hpc_dl(*scaling, "--global-batch", "12")
+    assert refused.exit_code != 0
+    assert "--global-batch 12 does not divide among 8 ranks" in refused.output
+    assert not (here / "calls").exists(), "nor is the size submitted that it fits"
+    assert not (here / "all").exists()
+    done = hpc_dl(*scaling, "--global-batch", "24")
+    assert done.exit_code == 0, done.output
+    for nodes, batch in ((1, "6"), (2, "3")):
+        script = (here / "all" / f"train-{nodes}" / "job.sbatch").read_text()
+        assert set(re.findall(r"--batch-size=(\d+)", script)) == {batch}
+    other = hpc_dl(*scaling, "--global-batch", "48")
+    assert "holds the runs of another command" in other.output
 
 
 def test_each_run_has_a_directory_of_its_own(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -455,6 +475,25 @@ def test_a_sweep_is_reported_best_first(here: Path) -> None:
     assert lowest.exit_code == 0
     lines = (here / "study" / "sweep.csv").read_text().splitlines()
     assert [line.split(",")[0] for line in lines] == ["lr", "1", "3", "2"]
+
+
+def test_a_sweep_is_compared_by_what_its_script_reports(here: Path) -> None:
+    hpc_dl("sweep", "train.py", "--grid", "lr=1,2,3", "--run-dir", "study")
+    for task, losses in enumerate(((0.1, 0.5), (0.9, 0.25), (0.75,))):
+        reporter = Reporter(here / "study" / str(task), 0, 1)
+        for step, loss in enumerate(losses, 1):
+            reporter.report({"loss": loss}, 10 * step, 20)
+        reporter.close(complete=len(losses) == 2)
+    done = hpc_dl("sweep", "report", "study")
+    assert done.exit_code == 0, done.output
+    rows = [[cell.strip() for cell in line.split("│")] for line in done.stdout.splitlines()]
+    assert [(row[0], row[1], row[-1]) for row in rows if row[0].isdigit()] == [
+        ("2", "0.25", "20"),
+        ("1", "0.5", "20"),
+        ("3", "0.75", "10, not finished"),
+    ]
+    with (here / "study" / "sweep.csv").open() as file:
+        assert [row.get("loss") for row in csv.DictReader(file)] == ["0.25", "0.5", "0.75"]
 
 
 def test_options_of_the_script_stand_after_dashes(here: Path) -> None:
