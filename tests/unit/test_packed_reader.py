@@ -248,11 +248,11 @@ def test_a_shard_that_is_cut_after_it_was_opened_is_named(
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize(("patience", "files"), [(0, 1024), (0, 8), (1, 8)])
+@pytest.mark.parametrize(("timeout", "files"), [(0, 1024), (0, 8), (1, 8)])
 def test_threads_get_their_own_samples_at_once_or_in_turn_and_with_few_open_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, patience: int, files: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, timeout: int, files: int
 ) -> None:
-    monkeypatch.setattr(reader, "CACHED_SECONDS", patience)
+    monkeypatch.setattr(reader, "CACHED_SECONDS", timeout)
     monkeypatch.setattr(reader.resource, "getrlimit", lambda _: (files, files))
     data = PackedDataset(numbered(tmp_path, 50, 16), raw="image")
     images, together = [encoded(pixels(i)) for i in range(50)], threading.Barrier(4, timeout=60)
