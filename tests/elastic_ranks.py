@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 from hpc_dl.comm import Choice
 from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.protocol import MembershipView
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.comm.tcp.roster import Roster
@@ -143,3 +144,12 @@ def run_ranks(ranks: int, work: Work, joins: threading.Event) -> dict[int, Any]:
 
     threading.Thread(target=start_another, daemon=True).start()
     return job.run()
+
+
+class _EndedMember(MemberOnNode):
+    view = property(lambda _: MembershipView(1 << 30, ()), lambda *_: None)
+
+
+def end_view(member: Member) -> None:
+    """Let a killed member see a job that has ended, also if it was about to set another view."""
+    member.__class__ = _EndedMember

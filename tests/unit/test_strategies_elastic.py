@@ -7,12 +7,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from elastic_ranks import end_view
 from test_checkpoint_elastic import Job, Training
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.comm.elastic import ElasticCommunicator
-from hpc_dl.comm.protocol import MembershipView
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.testing.members import MemberKilled, run_elastic_members
 from hpc_dl.testing.strategies import LeastSquares, begin
@@ -47,7 +47,7 @@ def train(
         for step in range(STEPS + member.number):
             if member.number == 1 and taken == lost_at:
                 member.disconnect()
-                member.view = MembershipView(1 << 30, ())  # ends the threads of its server
+                end_view(member)  # ends the threads of its server
                 raise MemberKilled
             model.compute_gradient(1000 * period + step, member.number)
             runner.step(1.0)
@@ -117,7 +117,7 @@ def test_a_rank_is_lost_and_another_joins(strategy: str, tmp_path: Path) -> None
             joined_at[number] = step
             while step < 40 or (step < 4000 and comm.agreed_members != (0, 2, 3)) or step % 40:
                 if (number, step) == (1, 5):
-                    training.comm.member.view = MembershipView(1 << 30, ())
+                    end_view(training.comm.member)
                     training.die()
                 if (number, step) == (2, 9):
                     training.start_another()

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 import pytest
+from elastic_ranks import end_view
 from waiting import wait_until
 
-from hpc_dl.comm.protocol import MembershipView
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.compress import only
@@ -37,7 +37,7 @@ class FaultSchedule:
         assert wait_until(lambda: number in self.members, 10)
         member = self.members[number]
         member.disconnect()
-        member.view = MembershipView(1 << 30, ())
+        end_view(member)
         with member._change:
             member._change.notify_all()
 
@@ -118,6 +118,17 @@ def test_servers_may_be_lost_one_after_the_other() -> None:
     assert_equal(
         train_with_faults(faults, 2, 4, "parameter_server:replicas=1"), train_without_faults(2)
     )
+
+
+def test_a_view_that_was_on_its_way_does_not_revive_a_killed_member() -> None:
+    def work(comm: TcpCommunicator, member: Member) -> tuple[int, ...]:
+        faults = FaultSchedule()
+        faults.members[0] = member
+        faults.kill(0)
+        member._handle("state", [member.first_view, {}, {}, {}])
+        return member.view.workers
+
+    assert run_members(1, work) == [()]
 
 
 def test_two_servers_may_be_lost_at_once_with_two_replicas() -> None:
