@@ -34,6 +34,7 @@ def _process_group(tmp_path):
     hvd.init()
     store = dist.FileStore(hvd.broadcast_object(str(tmp_path / "store")), hvd.size())
     dist.init_process_group("gloo", store=store, rank=hvd.rank(), world_size=hvd.size())
+    hvd.barrier()  # Gloo fails on a rank that still connects when another destroys the group.
     gc.freeze()  # A hook searches what the process has made since.
     yield
     gc.unfreeze()

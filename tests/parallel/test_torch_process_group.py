@@ -42,7 +42,9 @@ def groups(request):
         timeout=timedelta(seconds=60),
         pg_options=options,
     )
-    yield dist.group.WORLD, dist.new_group(backend="gloo")
+    gloo = dist.new_group(backend="gloo")
+    hvd.barrier()  # Gloo fails on a rank that still connects when another destroys the group.
+    yield dist.group.WORLD, gloo
     dist.destroy_process_group()
 
 
