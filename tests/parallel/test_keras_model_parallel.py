@@ -37,7 +37,7 @@ def folder(tmp_path):
     shared = hvd.broadcast_object(tmp_path)
     store = dist.FileStore(str(shared / "store"), hvd.size())
     dist.init_process_group("gloo", store=store, rank=hvd.rank(), world_size=hvd.size())
-    hvd.barrier()  # Gloo fails on a rank that still connects when another destroys the group.
+    hvd.allgather_object(None)  # Gloo fails on a rank that still connects when another leaves.
     yield shared / "checkpoints"
     dist.destroy_process_group()
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:Depreca
 def process_group(folder):
     store = dist.FileStore(hvd.broadcast_object(str(folder / "store")), hvd.size())
     dist.init_process_group("gloo", store=store, rank=hvd.rank(), world_size=hvd.size())
-    hvd.barrier()  # Gloo fails on a rank that still connects when another destroys the group.
+    hvd.allgather_object(None)  # Gloo fails on a rank that still connects when another leaves.
     try:
         yield
     finally:
