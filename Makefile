@@ -37,7 +37,7 @@ RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-quick test-near smoke test-all test-the-tests lint test-unit test-jobs test-parallel test-faults test-cluster test-gpu coverage docs bench-allreduce bench-adapter bench-between-nodes bench-checkpoint bench-compress bench-throttled bench-convergence bench-strategies bench-parameter-server bench-placement bench-step-times bench-slow-ranks bench-ddp bench-elastic bench-sharding bench-pipeline bench-memory-limit bench-sharded-nodes bench-prediction bench-balance bench-data bench-staging \
+.PHONY: help demo test test-quick test-near smoke test-all test-the-tests lint test-unit test-jobs test-parallel test-faults test-cluster test-gpu coverage docs bench-allreduce bench-adapter bench-between-nodes bench-checkpoint bench-compress bench-throttled bench-convergence bench-strategies bench-parameter-server bench-placement bench-step-times bench-slow-ranks bench-ddp bench-elastic bench-overlap bench-sharding bench-pipeline bench-memory-limit bench-sharded-nodes bench-prediction bench-balance bench-data bench-staging \
         venv horovod doctor clean distclean
 
 help:
@@ -70,6 +70,7 @@ help:
 	@echo 'make bench-slow-ranks  slow down data, processor or link of a rank, and see it named (root)'
 	@echo 'make bench-balance    time to a loss where a rank is slow, with shares by speed; has targets'
 	@echo 'make bench-elastic    useful time of jobs that lose ranks, against restarts and Horovod'
+	@echo 'make bench-overlap    what Keras and weighted all-reduce gain by sending while they compute (root)'
 	@echo 'make bench-sharding   memory and steps with shard=..., against ZeroRedundancyOptimizer and FSDP2'
 	@echo 'make bench-sharded-nodes  what leaves a node in a step of a sharded model (root)'
 	@echo 'make bench-prediction  predicted steps against those of 2, 4 and 8 hosts (root)'
@@ -227,6 +228,9 @@ bench-balance: .venv/stamp-all
 
 bench-elastic: horovod
 	$(PYTHON) benchmarks/elastic.py --picture docs/pictures/elastic.png
+
+bench-overlap: .venv/stamp-all
+	$(PYTHON) benchmarks/overlap.py
 
 bench-sharding: .venv/stamp-all
 	$(PYTHON) benchmarks/sharding.py

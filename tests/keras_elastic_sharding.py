@@ -1,6 +1,6 @@
 """Sharded Keras optimizers of elastic jobs, whose ranks are threads of this process.
 
-KERAS_BACKEND=torch python tests/keras_elastic_sharding.py FOLDER
+KERAS_BACKEND=tensorflow python tests/keras_elastic_sharding.py FOLDER
 """
 
 import sys
@@ -10,13 +10,14 @@ from typing import Any
 
 import keras
 import numpy as np
-import torch
 from elastic_ranks import Job, kill
 
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.gradients import division
+from hpc_dl.keras import backend as keras_backend
+from hpc_dl.world import state as worlds
 
 STEPS = 12
 WEIGHTS = [np.random.default_rng(n).normal(size=s) * 0.1 for n, s in enumerate([(96, 64), (64, 3)])]
@@ -27,7 +28,7 @@ def make_model(**options: Any) -> Any:
     layers = [keras.layers.Dense(64, "tanh", name="a"), keras.layers.Dense(3, name="b")]
     model = keras.Sequential([keras.Input((96,), name="x"), *layers], name="net")
     model.set_weights([WEIGHTS[0], np.zeros(64), WEIGHTS[1], np.zeros(3)])
-    optimizer = keras.optimizers.Adam(0.01, global_clipnorm=0.1, name="adam")
+    optimizer = keras.optimizers.Adam(0.01, global_clipnorm=0.1, use_ema=True, name="adam")
     model.compile(hvd.DistributedOptimizer(optimizer, **options), "mse")
     return model
 
@@ -49,6 +50,7 @@ def loop(folder: Path, each: Callable[[int], None], **options: Any) -> tuple[int
             each(step)
             step += 1
             checkpoint.step(step)
+    model.optimizer.finalize_variable_values(model.trainable_variables)
     return first, model.get_weights()
 
 
@@ -72,6 +74,7 @@ def function(member: Member) -> tuple[int, list[Any]]:
     joins: list[None] = []
     state = hvd.elastic.KerasState(model, step=0)
     run(state)
+    model.optimizer.finalize_variable_values(model.trainable_variables)
     return state.step, model.get_weights()
 
 
@@ -88,6 +91,34 @@ def disturbed_loop(member: Member) -> tuple[int, list[Any]]:
     return loop(Path(sys.argv[1], "job"), each, shard="optimizer")
 
 
+def uneven(member: Member) -> tuple[int, list[Any]]:
+    """Train until rank 1 has run out of batches, and then without it."""
+    model = make_model(shard="optimizer")
+    for step in range(STEPS // (1 + member.number)):
+        train_a_step(model, step)
+    assert hvd.join() == 0
+    model.optimizer.finalize_variable_values(model.trainable_variables)
+    return 0, model.get_weights()
+
+
+def lend_worlds_to_graphs() -> None:
+    """Give each call from a graph, on a thread of TensorFlow, the world of its rank's thread."""
+    from hpc_dl.tensorflow import host
+
+    call = host.call
+
+    def call_in_world(function: Callable[..., Any], *arguments: Any) -> Any:
+        world = worlds.current()
+
+        def in_world(*arrays: Any) -> Any:
+            worlds._thread_worlds.world = world
+            return function(*arrays)
+
+        return call(in_world if keras_backend.is_traced() else function, *arguments)
+
+    host.call = call_in_world
+
+
 def check(results: dict[int, tuple[int, list[Any]]], ranks: set[int], expected: list[Any]) -> None:
     """Compare what the ranks that are left have with the result of one whole optimizer."""
     assert set(results) == ranks, set(results)
@@ -98,7 +129,16 @@ def check(results: dict[int, tuple[int, list[Any]]], ranks: set[int], expected: 
 
 if __name__ == "__main__":
     division.SMALL = 1 << 12
-    torch.set_num_threads(1)
+    if keras.config.backend() == "torch":
+        import torch
+
+        torch.set_num_threads(1)
+    else:
+        import tensorflow as tf
+
+        # The graphs of all ranks share these threads, and wait in them for each other.
+        tf.config.threading.set_inter_op_parallelism_threads(16)
+        lend_worlds_to_graphs()
     hvd.init("serial")
     _, expected = loop(Path(sys.argv[1], "alone"), lambda step: None)
     hvd.shutdown()
@@ -113,3 +153,5 @@ if __name__ == "__main__":
     check({0: resumed}, {0}, expected)
     job = Job(4, lambda comm, member: function(member), "keras")
     check(job.run(), {0, 1, 3, 4}, expected)
+    results = Job(2, lambda comm, member: uneven(member), "keras").run()
+    check(results, {0, 1}, results[0][1])

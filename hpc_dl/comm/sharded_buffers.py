@@ -174,6 +174,27 @@ class HostShards:
             self._barrier.wait()
 
 
+class PrivateHostBuffers:
+    """``GatheredBuffers`` where ranks may be lost: those that are left can make a call again."""
+
+    def __init__(self, comm: Communicator):
+        self._comm = comm
+
+    def allocate(self, nbytes: int) -> Buffer:
+        """Return buffers of bytes; see ``GatheredBuffers``."""
+        own = np.zeros(nbytes, np.uint8)
+        return Buffer(own, [own])
+
+    def allgather(self, buffer: Buffer, ranges: Sequence[Ranges]) -> None:
+        """Exchange the ranges; see ``GatheredBuffers``."""
+        if any(ranges):
+            comm, own = self._comm, buffer.own
+            sent = np.concatenate([own[:0], *(own[lo:hi] for lo, hi in ranges[comm.rank])])
+            for rank, values in enumerate(comm.allgather(sent)):
+                if rank != comm.rank:
+                    fill(own, ranges[rank], values)
+
+
 def _reduce(
     buffers: Sequence[Array], start: int, outs: Sequence[Array], op: Op, scale: float
 ) -> None:

@@ -1,14 +1,17 @@
 """Decide which rows of which parameters each rank updates, and where they lie in a flat buffer."""
 
 import math
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
 from hpc_dl.comm.kernels import share_bounds
 from hpc_dl.comm.sharded_buffers import Ranges
+from hpc_dl.gradients.chunks import filled
 
 K = TypeVar("K", bound=Hashable)
 
+#: What the ranks may divide: the values of ``shard``.
+SHARDED = ("optimizer", "gradients")
 #: Parameters of fewer elements are not cut: each more tensor costs a rank time.
 SMALL = 1 << 16
 #: Neither are those of fewer elements whose parts would not be aligned.
@@ -18,6 +21,10 @@ MEDIUM = 1 << 20
 ALIGNMENT = 64
 #: Each parameter begins at a multiple of so many bytes of a buffer.
 BUFFER_ALIGNMENT = 64
+#: Bytes at which a buffer is closed: weights are received buffer by buffer.
+BUFFER_BYTES = 32 << 20
+#: Returns for each present rank those of whose rows it sends the values; None: its own.
+Senders = Callable[[], Sequence[Sequence[int]] | None]
 
 
 class Rows(NamedTuple):
@@ -83,6 +90,11 @@ class Layout(NamedTuple, Generic[K]):
     """By rank: the bytes that it updates."""
 
 
+def by_buffer(parameters: Iterable[K], nbytes: Callable[[K], int]) -> Iterator[list[K]]:
+    """Yield the parameters of each buffer."""
+    return filled(parameters, nbytes, BUFFER_BYTES)
+
+
 def lay_out(
     sizes: Mapping[K, tuple[int, int]], rows: Mapping[K, Sequence[Rows]], ranks: int
 ) -> Layout[K]:
@@ -116,3 +128,9 @@ def ranges_of(places: Mapping[K, Place], rows: Mapping[K, Sequence[Rows]], rank:
                 else:
                     found.append((first, stop))
     return found
+
+
+def sent_ranges(ranges: Sequence[Ranges], senders: Senders) -> Sequence[Ranges]:
+    """Return what each present rank sends, of the ranges that the ranks update."""
+    found = senders()
+    return ranges if found is None else [[x for part in own for x in ranges[part]] for own in found]

@@ -168,7 +168,13 @@ def local_weights(layer: Any) -> list[Any]:
 
 
 def unwrap_variable(variable: Any) -> Any:
-    """Return the framework's variable inside a Keras variable."""
+    """Return the framework's variable inside a Keras variable, whose values may be on their way."""
+    inner = getattr(variable, "_value", None)
+    return up_to_date(variable) if inner is None else inner
+
+
+def up_to_date(variable: Any) -> Any:
+    """Return the same to read or to assign it: a sharded optimizer may have to complete it."""
     inner = getattr(variable, "value", None)
     return variable if inner is None or callable(inner) else inner
 

@@ -5,7 +5,7 @@ learn there which gradient differs.
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -13,6 +13,7 @@ from hpc_dl.arrays import Layout, Parameter
 from hpc_dl.comm import Op
 from hpc_dl.comm.elastic import last_admission
 from hpc_dl.compress import Policy
+from hpc_dl.gradients.chunks import ChunkedReduction, Chunks
 from hpc_dl.gradients.compression import Compression
 from hpc_dl.gradients.options import Names
 from hpc_dl.gradients.parameters import ParameterSpec, check_parameters
@@ -205,3 +206,40 @@ class Buckets:
         """Reduce the next bucket with zeros: for a rank that has joined."""
         self.compression.attach_reducer(self.reducer)
         self.reducer.reduce_zeros()
+
+
+class AllReduceStep(ChunkedReduction):
+    """Copies gradients into buckets; its results are their flat places there, until the next."""
+
+    def __init__(
+        self,
+        reducers: Reducers,
+        parameters: Sequence[Parameter],
+        chunks: Chunks,
+        copy: Callable[[Any, Any], object],
+        **where: Any,
+    ):
+        """Find the buckets; all ranks call this alike.
+
+        Args:
+            copy: writes a gradient, the second argument, to its place.
+            where: further arguments of ``Reducers.find``.
+        """
+        super().__init__(parameters, chunks)
+        order = [number for chunk in chunks for number in chunk]
+        found = reducers.find(tuple(parameters[n] for n in order), **where)
+        self._reducers, self._reducer, self._copy = reducers, found.reducer, copy
+        self._places = dict(zip(order, found.places, strict=True))
+
+    def _add(self, numbers: Sequence[int], gradients: Sequence[Any]) -> None:
+        for number, gradient in zip(numbers, gradients, strict=True):
+            place = self._places[number]
+            if gradient is None:
+                place.view[:] = 0
+            else:
+                self._copy(place.view, gradient)
+            self._reducer.ready(place.bucket)
+
+    def _finish(self) -> list[Any]:
+        self._reducers.finish(self._reducer)
+        return [self._places[number].view for number in range(len(self._places))]

@@ -1,5 +1,6 @@
 """Keep a state that the ranks of an elastic job have divided, while these change."""
 
+import logging
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -8,6 +9,8 @@ from hpc_dl.gradients.placement import Placement
 from hpc_dl.gradients.resharding import Division, Holding, Segment, exchange_rows
 from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.group import Group
+
+log = logging.getLogger("hpc_dl")
 
 
 class DividedState(Protocol):
@@ -93,6 +96,16 @@ class Replicas:
 
         self.placement, self.updates, states = self._group.as_one(exchange)
         self._state.adopt(states)
+
+
+def warn_of_whole_gradients(shard: str, group: Group) -> None:
+    """Say on one rank that an elastic job does not divide gradients, if it was to."""
+    if shard == "gradients" and group.comm.rank == 0:
+        log.warning(
+            "shard='gradients' saves no more memory than 'optimizer' in an elastic job: each rank "
+            "keeps its gradients until all have those of the step, to reduce them again if a rank "
+            "is lost"
+        )
 
 
 def _segments(division: Division, parts: Collection[int]) -> list[Segment]:

@@ -25,6 +25,7 @@ from hpc_dl.keras.collectives import (
     allreduce,
     broadcast,
     broadcast_variables,
+    join,
     reducescatter,
 )
 from hpc_dl.keras.onebit import OneBitAdam, OneBitLamb
@@ -106,6 +107,7 @@ __all__ = [
     "init",
     "is_homogeneous",
     "is_initialized",
+    "join",
     "load_model",
     "local_rank",
     "local_size",

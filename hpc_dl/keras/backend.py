@@ -9,7 +9,7 @@ import keras
 
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.gradients.options import Gradient, GradientOptions
-from hpc_dl.gradients.parameters import DeferredReplicaGuard
+from hpc_dl.gradients.parameters import DeferredReplicaGuard, unwrap_variable
 from hpc_dl.world import Group, ProcessSet
 
 #: The supported backends; the adapters have the same names.
@@ -90,6 +90,34 @@ def to_numpy(x: Any) -> Any:
     # The value inside a Keras variable: NumPy 2 warns when it converts the variable itself.
     native = x.value if isinstance(x, keras.Variable) else x
     return keras.ops.convert_to_numpy(native) if NAME == "torch" else native.numpy()
+
+
+def zero_gradient(variable: Any, sparse: bool) -> Any:
+    """Return a gradient of zeros; on TensorFlow a sparse one has no rows."""
+    shape = tuple(variable.shape)
+    if NAME == "torch":
+        return unwrap_variable(variable).detach().new_zeros(shape)
+    import tensorflow as tf
+
+    if not sparse:
+        return tf.zeros(shape, variable.dtype)
+    rows, numbers = tf.zeros((0, *shape[1:]), variable.dtype), tf.zeros(0, tf.int64)
+    return tf.IndexedSlices(rows, numbers, tf.constant(shape, tf.int64))
+
+
+def call_on_host(
+    function: Callable[..., Sequence[Any]], tensors: Sequence[Any], like: Sequence[Any] = ()
+) -> list[Any]:
+    """Call a function on the values of tensors, also from a graph.
+
+    Args:
+        like: tensors with the types and shapes of the arrays that it returns.
+    """
+    if NAME == "torch":
+        return [keras.ops.convert_to_tensor(x) for x in function(*map(to_numpy, tensors))]
+    from hpc_dl.tensorflow.host import call
+
+    return call(function, tensors, [x.dtype for x in like], [x.shape for x in like])
 
 
 def count_ranks(process_set: ProcessSet, like: Any) -> Any:

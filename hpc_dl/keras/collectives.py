@@ -53,6 +53,15 @@ def reducescatter(value: Any, name: str | None = None, op: Op = Op.AVERAGE) -> A
     return backend.adapter.reducescatter(keras.ops.convert_to_tensor(value), name=name, op=op)
 
 
+def join() -> int:
+    """Declare that this rank has no more batches; contribute zeros until all ranks have joined.
+
+    Returns:
+        The rank that joined last.
+    """
+    return global_process_set.group().join()
+
+
 def broadcast_variables(
     variables: Iterable[Any],
     root_rank: int,

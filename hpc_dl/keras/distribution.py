@@ -7,32 +7,22 @@ loads in plain Keras, too. What an optimizer cannot do on several ranks is an er
 
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from types import FrameType
-from typing import Any, NamedTuple
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 import keras
 
-from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.errors import OptionError
 from hpc_dl.gradients.options import Gradient, GradientOptions
 from hpc_dl.gradients.parameters import LocalVariables
 from hpc_dl.gradients.residuals import warn_of_unused_state
-from hpc_dl.keras.backend import (
-    count_ranks,
-    is_sparse,
-    is_traced,
-    outside_graph,
-    without_autograph,
-)
+from hpc_dl.keras.accumulation import Accumulation, AccumulationState, BackwardPasses
+from hpc_dl.keras.backend import count_ranks, is_traced, outside_graph, without_autograph
+from hpc_dl.keras.checks import check_caller, check_dense, check_layouts, check_momentum
 from hpc_dl.keras.collectives import broadcast_variables
-from hpc_dl.keras.gradients import (
-    AccumulationState,
-    Accumulator,
-    GradientCombiner,
-    accumulation_of_rank,
-    variable_names,
-)
+from hpc_dl.keras.gradients import GradientCombiner, variable_names
 from hpc_dl.keras.onebit import SharedMomentum
-from hpc_dl.keras.sharding import ShardedUpdates
+from hpc_dl.keras.sharding import JoinedRank, RowAccumulation, ShardedUpdates
 from hpc_dl.keras.strategies import StrategySteps
 from hpc_dl.reduce import state_of_rank
 from hpc_dl.reduce.compression import rename_by_position
@@ -40,13 +30,6 @@ from hpc_dl.strategies import StepResult, Strategy
 from hpc_dl.strategies.allreduce import AllReduce
 from hpc_dl.strategies.session import refuse_sample_counts, resumes_from_strategy
 from hpc_dl.world import ProcessSet, current
-
-
-class BackwardPasses(NamedTuple):
-    """How many backward passes make one step, and whether their gradients are averaged."""
-
-    number: int
-    average: bool
 
 
 class Distribution:
@@ -72,11 +55,17 @@ class Distribution:
         self._optimizer, self._options, self._passes = optimizer, options, passes
         self._local, self._label = local, label
         self._own_apply = optimizer.apply
-        self._accumulator: Accumulator | None = None
-        self._accumulated = AccumulationState()
-        """The state with which the accumulator begins."""
-        find_rows = None if sharded is None else sharded.choose_reduction(optimizer, options)
-        self._combiner = combiner = GradientCombiner(optimizer, options, label, find_rows)
+        self._accumulation = Accumulation(passes, options.op)
+        self._joined: JoinedRank | None = None
+        find_rows = shard = None
+        if sharded is not None:
+            find_rows, shard = sharded.choose_reduction(optimizer, options), sharded.shard
+            group, inner = options.process_set.group(), _inner(optimizer)
+            self._joined = JoinedRank(inner, group, label, self.is_local, self._reduce_and_update)
+            if shard == "gradients":
+                self._accumulation = RowAccumulation(passes, options.op, sharded, group.comm.size)
+        self._reduces_each_pass = passes.number == 1 or shard == "gradients"
+        self._combiner = combiner = GradientCombiner(optimizer, options, label, find_rows, shard)
         self._caller_is_known = False
         self._strategy = strategy
         self._states_differ = False
@@ -103,6 +92,8 @@ class Distribution:
             "load_rank_states": self.load_rank_states,
             "distribution": self,
             "consolidate_state": self.consolidate_state,
+            "gather_during_forward": self.gather_during_forward,
+            "wait": self.wait,
             **({} if sharded is None else sharded.state_methods(optimizer)),
         }
         for name, value in attributes.items():
@@ -134,23 +125,60 @@ class Distribution:
             variables = list(optimizer._trainable_variables)
         else:
             variables = list(trainable_variables)
-        if self._passes.number == 1:
+        if self._passes.number > 1 or self._sharded is not None:
+            self._build(variables)
+        if self._reduces_each_pass:
             self._step(gradients, variables)
-            return
-        if not optimizer.built:
-            with keras.name_scope(optimizer.name):
-                optimizer.build(variables)
-        if self._accumulator is None:
-            self._accumulator = Accumulator(variables, *self._passes)
-            self._accumulator.load_state(self._accumulated)
-        self._accumulator.check(variables)
-        self._accumulator.add(gradients, lambda sums: self._step(sums, variables))
+        else:
+            self._accumulation.add(gradients, variables, lambda sums: self._step(sums, variables))
+
+    def _build(self, variables: Sequence[Any]) -> None:
+        if not self._optimizer.built:
+            with keras.name_scope(self._optimizer.name):
+                self._optimizer.build(variables)
+
+    def watching(self, variables: Sequence[Any]) -> AbstractContextManager[None]:
+        """Return a context for a backward pass of torch and its ``apply``, which then overlap."""
+        is_reduced = self._reduces_each_pass and self._options.combines
+        is_wrapped = self._optimizer.apply != self.apply  # by a script, which may change gradients
+        if not (is_reduced and self._optimizer.built) or is_wrapped or self._states_differ:
+            return nullcontext()
+        if self.strategy_steps is not None:
+            return self.strategy_steps.watching(variables)
+        if self._sharded is not None:
+            self._sharded.prepare(variables)
+        named = zip(variable_names(variables), variables, strict=True)
+        return self._combiner.watching(
+            [Gradient(n, None, v) for n, v in named if v not in self._local]
+        )
+
+    def gather_during_forward(self, model: Any) -> None:
+        """Receive updated weights while the next forward pass runs, until a layer needs them.
+
+        Without ``shard`` there are none to receive.
+
+        Raises:
+            OptionError: it is not known yet which variables the optimizer trains, or another one
+                trains them, too.
+        """
+        if self._sharded is not None:
+            is_compiled = _inner(getattr(model, "optimizer", None)) is _inner(self._optimizer)
+            if not (self._optimizer.built or (is_compiled and model.trainable_variables)):
+                raise OptionError(
+                    "gather_during_forward(): the optimizer has no variables yet; build the model, "
+                    "and compile it with this optimizer or call optimizer.build(variables)"
+                )
+            self._build(model.trainable_variables)
+            self._sharded.gather_during_forward(model)
+
+    def wait(self) -> None:
+        """Return when the variables have all weights of the last step; also in a graph."""
+        if self._sharded is not None:
+            without_autograph(self._sharded.wait)()
 
     def discard_step(self) -> None:
         """Forget the gradients of passes since the last step."""
-        self._accumulated = AccumulationState()
-        if self._accumulator is not None:
-            self._accumulator.load_state(self._accumulated)
+        self._accumulation.load([], 0, 1)
 
     def finish(self) -> Mapping[int, int]:
         """End a period of training: all ranks call it, after any number of steps each, or none.
@@ -206,6 +234,7 @@ class Distribution:
             self._sharded,
         )
         moved.load_rank_states([self.rank_state()], 0, 1)
+        moved._accumulation = self._accumulation
         return moved
 
     def rank_state(self) -> dict[str, Any]:
@@ -213,12 +242,11 @@ class Distribution:
 
         All ranks call this after the same step.
         """
-        accumulator, steps = self._accumulator, self.strategy_steps
-        accumulated = self._accumulated if accumulator is None else accumulator.state()
+        steps = self.strategy_steps
         return {
             "variables": variable_names(self.trained),
             "compression": self._combiner.compression_state(),
-            "passes": accumulated._asdict(),
+            "passes": self._accumulation.state()._asdict(),
             **({} if steps is None else steps.session.rank_state()),
         }
 
@@ -248,10 +276,7 @@ class Distribution:
             self._combiner.load_compression_state(compression)
         else:
             self.strategy_steps.session.load_rank_states(states, rank, size)
-        passes = [AccumulationState(**state["passes"]) for state in states]
-        self._accumulated = accumulation_of_rank(passes, rank, size, op)
-        if self._accumulator is not None:
-            self._accumulator.load_state(self._accumulated)
+        self._accumulation.load([AccumulationState(**x["passes"]) for x in states], rank, size)
 
     # --- what is the same on all ranks ----------------------------------------------
 
@@ -265,8 +290,7 @@ class Distribution:
         """The variable with the learning rate; None for a schedule, or where ranks may differ."""
         if not self._options.guard:
             return None
-        inner = getattr(self._optimizer, "inner_optimizer", self._optimizer)
-        rate = inner._learning_rate
+        rate = _inner(self._optimizer)._learning_rate
         return rate if isinstance(rate, keras.Variable) else None
 
     @property
@@ -309,24 +333,29 @@ class Distribution:
         if self.strategy_steps is not None:
             without_autograph(self.strategy_steps.take)(gradients, variables)
             return
+        if self._sharded is not None and self._joined is not None:
+            without_autograph(self._sharded.begin_step)(variables)
+            without_autograph(self._joined.announce)(gradients, variables)
+        self._reduce_and_update(gradients, variables)
+
+    def _reduce_and_update(self, gradients: Sequence[Any], variables: Sequence[Any]) -> None:
         if self._states_differ:
             with outside_graph():
                 broadcast_variables(self.replicated_state, 0, self._options.process_set)
             self._states_differ = False
-        self._own_apply(self._combined(gradients, variables), variables)
+        combined = self._combined(gradients, variables)
+        if self._sharded is not None and self._reduces_each_pass and self._passes.number > 1:
+            rows = self._sharded.own_rows(combined, variables)
+            self._accumulation.add(rows, variables, lambda sums: self._update(sums, variables))
+        else:
+            self._update(combined, variables)
 
     def _combined(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
-        if self._sharded is not None and self._sharded.gets_rows:
-            self._sharded.prepare(variables)
+        """Return the gradients combined over the ranks; those of local variables as they are."""
         names = variable_names(variables)
         flat = [Gradient(*entry) for entry in zip(names, gradients, variables, strict=True)]
-        local = self._local
-        results = {
-            g.name: local.scaled(g.value, count_ranks) if g.source in local else g.value
-            for g in flat
-            if g.value is not None
-        }
-        shared = [g for g in flat if g.source not in local]
+        results = {g.name: g.value for g in flat}
+        shared = [g for g in flat if g.source not in self._local]
         if isinstance(self._optimizer, SharedMomentum) and not self._options.sparse_as_dense:
             check_dense(self._optimizer, shared)
         if shared and self._options.combines:
@@ -334,7 +363,15 @@ class Distribution:
             results.update(zip([g.name for g in shared], reduced, strict=True))
         elif isinstance(self._optimizer, SharedMomentum):
             self._optimizer.receive_momentum([])  # An earlier world may have had several ranks.
-        return [results.get(name) for name in names]
+        return [results[name] for name in names]
+
+    def _update(self, combined: Sequence[Any], variables: Sequence[Any]) -> None:
+        local = self._local
+        gradients = [
+            local.scaled(g, count_ranks) if g is not None and v in local else g
+            for g, v in zip(combined, variables, strict=True)
+        ]
+        self._own_apply(gradients, variables)
 
     # --- checks ---------------------------------------------------------------------
 
@@ -349,75 +386,6 @@ def is_distributed(optimizer: Any) -> bool:
     return isinstance(getattr(optimizer, "distribution", None), Distribution)
 
 
-def check_momentum(optimizer: Any) -> None:
-    """Refuse to scale or accumulate the momentum of an optimizer that shares it.
-
-    Raises:
-        OptionError: Keras would do so between the reduction and the optimizer.
-    """
-    inner = getattr(optimizer, "inner_optimizer", None)
-    if isinstance(inner, SharedMomentum):
-        raise OptionError(
-            f"{type(inner).__name__} in a LossScaleOptimizer: the momentum that the ranks share "
-            "would change with the scale; use the policy mixed_bfloat16, which needs none"
-        )
-    if isinstance(optimizer, SharedMomentum) and optimizer.gradient_accumulation_steps:
-        raise OptionError(
-            f"{type(optimizer).__name__} with gradient_accumulation_steps="
-            f"{optimizer.gradient_accumulation_steps} would accumulate momentum; give "
-            "DistributedOptimizer backward_passes_per_step instead"
-        )
-
-
-def check_layouts() -> None:
-    """Refuse to reduce gradients that Keras reduces.
-
-    Raises:
-        UnsupportedError: Keras has divided the variables over all ranks.
-    """
-    if isinstance(keras.distribution.distribution(), keras.distribution.ModelParallel):
-        raise UnsupportedError(
-            "keras.distribution.ModelParallel divides this model over the ranks and reduces its "
-            "gradients; pass the plain optimizer to compile(), without DistributedOptimizer"
-        )
-
-
-def check_dense(optimizer: SharedMomentum, gradients: Sequence[Gradient]) -> None:
-    """Refuse sparse gradients where momentum is shared.
-
-    Raises:
-        UnsupportedError: names the first one.
-    """
-    sparse = next((g.name for g in gradients if is_sparse(g.value)), None)
-    if sparse is not None:
-        raise UnsupportedError(
-            f"{type(optimizer).__name__} got a sparse gradient ({sparse!r}), whose momentum is "
-            "dense all the same; give DistributedOptimizer sparse_as_dense=True"
-        )
-
-
-def check_caller(optimizer: Any, frame: FrameType | None) -> None:
-    """Refuse a distributed optimizer inside a ``LossScaleOptimizer``.
-
-    That looks for overflow in this rank's gradients only, so the ranks would disagree whether to
-    call the optimizer at all.
-
-    Args:
-        frame: of the function that called ``apply``.
-
-    Raises:
-        UnsupportedError: explains how to wrap them.
-    """
-    while frame is not None:
-        caller = frame.f_locals.get("self")
-        if (
-            isinstance(caller, keras.optimizers.LossScaleOptimizer)
-            and caller.inner_optimizer is optimizer
-        ):
-            raise UnsupportedError(
-                "this DistributedOptimizer is inside a LossScaleOptimizer, which each rank steps "
-                "or skips by its own gradients. Wrap the other way round: "
-                "DistributedOptimizer(keras.optimizers.LossScaleOptimizer(optimizer)); with "
-                "model.fit() the callback BroadcastGlobalVariablesCallback does it for you"
-            )
-        frame = frame.f_back
+def _inner(optimizer: Any) -> Any:
+    """Return the optimizer inside a ``LossScaleOptimizer``, or any other itself."""
+    return getattr(optimizer, "inner_optimizer", optimizer)

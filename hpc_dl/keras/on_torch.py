@@ -1,22 +1,27 @@
 """Reduce the gradients of Keras optimizers on the torch backend."""
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
 import torch
 
-from hpc_dl.arrays import Parameter, host_view, is_host_device, torch_view
+from hpc_dl.arrays import host_view, is_host_device
+from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.compress.device import has_kernels
+from hpc_dl.gradients.chunks import ChunkedReduction, Chunks, backward_chunks, unfinished
 from hpc_dl.gradients.options import Gradient, GradientOptions, group_names
 from hpc_dl.gradients.parameters import DeferredReplicaGuard
-from hpc_dl.gradients.reducers import Reducers
-from hpc_dl.gradients.row_reduction import FindRows, OwnRows, RowReduction
+from hpc_dl.gradients.reducers import AllReduceStep, Reducers
+from hpc_dl.gradients.row_reduction import FindRows, OwnRows, RowReduction, RowStep
+from hpc_dl.keras.backward import OverlappedBackward, Results
 from hpc_dl.reduce import Traffic
 from hpc_dl.reduce.reducer import DENSE
 from hpc_dl.reduce.traffic import sum_traffic
-from hpc_dl.torch.bucket_layout import as_tensor, device_buffers
+from hpc_dl.torch.bucket_layout import as_tensor, described, device_buffers
 from hpc_dl.torch.compression import NoneCompressor
 from hpc_dl.torch.memory import to_dense
 from hpc_dl.world import Group
@@ -40,7 +45,21 @@ class GradientReduction:
         )
         self.find_rows: FindRows | None = None
         """Where the ranks have divided the optimizer, this one gets only its rows of gradients."""
-        self._rows = RowReduction(group, self.reducers.label, options.op, True)
+        self.shard: str | None = None
+        """What they have divided."""
+        how = options.op, options.predivide, self._policy
+        self._rows = RowReduction(group, self.reducers.label, *how, reuses_memory=True)
+        self._step: ChunkedReduction | None = None
+        self._backward = OverlappedBackward(options.process_set, self.reducers.label)
+
+    def watching(self, variables: Sequence[Gradient]) -> AbstractContextManager[None]:
+        """Return a context in which backward starts to reduce the gradients of these variables."""
+        # A class of Horovod's kind decides by itself what is sent; and after a loss the ranks would
+        # disagree on how much of a step they have sent.
+        is_elastic = isinstance(self.reducers.group.comm, ElasticCommunicator)
+        if is_elastic or self._compressor is not NoneCompressor:
+            return nullcontext()
+        return self._backward.watching(self, variables)
 
     def __call__(
         self, gradients: Sequence[Gradient], guard: DeferredReplicaGuard, step: Any = None
@@ -57,10 +76,7 @@ class GradientReduction:
             ReplicaDivergenceError: on all ranks, if their variables differ.
         """
         self.reducers.set_step(None if step is None else int(step))
-        results: dict[str, Any] = {}
-        present = [g for g in gradients if g.value is not None]
-        for device in dict.fromkeys(g.value.device for g in present):
-            self._reduce([g for g in present if g.value.device == device], device, results)
+        results = self._backward.reduce(self, gradients)
         if guard.due():
             guard.compare((g.name, host_view(_tensor(g.source).detach().cpu())) for g in gradients)
         return [results.get(g.name) for g in gradients]
@@ -69,40 +85,70 @@ class GradientReduction:
         """Return steps, bytes sent and seconds waited so far."""
         return sum_traffic([self.reducers.compression.traffic(), self._rows.traffic])
 
-    def _reduce(
-        self, gradients: Sequence[Gradient], device: torch.device, results: dict[str, Any]
-    ) -> None:
-        names = [g.name for g in gradients]
-        groups = group_names(self._options.groups, names, [g.source for g in gradients])
-        pairs = [self._compressor.compress(self._prepared(g.value)) for g in gradients]
-        sent = [tensor for tensor, _ in pairs]
-        parameters = tuple(
-            Parameter(name, tuple(t.shape), host_view(t.new_empty(0, device="cpu")).dtype)
-            for name, t in zip(names, sent, strict=True)
-        )
-        if self.find_rows is not None and is_host_device(device):
+    def reduce_now(self, gradients: Sequence[Gradient]) -> Results:
+        """Reduce gradients that are complete; return those that are not None, by name."""
+        results: Results = {}
+        present = [g for g in gradients if g.value is not None]
+        for device in dict.fromkeys(g.value.device for g in present):
+            here = [g for g in present if g.value.device == device]
+            pairs = [self._compressor.compress(self.prepared(g.value)) for g in here]
+            sent = [g._replace(value=tensor) for g, (tensor, _) in zip(here, pairs, strict=True)]
+            reduced = self.begin(sent).reduce([g.value for g in sent])
+            contexts = [context for _, context in pairs]
+            results |= self.results_of(sent, reduced, contexts)
+        return results
+
+    def chunks_of(self, gradients: Sequence[Gradient]) -> Chunks:
+        """Return the chunks of gradients like these."""
+        return backward_chunks([g.value.nbytes for g in gradients], self._policy)
+
+    def begin(self, gradients: Sequence[Gradient]) -> ChunkedReduction:
+        """Begin a step for gradients like these, which are on one device."""
+        parameters = tuple(described(g.name, g.value) for g in gradients)
+        self._step = unfinished(self._step, parameters)
+        if self._step is not None:
+            return self._step
+        chunks, device = self.chunks_of(gradients), gradients[0].value.device
+        if self.find_rows is not None and self._scatters(device):
             self.reducers.agree_once(parameters)
-            arrays = [host_view(tensor.contiguous()) for tensor in sent]
             rows = [self.find_rows(g.source) for g in gradients]
-            results.update(zip(names, map(torch_view, self._rows(arrays, rows)), strict=True))
-            return
+            self._step = RowStep(self._rows, parameters, chunks, rows, _on_host)
+            return self._step
+        names, variables = [g.name for g in gradients], [g.source for g in gradients]
         on_host = is_host_device(device) or not self._compresses_on_device()
-        found = self.reducers.find(
-            parameters, groups, device, None if on_host else partial(device_buffers, device)
+        self._step = AllReduceStep(
+            self.reducers,
+            parameters,
+            chunks,
+            lambda place, gradient: as_tensor(place).copy_(gradient.reshape(-1)),
+            groups=group_names(self._options.groups, names, variables),
+            device=device,
+            make_buffers=None if on_host else partial(device_buffers, device),
         )
-        reducer, places = found.reducer, found.places
-        for tensor, place in zip(sent, places, strict=True):
-            as_tensor(place.view).copy_(tensor.reshape(-1))
-            reducer.ready(place.bucket)
-        self.reducers.finish(reducer)
-        for name, tensor, place, (_, context) in zip(names, sent, places, pairs, strict=True):
-            combined = as_tensor(place.view).view(tensor.shape)
-            own = combined.to(tensor.device, tensor.dtype)
-            results[name] = self._compressor.decompress(own, context)
-        if self.find_rows is not None:
-            for g in gradients:
-                rank = self.reducers.group.comm.rank
-                results[g.name] = take_rows(results[g.name], self.find_rows(g.source), rank)
+        return self._step
+
+    def _scatters(self, device: torch.device) -> bool:
+        """Return whether this rank receives only its rows; they pass through the host."""
+        return self.find_rows is not None and (is_host_device(device) or self.shard == "gradients")
+
+    def results_of(
+        self, gradients: Sequence[Gradient], reduced: Sequence[Any], contexts: Sequence[Any] = ()
+    ) -> Results:
+        """Return what a step has given as tensors like these, or as their rows, by name.
+
+        Args:
+            contexts: what a class of Horovod's kind has returned with each.
+        """
+        results, rank = {}, self.reducers.group.comm.rank
+        for number, (g, values) in enumerate(zip(gradients, reduced, strict=True)):
+            own = as_tensor(values).to(g.value.device, g.value.dtype)
+            if not self._scatters(g.value.device):
+                own = own.view(g.value.shape)
+                own = self._compressor.decompress(own, contexts[number]) if contexts else own
+                if self.find_rows is not None:
+                    own = take_rows(own, self.find_rows(g.source), rank)
+            results[g.name] = own
+        return results
 
     def _compresses_on_device(self) -> bool:
         """Return whether all compressors have GPU kernels; with ``auto`` that is not known."""
@@ -111,7 +157,8 @@ class GradientReduction:
             has_kernels(rule.scheme.compressor) for rule in rules
         )
 
-    def _prepared(self, gradient: torch.Tensor) -> torch.Tensor:
+    def prepared(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Return what is sent of a gradient."""
         tensor = to_dense(gradient.detach())
         return tensor if self._options.predivide == 1 else tensor / self._options.predivide
 
@@ -123,6 +170,10 @@ def take_rows(whole: torch.Tensor, own: OwnRows, rank: int) -> torch.Tensor:
     mine = next((part for part in own.rows if part.rank == rank), None)
     first, stop = (0, 0) if mine is None else mine[1:]
     return (whole if whole.ndim else whole.reshape(1))[first:stop].reshape(own.shape)
+
+
+def _on_host(gradient: torch.Tensor) -> Array:
+    return host_view(gradient.cpu().contiguous())
 
 
 def _tensor(variable: Any) -> torch.Tensor:

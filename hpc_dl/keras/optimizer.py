@@ -11,11 +11,12 @@ from hpc_dl.compress import compatibility
 from hpc_dl.errors import OptionError
 from hpc_dl.gradients.options import check_shared_momentum, compatible_compression, gradient_options
 from hpc_dl.gradients.parameters import LocalVariables, local_weights
+from hpc_dl.keras.accumulation import BackwardPasses
 from hpc_dl.keras.backend import adapter, parse_compression
-from hpc_dl.keras.distribution import BackwardPasses, Distribution, is_distributed
+from hpc_dl.keras.distribution import Distribution, is_distributed
 from hpc_dl.keras.onebit import SharedMomentum
-from hpc_dl.keras.process_group import leave_reduction_to_optimizers
 from hpc_dl.keras.sharding import shard_optimizer
+from hpc_dl.keras.trainer import leave_reduction_to_optimizers, overlap_with_backward
 from hpc_dl.strategies import Travels, make
 from hpc_dl.strategies.allreduce import AllReduce
 from hpc_dl.strategies.session import check_allreduce_options
@@ -73,7 +74,8 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             ``BroadcastGlobalVariablesCallback`` calls ``optimizer.finish()`` after each epoch; a
             loop of your own does so on all ranks, before it calls other collectives.
         shard: ``"optimizer"``: each rank keeps the state of a part of the variables, such as
-            momenta, updates this part, and receives the others.
+            momenta, updates this part, and receives the others. ``"gradients"``: it keeps their
+            gradients only, too.
 
     Raises:
         OptionError: no Keras 3 optimizer, one that is distributed already, or a bad option.
@@ -122,6 +124,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     local = LocalVariables(process_set, scale_local_gradients)
     label = name or f"Distributed{type(optimizer).__name__}"
     leave_reduction_to_optimizers()
+    overlap_with_backward()
     sharded = None
     if shard is not None:
         if chosen != AllReduce():

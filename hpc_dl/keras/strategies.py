@@ -3,8 +3,9 @@
 ``KerasModel`` gives strategies the variables and the optimizer as flat arrays.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, NoReturn
 
 import keras
@@ -14,11 +15,14 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy, Segment, Unit
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.gradients.options import GradientOptions, is_overwritten_by_gradient
+from hpc_dl.gradients.parameters import unwrap_variable
 from hpc_dl.keras import backend
 from hpc_dl.keras.gradients import variable_names
 from hpc_dl.keras.onebit import SharedMomentum
 from hpc_dl.keras.shard import ApplyFunction, Recipe, ShardOptimizer, apply_arrays, count_step
 from hpc_dl.strategies import Piece, Place, Strategy
+from hpc_dl.strategies.allreduce import AllReduce
+from hpc_dl.strategies.overlapped import chunks_of
 from hpc_dl.strategies.session import StrategySession
 
 
@@ -37,10 +41,12 @@ class StrategySteps:
             OptionError: an optimizer or option that the strategy would ignore.
         """
         _check(optimizer, strategy, options.compression)
-        self._optimizer, self._apply = optimizer, apply
+        self._optimizer, self._apply, self._policy = optimizer, apply, options.compression
         self._on_server = strategy.optimizer is not Place.WORKER
         self.session = StrategySession(strategy, options.compression, options.process_set, "keras")
         self._model: KerasModel | None = None
+        self._hooks: Any = None
+        """Those of torch's parameters, from ``watching`` to the step."""
 
     def finish(self) -> Mapping[int, int]:
         """End a period of training; see ``StrategySession.finish``.
@@ -84,35 +90,49 @@ class StrategySteps:
                 self._optimizer.build(variables)
         model = self._model_of(variables)
         model.check(variables)
-        present = [g is not None for g in gradients]
-        dense = [backend.dense(g) for g in gradients if g is not None]
+        if backend.is_traced():
+            from hpc_dl.keras.in_graph import step_on_host
 
-        traced = backend.is_traced()
+            is_allreduce = isinstance(self.session.strategy, AllReduce)
+            chunks = chunks_of(model, self._policy) if is_allreduce else None
+            step = partial(self._step, model, True)
+            step_on_host(step, gradients, variables, chunks, self.session.add_chunk)
+            return
+        hooks, self._hooks = self._hooks, None
+        if hooks is not None:
+            hooks.flush(gradients)
+        is_final = hooks is not None and hooks.first_changed(gradients) is None
+        self._step(model, is_final, _arrays(gradients))
 
-        def step(*arrays: Array) -> list[Array]:
-            given = iter(arrays)
-            model.receive([next(given) if exists else None for exists in present])
-            self.session.step(model)
-            return [backend.to_numpy(v) for v in variables] if traced else []
+    def _step(self, model: "KerasModel", is_final: bool, gradients: list[Array | None]) -> None:
+        model.receive(gradients)
+        self.session.step(model, is_final)
 
-        if traced:
-            _in_graph(step, dense, variables)
-        else:
-            step(*(backend.to_numpy(gradient) for gradient in dense))
+    @contextmanager
+    def watching(self, variables: Sequence[Any]) -> Iterator[None]:
+        """Give the strategy the gradients of torch during backward, if it takes them."""
+        from hpc_dl.torch.chunk_hooks import ChunkHooks, can_hook
+
+        chunks, tensors = self.session.chunks, [unwrap_variable(v) for v in variables]
+        if chunks is None or self._hooks is not None or not can_hook(tensors):
+            yield
+            return
+        self._model_of(variables).check(variables)
+
+        def send(number: int, gradients: Sequence[Any]) -> bool:
+            self.session.add_chunk(number, _arrays(gradients))
+            return False
+
+        self._hooks = hooks = ChunkHooks(tensors, chunks, send)
+        try:
+            yield
+        finally:
+            hooks.remove()
+            self._hooks = None
 
 
-def _in_graph(step: Callable[..., list[Array]], gradients: list[Any], variables: Any) -> None:
-    """Take a step from within a graph of TensorFlow.
-
-    The step changes the variables itself. They are assigned once more so that the graph orders
-    later reads after the step.
-    """
-    from hpc_dl.tensorflow.host import call
-
-    native = [v.value if isinstance(v, keras.Variable) else v for v in variables]
-    results = call(step, gradients, [v.dtype for v in native], [v.shape for v in native])
-    for variable, result in zip(native, results, strict=True):
-        variable.assign(result)
+def _arrays(gradients: Sequence[Any]) -> list[Array | None]:
+    return [None if g is None else backend.to_numpy(backend.dense(g)) for g in gradients]
 
 
 def _check(optimizer: Any, strategy: Strategy, compression: Any) -> None:

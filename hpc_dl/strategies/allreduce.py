@@ -1,15 +1,18 @@
 """All-reduce of gradients that is weighted by samples, or overlaps with the next step."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import numpy as np
 
+from hpc_dl.comm.elastic import ElasticCommunicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.errors import OptionError
 from hpc_dl.reduce import Traffic
 from hpc_dl.strategies.average import AverageResult, WeightedAverage
 from hpc_dl.strategies.base import Setting, StepResult, Strategy, StrategyRunner, Travels
+from hpc_dl.strategies.overlapped import OverlappedAverage, chunks_of
 
 
 @dataclass(frozen=True)
@@ -33,15 +36,20 @@ class AllReduce(Strategy):
             raise OptionError(f"delayed={self.delayed}; valid: 0 or 1 step")
 
     def begin(self, setting: Setting) -> StrategyRunner:
-        return _AllReduce(setting, self.delayed)
+        return AllReduceRunner(setting, self.delayed)
 
 
-class _AllReduce(StrategyRunner):
+class AllReduceRunner(StrategyRunner):
     """All ranks take the same steps, so they have the same weights all the time."""
 
     def __init__(self, setting: Setting, delayed: int):
         self._model, self._delayed, self._comm = setting.model, delayed, setting.group.comm
-        self._average = WeightedAverage(setting)
+        chunks = chunks_of(self._model, setting.policy)
+        # After a loss the ranks would disagree on how much of a round they have sent.
+        overlaps = len(chunks) > 1 and not (delayed or isinstance(self._comm, ElasticCommunicator))
+        self.overlapped = OverlappedAverage(setting, chunks) if overlaps else None
+        """Takes gradients during backward."""
+        self._average = self.overlapped or WeightedAverage(setting)
         self._steps, self._version = 0, 0
         self._is_reducing = False
         self._reduced: AverageResult | None = None
@@ -51,27 +59,30 @@ class _AllReduce(StrategyRunner):
         """Reduce this gradient, and step with it or with the last one."""
         self._steps += 1
         before = self.traffic()
-        self._reduce(self._model.gradient(), samples, leaving=False)
+        self._reduce(self._model.gradient, samples, leaving=False)
         return self.receipt(before, self._version, self._delayed)
 
     def finish(self) -> None:
         """Take the last steps with the ranks that still train."""
         version, zeros = self._version, np.zeros_like(self._model.weights())
-        while not self._reduce(zeros, 0.0, leaving=True):
+        while not self._reduce(lambda: zeros, 0.0, leaving=True):
             pass
         # The schedule of learning rates does not advance on a rank that has left: take the weights
         # of the rank that left last.
         last = int(np.argmax(self._comm.allgather_into_array(np.array([version]))))
         self._model.assign(self._comm.broadcast(self._model.weights(), last))
 
-    def _reduce(self, gradient: Array, weight: float, leaving: bool) -> bool:
+    def _reduce(self, gradient: Callable[[], Array], weight: float, leaving: bool) -> bool:
         """Reduce a gradient and step with an average; return whether no rank trains any more."""
         average = self._result() if self._delayed else None
-        touched = self._model.touched()
-        self._average.start(gradient, weight, leaving, touched & (not leaving))
-        self._is_reducing = True
-        if not self._delayed:
-            average = self._result()
+        touched = self._model.touched() & (not leaving)
+        if self.overlapped is not None:
+            average = self.overlapped.end(gradient, weight, leaving, touched)
+        else:
+            self._average.start(gradient(), weight, leaving, touched)
+            self._is_reducing = True
+            if not self._delayed:
+                average = self._result()
         self._reduced = None
         if average is None:
             return False

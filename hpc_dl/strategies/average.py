@@ -5,7 +5,7 @@ the same round.
 """
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,7 +16,7 @@ from hpc_dl.comm.elastic import ElasticCommunicator, members_of
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.errors import OptionError
-from hpc_dl.gradients.reducers import Reducers
+from hpc_dl.gradients.reducers import Place, Reducers
 from hpc_dl.reduce import Traffic
 from hpc_dl.reduce.compression import rename_by_position
 from hpc_dl.strategies.base import Setting, has_gradient
@@ -44,19 +44,28 @@ class WeightedAverage:
     since.
     """
 
-    def __init__(self, setting: Setting):
-        """Begin; all ranks call this alike."""
+    def __init__(self, setting: Setting, order: Sequence[int] | None = None):
+        """Begin; all ranks call this alike.
+
+        Args:
+            order: the numbers of the parameters as they are sent; by default as they lie.
+        """
         model, group = setting.model, setting.group
-        self._group, self._segments = group, model.unit.segments
+        self._group, self.comm, self._segments = group, group.comm, model.unit.segments
         _check_policy(setting.policy)
         self._reducers = Reducers(group, setting.label, Op.AVERAGE, policy=setting.policy)
         self._dtype = np.dtype(model.dtype)
-        self._parameters = tuple(Parameter(s.name, s.shape, self._dtype) for s in self._segments)
+        self._order = range(len(self._segments)) if order is None else order
+        sent = [self._segments[number] for number in self._order]
+        self._parameters = tuple(Parameter(s.name, s.shape, self._dtype) for s in sent)
+        self._places: dict[int, Place] = {}
         self._buckets: Any = None
         # Of the round that has started:
         self._has_weight, self._all_left, self._touched = False, False, np.zeros(0, bool)
         self._weights, self._members = np.zeros(0), tuple[int, ...]()
         """Those of all ranks, and which members of the job they are."""
+        self._share, self._flags = self._dtype.type(0), np.zeros((0, 0), bool)
+        """The factor on this rank's values; and what else each rank has told."""
         self._wait_seconds = self._began = 0.0
         """Waited for the weights of the other ranks."""
 
@@ -72,34 +81,60 @@ class WeightedAverage:
         return self.result()
 
     def start(
-        self, values: Array, weight: float, leaving: bool = False, touched: Array | None = None
+        self,
+        values: Array,
+        weight: float,
+        leaving: bool = False,
+        touched: Array | None = None,
+        flags: Sequence[bool] = (),
     ) -> None:
         """Start a round; call ``result`` before the next one.
 
         Args:
             touched: of each parameter whether this rank has a gradient for it; None: of all.
+            flags: what else all ranks are to know.
         """
-        start = time.perf_counter()
-        bits = np.packbits(np.ones(len(self._segments), bool) if touched is None else touched)
-        comm, row = self._group.comm, np.array([weight, leaving, *bits], np.float64)
-        rows, self._members = self._group.run(
-            CallSignature("average", self._reducers.label),
-            lambda: (comm.allgather_into_array(row), members_of(comm)),
-        )
-        self._wait_seconds += time.perf_counter() - start
-        self._began = start
+        self._began = time.perf_counter()
+        self.exchange_weights(weight, leaving, touched, flags)
+        self._wait_seconds += time.perf_counter() - self._began
+        if self._has_weight:  # A round without weights would drop the residuals that it sends.
+            self.send(self._order, [self._segments[n].of(values) for n in self._order])
+
+    def exchange_weights(
+        self, weight: float, leaving: bool, touched: Array | None, flags: Sequence[bool]
+    ) -> None:
+        """Make the first part of ``start``."""
+        call = CallSignature("average", self._reducers.label)
+        rows = self._exchange(call, [weight, leaving, *flags], touched)
         total, left = rows[:, :2].sum(axis=0).tolist()
-        bits = np.bitwise_or.reduce(rows[:, 2:].astype(np.uint8), axis=0)
-        self._touched = np.unpackbits(bits, count=len(self._segments)).astype(bool)
-        self._weights = rows[:, 0]
+        self._weights, self._flags = rows[:, 0], rows[:, 2:].astype(bool)
         self._has_weight, self._all_left = total > 0, left == len(rows)
-        if not self._has_weight:
-            return  # A round without weights would drop the residuals that it sends.
-        share = values.dtype.type(weight * len(rows) / total)
-        self._buckets = self._reducers.find(self._parameters)
-        for segment, place in zip(self._segments, self._buckets.places, strict=True):
-            part = values[segment.offset : segment.stop]
-            np.multiply(part, share, out=place.view, casting="same_kind")
+        if self._has_weight:
+            self._share = self._dtype.type(weight * len(rows) / total)
+            self._buckets = self._reducers.find(self._parameters)
+            self._places = dict(zip(self._order, self._buckets.places, strict=True))
+
+    def _exchange(self, call: CallSignature, own: Sequence[float], touched: Array | None) -> Array:
+        """Return the numbers of all ranks, and learn which gradients any has."""
+        bits = np.packbits(np.ones(len(self._segments), bool) if touched is None else touched)
+        comm, row = self.comm, np.array([*own, *bits], np.float64)
+        rows, self._members = self._group.run(
+            call, lambda: (comm.allgather_into_array(row), members_of(comm))
+        )
+        bits = np.bitwise_or.reduce(rows[:, len(own) :].astype(np.uint8), axis=0)
+        self._touched = np.unpackbits(bits, count=len(self._segments)).astype(bool)
+        numbers: Array = rows[:, : len(own)]
+        return numbers
+
+    def send(self, numbers: Sequence[int], values: Sequence[Array | None]) -> None:
+        """Make the second part of ``start`` for some parameters; None counts as zeros."""
+        for number, own in zip(numbers, values, strict=True):
+            place = self._places[number]
+            if own is None:
+                place.view[:] = 0
+            else:
+                flat = own.reshape(-1).astype(self._dtype, copy=False)
+                np.multiply(flat, self._share, out=place.view, casting="same_kind")
             self._buckets.reducer.ready(place.bucket)
 
     def result(self, overlaps: bool = False) -> AverageResult:
@@ -111,9 +146,10 @@ class WeightedAverage:
         values = np.zeros(max((s.stop for s in self._segments), default=0), self._dtype)
         if self._has_weight:
             self._reducers.finish(self._buckets.reducer, None if overlaps else self._began)
-            for segment, place in zip(self._segments, self._buckets.places, strict=True):
-                values[segment.offset : segment.stop] = place.view
-            values *= self._correction()
+            for number, segment in enumerate(self._segments):
+                values[segment.offset : segment.stop] = self._places[number].view
+            if (correction := self._correction()) != 1:
+                values *= correction
         slices = [slice(segment.offset, segment.stop) for segment in self._segments]
         touched = np.array(has_gradient(values, slices, self._touched), bool)
         return AverageResult(values, self._has_weight, self._all_left, touched)

@@ -12,15 +12,18 @@ import numpy as np
 from hpc_dl.comm import Op
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.elastic import ElasticCommunicator, last_admission, stays_alone
-from hpc_dl.comm.protocol import FaultTolerant
+from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.compress import Policy
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
+from hpc_dl.gradients.chunks import Chunks
 from hpc_dl.gradients.options import GradientOptions
 from hpc_dl.gradients.parameters import ParameterSpec, check_parameters
 from hpc_dl.reduce import Traffic
 from hpc_dl.reduce.traffic import sum_traffic
+from hpc_dl.strategies.allreduce import AllReduceRunner
 from hpc_dl.strategies.base import Model, Place, Setting, StepResult, Strategy, StrategyRunner
 from hpc_dl.strategies.elastic import mean_of_ranks
+from hpc_dl.strategies.overlapped import OverlappedAverage
 from hpc_dl.world import Group, ProcessSet, current
 
 log = logging.getLogger("hpc_dl.strategies")
@@ -76,10 +79,34 @@ class StrategySession:
             raise OptionError(f"count_samples({number}); give a number above 0")
         self._samples = float(number)
 
-    def step(self, model: Model) -> StepResult:
-        """Take one step with the gradient that ``model`` has."""
+    @property
+    def _overlapped(self) -> OverlappedAverage | None:
+        return self._runner.overlapped if isinstance(self._runner, AllReduceRunner) else None
+
+    @property
+    def chunks(self) -> Chunks | None:
+        """The parameters of each call of ``add_chunk``; None: only steps take gradients."""
+        return None if self._overlapped is None else self._overlapped.chunks
+
+    def add_chunk(self, number: int, gradients: Sequence[Array | None]) -> None:
+        """Offer gradients of the next step during backward, in the order of ``chunks``.
+
+        The arrays must stay as they are until that step.
+        """
+        early = None if self._overlapped is None else self._overlapped.begin(self._samples)
+        if early is not None:
+            early.add(number, gradients)
+
+    def step(self, model: Model, is_final: bool = False) -> StepResult:
+        """Take one step with the gradient that ``model`` has.
+
+        Args:
+            is_final: ``add_chunk`` has got all of it, as it is now.
+        """
         runner = self._get_runner(model, trains=True)
         assert runner is not None
+        if self._overlapped is not None:
+            self._overlapped.is_final = is_final
         self.finish_at_shutdown(model)
         self.finished = False
         self.last_result = runner.step(self._samples)

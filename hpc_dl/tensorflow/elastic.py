@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.gradients.parameters import unwrap_variable
+from hpc_dl.gradients.parameters import up_to_date
 from hpc_dl.tensorflow.functions import broadcast_variables
 from hpc_dl.world.elastic import HostsUpdatedInterrupt, ObjectState, State, run
 
@@ -63,7 +63,7 @@ class TensorFlowState(ObjectState):
 
     def restore(self) -> None:
         for variable, value in zip(self.variables, self._saved_variables, strict=True):
-            unwrap_variable(variable).assign(value.copy())
+            up_to_date(variable).assign(value.copy())
         super().restore()
 
     def sync(self) -> None:
@@ -72,4 +72,4 @@ class TensorFlowState(ObjectState):
         super().sync()
 
     def _copy_variables(self) -> list[Any]:
-        return [np.array(unwrap_variable(variable).numpy()) for variable in self.variables]
+        return [np.array(up_to_date(variable).numpy()) for variable in self.variables]

@@ -14,7 +14,7 @@ from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.gradients.parameters import (
     ParameterSpec,
     check_parameters,
-    unwrap_variable,
+    up_to_date,
     warn_of_constants,
 )
 from hpc_dl.tensorflow import host
@@ -48,9 +48,9 @@ def broadcast_variables(
         MismatchError: on all ranks, if names, shapes or types differ between them.
     """
     targets = list(variables)
-    received = _broadcast([unwrap_variable(v) for v in targets], root_rank, None, process_set)
+    received = _broadcast([up_to_date(v) for v in targets], root_rank, None, process_set)
     for variable, value in zip(targets, received, strict=True):
-        unwrap_variable(variable).assign(value)
+        up_to_date(variable).assign(value)
 
 
 @host.without_autograph
@@ -61,7 +61,7 @@ def broadcast_(
     process_set: ProcessSet = global_process_set,
 ) -> list[Any]:
     """Overwrite variables with those of rank ``root_rank``; return their new values."""
-    natives = [unwrap_variable(v) for v in variables]
+    natives = [up_to_date(v) for v in variables]
     received = _broadcast(natives, root_rank, name, process_set)
     for variable, value in zip(natives, received, strict=True):
         variable.assign(value)

@@ -1,7 +1,7 @@
 """Reduce lists of gradients, eagerly and in graphs, for the tape and for Keras.
 
-The dense gradients of a step are reduced in fusion buckets, in one call from the graph to the
-host; of sparse ones (of embeddings) the rows that each rank has used are gathered.
+The dense gradients of a step are reduced in fusion buckets, which a graph fills while it computes
+further gradients; of sparse ones (of embeddings) the rows that each rank has used are gathered.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,13 +13,15 @@ import tensorflow as tf
 
 from hpc_dl.arrays import Parameter
 from hpc_dl.comm import Op
+from hpc_dl.comm.elastic import ElasticCommunicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.compress.rows import row_format, sum_rows
+from hpc_dl.gradients.chunks import ChunkedReduction, Chunks, backward_chunks, unfinished
 from hpc_dl.gradients.options import Gradient, GradientOptions, group_names, host_policy
 from hpc_dl.gradients.parameters import DeferredReplicaGuard
-from hpc_dl.gradients.reducers import Reducers
-from hpc_dl.gradients.row_reduction import FindRows, RowReduction
+from hpc_dl.gradients.reducers import AllReduceStep, Reducers
+from hpc_dl.gradients.row_reduction import FindRows, RowReduction, RowStep
 from hpc_dl.reduce import Traffic
 from hpc_dl.reduce.reducer import DENSE
 from hpc_dl.reduce.rows import check_sparse_op, reduce_rows
@@ -29,7 +31,7 @@ from hpc_dl.tensorflow.allreduce import allreduce_dense
 from hpc_dl.tensorflow.collectives import find_device_operations
 from hpc_dl.tensorflow.compression import CASTS, graph_cast
 from hpc_dl.world import CallSignature, Group
-from hpc_dl.world.collectives import ScaleFactors
+from hpc_dl.world.collectives import ScaleFactors, allreduce_in_group
 
 #: Returns reduced gradients, and whether the guard is due.
 ReduceFunction = Callable[[], list[Any]]
@@ -53,7 +55,10 @@ class GradientReduction:
         self._steps, self._bytes, self._bytes_dense = 0, 0, 0
         self.find_rows: FindRows | None = None
         """Where the ranks have divided the optimizer, this one gets only its rows of gradients."""
+        self.shard: str | None = None
+        """What they have divided."""
         self._rows: RowReduction | None = None
+        self._step: ChunkedReduction | None = None
 
     def __call__(
         self, gradients: Sequence[Gradient], guard: DeferredReplicaGuard, step: Any = None
@@ -188,56 +193,95 @@ class GradientReduction:
         self, sent: Sequence[Gradient], guard: DeferredReplicaGuard, own_bytes: int, step: Any
     ) -> list[Any]:
         """Return the combined gradients, and whether the guard is due."""
+        parameters, chunks = _parameters_of(sent), self._chunks_of(sent)
         names = [g.name for g in sent]
         groups = group_names(self._options.groups, names, [g.source for g in sent])
-        counted = [] if step is None else [tf.convert_to_tensor(step)]
 
-        def reduce(*given: Array) -> list[Array]:
-            arrays = given[len(counted) :]
-            self.reducers.set_step(int(given[0]) if counted else None)
-            parameters = tuple(
-                Parameter(name, tuple(array.shape), array.dtype)
-                for name, array in zip(names, arrays, strict=True)
-            )
+        def set_step(number: Array) -> list[Array]:
+            self.reducers.set_step(int(number))
+            return []
+
+        def begin() -> ChunkedReduction:
             self._bytes_dense += allreduce_bytes(own_bytes, self.group.comm.size)
-            found = self.reducers.find(parameters, groups)
-            reducer, places = found.reducer, found.places
-            for array, place in zip(arrays, places, strict=True):
-                np.copyto(place.view, array.reshape(-1), casting="unsafe")
-                reducer.ready(place.bucket)
-            self.reducers.finish(reducer)
-            # Copies: TensorFlow may keep a result, and the next step overwrites the buckets.
-            results = [
-                place.view.astype(array.dtype).reshape(array.shape)
-                for array, place in zip(arrays, places, strict=True)
-            ]
-            return [*results, np.asarray(guard.due())]
+            return AllReduceStep(self.reducers, parameters, chunks, _copy, groups=groups)
 
-        tensors = [g.value for g in sent]
-        types, shapes = [t.dtype for t in tensors], [t.shape for t in tensors]
-        return host.call(reduce, [*counted, *tensors], [*types, tf.bool], [*shapes, []])
+        def convert(places: Sequence[Array]) -> list[Array]:
+            # Copies: TensorFlow may keep a result, and the next step overwrites the buckets.
+            pairs = zip(places, parameters, strict=True)
+            return [place.astype(p.dtype).reshape(p.shape) for place, p in pairs]
+
+        if step is not None:
+            host.call(set_step, [tf.convert_to_tensor(step)], [], [])
+        return self._by_chunks(sent, guard, begin, convert, [p.shape for p in parameters])
 
     def _reduce_rows(
         self, sent: Sequence[Gradient], guard: DeferredReplicaGuard, find_rows: FindRows
     ) -> list[Any]:
         """Return this rank's rows of the combined gradients, and whether the guard is due."""
-        names, own = [g.name for g in sent], [find_rows(g.source) for g in sent]
+        parameters, chunks = _parameters_of(sent), self._chunks_of(sent)
+        own, options = [find_rows(g.source) for g in sent], self._options
         if self._rows is None:
-            self._rows = RowReduction(self.group, self.reducers.label, self._options.op, False)
-        reduce_rows = self._rows
+            how = options.op, options.predivide, options.compression
+            self._rows = RowReduction(self.group, self.reducers.label, *how, reuses_memory=False)
+        reduction = self._rows
 
-        def reduce(*arrays: Array) -> list[Array]:
-            self.reducers.agree_once(
-                tuple(
-                    Parameter(name, tuple(array.shape), array.dtype)
-                    for name, array in zip(names, arrays, strict=True)
-                )
-            )
-            return [*reduce_rows(arrays, own), np.asarray(guard.due())]
+        def begin() -> ChunkedReduction:
+            self.reducers.agree_once(parameters)
+            return RowStep(reduction, parameters, chunks, own)
 
-        tensors = [g.value for g in sent]
-        types, shapes = [t.dtype for t in tensors], [tf.TensorShape(rows.shape) for rows in own]
-        return host.call(reduce, tensors, [*types, tf.bool], [*shapes, []])
+        return self._by_chunks(sent, guard, begin, list, [rows.shape for rows in own])
+
+    def _by_chunks(
+        self,
+        sent: Sequence[Gradient],
+        guard: DeferredReplicaGuard,
+        begin: Callable[[], ChunkedReduction],
+        convert: Callable[[Sequence[Array]], list[Array]],
+        shapes: Sequence[tuple[int, ...]],
+    ) -> list[Any]:
+        """Reduce gradients on the host; return the results, and whether the guard is due.
+
+        If an error has ended a graph that had sent some, all ranks reduce the next ones twice.
+
+        Args:
+            begin: makes the reduction of a step.
+            convert: makes arrays for TensorFlow of its results.
+            shapes: of these.
+        """
+        types, results = [*(g.value.dtype for g in sent), tf.bool], [*shapes, ()]
+        chunks, frees = self._chunks_of(sent), self.shard == "gradients"
+        kept: dict[int, Array] = {}
+
+        def at_once(*arrays: Array) -> list[Array]:
+            return [*convert(begin().reduce(arrays)), np.asarray(guard.due())]
+
+        # In an elastic job a loss may end a graph anywhere.
+        if len(chunks) == 1 or isinstance(self.group.comm, ElasticCommunicator):
+            return host.call(at_once, [g.value for g in sent], types, results)
+        parameters = _parameters_of(sent)
+
+        def add(number: int, arrays: Sequence[Array]) -> None:
+            if number == 0:
+                self._step = unfinished(self._step, parameters) or begin()
+            assert self._step is not None
+            self._step.add(number, arrays)
+            kept.update({} if frees else zip(chunks[number], arrays, strict=True))
+
+        def finish() -> list[Array]:
+            step, arrays = self._step, [kept.pop(number) for number in sorted(kept)]
+            assert step is not None
+            if frees:
+                return [*convert(step.finish()), np.asarray(guard.due())]
+            mixed, step.is_mixed = np.array([step.is_mixed], np.int32), False
+            reduced = step.finish()
+            allreduce_in_group(self.group, mixed, Op.SUM, 1.0, f"{self.reducers.label}.mixed")
+            return at_once(*arrays) if mixed[0] else [*convert(reduced), np.asarray(guard.due())]
+
+        tensors = [[sent[number].value for number in chunk] for chunk in chunks]
+        return host.call_by_chunks(add, finish, tensors, types, results, one_by_one=frees)
+
+    def _chunks_of(self, gradients: Sequence[Gradient]) -> Chunks:
+        return backward_chunks([_nbytes(g.source) for g in gradients], self._policy)
 
     def _reduce_by_operations(
         self,
@@ -251,10 +295,7 @@ class GradientReduction:
         Args:
             operations: the module whose ``allreduce`` leaves tensors where they are.
         """
-        parameters = tuple(
-            Parameter(g.name, tuple(g.value.shape), np.dtype(g.value.dtype.as_numpy_dtype))
-            for g in sent
-        )
+        parameters = _parameters_of(sent)
         nbytes = sum(p.nbytes for p in parameters)
 
         def begin() -> list[Array]:
@@ -281,6 +322,22 @@ def _reduce_as(
     *combined, due = reduce(sent)
     own = zip(combined, pairs, strict=True)
     return [*(kind.decompress(tensor, context) for tensor, (_, context) in own), due]
+
+
+def _parameters_of(gradients: Sequence[Gradient]) -> tuple[Parameter, ...]:
+    """Describe dense gradients; where a graph does not know a shape, it is that of the variable."""
+    return tuple(
+        Parameter(
+            g.name,
+            tuple((g.value if g.value.shape.is_fully_defined() else g.source).shape),
+            np.dtype(g.value.dtype.as_numpy_dtype),
+        )
+        for g in gradients
+    )
+
+
+def _copy(place: Array, gradient: Array) -> None:
+    np.copyto(place, gradient.reshape(-1), casting="unsafe")
 
 
 def _nbytes(variable: Any) -> int:

@@ -9,7 +9,9 @@ catch ``tf.errors``.
 """
 
 import threading
+from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
@@ -85,6 +87,45 @@ def call(
     for output, shape in zip(outputs[1:], shapes, strict=True):
         output.set_shape(shape)
     return list(outputs[1:])
+
+
+def call_by_chunks(
+    add: Callable[[int, Sequence[Array]], object],
+    finish: Callable[[], Sequence[Array]],
+    chunks: Sequence[Sequence[Any]],
+    dtypes: Sequence[Any],
+    shapes: Sequence[Any],
+    one_by_one: bool = False,
+) -> list[Any]:
+    """Call ``add`` with the number and the values of each chunk of tensors, and then ``finish``.
+
+    A graph makes each call as soon as it has those tensors, and goes on computing the others.
+    For ``dtypes`` and ``shapes``, which describe the results of ``finish``, see ``call``.
+
+    Args:
+        one_by_one: it computes the tensors of a chunk only after the call before, to save memory.
+    """
+
+    def take(number: int, *arrays: Array) -> Sequence[Array]:
+        add(number, arrays)
+        return finish() if number == len(chunks) - 1 else [np.asarray(True)]
+
+    delays = one_by_one and not tf.executing_eagerly()
+    uses = Counter(t.op for tensors in chunks for t in tensors) if delays else {}
+    leaves = {op for op, count in uses.items() if count == 1 and _is_leaf(op)}
+    for number, tensors in enumerate(chunks[:-1]):
+        (done,) = call(partial(take, number), tensors, [tf.bool], [[]])
+        for tensor in chunks[number + 1] if leaves else ():
+            if tensor.op in leaves:
+                tensor.op._add_control_input(done.op)
+    return call(partial(take, len(chunks) - 1), chunks[-1], dtypes, shapes)
+
+
+def _is_leaf(op: Any) -> bool:
+    """Return whether nothing in this graph waits for an operation, so that it may come later."""
+    is_used = op._control_outputs or any(output.consumers() for output in op.outputs)
+    is_computed = op.inputs and not op._is_stateful
+    return bool(is_computed and not is_used and op.graph is tf.compat.v1.get_default_graph())
 
 
 def count_ranks(process_set: ProcessSet, like: Any) -> Any:

@@ -78,3 +78,8 @@ def detach(tensor: torch.Tensor) -> torch.Tensor:
 def contiguous_copy(tensor: torch.Tensor) -> torch.Tensor:
     """Return a contiguous copy without a gradient."""
     return detach(tensor).clone(memory_format=torch.contiguous_format)
+
+
+def as_real(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a real view of a tensor; of a complex one as pairs, along a last dimension."""
+    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor

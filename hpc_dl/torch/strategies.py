@@ -18,8 +18,9 @@ from hpc_dl.gradients.residuals import warn_of_unused_state
 from hpc_dl.reduce import Saved, Traffic
 from hpc_dl.strategies import Piece, Place, StepResult, Strategy
 from hpc_dl.strategies.session import StrategySession
-from hpc_dl.torch.memory import to_dense
+from hpc_dl.torch.memory import as_real, to_dense
 from hpc_dl.torch.onebit import SharedMomentum
+from hpc_dl.torch.overlapped import EarlyGradients
 from hpc_dl.torch.parameters import NamedParameters, SharedParamGroups, rates_of, using_rates
 from hpc_dl.torch.shard import Recipe, ShardOptimizer
 from hpc_dl.world import ProcessSet
@@ -72,6 +73,7 @@ class _StrategyOptimizer(SharedParamGroups):
 
     _strategy_session: StrategySession
     _model: "TorchModel"
+    _early: EarlyGradients | None = None
 
     def step(self, closure: Any = None) -> Any:
         """Take a step of the strategy.
@@ -83,8 +85,9 @@ class _StrategyOptimizer(SharedParamGroups):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
+        is_final = self._end_backward()
         self._update_model()
-        self._strategy_session.step(self._model)
+        self._strategy_session.step(self._model, is_final)
         self._notify_schedules()
         return loss
 
@@ -100,6 +103,7 @@ class _StrategyOptimizer(SharedParamGroups):
         Returns:
             The ranks that were lost meanwhile, and how many steps each had taken.
         """
+        self._end_backward()
         if self._strategy_session.strategy.optimizer is Place.WORKER:
             self._update_model()  # Others may have taken steps since.
         return self._strategy_session.finish(self._model)
@@ -112,8 +116,23 @@ class _StrategyOptimizer(SharedParamGroups):
             self._model = model
 
     def count_samples(self, number: float) -> None:
-        """Set the number of samples behind the next gradients: their weight in averages."""
-        self._strategy_session.count_samples(number)
+        """Set the number of samples behind the next gradients: their weight in averages.
+
+        Called before ``backward()``, it lets ``allreduce:weighted=true`` reduce them meanwhile.
+        """
+        session = self._strategy_session
+        session.count_samples(number)
+        if self._early is None and session.chunks is not None:
+            self._early = EarlyGradients(session, self._model.parameters)
+
+    def _end_backward(self) -> bool:
+        """Return whether the strategy was given the gradients of this step during backward."""
+        early, self._early = self._early, None
+        if early is None:
+            return False
+        is_final = early.are_final()
+        early.remove()
+        return is_final
 
     def receipt(self) -> StepResult:
         """Return the result of the last step."""
@@ -209,12 +228,17 @@ class TorchModel:
         self.dtype = _flat_dtype(named)
         segments, end = [], 0
         for name, p in named:
-            segments.append(Segment(name, tuple(_as_real(p.detach()).shape), end))
+            segments.append(Segment(name, tuple(as_real(p.detach()).shape), end))
             end = segments[-1].stop
         self.unit = Unit(tuple(segments), end)
         self.whole = on_server and kind not in _ELEMENTWISE
         if self.whole:
             _check_real(named, kind)
+
+    @property
+    def parameters(self) -> list[torch.Tensor]:
+        """Those in the flat arrays."""
+        return [p for _, p in self._named]
 
     def updated(self) -> "TorchModel | None":
         """Return a new model if layers were frozen, thawed or converted since, else None."""
@@ -239,7 +263,7 @@ class TorchModel:
         flat = np.zeros(self.unit.size, self.dtype)
         for view, tensor in zip(self._views(flat), tensors, strict=True):
             if tensor is not None:
-                view.copy_(_as_real(to_dense(tensor)))
+                view.copy_(as_real(to_dense(tensor)))
         return flat
 
     def _views(self, flat: Array) -> list[torch.Tensor]:
@@ -250,7 +274,7 @@ class TorchModel:
     def assign(self, weights: Array) -> None:
         """Replace the weights."""
         for (_, p), view in zip(self._named, self._views(weights), strict=True):
-            _as_real(p).copy_(view)
+            as_real(p).copy_(view)
 
     def apply(
         self,
@@ -265,7 +289,7 @@ class TorchModel:
                 p.grad = None
                 if has:  # Fused optimizers need it to have the strides of the weights.
                     p.grad = torch.empty_like(p)
-                    _as_real(p.grad).copy_(view)
+                    as_real(p.grad).copy_(view)
         with using_rates(self._optimizer, rates):
             self._kind.step(self._optimizer)  # type: ignore[attr-defined]
 
@@ -293,11 +317,6 @@ def _flat_dtype(named: NamedParameters) -> np.dtype[Any]:
     """Return the type of flat arrays that hold these parameters without loss."""
     doubles = any(p.dtype in (torch.float64, torch.complex128) for _, p in named)
     return np.dtype(np.float64 if doubles else np.float32)
-
-
-def _as_real(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a real view of a tensor; of a complex one as pairs, along a last dimension."""
-    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
 
 
 def _check_real(named: NamedParameters, kind: type) -> None:

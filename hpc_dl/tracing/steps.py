@@ -171,6 +171,15 @@ class StepClock:
                 self.events.add("measuring links", begin)
 
     @contextmanager
+    def reducing(self) -> Iterator[None]:
+        """Count what is done meanwhile as ``reduction``: the training waits for other ranks."""
+        begin = time.perf_counter()
+        try:
+            yield
+        finally:
+            self.reduction += time.perf_counter() - begin
+
+    @contextmanager
     def saving(self) -> Iterator[None]:
         """Count what is done meanwhile as ``checkpoint``; such parts may be nested."""
         before, begin = self.checkpoint, time.perf_counter()

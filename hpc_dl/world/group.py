@@ -57,6 +57,8 @@ class JoinedStep:
         """The learning rates of the others."""
         self.is_taken = False
         """Whether this rank has made the step, and only an exchange after it is made again."""
+        self.then: Callable[[], object] | None = None
+        """Made once that call is complete: the next calls of the others, as they make them."""
 
     def reduce_zeros(self) -> None:
         """Take part, without a gradient of its own."""
@@ -83,6 +85,10 @@ class Group:
         """How many training steps this rank may make alone before it joins a running job: scripts
         create the state of an optimizer by a step."""
         self._joined_before: set[int] = set()
+        self._joined_early: set[int] = set()
+        """The same, also while these ranks make calls as the others do; see ``JoinedStep``."""
+        self.calls = 0
+        """How many this rank has begun to agree on."""
         self.joins = 0
         """How often all ranks have joined."""
         self._joined_call = ""
@@ -190,6 +196,7 @@ class Group:
             MismatchError: on all ranks, naming two calls that differ.
             RanksJoinedError: on all ranks: those that have joined cannot take part in the call.
         """
+        self.calls += 1
         if self._elastic is None:
             return self._agree(call)
         return self._elastic.complete(lambda: self._agree(call))
@@ -311,10 +318,11 @@ class Group:
         """Note which ranks have joined; return what each does, and the hashes of the calls."""
         joined = set(np.flatnonzero(rows[:, 0] == JOINED).tolist())
         if len(joined) < self.comm.size:
-            self._joined_before = joined
+            self._joined_before = self._joined_early = joined
         return rows[:, 0], rows[:, 1]
 
     def _raise_mismatch(self, text: str) -> None:
+        self._joined_early = set()  # The error ends their join.
         texts = allgather_text(self.comm, text)
         calls = {rank: parse_call(text) for rank, text in enumerate(texts) if text}
         first = min(calls)
@@ -343,6 +351,10 @@ class Group:
         while last is None:
             repeats = self._elastic is not None and self._elastic.repeats
             last = self._join_repeatable_call() if repeats else self._join_call()
+            step = self._joined_step
+            if step is not None and (then := step.then) is not None:
+                step.then = None
+                then()
         return last
 
     def _join_repeatable_call(self) -> int | None:
@@ -357,8 +369,11 @@ class Group:
         if succeeded and self._joined_call == "reduce":
             return None  # The buckets of a step have one vote together.
         is_complete = elastic.vote(succeeded)
-        if is_complete and self._joined_step is not None:
-            self._joined_step.is_taken = False
+        if self._joined_step is not None:
+            if is_complete:
+                self._joined_step.is_taken = False
+            else:
+                self._joined_step.then = None
         return last if is_complete else None
 
     def _join_call(self) -> int | None:
@@ -366,8 +381,8 @@ class Group:
         kinds, hashes = self._note_joined(self.comm.allgather_into_array(row_of(JOINED, "")))
         callers = np.flatnonzero(kinds == CALLS)
         if len(callers) == 0:
-            last = set(range(self.comm.size)) - self._joined_before
-            self._joined_before = set()
+            last = set(range(self.comm.size)) - self._joined_early
+            self._joined_before = self._joined_early = set()
             return max(last)
         call = parse_call(broadcast_bytes(self.comm, b"", int(callers[0])).tobytes())
         if not (hashes[callers] == hashes[callers[0]]).all():
@@ -379,6 +394,7 @@ class Group:
 
     def _check_joinable(self, call: CallSignature) -> None:
         if call.what not in JOINABLE:
+            self._joined_early = set()  # The error ends their join.
             raise RanksJoinedError(
                 f"some ranks have joined, and the others called {call.describe()}; after join() "
                 "only allreduce, allgather, alltoall and barrier go on. Call the other "

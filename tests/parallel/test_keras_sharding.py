@@ -3,8 +3,16 @@
 import keras
 import numpy as np
 import pytest
-from keras_training import BACKEND, OPTIMIZERS, equal_on_all_ranks, take_given
-from same_training import assert_same_training
+from keras_training import (
+    BACKEND,
+    OPTIMIZERS,
+    apply,
+    equal_on_all_ranks,
+    furthest,
+    take_given,
+    tensor,
+)
+from same_training import assert_same_training, gradient
 
 import hpc_dl.keras as hvd
 from hpc_dl.errors import (
@@ -154,9 +162,9 @@ def test_what_cannot_be_divided_is_refused_before_the_first_step():
         return hvd.DistributedOptimizer(optimizer, shard=shard, **options)
 
     sgd, adam = keras.optimizers.SGD, keras.optimizers.Adam
-    with pytest.raises(OptionError, match="give shard='optimizer'"):
-        wrap(sgd(0.1), "gradients")
-    with pytest.raises(OptionError, match="valid: optimizer"):
+    with pytest.raises(OptionError, match="Use shard='optimizer'"):
+        wrap(sgd(0.1), "gradients", compression="int8")
+    with pytest.raises(OptionError, match=r"valid: .*optimizer"):
         wrap(sgd(0.1), "weights")
     with pytest.raises(OptionError, match="local_sgd"):
         wrap(sgd(0.1), strategy="local_sgd:every=8")
@@ -184,14 +192,96 @@ def test_what_cannot_be_divided_is_refused_before_the_first_step():
 
 
 @several
-def test_a_step_after_others_have_joined_is_an_error():
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("adam", {"shard": "optimizer"}),
+        ("clipped", {"shard": "optimizer", "compression": "int8"}),
+        ("scaled", {"shard": "gradients", "backward_passes_per_step": 2}),
+    ],
+)
+def test_a_rank_that_has_joined_updates_its_part(name, options):
+    """It counts as one with gradients of zero, and follows the learning rate of the others."""
     if current().comm.negotiates:
         pytest.skip("a rank in Horovod's join() learns nothing of the steps of the others")
-    net, optimizer = model(), hvd.DistributedOptimizer(MAKERS["clipped"](), shard="optimizer")
+    own, found = 6 if hvd.rank() == 1 else 2 + hvd.rank() // 2, []
+    for joins in (False, True):
+        net, optimizer = model(), hvd.DistributedOptimizer(MAKERS[name](), **options)
+        variables = net.trainable_variables
+        for step in range(own if joins else 6):
+            optimizer.learning_rate = 0.01 / (1 + step)
+            given = [gradient(v.shape, step, hvd.rank(), i) for i, v in enumerate(variables)]
+            apply(optimizer, [tensor(g * (step < own)) for g in given], variables)
+        if joins:
+            assert hvd.join() == 1
+        found.append(take_given(net, optimizer, range(6, 8)))
+    assert_equal(*found)
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("adam", {"compression": "fp16"}),
+        ("clipped", {"gradient_predivide_factor": 2.0}),
+        ("scaled", {"backward_passes_per_step": 2, "average_aggregated_gradients": True}),
+        ("both", {"op": hvd.Sum}),
+    ],
+)
+def test_each_rank_may_keep_its_rows_of_the_gradients(name, options):
+    def make():
+        if name == "both":  # which shard="optimizer" refuses
+            return keras.optimizers.SGD(0.1, global_clipnorm=0.1, gradient_accumulation_steps=2)
+        return MAKERS[name]()
+
+    found = []
+    for shard in (None, "gradients"):
+        net, optimizer = model(), hvd.DistributedOptimizer(make(), shard=shard, **options)
+        if name in ("adam", "scaled"):  # A norm with a local gradient would differ between ranks.
+            optimizer.register_local_var(net.trainable_variables[-1])
+        found.append(take_given(net, optimizer, range(4)))
+    assert furthest(*found) <= (0 if name == "adam" and hvd.size() < 3 else 1e-4)
+    assert furthest(found[0], model().get_weights()) > 1e-3
+    assert equal_on_all_ranks(found[1][:-1])
+
+
+def test_all_ranks_skip_a_step_that_overflows_in_the_rows_of_one():
+    net, optimizer = model(), hvd.DistributedOptimizer(MAKERS["scaled"](), shard="gradients")
+    given = [np.ones(v.shape) for v in net.trainable_variables]
+    given[0][0, 0] = np.inf
+    apply(optimizer, [tensor(g) for g in given], net.trainable_variables)
+    assert_equal(net.get_weights(), model().get_weights())
+    assert float(to_numpy(optimizer.dynamic_scale)) == optimizer.initial_scale / 2
+
+
+@pytest.mark.parametrize("shards", [("gradients", None), (None, "gradients")])
+def test_passes_of_a_step_resume_with_and_without_rows(shards):
+    def make(shard):
+        net, sgd = model(), keras.optimizers.SGD(0.1)
+        optimizer = hvd.DistributedOptimizer(sgd, backward_passes_per_step=3, shard=shard)
+        optimizer.register_local_var(net.trainable_variables[-1])
+        optimizer.build(net.trainable_variables)
+        return net, optimizer
+
+    (net, first), (other, second) = map(make, shards)
+    take_given(net, first, range(2))
+    if shards[0] and hvd.size() > 1:
+        sums = first.distribution._accumulation._accumulator._sums
+        assert sum(np.prod(tuple(s.shape)) for s in sums) < 1.1 * net.count_params() / hvd.size()
+    first.load_rank_states([first.rank_state()], 0, 1)  # as KerasState.restore() does
+    second.load_rank_states(hvd.allgather_object(first.rank_state()), hvd.rank(), hvd.size())
+    expected = take_given(*make(None), range(3))
+    assert furthest(take_given(net, first, [2]), expected) < 1e-6
+    assert furthest(take_given(other, second, [2]), expected) < 1e-6
+
+
+@several
+def test_a_step_that_other_ranks_do_not_take_is_an_error_on_all():
+    if current().comm.negotiates:
+        pytest.skip("Horovod waits for the others")
+    net, optimizer = model(), hvd.DistributedOptimizer(MAKERS["adam"](), shard="optimizer")
     take_given(net, optimizer, [0])
-    with pytest.raises(Exception, match="some ranks have joined"):
-        take_given(net, optimizer, [1]) if hvd.rank() else current().group.join()
-    current().group.join()  # All count their steps alike again.
+    with pytest.raises(MismatchError):
+        take_given(net, optimizer, [1]) if hvd.rank() else hvd.allreduce(1.0, name="loss")
 
 
 @several

@@ -142,7 +142,7 @@ class Reader(torch.nn.Module):
 @pytest.mark.parametrize("model", [model, Reader])
 def test_weights_may_arrive_during_the_next_forward_pass(model, monkeypatch):
     gather = weights.WeightBuffer.gather
-    monkeypatch.setattr(weights, "BUFFER_BYTES", 1)  # each parameter arrives by itself
+    monkeypatch.setattr("hpc_dl.gradients.division.BUFFER_BYTES", 1)  # one for each parameter
     monkeypatch.setattr(
         weights.WeightBuffer, "gather", lambda self: (time.sleep(0.02), gather(self))
     )
@@ -160,7 +160,7 @@ def test_weights_may_arrive_during_the_next_forward_pass(model, monkeypatch):
 
 def test_optimizers_of_two_models_take_turns(exchange, monkeypatch):
     """All of them exchange gradients and weights in the background, on ranks of different speed."""
-    monkeypatch.setattr(weights, "BUFFER_BYTES", 1)
+    monkeypatch.setattr("hpc_dl.gradients.division.BUFFER_BYTES", 1)
     both = []
     for shard in (None, "optimizer"):
         both.append(nets := torch.nn.ModuleList([model(), torch.nn.Linear(8, 512)]))

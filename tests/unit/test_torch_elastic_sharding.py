@@ -149,14 +149,15 @@ def test_a_part_is_lost_with_its_copy(tmp_path: Path) -> None:
     Job(4, main, "torch").run()
 
 
-def test_optimizers_of_keras(tmp_path: Path) -> None:
-    """They need a process of their own, with torch as the backend."""
-    if importlib.util.find_spec("keras") is None:
-        pytest.skip("Keras is not installed")
+@pytest.mark.parametrize("backend", ["torch", "tensorflow"])
+def test_optimizers_of_keras(backend: str, tmp_path: Path) -> None:
+    """They need a process of their own, which has one backend."""
+    if importlib.util.find_spec("keras") is None or importlib.util.find_spec(backend) is None:
+        pytest.skip("Keras or its backend is not installed")
     script = Path(__file__).parents[1] / "keras_elastic_sharding.py"
     done = subprocess.run(
         [sys.executable, str(script), str(tmp_path)],
-        env={**os.environ, "KERAS_BACKEND": "torch"},
+        env={**os.environ, "KERAS_BACKEND": backend},
         capture_output=True,
         text=True,
         timeout=240,

@@ -3,18 +3,21 @@
 from typing import Any
 
 from hpc_dl.comm.elastic import ElasticCommunicator
-from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.errors import OptionError
+from hpc_dl.gradients.division import SHARDED
 from hpc_dl.gradients.options import GradientOptions
 from hpc_dl.gradients.parameters import LocalVariables
-from hpc_dl.keras import backend
+from hpc_dl.gradients.replicas import warn_of_whole_gradients
 from hpc_dl.keras.onebit import SharedMomentum
+from hpc_dl.keras.sharding.accumulation import RowAccumulation
 from hpc_dl.keras.sharding.elastic import ElasticUpdates
+from hpc_dl.keras.sharding.joined import JoinedRank
 from hpc_dl.keras.sharding.saving import check_before_saving
 from hpc_dl.keras.sharding.scope import is_elementwise
 from hpc_dl.keras.sharding.slots import WholeState
-from hpc_dl.keras.sharding.updates import ShardedUpdates
+from hpc_dl.keras.sharding.updates import ShardedUpdates, can_scatter
 
-__all__ = ["ShardedUpdates", "WholeState", "shard_optimizer"]
+__all__ = ["JoinedRank", "RowAccumulation", "ShardedUpdates", "WholeState", "shard_optimizer"]
 
 
 def shard_optimizer(
@@ -33,13 +36,13 @@ def shard_optimizer(
         OptionError: another value of ``shard``, or an option that excludes it.
         UnsupportedError: the state of this optimizer cannot be divided.
     """
-    if shard == "gradients":
+    if shard not in SHARDED:
+        raise OptionError.unknown("shard", shard, SHARDED)
+    if shard == "gradients" and not can_scatter(options):
         raise OptionError(
-            "shard='gradients': Keras computes all gradients before it calls the optimizer, so "
-            "each rank has them whole; give shard='optimizer', which divides the rest"
+            "shard='gradients' goes with op=Average or Sum, and with compression='none' and casts "
+            "such as 'fp16': the others need whole gradients. Use shard='optimizer'"
         )
-    if shard != "optimizer":
-        raise OptionError.unknown("shard", shard, ["optimizer"])
     inner = getattr(optimizer, "inner_optimizer", optimizer)
     kind = type(inner).__name__
     if isinstance(inner, SharedMomentum):
@@ -52,24 +55,23 @@ def shard_optimizer(
             f"shard={shard!r} does not go with {kind}, which holds several optimizers; use one for "
             "all variables, or leave shard out"
         )
-    if inner.global_clipnorm and inner.gradient_accumulation_steps:
+    is_divided = options.process_set.included() and not options.process_set.is_single()
+    is_elastic = is_divided and isinstance(options.process_set.group().comm, ElasticCommunicator)
+    if (
+        inner.global_clipnorm
+        and inner.gradient_accumulation_steps
+        and (is_elastic or shard == "optimizer")
+    ):
         raise OptionError(
             f"shard={shard!r}: {kind} would clip by the norm of gradients that it has accumulated "
             "(global_clipnorm and gradient_accumulation_steps), and of these each rank has a part; "
             "give DistributedOptimizer backward_passes_per_step instead"
         )
-    if not options.process_set.included() or options.process_set.is_single():
+    if not is_divided:
         return None
-    kind_of_updates = ShardedUpdates
-    if isinstance(options.process_set.group().comm, ElasticCommunicator):
-        if backend.NAME != "torch":
-            raise UnsupportedError(
-                f"shard={shard!r} in an elastic job: compiled functions of TensorFlow are bound to "
-                "the parts with which they were compiled, and these change with the ranks. Set "
-                "KERAS_BACKEND=torch, leave shard out, or start the job without --elastic: with "
-                "--max-restarts it then resumes from its checkpoints"
-            )
-        kind_of_updates = ElasticUpdates
-    elementwise = is_elementwise(inner)
+    arguments = inner, options, is_elementwise(inner), local.__contains__, label
     check_before_saving()
-    return kind_of_updates(inner, options, elementwise, local.__contains__, label)
+    if not is_elastic:
+        return ShardedUpdates(*arguments, shard)
+    warn_of_whole_gradients(shard, options.process_set.group())
+    return ElasticUpdates(*arguments)

@@ -1,6 +1,7 @@
 """The steps of a Keras optimizer whose state is on two ranks each, as any may be lost."""
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import keras
@@ -11,6 +12,7 @@ from hpc_dl.gradients.placement import Placement
 from hpc_dl.gradients.replicas import Replicas
 from hpc_dl.gradients.resharding import Division, Segment
 from hpc_dl.keras import backend
+from hpc_dl.keras.shard import apply_arrays
 from hpc_dl.keras.sharding.parts import Part
 from hpc_dl.keras.sharding.updates import ShardedUpdates
 
@@ -18,7 +20,7 @@ from hpc_dl.keras.sharding.updates import ShardedUpdates
 class ElasticUpdates(ShardedUpdates):
     """Updates this rank's part, and those of which it has a copy; see ``Replicas``.
 
-    It is for Keras on torch: compiled functions of TensorFlow would keep the slots of before.
+    A graph of TensorFlow would keep the slots of before, so the update runs in Python.
     """
 
     def __init__(
@@ -33,8 +35,7 @@ class ElasticUpdates(ShardedUpdates):
         self.options, self._copies = options, list[_Copy]()
         self._replicas = Replicas(options.process_set.group(), label, self)
         super().__init__(optimizer, options, elementwise, is_local, label)
-        weights: Any = self._weights
-        weights.follow(self._replicas)
+        self._weights.follow(self._replicas)
 
     @property
     def _ranks(self) -> int:
@@ -49,9 +50,8 @@ class ElasticUpdates(ShardedUpdates):
         if self._optimizer.built:
             return
         super().build(variables)
-        weights: Any = self._weights
-        weights.divide(self._all_parts(), self._ranks)
-        self._copies = [_Copy(self, part, variables) for part in self._replicas.parts[1:]]
+        with backend.outside_graph():
+            self._copies = [_Copy(self, part, variables) for part in self._replicas.parts[1:]]
         self.slots.copies = [copy.slots for copy in self._copies]
 
     def apply(self, grads: Sequence[Any], trainable_variables: Iterable[Any] | None = None) -> None:
@@ -60,18 +60,27 @@ class ElasticUpdates(ShardedUpdates):
         variables = list(
             optimizer._trainable_variables if trainable_variables is None else trainable_variables
         )
-        if not optimizer.built:
-            with keras.name_scope(optimizer.name):
-                self.build(variables)
+        if backend.is_traced():
+            from hpc_dl.keras.in_graph import step_on_host
+
+            step = partial(apply_arrays, self.apply, variables=variables)
+            backend.without_autograph(step_on_host)(step, grads, variables)
+            return
         self.follow_ranks()
         self._compare_once()
-        copied = [part for copy in self._copies for part in copy._all_parts() if part.rows]
-        self._weights.prepare([*self._all_parts(), *copied])
+        self._weights.prepare(self._updated_parts())
         self._replicas.count_update()
         for copy in self._copies:
             copy.follow_options()
             copy.apply(grads, variables)
         super().apply(grads, variables)
+
+    def _updated_parts(self) -> list[Part]:
+        copied = [part for copy in self._copies for part in copy._all_parts() if part.rows]
+        return [*self._all_parts(), *copied]
+
+    def gather_during_forward(self, model: Any) -> None:
+        """Do nothing: all ranks have the weights of a step before any is lost or joins."""
 
     def _compare_once(self) -> None:
         if self._replicas.updates == 0:  # Ranks that join later have the weights of the others.
@@ -80,6 +89,10 @@ class ElasticUpdates(ShardedUpdates):
     def finalize_variable_values(self, var_list: Sequence[Any]) -> None:
         """Set the variables to their moving averages; see ``ShardedUpdates``."""
         self.follow_ranks()
+        if self._optimizer.use_ema and self._optimizer.built:
+            self._weights.prepare(self._updated_parts())
+            for copy in self._copies:
+                copy.finalize_variable_values(var_list)
         super().finalize_variable_values(var_list)
 
     # --- changes of the ranks -------------------------------------------------------
@@ -199,16 +212,12 @@ class _OnlyCut:
     """Makes parts of variables that other objects send and receive."""
 
     def __init__(self, weights: Any):
-        self.cut = weights.cut
+        self.cut, self.in_background = weights.cut, False
 
-    def prepare(self, parts: Sequence[Part]) -> None:
-        """Do nothing."""
+    def _do_nothing(self, *arguments: Any, **options: Any) -> None:
+        pass
 
-    def keep_reductions(self, gradients: Sequence[Any]) -> None:
-        """Do nothing: they are reduced already."""
-
-    def gather(self, parts: Sequence[Part]) -> None:
-        """Do nothing."""
+    follow = divide = prepare = keep_reductions = gather = check_received = wait = _do_nothing
 
 
 def _has_rows(slot: Any, part: Part) -> bool:

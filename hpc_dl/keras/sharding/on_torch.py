@@ -6,6 +6,7 @@ from typing import Any
 import keras
 import torch
 
+from hpc_dl.gradients.parameters import unwrap_variable
 from hpc_dl.gradients.replicas import Replicas
 from hpc_dl.keras.sharding.parts import ROWS, Part
 from hpc_dl.torch.sharding.weights import Weights
@@ -21,13 +22,14 @@ class TorchWeights:
         self._weights = Weights(group, label)
         self._names: dict[torch.Tensor, str] = {}
         self._ranks: int | None = None
+        self.in_background = False
 
     def follow(self, replicas: Replicas) -> None:
         """Let those ranks send rows that have them, where some may be lost."""
         self._weights.senders = replicas.senders
 
     def divide(self, parts: Sequence[Part], ranks: int) -> None:
-        """Let other ranks update the rows from now on."""
+        """Let these ranks update the rows from now on."""
         self._ranks = ranks
         self._weights.divide({_native(part.whole): part.rows for part in parts if part.rows}, ranks)
 
@@ -43,6 +45,7 @@ class TorchWeights:
         Raises:
             HpcDlError: the script has moved or converted the model since then.
         """
+        self.wait()
         if not self._names:
             divided = {_native(part.whole): part for part in parts if part.rows}
             self._names = {p: part.whole.name for p, part in divided.items()}
@@ -57,12 +60,24 @@ class TorchWeights:
 
     def gather(self, parts: Sequence[Part]) -> None:
         """Receive the rows in their places."""
-        call = CallSignature("gather", f"{self._label}.weights")
-        self._group.run(call, self._weights.gather_all)
+        if self.in_background:
+            self._weights.start_gathering()
+        else:
+            call = CallSignature("gather", f"{self._label}.weights")
+            self._group.run(call, self._weights.gather_all)
+
+    def check_received(self) -> None:
+        """Do nothing: each variable waits when it is read."""
+
+    def wait(self, variable: Any = None) -> None:
+        """Return when a variable, or all, have the weights of the last step."""
+        if self._weights.pending:
+            weights = self._weights
+            weights.wait(None if variable is None else weights.buffers_of([_native(variable)]))
 
 
 def _native(variable: Any) -> torch.Tensor:
-    tensor: torch.Tensor = variable.value if isinstance(variable, keras.Variable) else variable
+    tensor: torch.Tensor = unwrap_variable(variable)
     return tensor
 
 

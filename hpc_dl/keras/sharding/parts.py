@@ -6,6 +6,7 @@ from typing import Any, NamedTuple, Protocol
 import keras
 
 from hpc_dl.gradients.division import Rows, divide
+from hpc_dl.gradients.replicas import Replicas
 from hpc_dl.keras import backend
 
 #: The first name of a variable with some rows, until it gets that of the whole. Keras numbers
@@ -48,6 +49,15 @@ class Part(NamedTuple):
 class Weights(Protocol):
     """Keeps the variables of the ranks equal, of which each rank updates some rows."""
 
+    in_background: bool
+    """Whether ``gather`` only begins, and ``wait`` ends it."""
+
+    def follow(self, replicas: Replicas) -> None:
+        """Let those ranks send rows that have them, where some may be lost."""
+
+    def divide(self, parts: Sequence[Part], ranks: int) -> None:
+        """Let so many ranks update the rows of these parts from now on."""
+
     def cut(self, whole: Any, first: int, stop: int) -> Any:
         """Return a variable with some rows of another one; for one without dimensions none."""
 
@@ -58,7 +68,13 @@ class Weights(Protocol):
         """Let this rank take part in reducing these gradients, of which it uses only some."""
 
     def gather(self, parts: Sequence[Part]) -> None:
-        """Receive the rows that other ranks have updated; all ranks call this."""
+        """Send the rows of these parts, and receive all others; all ranks call this."""
+
+    def check_received(self) -> None:
+        """Have a graph refuse to go on with variables that lack the weights of the last step."""
+
+    def wait(self, variable: Any = None) -> None:
+        """Return when a variable, or all, have the weights of the last step."""
 
 
 def divide_variables(

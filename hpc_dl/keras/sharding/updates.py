@@ -18,6 +18,8 @@ from hpc_dl.gradients.parameters import ParameterSpec, check_parameters, unwrap_
 from hpc_dl.gradients.row_reduction import FindRows, OwnRows
 from hpc_dl.keras import backend
 from hpc_dl.keras.gradients import variable_names
+from hpc_dl.keras.sharding.forward import gather_during_forward
+from hpc_dl.keras.sharding.norms import clip_by_global_norm, finite_on_all_ranks
 from hpc_dl.keras.sharding.parts import Part, Weights, divide_variables, make_parts
 from hpc_dl.keras.sharding.slots import Slots, WholeState
 from hpc_dl.reduce.guard import check_replicas
@@ -39,6 +41,7 @@ class ShardedUpdates:
         elementwise: bool,
         is_local: Callable[[Any], bool],
         label: str,
+        shard: str = "optimizer",
     ):
         """Divide the optimizer; one that is built already keeps this rank's part of its state.
 
@@ -48,7 +51,9 @@ class ShardedUpdates:
             elementwise: whether variables may be cut.
             is_local: returns whether each rank trains a variable by itself.
             label: names the optimizer in error messages.
+            shard: with ``"gradients"`` this rank never gets more than its rows of them.
         """
+        self.shard = shard
         self._optimizer, self._process_set = optimizer, options.process_set
         self._group: Group = options.process_set.group()
         self._compares = options.guard
@@ -61,7 +66,7 @@ class ShardedUpdates:
         self.gets_rows = False
         """Whether dense gradients come as this rank's rows."""
         self._gradients: list[tuple[Any, Part]] = []
-        """Whole ones, in a step that clips them by the norm of all."""
+        """Those of the present step, for clipping by the norm of all."""
         self._own_build = optimizer.build
         self._own_apply = optimizer.apply
         self._own_finalize = optimizer.finalize_variable_values
@@ -129,6 +134,7 @@ class ShardedUpdates:
         self._divide = partial(divide_variables, variables, replicated, uncut)
         parts = make_parts(variables, self._divide(self._ranks), self._weights, self._place)
         self._parts = {id(unwrap_variable(part.whole)): part for part in parts}
+        self._weights.divide(parts, self._ranks)
         self._exclude_from_decay(parts)
         with backend.outside_graph():
             self._own_build([part.own for part in parts])
@@ -168,25 +174,28 @@ class ShardedUpdates:
             Which rows of a variable's gradient this rank needs; None: it needs whole gradients.
         """
         own, comm = self._optimizer, self._group.comm
-        is_plain = isinstance(options.compression, Policy) and options.compression.cast == "none"
-        on_device = comm.negotiates or comm.name == "torch"  # these may reduce there
+        # Clipping gives the bits of one rank by whole gradients; and these may reduce on GPUs.
+        prefers_whole = own.global_clipnorm or comm.negotiates or comm.name == "torch"
         # In an elastic job ranks have parts of others, too, and repeat steps with other parts.
-        is_fixed = not isinstance(comm, ElasticCommunicator)
         self.gets_rows = (
-            (is_plain and options.predivide == 1 and options.op in (Op.AVERAGE, Op.SUM))
-            and (optimizer is own and not own.global_clipnorm)  # which look at all gradients
-            and (is_fixed and not on_device)
+            can_scatter(options)
+            and not isinstance(comm, ElasticCommunicator)
+            and (self.shard == "gradients" or not prefers_whole)
         )
+        if self.gets_rows and optimizer is not own:
+            check = optimizer.check_finite
+            optimizer.check_finite = partial(finite_on_all_ranks, self._group, self._label, check)
         return self._find_rows if self.gets_rows else None
 
     def _find_rows(self, variable: Any) -> OwnRows:
-        part = self._part_of(variable)
+        part = self.part_of(variable)
         return OwnRows(part.rows, tuple(map(int, part.own.shape)))
 
     def prepare(self, variables: Sequence[Any]) -> None:
         """Divide the variables before the first step.
 
         Raises:
+            OptionError: a variable for which the optimizer was not built.
             HpcDlError: the ranks have changed since the optimizer was divided.
         """
         if self._process_set.group() is not self._group:
@@ -198,40 +207,59 @@ class ShardedUpdates:
         if not self._optimizer.built:
             with keras.name_scope(self._optimizer.name):
                 self.build(variables)
+        for variable in variables:
+            self.part_of(variable)
+
+    def begin_step(self, variables: Sequence[Any]) -> None:
+        """Prepare for a step whose gradients are computed; see ``prepare``."""
+        self.prepare(variables)
+        if backend.is_traced():
+            self._weights.check_received()
+
+    def gather_during_forward(self, model: Any) -> None:
+        """Let steps only begin to exchange the weights, and a model wait for each that it reads."""
+        gather_during_forward(model, [part.whole for part in self._all_parts()], self._weights)
+
+    def wait(self) -> None:
+        """Return when the variables have all weights of the last step."""
+        self._weights.wait()
 
     def apply(self, grads: Sequence[Any], trainable_variables: Iterable[Any] | None = None) -> None:
-        """Update this rank's parts, and receive those of the others.
+        """Update this rank's parts, and receive those of the others; after ``begin_step``.
 
         Args:
             grads: combined; None where there is none.
             trainable_variables: by default those that the optimizer was built for.
 
         Raises:
-            OptionError: a variable for which it was not built.
-            HpcDlError: the ranks have changed since the optimizer was divided.
             ReplicaDivergenceError: on all ranks, if these begin with different weights.
         """
         optimizer = self._optimizer
         variables = list(
             optimizer._trainable_variables if trainable_variables is None else trainable_variables
         )
-        self.prepare(variables)
-        parts = [self._part_of(variable) for variable in variables]
+        parts = [self.part_of(variable) for variable in variables]
         here = [(g, part) for g, part in zip(grads, parts, strict=True) if part.is_here]
-        if all(g is None for g, _ in here):
+        if all(g is None or is_overwritten_by_gradient(part.whole) for g, part in here):
             # The step counts all the same: the optimizer takes it with no rows.
             others = [(g, p) for g, p in zip(grads, parts, strict=True) if not p.is_here]
             here += [pair for pair in others if pair[0] is not None][:1] or others[:1]
-        self._compare_once()
+        backend.without_autograph(self._compare_once)()
         self._weights.keep_reductions(grads)
         self._weights.prepare(self._all_parts())
-        self._gradients = list(zip(grads, parts, strict=True))
+        self._gradients = here if self.gets_rows else list(zip(grads, parts, strict=True))
         self.slots.forget()
         with self._seeing_parts():
             gradients = [self._rows_of(g, part) for g, part in here]
             self._own_apply(gradients, [part.own for _, part in here])
         self._gradients = []
-        self._weights.gather(self._all_parts())
+        backend.without_autograph(self._weights.gather)(self._updated_parts())
+
+    def own_rows(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
+        """Return this rank's rows of combined gradients."""
+        return [
+            self._rows_of(g, self.part_of(v)) for g, v in zip(gradients, variables, strict=True)
+        ]
 
     def _rows_of(self, gradient: Any, part: Part) -> Any:
         """Return this rank's rows of a gradient."""
@@ -255,7 +283,12 @@ class ShardedUpdates:
         check_parameters(self._group, specs)
         self._group.comm.run(lambda: check_replicas(self._group.comm, named, "the start"))
 
-    def _part_of(self, variable: Any) -> Part:
+    def part_of(self, variable: Any) -> Part:
+        """Return this rank's part of a variable.
+
+        Raises:
+            OptionError: the optimizer was not built for it.
+        """
         try:
             return self._parts[id(unwrap_variable(variable))]
         except KeyError:
@@ -266,6 +299,10 @@ class ShardedUpdates:
 
     def _all_parts(self) -> list[Part]:
         return list(self._parts.values())
+
+    def _updated_parts(self) -> list[Part]:
+        """Return all of which this rank has new weights after a step."""
+        return self._all_parts()
 
     @contextmanager
     def _seeing_parts(self) -> Iterator[None]:
@@ -281,18 +318,21 @@ class ShardedUpdates:
         vars(self._optimizer)["_trainable_variables"] = variables
 
     def _clip_by_norm_of_all(self, grads: Sequence[Any]) -> list[Any]:
-        """Clip whole gradients, as without sharding, and return this rank's rows.
+        """Clip gradients by the norm of whole ones, and return this rank's rows.
 
         Args:
             grads: these rows.
         """
-        scale = self._optimizer.loss_scale_factor
         given = [
-            (g if scale is None else g / scale, part)
+            (g, part)
             for g, part in self._gradients
             if g is not None and not is_overwritten_by_gradient(part.whole)
         ]
-        clipped = self._own_clip([g for g, _ in given])
+        if self.gets_rows:
+            are_divided, limit = [bool(p.rows) for _, p in given], self._optimizer.global_clipnorm
+            return clip_by_global_norm(self._group, self._label, grads, are_divided, limit)
+        scale = self._optimizer.loss_scale_factor
+        clipped = self._own_clip([g if scale is None else g / scale for g, _ in given])
         rows = [
             part.of(_sliceable(g, part))
             for g, (_, part) in zip(clipped, given, strict=True)
@@ -311,7 +351,14 @@ class ShardedUpdates:
             return
         self._weights.prepare(self._all_parts())
         self._own_finalize([part.own for part in self._all_parts()])
-        self._weights.gather(self._all_parts())
+        self._weights.gather(self._updated_parts())
+        self._weights.wait()
+
+
+def can_scatter(options: GradientOptions) -> bool:
+    """Return whether each rank can get only its rows of gradients that are reduced so."""
+    is_cast = isinstance(options.compression, Policy) and options.compression.cast is not None
+    return is_cast and options.op in (Op.AVERAGE, Op.SUM)
 
 
 def _sliceable(gradient: Any, part: Part) -> Any:

@@ -1,14 +1,14 @@
 """Optimizers of which each rank has a part: ``DistributedOptimizer(..., shard="optimizer")``."""
 
-import logging
-
 import torch
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.elastic import ElasticCommunicator
 from hpc_dl.compress import Policy
 from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.gradients.division import SHARDED
 from hpc_dl.gradients.options import GradientOptions
+from hpc_dl.gradients.replicas import warn_of_whole_gradients
 from hpc_dl.torch.onebit import SharedMomentum
 from hpc_dl.torch.parameters import NamedParameters
 from hpc_dl.torch.sharding.elastic import ElasticParameters
@@ -17,10 +17,6 @@ from hpc_dl.torch.sharding.parameters import ShardedParameters, StateOfRows
 from hpc_dl.torch.sharding.scope import find_scope
 
 __all__ = ["ShardedOptimizer", "WholeOptimizer", "sharded_parameters"]
-
-log = logging.getLogger("hpc_dl")
-#: What the ranks may divide.
-VALUES = ("optimizer", "gradients")
 
 
 def sharded_parameters(
@@ -35,8 +31,8 @@ def sharded_parameters(
         OptionError: another value of ``shard``, or an option that excludes it.
         UnsupportedError: the state of this optimizer cannot be divided.
     """
-    if shard not in VALUES:
-        raise OptionError.unknown("shard", shard, VALUES)
+    if shard not in SHARDED:
+        raise OptionError.unknown("shard", shard, SHARDED)
     kind = type(optimizer).__name__
     if options.op not in (Op.AVERAGE, Op.SUM) or isinstance(optimizer, SharedMomentum):
         what = kind if isinstance(optimizer, SharedMomentum) else f"op={options.op.value}"
@@ -62,12 +58,7 @@ def sharded_parameters(
     state = StateOfRows(optimizer.state)
     if isinstance(group.comm, ElasticCommunicator):
         parameters = ElasticParameters(group, scope, names, state)
-        if shard == "gradients" and group.comm.rank == 0:
-            log.warning(
-                "shard='gradients' saves no more memory than 'optimizer' in an elastic job: each "
-                "rank keeps its gradients until all have those of the step, to reduce them again "
-                "if a rank is lost"
-            )
+        warn_of_whole_gradients(shard, group)
     else:
         parameters = ShardedParameters(group, scope, names, shard == "gradients")
     state.sharded = parameters

@@ -13,6 +13,7 @@ from typing import NamedTuple, cast
 import torch
 
 from hpc_dl.comm.sharded_buffers import HostShards
+from hpc_dl.gradients.chunks import filled
 from hpc_dl.gradients.division import BUFFER_ALIGNMENT, Rows
 from hpc_dl.torch.bucket_layout import as_tensor
 from hpc_dl.torch.sharding.buckets import Bucket, Segment, plan_buckets
@@ -71,7 +72,7 @@ class InPlaceExchange:
         self._allocate([s for s in segments if (s.parameter, s.rows.rank) not in self._totals])
         buckets = [
             bucket
-            for parameters in _filled([*sent])
+            for parameters in filled(sent, lambda p: p.nbytes, FULL_BYTES)
             for bucket in plan_buckets(parameters, rows, sent, self._comm.size, 1 << 62)
         ]
         self._chunks = [
@@ -139,13 +140,3 @@ class InPlaceExchange:
                 (total.copy_ if is_first else total.add_)(own)
             if is_last and self._after != 1.0:
                 total.mul_(self._after)
-
-
-def _filled(parameters: Sequence[torch.Tensor]) -> Iterator[Sequence[torch.Tensor]]:
-    """Yield the parameters in runs that have just reached ``FULL_BYTES``, and the rest."""
-    first = nbytes = 0
-    for stop, p in enumerate(parameters, 1):
-        nbytes += p.nbytes
-        if nbytes >= FULL_BYTES or stop == len(parameters):
-            yield parameters[first:stop]
-            first, nbytes = stop, 0

@@ -8,24 +8,25 @@ import torch
 from hpc_dl.arrays import is_host_device
 from hpc_dl.comm import Communicator, Work
 from hpc_dl.comm.elastic import ElasticCommunicator
-from hpc_dl.comm.sharded_buffers import DeviceShards, GatheredBuffers, HostShards
+from hpc_dl.comm.sharded_buffers import (
+    DeviceShards,
+    GatheredBuffers,
+    HostShards,
+    PrivateHostBuffers,
+)
 from hpc_dl.errors import HpcDlError
-from hpc_dl.gradients.division import Rows, lay_out, ranges_of
+from hpc_dl.gradients.division import Rows, Senders, by_buffer, lay_out, ranges_of, sent_ranges
 from hpc_dl.torch.bucket_layout import as_tensor
 from hpc_dl.torch.sharding.private_buffers import PrivateBuffers
+from hpc_dl.tracing import clock
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.group import JoinedStep
-
-#: Bytes at which a buffer is closed: weights are received buffer by buffer.
-BUFFER_BYTES = 32 << 20
-#: Returns for each present rank those of whose rows it sends the values; None: its own.
-Senders = Callable[[], Sequence[Sequence[int]] | None]
 
 
 def shards_for(comm: Communicator, device: torch.device) -> GatheredBuffers:
     """Return the collectives for buffers on a device; all ranks call this."""
     if isinstance(comm, ElasticCommunicator):
-        return PrivateBuffers(comm, device)
+        return PrivateHostBuffers(comm) if is_host_device(device) else PrivateBuffers(comm, device)
     if is_host_device(device):
         return HostShards(comm)
     return DeviceShards(comm, lambda n: torch.zeros(n, dtype=torch.uint8, device=device))
@@ -66,10 +67,7 @@ class WeightBuffer:
 
     def gather(self) -> None:
         """Receive the rows that other ranks have updated; all ranks call this."""
-        ranges, senders = self._ranges, self._senders()
-        if senders is not None:
-            ranges = [[one for part in parts for one in self._ranges[part]] for parts in senders]
-        self._shards.allgather(self._buffer, ranges)
+        self._shards.allgather(self._buffer, sent_ranges(self._ranges, self._senders))
 
     def check_places(self, names: Mapping[torch.Tensor, str]) -> None:
         """Refuse parameters that the script has moved or converted.
@@ -124,20 +122,16 @@ class Weights:
             if device not in self.shards:
                 make = partial(shards_for, self._group.comm, device)
                 self.shards[device] = self._group.comm.run(make)
-            members, nbytes = dict[torch.Tensor, Sequence[Rows]](), 0
             here = [p for p in rows if (p.device, p.dtype) == (device, dtype) and rows[p]]
-            for number, p in enumerate(here, 1):
-                members[p] = rows[p]
-                nbytes += p.nbytes
-                if nbytes >= BUFFER_BYTES or number == len(here):
-                    self._number.update(dict.fromkeys(members, len(self._buffers)))
-                    move = partial(WeightBuffer, self.shards[device], members, size, self.senders)
-                    buffer = self._group.comm.run(move)
-                    joined = JoinedStep(partial(lambda own, _: own.gather(), buffer))
-                    self._group.register(f"{self._label}.weights.{len(self._buffers)}", joined)
-                    self._joined.append(joined)
-                    self._buffers.append(buffer)
-                    members, nbytes = {}, 0
+            for parameters in by_buffer(here, lambda p: p.nbytes):
+                members = {p: rows[p] for p in parameters}
+                self._number.update(dict.fromkeys(members, len(self._buffers)))
+                move = partial(WeightBuffer, self.shards[device], members, size, self.senders)
+                buffer = self._group.comm.run(move)
+                joined = JoinedStep(partial(lambda own, _: own.gather(), buffer))
+                self._group.register(f"{self._label}.weights.{len(self._buffers)}", joined)
+                self._joined.append(joined)
+                self._buffers.append(buffer)
 
     def divide(self, rows: Mapping[torch.Tensor, Sequence[Rows]], ranks: int) -> None:
         """Let other ranks update all rows from now on."""
@@ -177,6 +171,12 @@ class Weights:
             self._pending[number] = self._group.start(call, buffer.gather if number else first)
             call = CallSignature(what, f"{self._label}.weights.{number + 1}")
 
+    def start_gathering(self) -> None:
+        """Receive the weights in the background, where no rank has joined; see ``wait``."""
+        for number, buffer in enumerate(self._buffers):
+            call = CallSignature("gather", f"{self._label}.weights.{number}")
+            self._pending[number] = self._group.start(call, buffer.gather)
+
     def gather_all(self) -> None:
         """Receive the weights, as a part of a call that the ranks have agreed on."""
         for buffer in self._buffers:
@@ -214,8 +214,9 @@ class Weights:
     def wait(self, numbers: Collection[int] | None = None) -> None:
         """Return when the parameters in some buffers, or all, are those of the last step."""
         if self._pending:
-            for number in [n for n in self._pending if numbers is None or n in numbers]:
-                self._pending.pop(number).wait()
+            with clock.reducing():
+                for number in [n for n in self._pending if numbers is None or n in numbers]:
+                    self._pending.pop(number).wait()
 
 
 def step_call(group: Group) -> str:

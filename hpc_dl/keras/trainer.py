@@ -1,21 +1,21 @@
-"""Keep Keras from reducing what a distributed optimizer reduces.
-
-Where a script has made a process group of ``torch.distributed``, Keras wraps each model in
-``DistributedDataParallel`` and adds its metrics up over the ranks. A model with a distributed
-optimizer is to train as it does without a process group.
-"""
+"""Change the trainer of Keras on torch, for models that have a distributed optimizer."""
 
 import functools
 from typing import Any
 
 import keras
 
+from hpc_dl.keras import backend
 from hpc_dl.keras.distribution import is_distributed
 
 
 @functools.cache
 def leave_reduction_to_optimizers() -> None:
-    """Change the two methods of Keras' models on torch, if this version has them."""
+    """Keep Keras from reducing what a distributed optimizer reduces.
+
+    Where a script has made a process group of ``torch.distributed``, later versions wrap each model
+    in ``DistributedDataParallel`` and add its metrics up over the ranks.
+    """
     kinds = (kind for kind in keras.Model.__mro__ if "_initialize_ddp" in vars(kind))
     trainer: Any = next(kinds, None)
     if trainer is None:
@@ -37,6 +37,25 @@ def leave_reduction_to_optimizers() -> None:
 
     trainer._initialize_ddp = initialize_unless_distributed
     trainer.get_metrics_result = get_own_metrics_result
+
+
+@functools.cache
+def overlap_with_backward() -> None:
+    """Have the optimizer watch the backward pass of ``train_step``, which ``apply`` follows."""
+    if backend.NAME != "torch":
+        return
+    trainer: Any = next(kind for kind in keras.Model.__mro__ if "train_step" in vars(kind))
+    train_step = trainer.train_step
+
+    @functools.wraps(train_step)
+    def watched_step(model: Any, data: Any) -> Any:
+        is_compiled = model.jit_compile and not model.run_eagerly  # Then no hooks run.
+        if is_compiled or not is_distributed(model.optimizer):
+            return train_step(model, data)
+        with model.optimizer.distribution.watching(model.trainable_weights):
+            return train_step(model, data)
+
+    trainer.train_step = watched_step
 
 
 def _is_distributed(model: Any) -> bool:

@@ -1,0 +1,49 @@
+"""Take a step in Python from within a graph of TensorFlow."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import tensorflow as tf
+
+from hpc_dl.comm.protocol import Array
+from hpc_dl.gradients.chunks import Chunks
+from hpc_dl.gradients.parameters import unwrap_variable
+from hpc_dl.tensorflow import host
+
+Arrays = list[Array | None]
+
+
+def step_on_host(
+    step: Callable[[Arrays], object],
+    gradients: Sequence[Any],
+    variables: Sequence[Any],
+    chunks: Chunks | None = None,
+    add_chunk: Callable[[int, Arrays], object] = lambda number, arrays: None,
+) -> None:
+    """Call a function that changes variables, with the values of their gradients.
+
+    Args:
+        gradients: tensors or None.
+        chunks: by default one of all gradients.
+        add_chunk: gets the number and the values of each before that, as soon as the graph has it.
+    """
+    every = chunks or [range(len(gradients))]
+    present = [[n for n in chunk if gradients[n] is not None] for chunk in every]
+    native = [unwrap_variable(v) for v in variables]
+    received: dict[int, Array] = {}
+
+    def add(number: int, arrays: Sequence[Array]) -> None:
+        received.update(zip(present[number], arrays, strict=True))
+        add_chunk(number, [received.get(n) for n in every[number]])
+
+    def finish() -> list[Array]:
+        step([received.pop(n, None) for n in range(len(native))])
+        return [v.numpy() for v in native]
+
+    tensors = [[tf.convert_to_tensor(gradients[n]) for n in chunk] for chunk in present]
+    types, shapes = [v.dtype for v in native], [v.shape for v in native]
+    # They are assigned once more, so that the graph orders later reads after the step.
+    for v, value in zip(
+        native, host.call_by_chunks(add, finish, tensors, types, shapes), strict=True
+    ):
+        v.assign(value)
