@@ -19,9 +19,9 @@ log = logging.getLogger("hpc_dl")
 
 #: Steps from a change of the shares to the next exchange of speeds; then twice as many each time.
 FIRST, MOST = 4, 96
-#: The interval only grows up to these seconds, in which an exchange costs next to nothing: speeds
-#: change during a run.
-SECONDS = 0.25
+#: The interval only grows up to these seconds, as speeds change during a run; up to the second
+#: ones while ranks are equal, where an exchange of a few milliseconds gains nothing.
+SECONDS, EQUAL_SECONDS = 0.25, 4.0
 #: The part of a step that shares must save, compared with equal ones.
 GAIN = 0.05
 #: What other shares must save beyond doubt, compared with the present: at two exchanges, or at one.
@@ -183,13 +183,15 @@ class SharesBySpeed:
         speeds, errors = np.array([row[:2] for row in rows]).T
         present = np.array(self._sizes(self._shares), np.float64)
         steps = Steps(present, present / speeds, errors / speeds)
-        if self._interval * steps.seconds.max() > SECONDS:
-            self._interval = interval
         if self._former is not None:
             self._estimate_fixed_part(steps, self._former)
             self._former = None
         shares = self._choose(steps)
         if self._sizes(shares) == self._sizes(self._shares):
+            are_equal = present.max() - present.min() <= self._balance.multiple_of
+            limit = EQUAL_SECONDS if are_equal and not self._gained else SECONDS
+            if self._interval * steps.seconds.max() > limit:
+                self._interval = interval
             return
         self._former = steps
         self._before, self._shares = self._shares, shares

@@ -135,12 +135,13 @@ def test_the_state_is_saved_and_loaded_whole():
 
 
 @several
-def test_a_model_is_saved_whole_or_not_at_all(tmp_path):
+@pytest.mark.parametrize("name", ["adam", "scaled"])
+def test_a_model_is_saved_whole_or_not_at_all(name, tmp_path):
     net = model()
-    net.compile(hvd.DistributedOptimizer(MAKERS["adam"](), shard="optimizer"), "mse")
+    net.compile(hvd.DistributedOptimizer(MAKERS[name](), shard="optimizer"), "mse")
     take_given(net, net.optimizer, [0])
     names = "net.keras", "net.h5", "net.weights.h5"
-    paths = [tmp_path / f"{hvd.rank()}.{name}" for name in names]
+    paths = [tmp_path / f"{hvd.rank()}.{file}" for file in names]
     for path, save in zip(paths, (net.save, net.save, net.save_weights), strict=True):
         path.write_text("before")
         with pytest.raises(UnsupportedError, match="shard='optimizer'"):

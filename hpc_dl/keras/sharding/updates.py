@@ -81,6 +81,9 @@ class ShardedUpdates:
         optimizer = self._optimizer
         optimizer.build, optimizer.apply = self.build, self.apply
         optimizer.finalize_variable_values = self.finalize_variable_values
+        state = WholeState(optimizer, self.slots)  # Keras saves one in a LossScaleOptimizer, too.
+        optimizer.save_own_variables = state.save_own_variables
+        optimizer.load_own_variables = state.load_own_variables
         if optimizer.global_clipnorm:
             optimizer._clip_gradients = self._clip_by_norm_of_all
 
