@@ -3,7 +3,7 @@
     python benchmarks/overlap.py [--framework tensorflow] [--rate 1gbit] [--compute]
 
 Two hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py), with one rank
-and one core each. The model has 8 layers of 1024 x 1024, 8 million parameters. After each it
+and one core each. The model has 16 layers of 1024 x 1024, 17 million parameters. After each it
 sleeps, 10 ms in the forward pass and 20 ms in backward, as if an accelerator computed; with
 ``--compute`` the core computes 1024 samples instead. Each way to train is timed against itself with
 all gradients in one chunk, which is reduced after backward. They take turns, as a machine's speed
@@ -33,7 +33,7 @@ from hpc_dl.gradients import chunks
 from hpc_dl.launch.request import Request, launch
 from hpc_dl.testing.hosts import Hosts
 
-SIDE, LAYERS, LARGE, ROUNDS, STEPS = 1024, 8, 32, 3, 3
+SIDE, LAYERS, LARGE, ROUNDS, STEPS = 1024, 16, 32, 3, 2
 WEIGHTED = {"strategy": "allreduce:weighted=true"}
 FRAMEWORKS = {"tensorflow": "Keras on TensorFlow", "torch": "Keras on torch", "plain": "torch"}
 #: The options of the optimizer.

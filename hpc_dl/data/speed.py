@@ -190,8 +190,8 @@ class SharesBySpeed:
         if self._sizes(shares) == self._sizes(self._shares):
             are_equal = present.max() - present.min() <= self._balance.multiple_of
             limit = EQUAL_SECONDS if are_equal and not self._gained else SECONDS
-            if self._interval * steps.seconds.max() > limit:
-                self._interval = interval
+            if self._interval > (most := int(limit / steps.seconds.max())):
+                self._interval = max(FIRST, min(interval, most))
             return
         self._former = steps
         self._before, self._shares = self._shares, shares

@@ -11,7 +11,6 @@ from typing import Any, TypeVar
 
 from hpc_dl.arrays import Parameter
 from hpc_dl.compress import Policy
-from hpc_dl.errors import HpcDlError
 
 log = logging.getLogger("hpc_dl")
 T = TypeVar("T")
@@ -104,19 +103,17 @@ class ChunkedReduction(ChunkedStep):
         """Wait for all chunks, and return the results."""
 
 
-def unfinished(
-    step: ChunkedReduction | None, parameters: Sequence[Parameter]
-) -> ChunkedReduction | None:
-    """Return the last step if an error has interrupted it, and the next one has to complete it.
+class Steps:
+    """The steps of one reduction. One that an error has interrupted is completed by the next."""
 
-    Raises:
-        HpcDlError: it was one of other gradients.
-    """
-    if step is None or step.is_finished or not step.added:
-        return None
-    if step.parameters != tuple(parameters):
-        raise HpcDlError(
-            "an error has ended a backward pass of which some gradients were being reduced, and "
-            "this step has other gradients; make a new optimizer on all ranks"
-        )
-    return step
+    def __init__(self) -> None:
+        self._begun: dict[tuple[Parameter, ...], ChunkedReduction] = {}
+
+    def begin(
+        self, parameters: tuple[Parameter, ...], make: Callable[[], ChunkedReduction]
+    ) -> ChunkedReduction:
+        """Return the step for these gradients."""
+        self._begun = {k: s for k, s in self._begun.items() if s.added and not s.is_finished}
+        if parameters not in self._begun:
+            self._begun[parameters] = make()
+        return self._begun[parameters]

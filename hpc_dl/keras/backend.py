@@ -106,18 +106,26 @@ def zero_gradient(variable: Any, sparse: bool) -> Any:
 
 
 def call_on_host(
-    function: Callable[..., Sequence[Any]], tensors: Sequence[Any], like: Sequence[Any] = ()
+    function: Callable[..., Sequence[Any]],
+    tensors: Sequence[Any],
+    like: Sequence[Any] = (),
+    after: Sequence[Any] = (),
 ) -> list[Any]:
     """Call a function on the values of tensors, also from a graph.
 
     Args:
         like: tensors with the types and shapes of the arrays that it returns.
+        after: gradients that a graph computes before.
     """
     if NAME == "torch":
         return [keras.ops.convert_to_tensor(x) for x in function(*map(to_numpy, tensors))]
+    import tensorflow as tf
+
     from hpc_dl.tensorflow.host import call
 
-    return call(function, tensors, [x.dtype for x in like], [x.shape for x in like])
+    before = [x.values if is_sparse(x) else x for x in after]
+    with tf.control_dependencies([x for x in before if tf.is_symbolic_tensor(x)]):
+        return call(function, tensors, [x.dtype for x in like], [x.shape for x in like])
 
 
 def count_ranks(process_set: ProcessSet, like: Any) -> Any:

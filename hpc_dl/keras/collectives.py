@@ -56,6 +56,8 @@ def reducescatter(value: Any, name: str | None = None, op: Op = Op.AVERAGE) -> A
 def join() -> int:
     """Declare that this rank has no more batches; contribute zeros until all ranks have joined.
 
+    Without ``shard`` it keeps its weights meanwhile: broadcast them from the rank that is returned.
+
     Returns:
         The rank that joined last.
     """

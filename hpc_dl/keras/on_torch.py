@@ -7,12 +7,12 @@ from typing import Any
 
 import torch
 
-from hpc_dl.arrays import host_view, is_host_device
+from hpc_dl.arrays import Parameter, host_view, is_host_device
 from hpc_dl.comm.elastic import ElasticCommunicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.compress.device import has_kernels
-from hpc_dl.gradients.chunks import ChunkedReduction, Chunks, backward_chunks, unfinished
+from hpc_dl.gradients.chunks import ChunkedReduction, Chunks, Steps, backward_chunks
 from hpc_dl.gradients.options import Gradient, GradientOptions, group_names
 from hpc_dl.gradients.parameters import DeferredReplicaGuard
 from hpc_dl.gradients.reducers import AllReduceStep, Reducers
@@ -49,7 +49,7 @@ class GradientReduction:
         """What they have divided."""
         how = options.op, options.predivide, self._policy
         self._rows = RowReduction(group, self.reducers.label, *how, reuses_memory=True)
-        self._step: ChunkedReduction | None = None
+        self._begun = Steps()
         self._backward = OverlappedBackward(options.process_set, self.reducers.label)
 
     def watching(self, variables: Sequence[Gradient]) -> AbstractContextManager[None]:
@@ -105,18 +105,19 @@ class GradientReduction:
     def begin(self, gradients: Sequence[Gradient]) -> ChunkedReduction:
         """Begin a step for gradients like these, which are on one device."""
         parameters = tuple(described(g.name, g.value) for g in gradients)
-        self._step = unfinished(self._step, parameters)
-        if self._step is not None:
-            return self._step
+        return self._begun.begin(parameters, partial(self._make_step, gradients, parameters))
+
+    def _make_step(
+        self, gradients: Sequence[Gradient], parameters: tuple[Parameter, ...]
+    ) -> ChunkedReduction:
         chunks, device = self.chunks_of(gradients), gradients[0].value.device
         if self.find_rows is not None and self._scatters(device):
             self.reducers.agree_once(parameters)
             rows = [self.find_rows(g.source) for g in gradients]
-            self._step = RowStep(self._rows, parameters, chunks, rows, _on_host)
-            return self._step
+            return RowStep(self._rows, parameters, chunks, rows, _on_host)
         names, variables = [g.name for g in gradients], [g.source for g in gradients]
         on_host = is_host_device(device) or not self._compresses_on_device()
-        self._step = AllReduceStep(
+        return AllReduceStep(
             self.reducers,
             parameters,
             chunks,
@@ -125,7 +126,6 @@ class GradientReduction:
             device=device,
             make_buffers=None if on_host else partial(device_buffers, device),
         )
-        return self._step
 
     def _scatters(self, device: torch.device) -> bool:
         """Return whether this rank receives only its rows; they pass through the host."""

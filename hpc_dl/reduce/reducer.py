@@ -167,6 +167,9 @@ class Reducer:
                 "1-bit optimizers count their own steps, so a rank that has joined cannot take "
                 "part in the steps of the others; give all ranks equally many batches"
             )
+        if 0 < self._next < len(self.buffers):  # An error has ended this rank's last backward.
+            self._next_zeros = self._next
+            self._begin_step()
         bucket = self._next_zeros
         self._next_zeros = (bucket + 1) % len(self.buffers)
         self.buffers[bucket][:] = 0

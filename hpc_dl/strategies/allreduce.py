@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.elastic import ElasticCommunicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.errors import OptionError
@@ -21,7 +22,8 @@ class AllReduce(Strategy):
 
     With ``delayed=1`` each step takes the average of the step before, while the new gradients are
     reduced. Zinkevich et al., "Slow learners are fast", NeurIPS 2009. With either option ranks
-    count by their samples. Without any the adapters reduce gradients during backward by themselves.
+    count by their samples, and may take different numbers of steps. Without any the adapters reduce
+    gradients by themselves.
     """
 
     delayed: int = 0
@@ -45,8 +47,11 @@ class AllReduceRunner(StrategyRunner):
     def __init__(self, setting: Setting, delayed: int):
         self._model, self._delayed, self._comm = setting.model, delayed, setting.group.comm
         chunks = chunks_of(self._model, setting.policy)
-        # After a loss the ranks would disagree on how much of a round they have sent.
-        overlaps = len(chunks) > 1 and not (delayed or isinstance(self._comm, ElasticCommunicator))
+        # After a loss the ranks would disagree on how much of a round they have sent. Without a
+        # thread, backward would wait for the slowest rank.
+        is_elastic = isinstance(self._comm, ElasticCommunicator)
+        is_threaded = isinstance(self._comm, BaseCommunicator) and self._comm.threaded
+        overlaps = len(chunks) > 1 and is_threaded and not (delayed or is_elastic)
         self.overlapped = OverlappedAverage(setting, chunks) if overlaps else None
         """Takes gradients during backward."""
         self._average = self.overlapped or WeightedAverage(setting)

@@ -17,7 +17,7 @@ from hpc_dl.comm.elastic import ElasticCommunicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.compress.rows import row_format, sum_rows
-from hpc_dl.gradients.chunks import ChunkedReduction, Chunks, backward_chunks, unfinished
+from hpc_dl.gradients.chunks import ChunkedReduction, Chunks, Steps, backward_chunks
 from hpc_dl.gradients.options import Gradient, GradientOptions, group_names, host_policy
 from hpc_dl.gradients.parameters import DeferredReplicaGuard
 from hpc_dl.gradients.reducers import AllReduceStep, Reducers
@@ -58,6 +58,7 @@ class GradientReduction:
         self.shard: str | None = None
         """What they have divided."""
         self._rows: RowReduction | None = None
+        self._begun = Steps()
         self._step: ChunkedReduction | None = None
 
     def __call__(
@@ -241,7 +242,8 @@ class GradientReduction:
     ) -> list[Any]:
         """Reduce gradients on the host; return the results, and whether the guard is due.
 
-        If an error has ended a graph that had sent some, all ranks reduce the next ones twice.
+        If an error has ended a graph that had sent some, the next completes that step, and all
+        ranks reduce once more; not where they have freed the gradients.
 
         Args:
             begin: makes the reduction of a step.
@@ -262,7 +264,7 @@ class GradientReduction:
 
         def add(number: int, arrays: Sequence[Array]) -> None:
             if number == 0:
-                self._step = unfinished(self._step, parameters) or begin()
+                self._step = self._begun.begin(parameters, begin)
             assert self._step is not None
             self._step.add(number, arrays)
             kept.update({} if frees else zip(chunks[number], arrays, strict=True))

@@ -11,7 +11,7 @@ import json
 import pickle
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
 import numpy as np
@@ -296,8 +296,17 @@ class Group:
     def _align_counts(self) -> None:
         """Set the counts of calls to the maximum over the ranks, so that names match again."""
         for counts in allgather_text(self.comm, json.dumps(self._counts)):
-            for what, count in json.loads(counts).items():
-                self._counts[what] = max(count, self._counts.get(what, 0))
+            self.adopt_counts(json.loads(counts))
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """How many calls of each kind this rank has named or counted."""
+        return dict(self._counts)
+
+    def adopt_counts(self, counts: Mapping[str, int]) -> None:
+        """Go on from those of another rank, where it is ahead."""
+        for what, count in counts.items():
+            self._counts[what] = max(count, self._counts.get(what, 0))
 
     def register(self, name: str, reducer: JoinParticipant) -> None:
         """Let a rank that has joined take part in the steps of ``reducer``."""

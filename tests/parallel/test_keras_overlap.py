@@ -34,6 +34,8 @@ over_mpi = pytest.mark.skipif(
     "hvd.init() or current().comm.negotiates",
     reason="Horovod reduces, and serves ranks that join, by itself",
 )
+#: TensorFlow needs seconds to trace a case, and below the optimizer this one is like the next.
+OPTIMIZER = pytest.param("optimizer", marks=[pytest.mark.slow] * (BACKEND == "tensorflow"))
 WIDTH, STEPS, WEIGHTED = 64, 4, "allreduce:weighted=true"
 
 
@@ -180,7 +182,7 @@ def test_a_graph_computes_each_gradient_only_when_the_one_before_is_on_its_way()
 
 
 @two_threads
-@pytest.mark.parametrize("shard", ["optimizer", "gradients"])
+@pytest.mark.parametrize("shard", [OPTIMIZER, "gradients"])
 def test_the_first_layer_runs_before_the_last_has_its_weights(shard, monkeypatch):
     expected = expected_of(None, hvd.size())
     passed, calls, own = threading.Event(), [], HostShards.allgather
@@ -203,12 +205,11 @@ def test_the_first_layer_runs_before_the_last_has_its_weights(shard, monkeypatch
     net.optimizer.gather_during_forward(net)
     train(net)
     passed.set()
-    x = np.ones((1, WIDTH), "f4")
-    # One way to read them for each case: both wait.
-    predicted = net.predict_on_batch(x) if shard == "gradients" else None
+    # Another model has the last layer, and reads it before anything else does.
+    x, last = np.ones((1, WIDTH), "f4"), keras.Sequential([keras.Input((WIDTH,)), net.layers[-1]])
+    predicted = last.predict_on_batch(x)
     assert_same(net.get_weights(), expected)
-    if predicted is not None:
-        np.testing.assert_array_equal(predicted, net.predict_on_batch(x))
+    np.testing.assert_array_equal(predicted, last.predict_on_batch(x))
 
 
 def test_weights_that_the_script_sets_meanwhile_stay():
@@ -236,9 +237,7 @@ def test_a_graph_that_does_not_wait_for_the_weights_is_an_error():
 
 
 @over_mpi
-@pytest.mark.parametrize(
-    "shard", ["optimizer", "gradients"] if BACKEND == "torch" else ["gradients"]
-)
+@pytest.mark.parametrize("shard", [OPTIMIZER, "gradients"])
 def test_a_rank_that_has_joined_follows_the_compiled_steps_of_the_others(shard):
     found = []
     for divided in (None, shard):
@@ -346,3 +345,49 @@ def test_a_graph_reads_the_weights_of_its_own_step():
         return tape.gradient(total, net.weights[0])
 
     np.testing.assert_array_equal(step(), net.get_weights()[0])
+
+
+@pytest.mark.skipif(not hasattr(keras, "remat"), reason="this Keras recomputes nothing")
+def test_activations_may_be_computed_again():
+    net = model(shard="gradients")
+    for layer in net.layers[1:]:
+        layer.call = lambda x, training=None, call=layer.call: keras.remat(call)(x)
+    net.optimizer.gather_during_forward(net)
+    assert furthest(train(net).get_weights(), expected_of(None, hvd.size())) < 1e-6
+
+
+@over_mpi
+@on_tensorflow
+def test_a_graph_may_find_that_its_data_have_ended():
+    import tensorflow as tf
+
+    net = model(make=keras.optimizers.SGD, shard="gradients")
+    net.optimizer.gather_during_forward(net)
+    x = np.ones((2 + 2 * hvd.rank(), 2, WIDTH), "f4")
+    batches = iter(tf.data.Dataset.from_tensor_slices((x, x)))
+    step = tf.function(lambda: net.train_step(next(batches)))
+    for _ in x:
+        step()
+    with pytest.raises(tf.errors.OutOfRangeError):
+        step()
+    assert hvd.join() == hvd.size() - 1
+    assert equal_on_all_ranks(net.get_weights())
+
+
+@over_mpi
+@on_torch
+def test_a_rank_may_join_after_an_error_and_beside_a_whole_optimizer():
+    def backward():
+        if fails:
+            raise MemoryError
+
+    fails, divided = False, model(shard="optimizer")
+    whole = model(Spy(backward=backward), guard=False)
+    for step in range(2 if hvd.rank() else 8):  # In one of them the ranks compare their times.
+        train(whole, [step])
+        train(divided, [step])
+    if fails := bool(hvd.rank()):
+        with pytest.raises(MemoryError):
+            train(whole, [2])
+    assert hvd.join() == 0
+    assert equal_on_all_ranks(divided.get_weights())

@@ -81,7 +81,7 @@ FAULTS = (
     ),
     Fault(
         "passes not averaged",
-        "hpc_dl/keras/gradients.py",
+        "hpc_dl/keras/accumulation.py",
         "else s / self._passes",
         "else s",
         "parallel/test_*keras*.py",

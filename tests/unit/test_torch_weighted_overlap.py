@@ -165,7 +165,7 @@ def test_ranks_may_take_different_numbers_of_steps() -> None:
     assert assert_as_in_the_step(plain, steps=lambda rank: 4 * rank, compression="bf16") > 0
 
 
-def test_nothing_is_sent_in_vain_where_one_rank_always_clips() -> None:
+def test_nothing_is_sent_early_where_one_rank_always_clips() -> None:
     def clips(net: Any, optimizer: Any, step: int) -> None:
         plain(net, optimizer, step)
         if hvd.rank() == 1:

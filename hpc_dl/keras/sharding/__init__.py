@@ -65,7 +65,8 @@ def shard_optimizer(
         raise OptionError(
             f"shard={shard!r}: {kind} would clip by the norm of gradients that it has accumulated "
             "(global_clipnorm and gradient_accumulation_steps), and of these each rank has a part; "
-            "give DistributedOptimizer backward_passes_per_step instead"
+            "give DistributedOptimizer backward_passes_per_step instead, or outside of elastic "
+            "jobs shard='gradients'"
         )
     if not is_divided:
         return None

@@ -1,6 +1,7 @@
 """Let a Keras model wait for each weight that the ranks still exchange only when it needs it."""
 
 import functools
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -11,6 +12,8 @@ from hpc_dl.keras import backend
 from hpc_dl.keras.sharding.parts import Weights
 
 Method = Callable[..., Any]
+#: On TensorFlow, the model whose training step receives each of the weights.
+_trained_by = weakref.WeakKeyDictionary[Weights, Callable[[], Any]]()
 
 
 class AwaitedVariable(keras.Variable):
@@ -62,9 +65,28 @@ def gather_during_forward(model: Any, variables: Sequence[Any], weights: Weights
         model.register_load_state_dict_pre_hook(lambda *_: weights.wait())
         return
     # A graph receives all buffers first, and runs each layer as soon as that has its variables.
+    model.train_step, model.train_function = _after(weights.wait, model.train_step), None
+    _trained_by[weights] = weakref.ref(model)
+    _wait_before_other_graphs()
+
+
+@functools.cache
+def _wait_before_other_graphs() -> None:
+    """Let all models wait before they train, test or predict: they may share those layers."""
+
+    def waiting(make_function: Method, trains: bool) -> Method:
+        @functools.wraps(make_function)
+        def wait_and_make(model: Any, *arguments: Any, **options: Any) -> Any:
+            for weights, own in list(_trained_by.items()):
+                if not (trains and own() is model):
+                    weights.wait()
+            return make_function(model, *arguments, **options)
+
+        return wait_and_make
+
     for kind in ("train", "test", "predict"):
-        setattr(model, f"{kind}_step", _after(weights.wait, getattr(model, f"{kind}_step")))
-        setattr(model, f"{kind}_function", None)
+        name = f"make_{kind}_function"  # Keras calls it each time.
+        setattr(keras.Model, name, waiting(getattr(keras.Model, name), kind == "train"))
 
 
 def _wait_for(weights: Weights, variables: Sequence[Any], *_: Any) -> None:

@@ -4,8 +4,9 @@ The others announce each step. A rank that has called ``join`` then takes the sa
 gradients of zero, and makes all of its calls as they do.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import keras
@@ -33,6 +34,8 @@ class _Announcement(NamedTuple):
     """The numbers among the attributes of the optimizer."""
     rate: float | None = None
     """The learning rate, unless a schedule computes it."""
+    counts: Mapping[str, int] = MappingProxyType({})
+    """Of the calls and steps of the group: that rank has not counted those of other optimizers."""
 
 
 class JoinedRank:
@@ -75,16 +78,17 @@ class JoinedRank:
             {k: v for k, v in vars(optimizer).items() if type(v) in (int, float) and k[0] != "_"},
         )
         rate = optimizer._learning_rate
-        backend.call_on_host(
-            partial(self._tell, step), [rate.value] if isinstance(rate, keras.Variable) else []
-        )
+        rates = [rate.value] if isinstance(rate, keras.Variable) else []
+        # Not before a gradient: a graph may yet find that its data have ended.
+        first = [g for g in gradients if g is not None][-1:]
+        backend.call_on_host(partial(self._tell, step), rates, after=first)
 
     def _tell(self, step: _Announcement, *rates: Array) -> list[Array]:
         group, admission = self._group, last_admission(self._group.comm)
         if not self._name or admission != self._admission:
             self._name, self._admission = group.name(f"{self._label}.step", None), admission
             group.register(self._name, self._step)
-        told = step._replace(rate=float(rates[0])) if rates else step
+        told = step._replace(rate=float(rates[0]) if rates else None, counts=group.counts)
         with clock.reducing():
             group.run(CallSignature("update", self._name), partial(group.tell_joined, told))
         return []
@@ -94,6 +98,7 @@ class JoinedRank:
 
     def _follow(self, step: _Announcement) -> None:
         optimizer = self._optimizer
+        self._group.adopt_counts(step.counts)
         vars(optimizer).update(step.options)
         if step.rate is not None:
             optimizer.learning_rate = step.rate

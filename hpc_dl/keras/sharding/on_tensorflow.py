@@ -62,11 +62,17 @@ class _WeightBuffer:
             work, self.pending = self.pending, None
             if work is not None:
                 work.wait()
+            self.pending = work  # An error may end a graph before it has assigned them.
             return self.read()
 
+        def assigned() -> list[Array]:
+            self.pending = None
+            return []
+
         types, shapes = [v.dtype for v in self.variables], [v.shape for v in self.variables]
-        for v, value in zip(self.variables, host.call(arrived, [], types, shapes), strict=True):
-            v.assign(value)
+        values = zip(self.variables, host.call(arrived, [], types, shapes), strict=True)
+        with tf.control_dependencies([v.assign(value, read_value=False) for v, value in values]):
+            host.call(assigned, [], [], [])
 
     @host.without_autograph
     def receive_if_pending(self) -> None:
