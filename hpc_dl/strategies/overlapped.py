@@ -72,10 +72,8 @@ class OverlappedAverage(WeightedAverage):
         are_early, are_final = self._flags.T
         if are_early.any():
             own = [early is None or is_final, is_final or leaving]
-            call, start = (
-                CallSignature("average", f"{self._reducers.label}.end"),
-                time.perf_counter(),
-            )
+            call = CallSignature("average", f"{self._reducers.label}.end")
+            start = time.perf_counter()
             are_valid, are_final = self._exchange(call, own, touched).T.astype(bool)
             self._wait_seconds += time.perf_counter() - start
             if not are_valid.all():
