@@ -132,3 +132,9 @@ def _show(title: str, text: str, sections: Iterable[tuple[str, str]]) -> None:
     # In one piece, so that two ranks that fail together do not mix.
     sys.__stderr__.write("\n".join(parts) + "\n")
     sys.__stderr__.flush()
+
+
+def pytest_sessionfinish() -> None:
+    """Keep the graphs of Keras' tests: to free them takes a minute. Other launches do that."""
+    if os.environ.get("KERAS_BACKEND") == "tensorflow":
+        gc.freeze()
