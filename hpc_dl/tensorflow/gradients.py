@@ -193,7 +193,6 @@ class GradientReduction:
         self, sent: Sequence[Gradient], guard: DeferredReplicaGuard, own_bytes: int, step: Any
     ) -> list[Any]:
         """Return the combined gradients, and whether the guard is due."""
-        parameters, chunks = _parameters_of(sent), self._chunks_of(sent)
         names = [g.name for g in sent]
         groups = group_names(self._options.groups, names, [g.source for g in sent])
 
@@ -201,43 +200,36 @@ class GradientReduction:
             self.reducers.set_step(int(number))
             return []
 
-        def begin() -> ChunkedReduction:
+        def begin(parameters: Sequence[Parameter], chunks: Chunks) -> ChunkedReduction:
             self._bytes_dense += allreduce_bytes(own_bytes, self.group.comm.size)
             return AllReduceStep(self.reducers, parameters, chunks, _copy, groups=groups)
 
-        def convert(places: Sequence[Array]) -> list[Array]:
-            # Copies: TensorFlow may keep a result, and the next step overwrites the buckets.
-            pairs = zip(places, parameters, strict=True)
-            return [place.astype(p.dtype).reshape(p.shape) for place, p in pairs]
-
         if step is not None:
             host.call(set_step, [tf.convert_to_tensor(step)], [], [])
-        return self._by_chunks(sent, guard, begin, convert, [p.shape for p in parameters])
+        return self._by_chunks(sent, guard, begin)
 
     def _reduce_rows(
         self, sent: Sequence[Gradient], guard: DeferredReplicaGuard, find_rows: FindRows
     ) -> list[Any]:
         """Return this rank's rows of the combined gradients, and whether the guard is due."""
-        parameters, chunks = _parameters_of(sent), self._chunks_of(sent)
         own, options = [find_rows(g.source) for g in sent], self._options
         if self._rows is None:
             how = options.op, options.predivide, options.compression
             self._rows = RowReduction(self.group, self.reducers.label, *how, reuses_memory=False)
         reduction = self._rows
 
-        def begin() -> ChunkedReduction:
-            self.reducers.agree_once(parameters)
+        def begin(parameters: Sequence[Parameter], chunks: Chunks) -> ChunkedReduction:
+            self.reducers.agree_once(tuple(parameters))
             return RowStep(reduction, parameters, chunks, own)
 
-        return self._by_chunks(sent, guard, begin, list, [rows.shape for rows in own])
+        return self._by_chunks(sent, guard, begin, [rows.shape for rows in own])
 
     def _by_chunks(
         self,
         sent: Sequence[Gradient],
         guard: DeferredReplicaGuard,
-        begin: Callable[[], ChunkedReduction],
-        convert: Callable[[Sequence[Array]], list[Array]],
-        shapes: Sequence[tuple[int, ...]],
+        make: Callable[[Sequence[Parameter], Chunks], ChunkedReduction],
+        rows: Sequence[tuple[int, ...]] | None = None,
     ) -> list[Any]:
         """Reduce gradients on the host; return the results, and whether the guard is due.
 
@@ -245,21 +237,28 @@ class GradientReduction:
         ranks reduce once more; not where they have freed the gradients.
 
         Args:
-            begin: makes the reduction of a step.
-            convert: makes arrays for TensorFlow of its results.
-            shapes: of these.
+            make: makes the reduction of a step.
+            rows: the shapes of its results, unless these are places in buckets.
         """
+        parameters, frees = _parameters_of(sent), self.shard == "gradients"
+        chunks = backward_chunks([_nbytes(g.source) for g in sent], self._policy)
+        begin = partial(make, parameters, chunks)
+        shapes = [p.shape for p in parameters] if rows is None else rows
         types, results = [*(g.value.dtype for g in sent), tf.bool], [*shapes, ()]
-        chunks, frees = self._chunks_of(sent), self.shard == "gradients"
         kept: dict[int, Array] = {}
 
+        def outputs(reduced: list[Array]) -> list[Array]:
+            if rows is None:  # TensorFlow may keep a result, and the next step overwrites buckets.
+                pairs = zip(reduced, parameters, strict=True)
+                reduced = [place.astype(p.dtype).reshape(p.shape) for place, p in pairs]
+            return [*reduced, np.asarray(guard.due())]
+
         def at_once(*arrays: Array) -> list[Array]:
-            return [*convert(begin().reduce(arrays)), np.asarray(guard.due())]
+            return outputs(begin().reduce(arrays))
 
         # In an elastic job a loss may end a graph anywhere.
         if len(chunks) == 1 or isinstance(self.group.comm, ElasticCommunicator):
             return host.call(at_once, [g.value for g in sent], types, results)
-        parameters = _parameters_of(sent)
 
         def add(number: int, arrays: Sequence[Array]) -> None:
             if number == 0:
@@ -272,17 +271,14 @@ class GradientReduction:
             step, arrays = self._step, [kept.pop(number) for number in sorted(kept)]
             assert step is not None
             if frees:
-                return [*convert(step.finish()), np.asarray(guard.due())]
+                return outputs(step.finish())
             mixed, step.is_mixed = np.array([step.is_mixed], np.int32), False
             reduced = step.finish()
             allreduce_in_group(self.group, mixed, Op.SUM, 1.0, f"{self.reducers.label}.mixed")
-            return at_once(*arrays) if mixed[0] else [*convert(reduced), np.asarray(guard.due())]
+            return at_once(*arrays) if mixed[0] else outputs(reduced)
 
         tensors = [[sent[number].value for number in chunk] for chunk in chunks]
         return host.call_by_chunks(add, finish, tensors, types, results, one_by_one=frees)
-
-    def _chunks_of(self, gradients: Sequence[Gradient]) -> Chunks:
-        return backward_chunks([_nbytes(g.source) for g in gradients], self._policy)
 
     def _reduce_by_operations(
         self,
