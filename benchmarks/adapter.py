@@ -51,8 +51,8 @@ ROUNDS = 2
 
 def model_of(name: str) -> torch.nn.Module:
     """Build a model; all calls give the same parameters."""
-    from hpc_dl.models.digits_torch import digits_cnn
-    from hpc_dl.models.resnet50_torch import resnet50
+    from hpc_dl.jobs.models.digits_torch import digits_cnn
+    from hpc_dl.jobs.models.resnet50_torch import resnet50
 
     torch.manual_seed(0)
     if name == "small-layers":
@@ -132,7 +132,7 @@ def guard_seconds(name: str, repeats: int) -> float:
     """Return the median seconds of one comparison of the replicas."""
     import hpc_dl.torch as hvd
     from hpc_dl.arrays import host_view
-    from hpc_dl.reduce.guard import check_replicas
+    from hpc_dl.sync.replica_guard import check_replicas
     from hpc_dl.world import current
 
     model, taken = model_of(name), []

@@ -112,7 +112,7 @@ def connect_members(world: Any) -> tuple[Any, Any]:
 
     In an elastic job the first reduces the buckets, the second keeps copies and lets ranks vote.
     """
-    from hpc_dl.comm.elastic import ElasticCommunicator
+    from hpc_dl.comm.elastic.communicator import ElasticCommunicator
     from hpc_dl.comm.tcp.communicator import TcpCommunicator
     from hpc_dl.comm.tcp.member import Member
     from hpc_dl.comm.tcp.roster import Roster
@@ -133,7 +133,7 @@ def elastic_step(comm: Any, nbytes: int) -> Callable[[], Any]:
     """
     from hpc_dl.arrays import Parameter
     from hpc_dl.comm import Op
-    from hpc_dl.reduce.reducer import make_reducer
+    from hpc_dl.sync.reducer import make_reducer
     from hpc_dl.world.group import Group
 
     parameters = [Parameter("weight", (nbytes // 4,), np.dtype(np.float32))]

@@ -35,7 +35,7 @@ from torch.nn.functional import cross_entropy
 
 import hpc_dl.torch as hvd
 from hpc_dl.data import ShardedSampler, digits
-from hpc_dl.models.digits_torch import digits_cnn
+from hpc_dl.jobs.models.digits_torch import digits_cnn
 
 SLOWNESS = 4
 HOW = {"equal batches": None, "balance": "speed"}

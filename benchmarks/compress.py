@@ -20,10 +20,10 @@ import numpy as np
 import torch
 from printing import Results, markdown, show
 
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress import AllReduced, Codec, Scheme, Sparsifier, Step, Unit, make, names
 from hpc_dl.compress.topk import scatter_add
-from hpc_dl.reduce.exchange import make_exchange
+from hpc_dl.core.compiled import Kernel
+from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing import run_threads
 
 COPY = "copy"

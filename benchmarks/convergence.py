@@ -48,7 +48,7 @@ def wrapped(model: Any, spec: str, rate: float, steps: int) -> tuple[Any, Any]:
     import torch
 
     import hpc_dl.torch as hvd
-    from hpc_dl.cli.job import optimizer_momentum
+    from hpc_dl.jobs.training.options import optimizer_momentum
 
     momentum = optimizer_momentum(spec, MOMENTUM)
     # Momentum that is taken before compression has no factor 1 / (1 - momentum) of its own to
@@ -69,8 +69,8 @@ def digits(spec: str, seed: int, epochs: int) -> list[tuple[int, float]]:
 
     import hpc_dl.torch as hvd
     from hpc_dl.data import digits as load
-    from hpc_dl.models.digits_torch import digits_cnn
-    from hpc_dl.training import Plan
+    from hpc_dl.jobs.models.digits_torch import digits_cnn
+    from hpc_dl.jobs.training import Plan
 
     torch.manual_seed(seed)
     model, data = digits_cnn(), load()
@@ -101,7 +101,7 @@ def characters(spec: str, seed: int, steps: int) -> list[tuple[int, float]]:
 
     import hpc_dl.torch as hvd
     from hpc_dl.data import python_help, windows
-    from hpc_dl.models.characters_torch import CharacterTransformer
+    from hpc_dl.jobs.models.characters_torch import CharacterTransformer
 
     torch.manual_seed(seed)
     text = python_help()

@@ -24,7 +24,7 @@ from printing import Results, markdown, show
 from torch.nn.functional import cross_entropy
 
 import hpc_dl.torch as hvd
-from hpc_dl.models.gpt_torch import GPT, Sizes
+from hpc_dl.jobs.models.gpt_torch import GPT, Sizes
 
 SIZES = Sizes(vocabulary=256, context=16, layers=12, width=768, heads=12, tied=False)
 BATCH, RANKS = 4, 4

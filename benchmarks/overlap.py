@@ -29,8 +29,8 @@ from typing import Any
 import numpy as np
 from printing import Results, show
 
-from hpc_dl.gradients import chunks
 from hpc_dl.launch.request import Request, launch
+from hpc_dl.sync import chunks
 from hpc_dl.testing.hosts import Hosts
 
 SIDE, LAYERS, LARGE, ROUNDS, STEPS = 1024, 16, 32, 3, 2

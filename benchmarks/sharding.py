@@ -37,9 +37,9 @@ from ddp import measure, measure_together, run_ranks
 from printing import Results, markdown, show
 
 import hpc_dl.torch as hvd
-from hpc_dl.gradients import placement
-from hpc_dl.torch.sharding.gradient import ShardedGradient
-from hpc_dl.torch.sharding.reduction import ShardedReduction
+from hpc_dl.sync.zero import placement
+from hpc_dl.torch.zero.gradient import ShardedGradient
+from hpc_dl.torch.zero.reduction import ShardedReduction
 
 WIDTH, BATCH = 2048, 16
 #: With a rate that leaves the weights nearly as they are.

@@ -60,7 +60,7 @@ def rank_main(faults: list[Fault], folder: Path) -> None:
     import torch
 
     import hpc_dl.torch as hvd
-    from hpc_dl.tracing import record
+    from hpc_dl.observe import step_times as record
 
     torch.set_num_threads(1)
     found = []
@@ -86,7 +86,8 @@ def _train(fault: Fault, run: Path) -> Any:
     import torch
 
     import hpc_dl.torch as hvd
-    from hpc_dl.tracing import record, timed
+    from hpc_dl.observe import step_times as record
+    from hpc_dl.tracing import timed
 
     torch.manual_seed(0)
     model = torch.nn.Linear(512, 512)  # gradients of 1 MB

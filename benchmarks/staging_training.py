@@ -13,8 +13,8 @@ import numpy as np
 from sklearn.linear_model import SGDClassifier
 
 from hpc_dl import world
+from hpc_dl.core.files import replace_file
 from hpc_dl.data import PackedDataset, PackedLoader
-from hpc_dl.files import replace_file
 
 #: Of a sample's bytes the model sees so many: the benchmark measures reading.
 FEATURES = 256

@@ -12,8 +12,8 @@ import time
 import click
 from printing import Results, show
 
+from hpc_dl.core.trace_events import EventLog
 from hpc_dl.tracing import clock, timed
-from hpc_dl.tracing.events import EventLog
 
 
 def seconds_per_step(steps: int, buckets: int) -> float:

@@ -1,8 +1,8 @@
-"""Modules and names that have moved: programs that import them from where they were go on working.
+"""Keep the module paths and names of earlier releases importable.
 
-``former_names.json`` has the modules of earlier releases that have lost names, and for each the
-modules in which these are now: ``name``, or ``name=new_name``. A module that was a package is there
-even if it has lost no names. So are modules from which scripts import a name with Horovod.
+``former_names.json`` maps each released module that has moved or lost names to the modules that
+define them now. An entry is ``name``, ``name=new_name``, or ``*`` for all other names. The table
+also lists former packages, and the modules from which Horovod scripts import names.
 """
 
 import functools
@@ -42,7 +42,7 @@ def renamed_keywords(**current: str) -> Callable[[F], F]:
 
 
 def install() -> None:
-    """Let ``import`` find them; called when the package is imported."""
+    """Register the import hook."""
     if FormerNames not in sys.meta_path:
         # Before Python's own finder, and after those that test frameworks put first.
         index = sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0
@@ -50,56 +50,81 @@ def install() -> None:
 
 
 class FormerNames:
-    """A finder of the modules in the table, whether they are still there or gone."""
+    """An import finder for the modules in the table, whether or not they still exist."""
 
     @staticmethod
     def find_spec(
         name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return how to load a module in the table, or None for any other."""
+        """Return the spec of a module in the table, or None for any other module."""
         if not name.startswith(PACKAGE) or name.removeprefix(PACKAGE) not in _table():
             return None
         spec = PathFinder.find_spec(name, path, target)
-        if spec is None:
-            # It may have been a package, and only in a package Python looks for modules.
-            loader: Any = _FormerModule()
+        # An updated checkout may keep a removed package's directory, for its __pycache__.
+        if spec is None or spec.origin is None:
+            # The module may have been a package, and Python finds submodules only in packages.
+            loader: Any = _RemovedModuleLoader()
             return ModuleSpec(name, loader, is_package=True)
         if type(spec.loader) is SourceFileLoader:
-            spec.loader = _ChangedModule(name, spec.loader.path)
+            spec.loader = _ChangedModuleLoader(name, spec.loader.path)
         return spec
 
 
-class _FormerModule:
-    """The loader of a module that is gone."""
-
+class _RemovedModuleLoader:
     def create_module(self, spec: ModuleSpec) -> None:
-        """Let Python make the module."""
+        """Use the default module creation."""
 
     def exec_module(self, module: ModuleType) -> None:
-        _find_former_names(module)
+        _forward_former_names(module)
+        sys.modules[module.__name__.rpartition(".")[0]].__class__ = _FormerParent
 
 
-class _ChangedModule(SourceFileLoader):
-    """The loader of a module that has lost some of its names."""
-
+class _ChangedModuleLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        _find_former_names(module)
+        _forward_former_names(module)
         prefix = f"{module.__name__.removeprefix(PACKAGE)}."
         if any(former.startswith(prefix) for former in _table()):
-            # It may have been a package, as in `find_spec`.
-            vars(module).setdefault("__path__", [])
+            vars(module).setdefault("__path__", [])  # It was a package, as in `find_spec`.
 
 
-def _find_former_names(module: ModuleType) -> None:
-    """Let a module find the names that it has lost where they are now."""
+class _FormerParent(ModuleType):
+    """A package from which a module was removed."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # Importing a submodule binds it in its package. A former submodule must not hide the
+        # function of the same name, such as `hpc_dl.torch.comm_hook`.
+        is_submodule = isinstance(value, ModuleType) and value.__name__ == f"{self.__name__}.{name}"
+        is_former = is_submodule and isinstance(value.__loader__, _RemovedModuleLoader)
+        if not (is_former and callable(getattr(self, name, None))):
+            super().__setattr__(name, value)
+
+
+def _forward_former_names(module: ModuleType) -> None:
+    """Give a module a ``__getattr__`` that looks its former names up in their current modules."""
     own = vars(module).get("__getattr__")
+    places = _table()[module.__name__.removeprefix(PACKAGE)]
+    moved = {
+        former: (PACKAGE + place, new or former)
+        for place, names in places.items()
+        for former, _, new in (text.partition("=") for text in names.split())
+    }
 
     def find(name: str) -> Any:
-        for place, names in _table()[module.__name__.removeprefix(PACKAGE)].items():
-            for former, _, new in (text.partition("=") for text in names.split()):
-                if former == name:
-                    return getattr(importlib.import_module(PACKAGE + place), new or name)
+        if name in moved:
+            place, new = moved[name]
+            return getattr(importlib.import_module(place), new)
+        if "*" in moved and (name == "__all__" or not name.startswith("__")):
+            successor = importlib.import_module(moved["*"][0])
+            if name == "__all__":
+                public = [key for key in vars(successor) if not key.startswith("_")]
+                return [*getattr(successor, name, public), *moved.keys() - {"*"}]
+            submodule = f"{module.__name__}.{name}"
+            is_former_submodule = submodule.removeprefix(PACKAGE) in _table()
+            if is_former_submodule and not callable(getattr(successor, name, None)):
+                return importlib.import_module(submodule)  # Its own entry has its former names.
+            if hasattr(successor, name):
+                return getattr(successor, name)
         if own is not None:
             return own(name)
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")

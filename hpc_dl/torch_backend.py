@@ -89,7 +89,7 @@ def use_cpus_in_accelerate(environ: MutableMapping[str, str]) -> None:
 
 def _create(options: Any, given: Any) -> Any:
     # By its name, as `hpc_dl.torch` imports this module.
-    return import_module("hpc_dl.torch.process_group").create(options, given)
+    return import_module("hpc_dl.torch.backend.process_group").create(options, given)
 
 
 def _allow_monitored_barrier(dist: Any) -> None:

@@ -6,8 +6,10 @@ On any number of ranks, over any communicator, in PyTorch or Keras; see ``--help
 import click
 
 from hpc_dl import world
-from hpc_dl.cli.compute import ComputeOptions, compute_options
-from hpc_dl.cli.job import (
+from hpc_dl.data import digits
+from hpc_dl.jobs.training import Outcome, Plan, Session, facts, session
+from hpc_dl.jobs.training.compute_options import ComputeOptions, compute_options
+from hpc_dl.jobs.training.options import (
     JobCommand,
     JobOptions,
     adapter,
@@ -15,9 +17,7 @@ from hpc_dl.cli.job import (
     learning_rate,
     optimizer_momentum,
 )
-from hpc_dl.data import digits
-from hpc_dl.training import Outcome, Plan, Session, facts, session
-from hpc_dl.training.schedule import Cosine
+from hpc_dl.jobs.training.schedule import Cosine
 
 MOMENTUM = 0.9
 
@@ -30,9 +30,9 @@ def train_torch(
     from torch.nn.functional import cross_entropy
 
     import hpc_dl.torch as hvd
-    from hpc_dl.models.digits_torch import digits_cnn
-    from hpc_dl.training.classify_torch import Learner, fit, own_device
-    from hpc_dl.training.compute_torch import compile_blocks, fused_options, place_convnet
+    from hpc_dl.jobs.models.digits_torch import digits_cnn
+    from hpc_dl.jobs.training.classify_torch import Learner, fit, own_device
+    from hpc_dl.jobs.training.compute_torch import compile_blocks, fused_options, place_convnet
 
     device = own_device()
     torch.backends.cudnn.deterministic = True
@@ -68,8 +68,13 @@ def train_keras(
     import keras
 
     import hpc_dl.keras as hvd
-    from hpc_dl.models.digits_keras import digits_cnn
-    from hpc_dl.training.classify_keras import fit, own_device, set_precision, with_loss_scaling
+    from hpc_dl.jobs.models.digits_keras import digits_cnn
+    from hpc_dl.jobs.training.classify_keras import (
+        fit,
+        own_device,
+        set_precision,
+        with_loss_scaling,
+    )
 
     own_device()
     set_precision(compute.precision)

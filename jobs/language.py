@@ -12,16 +12,22 @@ import click
 from click.core import ParameterSource
 
 from hpc_dl import world
-from hpc_dl.cli.compute import ComputeOptions, compute_options
-from hpc_dl.cli.job import JobCommand, JobOptions, adapter, job_options, optimizer_momentum
-from hpc_dl.cli.staged_data import as_submitted
 from hpc_dl.errors import OptionError
+from hpc_dl.jobs.training import Outcome, Plan, Session, facts, session
+from hpc_dl.jobs.training.compute_options import ComputeOptions, compute_options
+from hpc_dl.jobs.training.options import (
+    JobCommand,
+    JobOptions,
+    adapter,
+    job_options,
+    optimizer_momentum,
+)
+from hpc_dl.jobs.training.schedule import Cosine
+from hpc_dl.jobs.training.staged_data import as_submitted
 from hpc_dl.observe.folder import SUMMARY
-from hpc_dl.training import Outcome, Plan, Session, facts, session
-from hpc_dl.training.schedule import Cosine
 
 if TYPE_CHECKING:
-    from hpc_dl.models.gpt_torch import GPT, Sizes
+    from hpc_dl.jobs.models.gpt_torch import GPT, Sizes
 
 #: Of Adam: the weights of the past in the means of gradients and of their squares.
 MEAN, SQUARES = 0.9, 0.95
@@ -72,8 +78,8 @@ def train(
     from torch.nn.functional import cross_entropy
 
     import hpc_dl.torch as hvd
-    from hpc_dl.training.classify_torch import Learner, fit
-    from hpc_dl.training.compute_torch import compile_blocks, fused_options
+    from hpc_dl.jobs.training.classify_torch import Learner, fit
+    from hpc_dl.jobs.training.compute_torch import compile_blocks, fused_options
 
     if compute.compile:
         compile_blocks(model.h, plan.has_static_shapes)
@@ -306,16 +312,22 @@ def main(generate: str | None, generate_tokens: int, **given: object) -> None:
     adapter(common.framework).init(comm=common.comm)
     import torch
 
-    from hpc_dl.models.gpt_torch import GPT, Sizes
-    from hpc_dl.training.classify_torch import own_device
-    from hpc_dl.training.gpt2_files import (
+    from hpc_dl.jobs.models.gpt_torch import GPT, Sizes
+    from hpc_dl.jobs.training.classify_torch import own_device
+    from hpc_dl.jobs.training.gpt2_files import (
         load_model,
         load_weights,
         open_pretrained,
         save_pretrained,
     )
-    from hpc_dl.training.gpt_on_ranks import GPTOnRanks, divide
-    from hpc_dl.training.texts import fit_to_data, load_corpus, one_first, unseen_text, write_sample
+    from hpc_dl.jobs.training.gpt_on_ranks import GPTOnRanks, divide
+    from hpc_dl.jobs.training.texts import (
+        fit_to_data,
+        load_corpus,
+        one_first,
+        unseen_text,
+        write_sample,
+    )
 
     def continue_text(folder: Path) -> None:
         found = open_pretrained(str(folder / MODEL))

@@ -8,8 +8,12 @@ from typing import Any, NamedTuple
 import click
 
 from hpc_dl import world
-from hpc_dl.cli.compute import ComputeOptions, compute_options
-from hpc_dl.cli.job import (
+from hpc_dl.data import synthetic_images
+from hpc_dl.jobs.training import Outcome, Plan, Session, facts, session
+from hpc_dl.jobs.training.compute_options import ComputeOptions, compute_options
+from hpc_dl.jobs.training.elastic import planned_size
+from hpc_dl.jobs.training.labelled_images import LabelledImages, default_workers, open_images
+from hpc_dl.jobs.training.options import (
     JobCommand,
     JobOptions,
     adapter,
@@ -17,12 +21,8 @@ from hpc_dl.cli.job import (
     learning_rate,
     optimizer_momentum,
 )
-from hpc_dl.cli.staged_data import as_submitted
-from hpc_dl.data import synthetic_images
-from hpc_dl.training import Outcome, Plan, Session, facts, session
-from hpc_dl.training.elastic import planned_size
-from hpc_dl.training.labelled_images import LabelledImages, default_workers, open_images
-from hpc_dl.training.schedule import WarmupSteps
+from hpc_dl.jobs.training.schedule import WarmupSteps
+from hpc_dl.jobs.training.staged_data import as_submitted
 
 MOMENTUM = 0.9
 
@@ -71,9 +71,9 @@ def train_torch(
     import torch
 
     import hpc_dl.torch as hvd
-    from hpc_dl.models.resnet50_torch import Bottleneck, resnet50
-    from hpc_dl.training.classify_torch import Learner, fit, own_device
-    from hpc_dl.training.compute_torch import compile_blocks, fused_options, place_convnet
+    from hpc_dl.jobs.models.resnet50_torch import Bottleneck, resnet50
+    from hpc_dl.jobs.training.classify_torch import Learner, fit, own_device
+    from hpc_dl.jobs.training.compute_torch import compile_blocks, fused_options, place_convnet
 
     device = own_device()
     torch.manual_seed(common.seed)
@@ -123,8 +123,8 @@ def train_keras(
     import keras
 
     import hpc_dl.keras as hvd
-    from hpc_dl.models.resnet50_keras import resnet50
-    from hpc_dl.training.classify_keras import (
+    from hpc_dl.jobs.models.resnet50_keras import resnet50
+    from hpc_dl.jobs.training.classify_keras import (
         SgdWithL2,
         SmoothedCrossentropy,
         fit,

@@ -43,8 +43,7 @@ sys.dont_write_bytecode = False
 #: Files that begin first, so that no process is still busy with one when the others have ended.
 #: Those of launches mostly wait, which they do best beside others that compute.
 FIRST = (
-    *("test_compress_conformance", "test_comm_tcp", "test_strategies_conformance"),
-    *("test_stall_jobs", "test_strategies_servers", "test_slurm_supervisor"),
+    *("test_conformance", "test_tcp", "test_stall_jobs", "test_servers", "test_slurm_supervisor"),
     *("test_launch_failure", "test_docs", "test_examples_torch", "test_partition"),
     *("test_launch_readers", "test_launch_signals", "test_lost_node", "test_mismatch"),
 )

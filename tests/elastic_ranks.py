@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from hpc_dl.comm import Choice
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import MembershipView
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member

@@ -15,8 +15,8 @@ from elastic_ranks import Job, kill
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.comm.tcp.member import Member
-from hpc_dl.gradients import division
 from hpc_dl.keras import backend as keras_backend
+from hpc_dl.sync.zero import partition as division
 from hpc_dl.world import state as worlds
 
 STEPS = 12

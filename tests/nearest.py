@@ -87,7 +87,7 @@ class Limit:
 
 def main(seconds: str, *files: str) -> int:
     """Run the tests and return pytest's exit code."""
-    tests = sorted((ROOT / "tests" / "unit").glob("test_*.py"))
+    tests = sorted((ROOT / "tests" / "unit").rglob("test_*.py"))
     near = nearest_first([ROOT / name for name in files] or changed_files(), tests)
     if not near:
         print("no unit test reaches what has changed")

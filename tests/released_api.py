@@ -133,7 +133,8 @@ def _flags(command, path):
 def commands():
     """Return the flags of each command of ``hpc-dl``, and of each job."""
     found = dict(_flags(importlib.import_module("hpc_dl.cli").main, "hpc-dl"))
-    for _, job, _ in pkgutil.iter_modules(importlib.import_module("hpc_dl.jobs").__path__):
+    modules = pkgutil.iter_modules(importlib.import_module("hpc_dl.jobs").__path__)
+    for job in (module.name for module in modules if not module.ispkg):
         names = vars(importlib.import_module(f"hpc_dl.jobs.{job}")).values()
         found.update(_flags(next(c for c in names if isinstance(c, click.Command)), job))
     return found

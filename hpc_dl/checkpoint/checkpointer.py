@@ -20,9 +20,9 @@ from hpc_dl.checkpoint.saver import Saver
 from hpc_dl.checkpoint.state_transfer import StateReceiver, send_state
 from hpc_dl.checkpoint.stop import Reason
 from hpc_dl.checkpoint.writer import Retention
+from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import CheckpointError, OptionError, TooFewRanksError
 from hpc_dl.observe.divergence import Divergence
-from hpc_dl.tracing import clock
 from hpc_dl.world import current
 from hpc_dl.world.elastic import has_elastic_functions
 

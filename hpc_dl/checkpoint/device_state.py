@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from hpc_dl.arrays import gpu_module, host_view
 from hpc_dl.checkpoint.tensors import PART_BYTES, Array, ChunkedTensor, Type, bytes_of, type_of
+from hpc_dl.core.arrays import gpu_module, host_view
 from hpc_dl.errors import CheckpointError
 
 #: Words that are summed into one 64-bit hash value on the device.

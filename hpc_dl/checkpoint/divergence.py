@@ -11,8 +11,8 @@ from typing import Any
 
 from hpc_dl.checkpoint.coordination import all_maxima
 from hpc_dl.checkpoint.finiteness import Finding, Scan, local_parameters, scan_seconds
+from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR
 from hpc_dl.errors import TrainingDivergedError
-from hpc_dl.launcher_env import NEW_RUN_DIR, RUN_DIR
 from hpc_dl.observe.divergence import Divergence, record_divergence
 from hpc_dl.world import Group
 

@@ -6,7 +6,7 @@ from typing import Protocol, Self, TypeVar, runtime_checkable
 import numpy as np
 
 from hpc_dl.comm import Communicator
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.errors import CheckpointError
 from hpc_dl.world.membership import has_too_few, join_members, leaving_members, update_members

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import xxhash
 
+from hpc_dl.core.files import replace_file, sync_folder
 from hpc_dl.errors import CheckpointError
-from hpc_dl.files import replace_file, sync_folder
 
 #: Bytes hashed and written at a time; not few, as a thread may wait for its turn after each piece.
 PIECE = 8 << 20

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpc_dl.arrays import gpu_module, host_view, is_device_tensor
+from hpc_dl.core.arrays import gpu_module, host_view, is_device_tensor
 
 #: A rough cost model of a scan: bytes/s on the host and on an accelerator, and seconds per tensor.
 _HOST_BANDWIDTH, _DEVICE_BANDWIDTH, _TENSOR_SECONDS = 5e9, 5e11, 1e-5

@@ -4,8 +4,8 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
+from hpc_dl.core.files import replace_file
 from hpc_dl.errors import CheckpointError
-from hpc_dl.files import replace_file
 
 #: In the folder of a run: a JSON list with the name of each class, by its label.
 CLASSES = "classes.json"

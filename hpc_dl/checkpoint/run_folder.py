@@ -14,7 +14,7 @@ from hpc_dl.checkpoint.planner import Planner
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.checkpoint.writer import Destination
 from hpc_dl.comm import Communicator
-from hpc_dl.launcher_env import find_deadline, scheduled_job
+from hpc_dl.core.launcher_env import find_deadline, scheduled_job
 
 
 class RunFolder:

@@ -14,8 +14,8 @@ from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.checkpoint.writer import Destination, Retention, Writer
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.mailbox import PeerFailedError
+from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import CheckpointError, HpcDlError, OptionError
-from hpc_dl.tracing import clock
 
 log = logging.getLogger("hpc_dl.checkpoint")
 

@@ -11,8 +11,8 @@ from enum import IntEnum
 from types import FrameType, TracebackType
 from typing import Any, NoReturn, Self
 
+from hpc_dl.core.launcher_env import find_launcher
 from hpc_dl.errors import Interrupted
-from hpc_dl.launcher_env import find_launcher
 
 log = logging.getLogger("hpc_dl.checkpoint")
 

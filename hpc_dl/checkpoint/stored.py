@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpc_dl.arrays import StoredTensor, read_box
 from hpc_dl.checkpoint.manifest import Manifest
 from hpc_dl.checkpoint.shards import OWN, open_shard, part_name, piece_name, read_structure
 from hpc_dl.checkpoint.tensors import Array, TensorFile, Type, type_of
 from hpc_dl.checkpoint.tree import Flat, tensor_of, tensor_paths, unflatten
+from hpc_dl.core.arrays import StoredTensor, read_box
 from hpc_dl.errors import CheckpointError
 
 #: So many files stay open.

@@ -15,8 +15,8 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from hpc_dl.arrays import StoredTensor, type_named
 from hpc_dl.checkpoint.files import PIECE, Written, disk_error, write_durably
+from hpc_dl.core.arrays import StoredTensor, type_named
 from hpc_dl.errors import CheckpointError
 
 Array = NDArray[Any]

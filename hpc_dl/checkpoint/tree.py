@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 
-from hpc_dl.arrays import TensorShard, torch_view
 from hpc_dl.checkpoint.tensors import Array, is_ml_dtype, type_name, type_of
+from hpc_dl.core.arrays import TensorShard, torch_view
 from hpc_dl.errors import CheckpointError
 
 Json: TypeAlias = Any

@@ -16,8 +16,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpc_dl.arrays import gpu_module, is_device_tensor, torch_view
-from hpc_dl.arrays.layout import ALIGNMENT
 from hpc_dl.checkpoint.coordination import Ranks
 from hpc_dl.checkpoint.device_state import (
     PinnedBuffer,
@@ -35,6 +33,8 @@ from hpc_dl.checkpoint.save import Saved, read_back, save
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.checkpoint.tree import Flat, flatten
 from hpc_dl.comm.protocol import Array
+from hpc_dl.core.arrays import gpu_module, is_device_tensor, torch_view
+from hpc_dl.core.arrays.layout import ALIGNMENT
 from hpc_dl.observe.divergence import Divergence
 
 log = logging.getLogger("hpc_dl.checkpoint")

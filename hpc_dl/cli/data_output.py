@@ -10,8 +10,8 @@ from rich.console import Console
 
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packed.manifest import Column
+from hpc_dl.launch.staging.listing import size_text as size_text
 from hpc_dl.observe.progress import make_bar
-from hpc_dl.staging.listing import size_text as size_text
 
 #: Seconds between the lines of progress where there is no terminal.
 _INTERVAL = 30.0

@@ -9,15 +9,15 @@ import click
 
 from hpc_dl.cli.data_output import column_text, counted, notes, progress, size_text
 from hpc_dl.cli.quantities import parse_size
+from hpc_dl.core.resources import cores
 from hpc_dl.data.packed.manifest import MANIFEST, Manifest
 from hpc_dl.data.packing.destination import LEFT_OUT
 from hpc_dl.data.packing.options import FORMATS, Options
 from hpc_dl.data.packing.pack import Plan, pack
 from hpc_dl.data.packing.workers import Workers
-from hpc_dl.data.texts import read_text
+from hpc_dl.data.text.files import read_text
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm.jobs import duration
-from hpc_dl.resources import cores
 
 #: Workers unless more are asked for: others work on a login node, too.
 _MOST_WORKERS = 16

@@ -19,13 +19,13 @@ from rich.markup import escape
 from rich.table import Table
 
 from hpc_dl import __version__
+from hpc_dl.cli.horovod_build import environment, installed, wheel_cache
+from hpc_dl.core.launcher_env import find_place
+from hpc_dl.core.programs import program_output
+from hpc_dl.core.resources import cores
 from hpc_dl.errors import HpcDlError
-from hpc_dl.horovod_build import environment, installed, wheel_cache
 from hpc_dl.launch.mpirun import Family, Mpirun, find_mpirun, mpi_family
 from hpc_dl.launch.request import Request, launch
-from hpc_dl.launcher_env import find_place
-from hpc_dl.programs import program_output
-from hpc_dl.resources import cores
 
 _MARKS = {"ok": "[green]ok[/green]", "absent": "[dim]-[/dim]", "broken": "[red]!![/red]"}
 State = Literal["ok", "absent", "broken"]
@@ -204,7 +204,7 @@ def _has_other_accelerator(torch: environment.Framework) -> bool:
 
 def _check_other_gpus() -> Finding:
     ask = (
-        "import torch; from hpc_dl.arrays import gpu_module; gpus = gpu_module(); "
+        "import torch; from hpc_dl.core.arrays import gpu_module; gpus = gpu_module(); "
         "gpus and print(*map(gpus.get_device_name, range(gpus.device_count())), sep=', ')"
     )
     names = program_output([sys.executable, "-c", ask]).strip()

@@ -8,12 +8,12 @@ import click
 
 from hpc_dl.cli.host_options import host_options, read_host_options
 from hpc_dl.cli.quantities import parse_time
+from hpc_dl.core.launcher_env import DEADLINE, NEW_RUN_DIR, RUN_DIR, TIMELINE
 from hpc_dl.errors import OptionError
+from hpc_dl.launch.elastic.slots import choose_start, parse_limits
 from hpc_dl.launch.hostfile import assign_ranks
 from hpc_dl.launch.request import Request, launch_with_restarts
-from hpc_dl.launch.slots import choose_start, parse_limits
 from hpc_dl.launch.slurm.submission import label, new_run_name
-from hpc_dl.launcher_env import DEADLINE, NEW_RUN_DIR, RUN_DIR, TIMELINE
 from hpc_dl.torch_backend import DDP_BACKEND, NAME, check_autoload
 
 

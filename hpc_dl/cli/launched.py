@@ -5,14 +5,14 @@ from pathlib import Path
 
 from hpc_dl.cli.watch import JobStatus, find_run, mark_diverged, progress
 from hpc_dl.errors import OptionError
-from hpc_dl.launch.size_changes import read_size_changes
+from hpc_dl.launch.elastic.size_changes import read_size_changes
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.jobs import duration
 from hpc_dl.observe.divergence import DIVERGED
 from hpc_dl.observe.folder import METRICS, SUMMARY
 from hpc_dl.observe.heartbeat import POSITION, last_heartbeat
 from hpc_dl.observe.starts import read_starts
-from hpc_dl.tracing.record import read_last
+from hpc_dl.observe.step_times import read_last
 
 
 def is_launched(run: Path) -> bool:

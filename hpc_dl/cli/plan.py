@@ -11,19 +11,19 @@ from typing import Any
 import click
 import numpy as np
 
-from hpc_dl.arrays import Parameter
 from hpc_dl.cli.plan_layouts import ASSUMED, LayoutOptions, layout_options, render, to_json
 from hpc_dl.cli.plan_measured import adapt, outlooks, read_run, refuse_model_options
 from hpc_dl.cli.plan_measured import render as render_ranks
 from hpc_dl.cli.plan_measured import to_json as to_json_rows
+from hpc_dl.cli.planning.choose import compare
+from hpc_dl.cli.planning.cluster import Cluster
+from hpc_dl.cli.planning.layout import BUCKET_BYTES
+from hpc_dl.cli.planning.step import PredictReduction, Scenario
 from hpc_dl.cli.quantities import parse_bandwidth, parse_count, parse_duration
 from hpc_dl.compress import make, policy_of
+from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import OptionError
-from hpc_dl.planning.choose import compare
-from hpc_dl.planning.cluster import Cluster
-from hpc_dl.planning.layout import BUCKET_BYTES
-from hpc_dl.planning.step import PredictReduction, Scenario
-from hpc_dl.reduce.cost import (
+from hpc_dl.sync.auto.cost import (
     MeasuredCosts,
     Network,
     Prediction,
@@ -32,9 +32,9 @@ from hpc_dl.reduce.cost import (
     predict,
     render_table,
 )
-from hpc_dl.reduce.links import Links
-from hpc_dl.reduce.measure import casts_of, elements_of, measure_cast, measure_work, schemes_of
-from hpc_dl.reduce.reducer import BucketPlan, plan_buckets
+from hpc_dl.sync.auto.links import Links
+from hpc_dl.sync.auto.measure import casts_of, elements_of, measure_cast, measure_work, schemes_of
+from hpc_dl.sync.reducer import BucketPlan, plan_buckets
 
 #: Compressors to compare; those that change gradients least come first.
 CANDIDATES = (

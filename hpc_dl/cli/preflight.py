@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from hpc_dl.comm.factory import quieten_mpi
+from hpc_dl.core.launcher_env import Place, find_place, start_timeout
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch import outcome
 from hpc_dl.launch.slurm.preflight import (
@@ -22,7 +23,6 @@ from hpc_dl.launch.slurm.preflight import (
     inspect_node,
     time_links,
 )
-from hpc_dl.launcher_env import Place, find_place, start_timeout
 
 #: Seconds after which a rank that is blocked ends the preflight.
 TIMEOUT = 600

@@ -19,10 +19,11 @@ from hpc_dl.cli.run_ranks import RankTable, rank_table
 from hpc_dl.cli.sweep_results import COMPLETE, DIVERGED, STATES, task_state
 from hpc_dl.cli.watch import last_error, progress
 from hpc_dl.errors import CheckpointError, DataError, OptionError
-from hpc_dl.launch.size_changes import read_size_changes
+from hpc_dl.launch.elastic.size_changes import read_size_changes
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.jobs import duration
 from hpc_dl.launch.slurm.settings import Settings
+from hpc_dl.observe import step_times
 from hpc_dl.observe.folder import METRICS, SUMMARY
 from hpc_dl.observe.heartbeat import Heartbeat, read_heartbeats
 from hpc_dl.observe.metrics import is_number, read_metrics
@@ -30,7 +31,6 @@ from hpc_dl.observe.non_finite import describe_divergence
 from hpc_dl.observe.run_charts import MOST_CHARTS, Chart, draw_charts, last_values, readable
 from hpc_dl.observe.starts import Start, read_starts
 from hpc_dl.observe.svg import shorten
-from hpc_dl.tracing import record as step_times
 
 #: The maximum number of events, and of checkpoints, that are listed.
 MOST_EVENTS, MOST_CHECKPOINTS = 100, 10

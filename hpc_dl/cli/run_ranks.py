@@ -5,11 +5,11 @@ from typing import NamedTuple
 
 from markupsafe import Markup
 
+from hpc_dl.core.step_clock import PARTS
 from hpc_dl.launch.slurm.jobs import duration
 from hpc_dl.observe.heartbeat import Heartbeat
+from hpc_dl.observe.step_times import Line
 from hpc_dl.observe.svg import shorten, stacked_bar
-from hpc_dl.tracing import PARTS
-from hpc_dl.tracing.record import Line
 
 #: The most rows: those of the ranks that others wait for.
 MOST_RANKS = 64

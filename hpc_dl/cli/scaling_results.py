@@ -20,7 +20,7 @@ from hpc_dl.observe.folder import METRICS
 from hpc_dl.observe.heartbeat import read_run_position
 from hpc_dl.observe.metrics import read_metrics, steps_over_epochs, training_steps
 from hpc_dl.observe.scaling_chart import scaling_chart
-from hpc_dl.tracing.record import read_last
+from hpc_dl.observe.step_times import read_last
 
 FORMATS = ("text", "csv", "json")
 #: Exit codes of runs that have ended well: at their end, after a save, or when their time was over.

@@ -12,15 +12,15 @@ from typing import Any, NamedTuple
 import click
 
 from hpc_dl.cli.submit import JobRequest, submit_job
+from hpc_dl.core.launcher_env import RUN_DIR
 from hpc_dl.errors import DataError, OptionError
-from hpc_dl.gradients.step_recorder import VARIABLE
 from hpc_dl.launch.hostfile import assign_ranks, read_host_list
 from hpc_dl.launch.request import Request, launch
 from hpc_dl.launch.slurm.record import write_private
 from hpc_dl.launch.slurm.settings import Settings
 from hpc_dl.launch.slurm.submission import label
-from hpc_dl.launcher_env import RUN_DIR
 from hpc_dl.observe import make_run_folder
+from hpc_dl.sync.auto.step_recorder import VARIABLE
 
 #: What is compared, in the run directory; and how a run ended that was launched here.
 KEY, END = "scaling.json", "end.json"

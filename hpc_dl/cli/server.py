@@ -6,10 +6,10 @@ import sys
 import click
 
 from hpc_dl.comm.tcp.member import Member
+from hpc_dl.core.launcher_env import RANK, ROSTER, ROSTER_SECRET
 from hpc_dl.errors import OptionError
+from hpc_dl.launch.elastic.starters import SERVER_MODULE
 from hpc_dl.launch.processes import process_environments
-from hpc_dl.launch.starters import SERVER_MODULE
-from hpc_dl.launcher_env import RANK, ROSTER, ROSTER_SECRET
 
 #: Seconds that a server has to hand over its shards.
 HANDOVER_TIMEOUT = 600.0

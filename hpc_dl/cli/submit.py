@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import click
 
 from hpc_dl.cli.watch import jobs_of, wait_for
+from hpc_dl.core.launcher_env import EXCLUDE_SLOW
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch.slurm import jobs, programs, record
 from hpc_dl.launch.slurm.jobs import ids
@@ -18,7 +19,6 @@ from hpc_dl.launch.slurm.settings import Settings, describe_settings, merge, rea
 from hpc_dl.launch.slurm.site import DEFAULT, load, sites
 from hpc_dl.launch.slurm.stage_options import warn_unnamed_data
 from hpc_dl.launch.slurm.submission import label, prepare, submit
-from hpc_dl.launcher_env import EXCLUDE_SLOW
 from hpc_dl.observe import make_run_folder
 
 #: Settings that are options, too: name -> (type, help).

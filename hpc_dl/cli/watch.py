@@ -12,12 +12,12 @@ from typing import NamedTuple
 import click
 
 from hpc_dl.errors import DataError, LaunchError, OptionError
-from hpc_dl.launch.size_changes import read_size_changes
+from hpc_dl.launch.elastic.size_changes import read_size_changes
 from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.jobs import KILLED_STATES, Job, duration, explain_reason
 from hpc_dl.observe.heartbeat import read_run_position
 from hpc_dl.observe.non_finite import describe_divergence
-from hpc_dl.tracing.record import read_last
+from hpc_dl.observe.step_times import read_last
 
 #: Seconds between two calls of Slurm: at first, and after some time.
 MIN_INTERVAL, MAX_INTERVAL = 0.5, 15.0

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, NoReturn
 
-from hpc_dl.launcher_env import rank_label
+from hpc_dl.core.launcher_env import rank_label
 
 #: Called before this rank ends the job, to inform processes that ``MPI_Abort`` does not reach.
 before_end: list[Callable[[], object]] = []

@@ -5,9 +5,9 @@ from typing import Protocol
 
 import numpy as np
 
-from hpc_dl.arrays import is_half
 from hpc_dl.comm.kernels import reduce_in_place, share_bounds
 from hpc_dl.comm.protocol import Array, Op
+from hpc_dl.core.arrays import is_half
 
 
 class Turns(Protocol):

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.arrays import concatenate, host_view, is_device_tensor
 from hpc_dl.comm import adasum
 from hpc_dl.comm.checks import Checks, warn_once
 from hpc_dl.comm.kernels import as_int64, as_type, combine, is_integer, scale_integers
@@ -15,6 +14,7 @@ from hpc_dl.comm.protocol import Array, Communicator, Op, Work
 from hpc_dl.comm.queue import CommQueue
 from hpc_dl.comm.stall import StallWatchdog
 from hpc_dl.comm.streams import keep_alive
+from hpc_dl.core.arrays import concatenate, host_view, is_device_tensor
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
 
 #: The number of elements for each rank; None stands for equal parts.

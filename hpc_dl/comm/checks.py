@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from hpc_dl.arrays import is_bfloat16, is_device_tensor
 from hpc_dl.comm import adasum
 from hpc_dl.comm.protocol import ANY, Array, Op
+from hpc_dl.core.arrays import is_bfloat16, is_device_tensor
 from hpc_dl.errors import OptionError, UnsupportedError
 
 log = logging.getLogger("hpc_dl.comm")

@@ -11,7 +11,7 @@ import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from hpc_dl.launcher_env import process_group_size, state_of_parent
+from hpc_dl.core.launcher_env import process_group_size, state_of_parent
 
 log = logging.getLogger("hpc_dl.comm")
 

@@ -7,9 +7,8 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.arrays import gpu_type
-from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
-from hpc_dl.launcher_env import (
+from hpc_dl.core.arrays import gpu_type
+from hpc_dl.core.launcher_env import (
     ELASTIC,
     ROSTER,
     Launcher,
@@ -17,6 +16,7 @@ from hpc_dl.launcher_env import (
     find_place,
     process_group_size,
 )
+from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
 
 class Choice(NamedTuple):

@@ -13,9 +13,9 @@ from hpc_dl.comm.children import is_child_of_rank, limited_wait
 from hpc_dl.comm.choice import Choice, choose, horovod_is_replaced, installed_horovod
 from hpc_dl.comm.protocol import Communicator
 from hpc_dl.comm.serial import SerialCommunicator
+from hpc_dl.core.launcher_env import ELASTIC, find_launcher, find_outer_launchers, find_place
+from hpc_dl.core.spec import check_options, parse
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
-from hpc_dl.launcher_env import ELASTIC, find_launcher, find_outer_launchers, find_place
-from hpc_dl.spec import check_options, parse
 
 
 def make(spec: str = "auto", framework: str | None = None) -> tuple[Communicator, Choice]:
@@ -115,7 +115,7 @@ def _mpi(
 ) -> Communicator:
     MPI, starts = start_mpi()  # noqa: N806
 
-    from hpc_dl.comm.mpi import MpiCommunicator
+    from hpc_dl.comm.mpi.communicator import MpiCommunicator
 
     communicator = MpiCommunicator(MPI.COMM_WORLD, node_size, cuda, allreduce)
     if starts:
@@ -192,7 +192,7 @@ def _horovod(framework: str | None) -> Communicator:
             f"{BUILD} --framework {framework}"
         )
     quieten_mpi()  # a Checkpointer may ask for plain MPI beside Horovod
-    from hpc_dl.comm.horovod import make_horovod
+    from hpc_dl.comm.horovod.communicator import make_horovod
 
     return make_horovod(framework or min(found.frameworks, key=lambda name: name != "torch"))
 
@@ -209,10 +209,10 @@ def _torch(framework: str | None, backend: str = "auto") -> Communicator:
             "the communicator 'torch' needs PyTorch, also for TensorFlow: `pip install torch`"
         )
     if ELASTIC in os.environ:
-        from hpc_dl.comm.torch_elastic import make_world as make_elastic_world
+        from hpc_dl.comm.torch.fault_tolerant import make_world as make_elastic_world
 
         return make_elastic_world(backend)
-    from hpc_dl.comm.torch_distributed import make_world
+    from hpc_dl.comm.torch.communicator import make_world
 
     return make_world(backend)
 

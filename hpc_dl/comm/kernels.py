@@ -17,9 +17,9 @@ from typing import Any
 
 import numpy as np
 
-from hpc_dl.arrays import host_view, is_device_tensor, is_half, torch_view
 from hpc_dl.comm.protocol import Array, Op
-from hpc_dl.compiled import compiled
+from hpc_dl.core.arrays import host_view, is_device_tensor, is_half, torch_view
+from hpc_dl.core.compiled import compiled
 
 #: Bytes of each buffer that are worked on at a time; with a few ranks this stays in the
 #: second-level cache, so each byte crosses the memory bus once in each direction.

@@ -14,8 +14,8 @@ import numpy as np
 from hpc_dl.comm.allreduce_by_shares import split_scale
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.kernels import reduce_in_place
-from hpc_dl.comm.node_memory import NodeBarrier, allocate, shared_memory_of_this_process
 from hpc_dl.comm.protocol import Array, Communicator, Op
+from hpc_dl.comm.shm.memory import NodeBarrier, allocate, shared_memory_of_this_process
 from hpc_dl.errors import HpcDlError
 
 log = logging.getLogger("hpc_dl.comm")
@@ -244,7 +244,7 @@ class DeviceShards:
     """The collectives on device tensors, made of all-reduces.
 
     They serve communicators without a native reduce-scatter and all-gather, such as Horovod, and
-    shards that are too uneven for those. See ``hpc_dl.torch.sharding.device_layout`` for the rest.
+    shards that are too uneven for those. See ``hpc_dl.torch.zero.device_layout`` for the rest.
     """
 
     def __init__(self, comm: Communicator, allocate: Callable[[int], Any]):

@@ -6,8 +6,8 @@ import numpy as np
 
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.kernels import scale_in_place
-from hpc_dl.comm.node_collectives import QUICK_TYPES, SMALL_BYTES
 from hpc_dl.comm.protocol import Array, Op
+from hpc_dl.comm.shm.collectives import QUICK_TYPES, SMALL_BYTES
 
 # Looking an op up by its name in the enumeration takes as long as the other checks together.
 _SUM, _AVERAGE = Op.SUM, Op.AVERAGE

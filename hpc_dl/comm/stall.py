@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from hpc_dl.comm.abort import end_job
-from hpc_dl.tracing import clock
+from hpc_dl.core.step_clock import clock
 
 log = logging.getLogger("hpc_dl.comm")
 

@@ -11,10 +11,10 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from hpc_dl.arrays import gpu_module, is_device_tensor
-from hpc_dl.arrays.gpus import has_streams
 from hpc_dl.comm.protocol import Communicator, Work
 from hpc_dl.comm.queue import CommQueue
+from hpc_dl.core.arrays import gpu_module, is_device_tensor
+from hpc_dl.core.arrays.gpus import has_streams
 
 _gpus = functools.cache(gpu_module)
 

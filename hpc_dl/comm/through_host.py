@@ -5,9 +5,9 @@ from typing import Any
 
 import numpy as np
 
-from hpc_dl.arrays import host_view, torch_view
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.protocol import Array, Op
+from hpc_dl.core.arrays import host_view, torch_view
 
 
 class ThroughHost(BaseCommunicator):

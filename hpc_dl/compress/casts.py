@@ -12,9 +12,9 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from hpc_dl.arrays import bfloat16, is_bfloat16, torch_view, type_named
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress.base import AllReduced, Array, Floats, Reduction, Round, State, Step, Unit
+from hpc_dl.core.arrays import bfloat16, is_bfloat16, torch_view, type_named
+from hpc_dl.core.compiled import Kernel
 
 
 class Cast(AllReduced):

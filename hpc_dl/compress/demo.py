@@ -8,8 +8,8 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress.base import Floats, FusedSparsifier, Sparse, Step, Unit
+from hpc_dl.core.compiled import Kernel
 from hpc_dl.errors import OptionError
 
 #: Chunks that are transformed together: a megabyte, which stays in the cache.

@@ -9,11 +9,11 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from hpc_dl.arrays import type_named
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress.base import Bytes, Floats, FusedCodec, Unit
 from hpc_dl.compress.levels import check_block
 from hpc_dl.compress.numerics import LIMIT, TINY
+from hpc_dl.core.arrays import type_named
+from hpc_dl.core.compiled import Kernel
 
 #: The largest e4m3.
 LARGEST_E4M3 = np.float32(448)

@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.compiled import Kernel, called_by_loops
 from hpc_dl.compress.base import Floats
 from hpc_dl.compress.random import hash_of, hashed
+from hpc_dl.core.compiled import Kernel, called_by_loops
 
 BLOCK = 1024
 SIDE = 32

@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress.base import Bytes, Floats
 from hpc_dl.compress.numerics import FLOAT32_MAX, LANES, LIMIT, TINY, ordered_sum
 from hpc_dl.compress.random import uniform, uniform_of
+from hpc_dl.core.compiled import Kernel
 
 #: The range of a block: from its least to its largest value, or as far on both sides of zero as its
 #: largest magnitude or its Euclidean norm.

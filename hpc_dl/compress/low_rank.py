@@ -13,9 +13,9 @@ from typing import Any
 
 import numpy as np
 
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress.base import Floats
 from hpc_dl.compress.random import hash_of, hashed
+from hpc_dl.core.compiled import Kernel
 
 #: Rows that are multiplied at once, so that they stay in the cache.
 _ROWS = 64

@@ -9,9 +9,9 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress.base import Bytes, Floats, FusedCodec, Unit
 from hpc_dl.compress.random import hash_of, hashed
+from hpc_dl.core.compiled import Kernel
 
 #: Codes 1 to 127 stand for 2**-63 to 2**63, and 0 for zero.
 SMALLEST, LARGEST = np.float32(2.0**-63), np.float32(2.0**63)

@@ -4,8 +4,8 @@ from typing import Any
 
 import numpy as np
 
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress.base import Floats
+from hpc_dl.core.compiled import Kernel
 
 #: Partial sums that ``ordered_sum`` keeps.
 LANES = 64

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpc_dl.arrays import is_bfloat16
 from hpc_dl.compress.casts import Cast, NoCompression
 from hpc_dl.compress.scheme import Scheme
+from hpc_dl.core.arrays import is_bfloat16
 from hpc_dl.errors import OptionError
 
 #: By default parameters of fewer bytes are not compressed,

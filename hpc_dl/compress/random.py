@@ -14,7 +14,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from hpc_dl.compiled import called_by_loops
+from hpc_dl.core.compiled import called_by_loops
 
 #: Steele, Lea, Flood: "Fast splittable pseudorandom number generators", OOPSLA 2014.
 GOLDEN = np.uint32(0x9E3779B9)

@@ -16,16 +16,16 @@ from hpc_dl.compress.scheme import (
     scheme_of,
     warmup,
 )
+from hpc_dl.core.launcher_env import rank_label
+from hpc_dl.core.plugins import Registry, typed_options, typed_value
+from hpc_dl.core.spec import Spec, check_options
 from hpc_dl.errors import OptionError
-from hpc_dl.launcher_env import rank_label
-from hpc_dl.plugins import Registry, typed_options, typed_value
-from hpc_dl.spec import Spec, check_options
 
 GROUP = "hpc_dl.compressors"
 
 #: Name of a built-in compressor -> module and class. Each has options to test in
-#: ``tests/unit/test_compress_conformance.py``, and a row in ``docs/slow-networks.md``, which
-#: ``tests/unit/test_compress_abilities.py`` prints.
+#: ``tests/unit/compress/test_conformance.py``, and a row in ``docs/slow-networks.md``, which
+#: ``tests/unit/compress/test_abilities.py`` prints.
 BUILT_IN: dict[str, tuple[str, str]] = {
     "none": ("casts", "NoCompression"),
     "fp16": ("casts", "Float16"),

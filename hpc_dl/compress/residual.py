@@ -6,11 +6,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.arrays import bfloat16
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress.base import Floats
 from hpc_dl.compress.casts import narrow, widen
 from hpc_dl.compress.numerics import TINY
+from hpc_dl.core.arrays import bfloat16
+from hpc_dl.core.compiled import Kernel
 
 #: Values that share a scale in ``Int8Residual``.
 BLOCK = 1024

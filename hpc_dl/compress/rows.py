@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress import level_kernels
 from hpc_dl.compress.base import Array, Bytes
 from hpc_dl.compress.casts import narrow, widen
 from hpc_dl.compress.policy import Policy
+from hpc_dl.core.compiled import Kernel
 
 _FLOAT32, _INT8 = np.dtype(np.float32), np.dtype(np.int8)
 

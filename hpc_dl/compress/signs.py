@@ -5,10 +5,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress.base import Bytes, Codec, Floats, FusedCodec, Unit
 from hpc_dl.compress.numerics import LANES, ordered_sum
 from hpc_dl.compress.random import hash_of, hashed
+from hpc_dl.core.compiled import Kernel
 
 #: Values that share a scale.
 BLOCK = 1024

@@ -15,12 +15,12 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress import hadamard
 from hpc_dl.compress.base import AllReduced, Array, Floats, Reduction, Round, State, Step, Unit
 from hpc_dl.compress.numerics import is_finite
 from hpc_dl.compress.random import hash_of, hashed, key_of
 from hpc_dl.compress.topk import check_ratio, count_of, select_largest
+from hpc_dl.core.compiled import Kernel
 from hpc_dl.errors import OptionError
 
 KINDS = ("count", "projection")

@@ -10,7 +10,6 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress.base import (
     AllReduced,
     Array,
@@ -24,6 +23,7 @@ from hpc_dl.compress.base import (
 )
 from hpc_dl.compress.numerics import LIMIT, TINY
 from hpc_dl.compress.random import key_of, uniform, uniform_of
+from hpc_dl.core.compiled import Kernel
 from hpc_dl.errors import OptionError
 
 #: Values that are packed together: a word holds values that are ``part`` apart.

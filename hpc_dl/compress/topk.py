@@ -7,9 +7,9 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.compiled import Kernel
 from hpc_dl.compress.base import Floats, FusedSparsifier, Sparse, Step, Unit
 from hpc_dl.compress.random import key_of
+from hpc_dl.core.compiled import Kernel
 from hpc_dl.errors import OptionError
 
 #: Entries from which the threshold is estimated.

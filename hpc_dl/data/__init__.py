@@ -1,7 +1,6 @@
 """Datasets, and a resumable sampler that shards each epoch across the ranks."""
 
 from hpc_dl.data.batches import batches
-from hpc_dl.data.blocks import Blocks
 from hpc_dl.data.characters import Text, python_help, python_topics, windows
 from hpc_dl.data.digits import digits
 from hpc_dl.data.image_folder import ImageFolder, image_folder
@@ -11,11 +10,20 @@ from hpc_dl.data.mnist import mnist, read_idx
 from hpc_dl.data.packed.dataset import PackedDataset
 from hpc_dl.data.packed.images import PackedImages, packed_images
 from hpc_dl.data.packed.loaders import PackedLoader, keras_dataset, tf_dataset
-from hpc_dl.data.sampler import ShardedSampler
-from hpc_dl.data.shard import Remainder, permutation, shard_indices
-from hpc_dl.data.texts import find_texts, read_text
-from hpc_dl.data.tokenizer_file import TokenizerFile
-from hpc_dl.data.tokens import Bytes, Corpus, Tokenizer, Windows, load_tokens, split_text, tokenize
+from hpc_dl.data.sampling.blocks import Blocks
+from hpc_dl.data.sampling.order import Remainder, permutation, shard_indices
+from hpc_dl.data.sampling.sampler import ShardedSampler
+from hpc_dl.data.text.files import find_texts, read_text
+from hpc_dl.data.text.tokenizer_file import TokenizerFile
+from hpc_dl.data.text.tokens import (
+    Bytes,
+    Corpus,
+    Tokenizer,
+    Windows,
+    load_tokens,
+    split_text,
+    tokenize,
+)
 
 __all__ = [
     "ArrayImages",

@@ -5,7 +5,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.data.shard import Purpose, random_bits
+from hpc_dl.data.sampling.order import Purpose, random_bits
 
 #: The part of the text that is used for the test: its end.
 TEST_PART = 0.1

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_dl.data.images import ArrayImages, Split, normalised
-from hpc_dl.data.shard import permutation
+from hpc_dl.data.sampling.order import permutation
 from hpc_dl.errors import MissingComponentError
 
 #: Number of test images, and the seed that selects them: the same in every run.

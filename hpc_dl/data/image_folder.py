@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from hpc_dl.data.image_decoding import centre_crop, decode_image, random_crop, require_pillow
 from hpc_dl.data.images import Batch, Indices, Pixels
 from hpc_dl.data.listing import Listing, list_images
-from hpc_dl.data.shard import Purpose, random_bits
+from hpc_dl.data.sampling.order import Purpose, random_bits
 from hpc_dl.errors import DataError, OptionError
 
 if TYPE_CHECKING:

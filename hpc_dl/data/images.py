@@ -6,7 +6,7 @@ from typing import NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.data.shard import Purpose, random_bits
+from hpc_dl.data.sampling.order import Purpose, random_bits
 from hpc_dl.errors import DataError, OptionError
 
 Indices = NDArray[np.int64]

@@ -9,8 +9,8 @@ from numpy.typing import NDArray
 
 from hpc_dl.comm import Op
 from hpc_dl.errors import OptionError
-from hpc_dl.gradients.options import is_overwritten_by_gradient
 from hpc_dl.keras.backend import NAME, dense, outside_graph, to_numpy
+from hpc_dl.sync.options import is_overwritten_by_gradient
 
 ApplyStep = Callable[[list[Any]], None]
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import keras
 
-from hpc_dl.arrays import is_device_tensor
+from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.errors import UnsupportedError
-from hpc_dl.gradients.options import Gradient, GradientOptions
-from hpc_dl.gradients.parameters import DeferredReplicaGuard, unwrap_variable
+from hpc_dl.sync.options import Gradient, GradientOptions
+from hpc_dl.sync.parameters import DeferredReplicaGuard, unwrap_variable
 from hpc_dl.world import Group, ProcessSet
 
 #: The supported backends; the adapters have the same names.
@@ -75,10 +75,10 @@ def make_reduction(group: Group, options: GradientOptions, label: str) -> Any:
 def make_sharded_weights(group: Group, label: str) -> Any:
     """Return what keeps variables equal of which each rank updates some rows."""
     if NAME == "torch":
-        from hpc_dl.keras.sharding.on_torch import TorchWeights
+        from hpc_dl.keras.zero.on_torch import TorchWeights
 
         return TorchWeights(group, label)
-    from hpc_dl.keras.sharding.on_tensorflow import HostWeights
+    from hpc_dl.keras.zero.on_tensorflow import HostWeights
     from hpc_dl.tensorflow.devices import warn_of_host_copies
 
     warn_of_host_copies(group, "updated weights", "TensorFlow gathers sharded variables there")

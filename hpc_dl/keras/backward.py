@@ -12,12 +12,12 @@ import numpy as np
 import torch
 
 from hpc_dl.comm import Op
+from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import MismatchError, UnsupportedError
-from hpc_dl.gradients.chunks import ChunkedReduction, Chunks
-from hpc_dl.gradients.options import Gradient
-from hpc_dl.gradients.parameters import unwrap_variable
-from hpc_dl.torch.chunk_hooks import ChunkHooks, Gradients, can_hook
-from hpc_dl.tracing import clock
+from hpc_dl.sync.chunks import ChunkedReduction, Chunks
+from hpc_dl.sync.options import Gradient
+from hpc_dl.sync.parameters import unwrap_variable
+from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, Gradients, can_hook
 from hpc_dl.world import ProcessSet
 from hpc_dl.world.collectives import allreduce_now
 

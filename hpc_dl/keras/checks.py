@@ -7,9 +7,9 @@ from typing import Any
 import keras
 
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.gradients.options import Gradient
 from hpc_dl.keras.backend import is_sparse
 from hpc_dl.keras.onebit import SharedMomentum
+from hpc_dl.sync.options import Gradient
 
 
 def check_momentum(optimizer: Any) -> None:

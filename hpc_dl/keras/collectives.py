@@ -6,8 +6,8 @@ from typing import Any
 import keras
 
 from hpc_dl.comm import Op
-from hpc_dl.gradients.parameters import ParameterSpec, check_parameters, warn_of_constants
 from hpc_dl.keras import backend
+from hpc_dl.sync.parameters import ParameterSpec, check_parameters, warn_of_constants
 from hpc_dl.world import ProcessSet, global_process_set
 from hpc_dl.world.collectives import broadcast_start, pack, unpack
 

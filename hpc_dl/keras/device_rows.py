@@ -13,15 +13,15 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from hpc_dl.arrays import Parameter, torch_view
 from hpc_dl.comm import Op, Work
 from hpc_dl.comm.streams import submit_on_device
 from hpc_dl.compress import Policy
-from hpc_dl.gradients.chunks import ChunkedReduction, Chunks
-from hpc_dl.gradients.row_reduction import IN_FLIGHT, OwnRows
-from hpc_dl.gradients.step_monitor import end_step
-from hpc_dl.reduce import Traffic
-from hpc_dl.reduce.traffic import allreduce_bytes
+from hpc_dl.core.arrays import Parameter, torch_view
+from hpc_dl.sync import Traffic
+from hpc_dl.sync.chunks import ChunkedReduction, Chunks
+from hpc_dl.sync.step_monitor import end_step
+from hpc_dl.sync.traffic import allreduce_bytes
+from hpc_dl.sync.zero.reduce_scatter import IN_FLIGHT, OwnRows
 from hpc_dl.world import CallSignature, Group
 
 

@@ -13,22 +13,22 @@ from typing import Any
 import keras
 
 from hpc_dl.errors import OptionError
-from hpc_dl.gradients.options import Gradient, GradientOptions
-from hpc_dl.gradients.parameters import LocalVariables
-from hpc_dl.gradients.residuals import warn_of_unused_state
 from hpc_dl.keras.accumulation import Accumulation, AccumulationState, BackwardPasses
 from hpc_dl.keras.backend import count_ranks, is_traced, outside_graph, without_autograph
 from hpc_dl.keras.checks import check_caller, check_dense, check_layouts, check_momentum
 from hpc_dl.keras.collectives import broadcast_variables
 from hpc_dl.keras.gradients import GradientCombiner, variable_names
 from hpc_dl.keras.onebit import SharedMomentum
-from hpc_dl.keras.sharding import JoinedRank, RowAccumulation, ShardedUpdates
 from hpc_dl.keras.strategies import StrategySteps
-from hpc_dl.reduce import state_of_rank
-from hpc_dl.reduce.compression import rename_by_position
+from hpc_dl.keras.zero import JoinedRank, RowAccumulation, ShardedUpdates
 from hpc_dl.strategies import StepResult, Strategy
 from hpc_dl.strategies.allreduce import AllReduce
 from hpc_dl.strategies.session import refuse_sample_counts, resumes_from_strategy
+from hpc_dl.sync import state_of_rank
+from hpc_dl.sync.bucket_compression import rename_by_position
+from hpc_dl.sync.options import Gradient, GradientOptions
+from hpc_dl.sync.parameters import LocalVariables
+from hpc_dl.sync.residuals import warn_of_unused_state
 from hpc_dl.world import ProcessSet, current
 
 

@@ -6,8 +6,8 @@ from typing import Any
 import tensorflow as tf
 
 from hpc_dl.comm.protocol import Array
-from hpc_dl.gradients.chunks import Chunks
-from hpc_dl.gradients.parameters import unwrap_variable
+from hpc_dl.sync.chunks import Chunks
+from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.tensorflow import host
 
 Arrays = list[Array | None]

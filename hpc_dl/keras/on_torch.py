@@ -7,23 +7,23 @@ from typing import Any
 
 import torch
 
-from hpc_dl.arrays import Parameter, host_view, is_host_device
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
-from hpc_dl.gradients.chunks import ChunkedReduction, Chunks, Steps, backward_chunks
-from hpc_dl.gradients.options import Gradient, GradientOptions, compresses_on_device, group_names
-from hpc_dl.gradients.parameters import DeferredReplicaGuard
-from hpc_dl.gradients.reducers import AllReduceStep, Reducers
-from hpc_dl.gradients.row_reduction import FindRows, RowReduction, RowStep
+from hpc_dl.core.arrays import Parameter, host_view, is_host_device
 from hpc_dl.keras.backward import OverlappedBackward, Results
 from hpc_dl.keras.device_rows import DeviceRows, DeviceRowStep, take_rows
-from hpc_dl.reduce import Traffic
-from hpc_dl.reduce.reducer import DENSE
-from hpc_dl.reduce.traffic import sum_traffic
-from hpc_dl.torch.bucket_layout import as_tensor, described, device_buffers
+from hpc_dl.sync import Traffic
+from hpc_dl.sync.chunks import ChunkedReduction, Chunks, Steps, backward_chunks
+from hpc_dl.sync.options import Gradient, GradientOptions, compresses_on_device, group_names
+from hpc_dl.sync.parameters import DeferredReplicaGuard
+from hpc_dl.sync.reducer import DENSE
+from hpc_dl.sync.reducers import AllReduceStep, Reducers
+from hpc_dl.sync.traffic import sum_traffic
+from hpc_dl.sync.zero.reduce_scatter import FindRows, RowReduction, RowStep
 from hpc_dl.torch.compression import NoneCompressor
 from hpc_dl.torch.memory import to_dense
+from hpc_dl.torch.sync.bucket_layout import as_tensor, described, device_buffers
 from hpc_dl.world import Group
 
 

@@ -9,17 +9,17 @@ import keras
 from hpc_dl.comm import Op
 from hpc_dl.compress import compatibility
 from hpc_dl.errors import OptionError
-from hpc_dl.gradients.options import check_shared_momentum, compatible_compression, gradient_options
-from hpc_dl.gradients.parameters import LocalVariables, local_weights
 from hpc_dl.keras.accumulation import BackwardPasses
 from hpc_dl.keras.backend import adapter, parse_compression
 from hpc_dl.keras.distribution import Distribution, is_distributed
 from hpc_dl.keras.onebit import SharedMomentum
-from hpc_dl.keras.sharding import shard_optimizer
 from hpc_dl.keras.trainer import leave_reduction_to_optimizers, overlap_with_backward
+from hpc_dl.keras.zero import shard_optimizer
 from hpc_dl.strategies import Travels, make
 from hpc_dl.strategies.allreduce import AllReduce
 from hpc_dl.strategies.session import check_allreduce_options
+from hpc_dl.sync.options import check_shared_momentum, compatible_compression, gradient_options
+from hpc_dl.sync.parameters import LocalVariables, local_weights
 from hpc_dl.world import ProcessSet, global_process_set
 
 

@@ -15,17 +15,23 @@ from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy, Segment, Unit
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.gradients.options import GradientOptions, is_overwritten_by_gradient
-from hpc_dl.gradients.parameters import unwrap_variable
 from hpc_dl.keras import backend
 from hpc_dl.keras.gradients import variable_names
 from hpc_dl.keras.onebit import SharedMomentum
-from hpc_dl.keras.shard import ApplyFunction, Recipe, ShardOptimizer, apply_arrays, count_step
+from hpc_dl.keras.server_optimizer import (
+    ApplyFunction,
+    Recipe,
+    ShardOptimizer,
+    apply_arrays,
+    count_step,
+)
 from hpc_dl.strategies import Piece, Place, Strategy
 from hpc_dl.strategies.allreduce import AllReduce
 from hpc_dl.strategies.flat import AcceleratorModel
 from hpc_dl.strategies.overlapped import chunks_of
 from hpc_dl.strategies.session import StrategySession
+from hpc_dl.sync.options import GradientOptions, is_overwritten_by_gradient
+from hpc_dl.sync.parameters import unwrap_variable
 
 
 class StrategySteps:
@@ -113,7 +119,7 @@ class StrategySteps:
     @contextmanager
     def watching(self, variables: Sequence[Any]) -> Iterator[None]:
         """Give the strategy the gradients of torch during backward, if it takes them."""
-        from hpc_dl.torch.chunk_hooks import ChunkHooks, can_hook
+        from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, can_hook
 
         chunks, tensors = self.session.chunks, [unwrap_variable(v) for v in variables]
         if chunks is None or self._hooks is not None or not can_hook(tensors):

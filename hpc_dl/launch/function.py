@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from hpc_dl.core.launcher_env import find_place
 from hpc_dl.errors import LaunchError, MissingComponentError
 from hpc_dl.launch.hosts import parse_hosts
 from hpc_dl.launch.request import Request, launch
-from hpc_dl.launcher_env import find_place
 
 
 def run(

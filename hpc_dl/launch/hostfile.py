@@ -12,8 +12,8 @@ import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from hpc_dl.core.framework_variables import expand_hosts
 from hpc_dl.errors import OptionError
-from hpc_dl.framework_variables import expand_hosts
 
 #: A range that expands to more hosts than this is a typo, and could exhaust the memory.
 MAX_HOSTS = 1_000_000

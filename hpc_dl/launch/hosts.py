@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
+from hpc_dl.core.launcher_env import EXPECTED_SIZE
 from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.launch import processes, protocol
 from hpc_dl.launch.hostfile import assign_ranks, read_host_list
@@ -23,7 +24,6 @@ from hpc_dl.launch.job_result import JobObservations, JobResult, determine_resul
 from hpc_dl.launch.mpirun import Mpirun
 from hpc_dl.launch.protocol import ExitReport
 from hpc_dl.launch.screen import LineSplitter, Screen
-from hpc_dl.launcher_env import EXPECTED_SIZE
 
 #: Open MPI's option that tags the output of ranks, before version 5 and since, and the pattern of
 #: the tags: job, rank, stream.

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from types import FrameType
 
+from hpc_dl.core.launcher_env import EXPECTED_SIZE
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch import processes, protocol
 from hpc_dl.launch.connections import RankConnections
@@ -20,7 +21,6 @@ from hpc_dl.launch.job_result import JobObservations, JobResult, determine_resul
 from hpc_dl.launch.mpirun import own_shared_memory
 from hpc_dl.launch.protocol import ExitReport
 from hpc_dl.launch.screen import LineSplitter, Screen, Terminal
-from hpc_dl.launcher_env import EXPECTED_SIZE
 
 #: Signals that end the job.
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

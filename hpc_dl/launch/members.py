@@ -18,15 +18,13 @@ import click
 
 from hpc_dl.comm.tcp.limits import check_elastic, check_servers
 from hpc_dl.comm.tcp.roster import Roster
+from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT
 from hpc_dl.errors import HpcDlError, LaunchError
-from hpc_dl.launch.discovery import HostDiscovery, HostSource
-from hpc_dl.launch.elastic import ElasticSupervisor, report
-from hpc_dl.launch.hostfile import read_hosts
-from hpc_dl.launch.processes import is_stopped
-from hpc_dl.launch.size_log import SIGNAL_CODES
-from hpc_dl.launch.slots import Plan, parse_limits
-from hpc_dl.launch.slurm.members import SlurmNodes, StepStarter
-from hpc_dl.launch.starters import (
+from hpc_dl.launch.elastic.controller import ElasticSupervisor, report
+from hpc_dl.launch.elastic.discovery import HostDiscovery, HostSource
+from hpc_dl.launch.elastic.size_log import SIGNAL_CODES
+from hpc_dl.launch.elastic.slots import Plan, parse_limits
+from hpc_dl.launch.elastic.starters import (
     SERVER_MODULE,
     JobProcesses,
     LocalStarter,
@@ -38,7 +36,9 @@ from hpc_dl.launch.starters import (
     Starter,
     site_interface,
 )
-from hpc_dl.launcher_env import DEFAULT_ELASTIC_TIMEOUT
+from hpc_dl.launch.hostfile import read_hosts
+from hpc_dl.launch.processes import is_stopped
+from hpc_dl.launch.slurm.members import SlurmNodes, StepStarter
 
 WORKER_MODULE = ("-m", "hpc_dl.launch.worker")
 #: Signals that ask a job to end, or to save and end. The workers handle them.

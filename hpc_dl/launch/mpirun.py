@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from hpc_dl.core.framework_variables import LAUNCH_VARIABLES, RANK_VARIABLES
+from hpc_dl.core.launcher_env import ELASTIC, EXPECTED_SIZE, LOCAL_RANK, LOCAL_SIZE, RANK, ROSTER
+from hpc_dl.core.programs import run_program
 from hpc_dl.errors import LaunchError, MissingComponentError
-from hpc_dl.framework_variables import LAUNCH_VARIABLES, RANK_VARIABLES
 from hpc_dl.launch.protocol import SOCKET
-from hpc_dl.launcher_env import ELASTIC, EXPECTED_SIZE, LOCAL_RANK, LOCAL_SIZE, RANK, ROSTER
-from hpc_dl.programs import run_program
 
 Family = Literal["openmpi", "hydra"]
 

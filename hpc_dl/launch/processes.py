@@ -8,8 +8,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from hpc_dl.core.resources import cores
 from hpc_dl.launch.protocol import SOCKET
-from hpc_dl.resources import cores
 
 _PR_SET_PDEATHSIG = 1
 #: Loaded here, as `die_with_parent` runs between fork and exec, where loading is not safe.

@@ -10,9 +10,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO
 
+from hpc_dl.core.framework_variables import LAUNCH_HOSTS, LAUNCH_PORT, NETWORK_VARIABLES
+from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, EXPECTED_SIZE
 from hpc_dl.errors import MissingComponentError, OptionError
-from hpc_dl.framework_variables import LAUNCH_HOSTS, LAUNCH_PORT, NETWORK_VARIABLES
 from hpc_dl.launch import protocol
+from hpc_dl.launch.elastic.slots import parse_limits
 from hpc_dl.launch.hostfile import read_hosts
 from hpc_dl.launch.hosts import host_options, names_for_all, run_on_hosts
 from hpc_dl.launch.job import Job, run_job
@@ -27,9 +29,7 @@ from hpc_dl.launch.mpirun import (
 )
 from hpc_dl.launch.processes import core_sharing_variables
 from hpc_dl.launch.screen import Screen, open_terminal
-from hpc_dl.launch.slots import parse_limits
 from hpc_dl.launch.slurm.supervisor import free_port
-from hpc_dl.launcher_env import DEFAULT_ELASTIC_TIMEOUT, EXPECTED_SIZE
 
 #: Seconds without a reader after which the output of an interrupted job is discarded.
 READER_TIMEOUT = 2.0

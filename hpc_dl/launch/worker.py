@@ -19,9 +19,7 @@ from collections.abc import Mapping, MutableMapping, Sequence
 from types import FrameType, TracebackType
 from typing import NoReturn
 
-from hpc_dl import lightning_guard
-from hpc_dl.errors import Interrupted, LaunchError
-from hpc_dl.framework_variables import (
+from hpc_dl.core.framework_variables import (
     LAUNCH_PORT,
     LAUNCH_VARIABLES,
     derive_port,
@@ -29,11 +27,7 @@ from hpc_dl.framework_variables import (
     framework_variables,
     is_too_large_for_tf_config,
 )
-from hpc_dl.launch import outcome, protocol
-from hpc_dl.launch.node_setup import raise_open_file_limit, use_local_kernel_caches
-from hpc_dl.launch.processes import core_sharing_variables, find_ancestor
-from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Stream
-from hpc_dl.launcher_env import (
+from hpc_dl.core.launcher_env import (
     ELASTIC,
     EXPECTED_SIZE,
     ROSTER,
@@ -43,7 +37,12 @@ from hpc_dl.launcher_env import (
     mark_rank,
     process_group_size,
 )
-from hpc_dl.network import check_address, device_towards, own_name_is_local
+from hpc_dl.core.network import check_address, device_towards, own_name_is_local
+from hpc_dl.errors import Interrupted, LaunchError
+from hpc_dl.launch import lightning_guard, outcome, protocol
+from hpc_dl.launch.node_setup import raise_open_file_limit, use_local_kernel_caches
+from hpc_dl.launch.processes import core_sharing_variables, find_ancestor
+from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Stream
 
 #: Frames of these files run the script; tracebacks leave them out.
 _RUNNER_FILES = (__file__, runpy.__file__ or "<frozen runpy>", "<frozen runpy>")

@@ -14,9 +14,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.files import replace_file
+from hpc_dl.core.files import replace_file
 from hpc_dl.observe.metrics import to_json
-from hpc_dl.tracing.record import record_into
+from hpc_dl.observe.step_times import record_into
 
 #: Seconds between two heartbeats of a rank, for up to so many ranks; more ranks write less often.
 INTERVAL, RANKS_PER_SECOND = 1.0, 16

@@ -11,8 +11,8 @@ from typing import Any, Self, TypeGuard
 
 import numpy as np
 
+from hpc_dl.core.files import replace_file
 from hpc_dl.errors import DataError, OptionError
-from hpc_dl.files import replace_file
 
 #: Keys that the recorder adds to a script's metrics.
 _RECORD_KEYS = {"epoch", "step", "seconds", "steps_per_second", "non_finite"}

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from hpc_dl.programs import git
+from hpc_dl.core.programs import git
 
 #: Libraries whose versions may change a result.
 LIBRARIES = (

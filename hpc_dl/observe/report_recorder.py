@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from hpc_dl.core.files import replace_file
 from hpc_dl.errors import DataError, OptionError
-from hpc_dl.files import replace_file
 from hpc_dl.observe.folder import METRICS, SUMMARY, make_run_folder
 from hpc_dl.observe.heartbeat import RunPositionWriter
 from hpc_dl.observe.memory import peak_memory

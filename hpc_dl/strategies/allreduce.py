@@ -7,14 +7,14 @@ from typing import Any, ClassVar
 import numpy as np
 
 from hpc_dl.comm.base import BaseCommunicator
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.errors import OptionError
-from hpc_dl.reduce import Traffic
 from hpc_dl.strategies import flat
 from hpc_dl.strategies.average import AverageResult, WeightedAverage
 from hpc_dl.strategies.base import Setting, StepResult, Strategy, StrategyRunner, Travels
 from hpc_dl.strategies.flat import Flat, takes_tensors
 from hpc_dl.strategies.overlapped import OverlappedAverage, chunks_of
+from hpc_dl.sync import Traffic
 
 
 @dataclass(frozen=True)

@@ -10,18 +10,18 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpc_dl.arrays import Layout, Parameter
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic import ElasticCommunicator, members_of
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator, members_of
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
+from hpc_dl.core.arrays import Layout, Parameter
 from hpc_dl.errors import OptionError
-from hpc_dl.gradients.reducers import Place, Reducers
-from hpc_dl.reduce import Traffic
-from hpc_dl.reduce.compression import rename_by_position
 from hpc_dl.strategies import flat
 from hpc_dl.strategies.base import Setting
 from hpc_dl.strategies.flat import Flat
+from hpc_dl.sync import Traffic
+from hpc_dl.sync.bucket_compression import rename_by_position
+from hpc_dl.sync.reducers import Place, Reducers
 from hpc_dl.world import CallSignature
 
 

@@ -15,7 +15,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol
 
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy, Unit
-from hpc_dl.reduce import Traffic
+from hpc_dl.sync import Traffic
 from hpc_dl.world import Group
 
 

@@ -11,15 +11,15 @@ from typing import Any
 
 import numpy as np
 
-from hpc_dl.arrays import largest
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Codec, Policy, Segment, Sparsifier, Step, Unit
 from hpc_dl.compress.casts import Cast
 from hpc_dl.compress.compatibility import check_messages
 from hpc_dl.compress.random import key_of
 from hpc_dl.compress.topk import scatter_add
-from hpc_dl.reduce.exchange.gather import pack_entries, unpack_entries
+from hpc_dl.core.arrays import largest
 from hpc_dl.strategies.messages import EMPTY, Bytes
+from hpc_dl.sync.exchange.gather import pack_entries, unpack_entries
 
 _LENGTH = struct.Struct("<q")
 

@@ -3,7 +3,7 @@
 import numpy as np
 
 from hpc_dl.comm import ANY, Op, Work
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import Array, Status
 from hpc_dl.comm.tcp.communicator import MemberMessages
 from hpc_dl.strategies.base import Setting

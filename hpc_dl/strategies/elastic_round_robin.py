@@ -5,10 +5,10 @@ from typing import Any
 import numpy as np
 
 from hpc_dl.comm.protocol import Array
-from hpc_dl.reduce import Traffic
 from hpc_dl.strategies.average import WeightedAverage
 from hpc_dl.strategies.base import Setting, StepResult, StrategyRunner
 from hpc_dl.strategies.elastic import elastic_communicator
+from hpc_dl.sync import Traffic
 
 
 class ElasticRoundRobin(StrategyRunner):

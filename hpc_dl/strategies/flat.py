@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from hpc_dl.arrays import host_view, is_device_tensor, torch_view
 from hpc_dl.comm import Communicator
 from hpc_dl.compress import Policy
+from hpc_dl.core.arrays import host_view, is_device_tensor, torch_view
 from hpc_dl.strategies.base import Model, Strategy
 
 #: A one-dimensional NumPy array, or such a tensor on an accelerator.

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import ClassVar
 
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.strategies import checks
 from hpc_dl.strategies.base import Setting, Strategy, StrategyRunner, Travels
 from hpc_dl.strategies.gossip_elastic import ElasticAdPsgd, ElasticDPsgd, ElasticSgp

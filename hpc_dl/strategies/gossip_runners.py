@@ -12,11 +12,11 @@ import numpy as np
 from hpc_dl.comm import Op, PointToPoint
 from hpc_dl.comm.protocol import Array, Messages
 from hpc_dl.compress.random import generator
-from hpc_dl.reduce import Traffic
 from hpc_dl.strategies.base import Setting, StepResult, StrategyRunner
 from hpc_dl.strategies.codecs import ArrayCodec, DeltaCodec
 from hpc_dl.strategies.messages import Message, MessageChannel, message_communicator
 from hpc_dl.strategies.topology import Permutation, Topology, neighbours, sources, targets
+from hpc_dl.sync import Traffic
 
 #: Kinds of messages: weights, the reply of ``AdPsgd``, the last step of a rank, learning rates.
 WEIGHTS, REPLY, LEAVING, RATES = 1, 2, 3, 4

@@ -17,10 +17,10 @@ from hpc_dl.comm import Work
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.queue import QueuedWork
 from hpc_dl.compress import Policy
-from hpc_dl.gradients.chunks import ChunkedStep, Chunks, backward_chunks
 from hpc_dl.strategies.average import AverageResult, WeightedAverage
 from hpc_dl.strategies.base import Model, Setting
 from hpc_dl.strategies.flat import Flat
+from hpc_dl.sync.chunks import ChunkedStep, Chunks, backward_chunks
 from hpc_dl.world import CallSignature
 
 

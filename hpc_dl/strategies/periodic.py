@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from hpc_dl.compress.random import generator
-from hpc_dl.reduce import Traffic
 from hpc_dl.strategies import checks, flat
 from hpc_dl.strategies.average import AverageResult, WeightedAverage
 from hpc_dl.strategies.base import Setting, StepResult, Strategy, StrategyRunner, Travels
 from hpc_dl.strategies.flat import Flat, takes_tensors
+from hpc_dl.sync import Traffic
 
 
 class Periodic(StrategyRunner):

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any
 
+from hpc_dl.core.launcher_env import rank_label
+from hpc_dl.core.plugins import Registry, typed_options
+from hpc_dl.core.spec import check_options
 from hpc_dl.errors import OptionError
-from hpc_dl.launcher_env import rank_label
-from hpc_dl.plugins import Registry, typed_options
-from hpc_dl.spec import check_options
 from hpc_dl.strategies.base import Strategy
 
 GROUP = "hpc_dl.strategies"

@@ -9,13 +9,13 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import Array
-from hpc_dl.reduce import Traffic
 from hpc_dl.strategies.base import Setting, StepResult, Strategy, StrategyRunner, Travels
 from hpc_dl.strategies.codecs import ArrayCodec, DeltaCodec
 from hpc_dl.strategies.elastic_round_robin import ElasticRoundRobin
 from hpc_dl.strategies.messages import MessageChannel, message_communicator
+from hpc_dl.sync import Traffic
 
 #: Kinds of messages: the common model, and that no rank trains any more.
 _MODEL, _END = 1, 2

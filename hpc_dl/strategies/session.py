@@ -13,21 +13,21 @@ import numpy as np
 from hpc_dl.comm import Op
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.checks import warn_once
-from hpc_dl.comm.elastic import ElasticCommunicator, last_admission, stays_alone
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator, last_admission, stays_alone
 from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.compress import Policy
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
-from hpc_dl.gradients.chunks import Chunks
-from hpc_dl.gradients.options import GradientOptions
-from hpc_dl.gradients.parameters import ParameterSpec, check_parameters
-from hpc_dl.reduce import Traffic
-from hpc_dl.reduce.traffic import sum_traffic
 from hpc_dl.strategies import flat
 from hpc_dl.strategies.allreduce import AllReduceRunner
 from hpc_dl.strategies.base import Model, Place, Setting, StepResult, Strategy, StrategyRunner
 from hpc_dl.strategies.elastic import mean_of_ranks
 from hpc_dl.strategies.flat import AcceleratorModel, Flat
 from hpc_dl.strategies.overlapped import OverlappedAverage
+from hpc_dl.sync import Traffic
+from hpc_dl.sync.chunks import Chunks
+from hpc_dl.sync.options import GradientOptions
+from hpc_dl.sync.parameters import ParameterSpec, check_parameters
+from hpc_dl.sync.traffic import sum_traffic
 from hpc_dl.world import Group, ProcessSet, current
 
 log = logging.getLogger("hpc_dl.strategies")

@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from hpc_dl.arrays import gpu_type
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Array
+from hpc_dl.core.arrays import gpu_type
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.compression import Compression, find_compressor

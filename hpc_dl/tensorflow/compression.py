@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from hpc_dl.compress import Policy
 from hpc_dl.errors import OptionError
-from hpc_dl.gradients.options import gradient_compression
+from hpc_dl.sync.options import gradient_compression
 
 
 class Compressor:

@@ -11,8 +11,8 @@ import numpy as np
 import tensorflow as tf
 import torch
 
-from hpc_dl.arrays import gpu_type, host_view
 from hpc_dl.comm import Op
+from hpc_dl.core.arrays import gpu_type, host_view
 from hpc_dl.tensorflow import dlpack, host
 from hpc_dl.tensorflow.devices import has_gpu
 from hpc_dl.world import Group

@@ -13,7 +13,7 @@ import tensorflow as tf
 import torch
 from torch.utils.dlpack import from_dlpack
 
-from hpc_dl.arrays import gpu_module, gpu_type
+from hpc_dl.core.arrays import gpu_module, gpu_type
 from hpc_dl.tensorflow.devices import physical_index
 
 #: ``kDLCPU`` in dlpack.h.

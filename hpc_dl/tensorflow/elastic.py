@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.gradients.parameters import up_to_date
+from hpc_dl.sync.parameters import up_to_date
 from hpc_dl.tensorflow.functions import broadcast_variables
 from hpc_dl.world.elastic import HostsUpdatedInterrupt, ObjectState, State, run
 

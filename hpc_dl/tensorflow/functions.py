@@ -11,12 +11,7 @@ import tensorflow as tf
 
 from hpc_dl.comm.protocol import Array
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.gradients.parameters import (
-    ParameterSpec,
-    check_parameters,
-    up_to_date,
-    warn_of_constants,
-)
+from hpc_dl.sync.parameters import ParameterSpec, check_parameters, up_to_date, warn_of_constants
 from hpc_dl.tensorflow import host
 from hpc_dl.world import ProcessSet, current, global_process_set, local_rank, local_size, rank
 from hpc_dl.world import collectives as shared

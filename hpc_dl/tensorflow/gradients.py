@@ -12,25 +12,25 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from hpc_dl.arrays import Parameter
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
-from hpc_dl.gradients.chunks import ChunkedReduction, Chunks, Steps, backward_chunks
-from hpc_dl.gradients.options import (
+from hpc_dl.core.arrays import Parameter
+from hpc_dl.sync import Traffic
+from hpc_dl.sync.chunks import ChunkedReduction, Chunks, Steps, backward_chunks
+from hpc_dl.sync.options import (
     Gradient,
     GradientOptions,
     compresses_on_device,
     group_names,
     host_policy,
 )
-from hpc_dl.gradients.parameters import DeferredReplicaGuard
-from hpc_dl.gradients.reducers import AllReduceStep, Reducers
-from hpc_dl.gradients.row_reduction import FindRows, RowReduction, RowStep
-from hpc_dl.reduce import Traffic
-from hpc_dl.reduce.reducer import DENSE
-from hpc_dl.reduce.traffic import allreduce_bytes
+from hpc_dl.sync.parameters import DeferredReplicaGuard
+from hpc_dl.sync.reducer import DENSE
+from hpc_dl.sync.reducers import AllReduceStep, Reducers
+from hpc_dl.sync.traffic import allreduce_bytes
+from hpc_dl.sync.zero.reduce_scatter import FindRows, RowReduction, RowStep
 from hpc_dl.tensorflow import horovod_ops, host
 from hpc_dl.tensorflow.allreduce import allreduce_dense
 from hpc_dl.tensorflow.collectives import find_device_operations, why_not_on_device

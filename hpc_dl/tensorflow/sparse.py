@@ -10,10 +10,10 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.compress.rows import row_format, sum_rows
-from hpc_dl.gradients.options import Gradient
-from hpc_dl.gradients.reducers import Reducers
-from hpc_dl.reduce import Traffic
-from hpc_dl.reduce.rows import check_sparse_op, reduce_rows
+from hpc_dl.sync import Traffic
+from hpc_dl.sync.options import Gradient
+from hpc_dl.sync.reducers import Reducers
+from hpc_dl.sync.sparse import check_sparse_op, reduce_rows
 from hpc_dl.tensorflow import host
 from hpc_dl.world import CallSignature
 

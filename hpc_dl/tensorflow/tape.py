@@ -8,16 +8,16 @@ import tensorflow as tf
 
 from hpc_dl.comm import Op
 from hpc_dl.errors import OptionError
-from hpc_dl.gradients.options import (
+from hpc_dl.sync import Saved, Traffic
+from hpc_dl.sync.options import (
     Gradient,
     GradientOptions,
     gradient_options,
     is_overwritten_by_gradient,
     unique_names,
 )
-from hpc_dl.gradients.parameters import DeferredReplicaGuard, LocalVariables, local_weights
-from hpc_dl.gradients.residuals import warn_of_unused_state
-from hpc_dl.reduce import Saved, Traffic
+from hpc_dl.sync.parameters import DeferredReplicaGuard, LocalVariables, local_weights
+from hpc_dl.sync.residuals import warn_of_unused_state
 from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.allreduce import allreduce_dense
 from hpc_dl.tensorflow.compression import Compression, parse_gradient_compression

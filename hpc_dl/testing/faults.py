@@ -37,16 +37,16 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from hpc_dl import files
 from hpc_dl.checkpoint import files as checkpoint_files
 from hpc_dl.checkpoint.save import RankShare
 from hpc_dl.comm.tcp.member import Member
+from hpc_dl.core import files
+from hpc_dl.core.launcher_env import ELASTIC, EXPECTED_SIZE, RANK, ROSTER
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.launch.processes import process_environments
-from hpc_dl.launcher_env import ELASTIC, EXPECTED_SIZE, RANK, ROSTER
-from hpc_dl.reduce import Reducer
 from hpc_dl.strategies.messages import MessageChannel
 from hpc_dl.strategies.session import StrategySession
+from hpc_dl.sync import Reducer
 from hpc_dl.world import Group
 
 #: Kind -> whether it has an amount.

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.comm.tcp.roster import Roster

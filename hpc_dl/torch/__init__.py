@@ -50,8 +50,8 @@ from hpc_dl.torch.collectives import (
     reducescatter,
     reducescatter_async,
 )
-from hpc_dl.torch.comm_hook import comm_hook
 from hpc_dl.torch.compression import Compression, Compressor
+from hpc_dl.torch.ddp.comm_hook import comm_hook
 from hpc_dl.torch.functions import broadcast_optimizer_state, broadcast_parameters
 from hpc_dl.torch.node_mesh import node_mesh
 from hpc_dl.torch.onebit import OneBitAdam, OneBitLamb

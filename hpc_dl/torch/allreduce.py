@@ -6,7 +6,7 @@ from typing import Any
 import torch
 
 from hpc_dl.comm import Op
-from hpc_dl.reduce.rows import check_sparse_op
+from hpc_dl.sync.sparse import check_sparse_op
 from hpc_dl.torch.compression import Compression, find_compressor
 from hpc_dl.torch.memory import buffer_of, check_tensor, contiguous_copy, detach
 from hpc_dl.world import Handle, ProcessSet, global_process_set

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-from hpc_dl.arrays import concatenate, from_host
 from hpc_dl.comm import Op
+from hpc_dl.core.arrays import concatenate, from_host
 from hpc_dl.torch.allreduce import allreduce_copy, apply_function
 from hpc_dl.torch.compression import Compression, find_compressor
 from hpc_dl.torch.memory import buffer_of, check_tensor, contiguous_copy, detach

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import torch
 
 from hpc_dl.errors import OptionError
-from hpc_dl.gradients.options import gradient_compression
+from hpc_dl.sync.options import gradient_compression
 
 
 class Compressor:

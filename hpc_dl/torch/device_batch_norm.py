@@ -13,7 +13,7 @@ from torch._compile import _disable_dynamo
 from torch.autograd.function import once_differentiable
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.world import Group
 from hpc_dl.world.collectives import allreduce_in_group
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from hpc_dl.torch.functions import broadcast_parameters, broadcast_state_dict
-from hpc_dl.torch.sharding import ShardedOptimizer
+from hpc_dl.torch.zero import ShardedOptimizer
 from hpc_dl.world import allgather_object, broadcast_object, global_process_set, rank, size
 from hpc_dl.world.elastic import HostsUpdatedInterrupt, ObjectState, State, run
 

@@ -7,16 +7,16 @@ from typing import Any
 
 import torch
 
-from hpc_dl.arrays import is_device_tensor
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.checks import warn_once
+from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.gradients.parameters import check_parameters
-from hpc_dl.gradients.reducers import DEVICE_BUCKET_BYTES
+from hpc_dl.sync.parameters import check_parameters
+from hpc_dl.sync.reducers import DEVICE_BUCKET_BYTES
 from hpc_dl.torch.collectives import broadcast_async_
 from hpc_dl.torch.memory import dense_parts
 from hpc_dl.torch.parameters import NamedParameters, describe
-from hpc_dl.torch.sharding.optimizer import ShardedOptimizer
+from hpc_dl.torch.zero.optimizer import ShardedOptimizer
 from hpc_dl.world import (
     ProcessSet,
     allgather_object,

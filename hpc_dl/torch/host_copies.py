@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 import torch
 
-from hpc_dl.arrays import gpu_module, host_view, is_device_tensor, torch_view
 from hpc_dl.comm.protocol import Array
+from hpc_dl.core.arrays import gpu_module, host_view, is_device_tensor, torch_view
 
 
 def copy_to_host(tensors: Sequence[torch.Tensor]) -> list[Array]:

@@ -4,7 +4,7 @@ from typing import Any
 
 import torch
 
-from hpc_dl.arrays import host_view, is_device_tensor
+from hpc_dl.core.arrays import host_view, is_device_tensor
 from hpc_dl.errors import OptionError
 
 

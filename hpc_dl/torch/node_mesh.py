@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 import torch
 import torch.distributed as dist
 
-from hpc_dl.arrays.gpus import gpu_type
-from hpc_dl.comm.elastic import ElasticCommunicator
-from hpc_dl.comm.torch_store import gather, job_of
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+from hpc_dl.comm.torch.store import gather, job_of
+from hpc_dl.core.arrays.gpus import gpu_type
+from hpc_dl.core.launcher_env import find_place
 from hpc_dl.errors import MissingComponentError, OptionError, UnsupportedError
-from hpc_dl.launcher_env import find_place
-from hpc_dl.torch.default_group import make_default_group
+from hpc_dl.torch.backend.default_group import make_default_group
 from hpc_dl.world import current, is_initialized
 
 if TYPE_CHECKING:

@@ -13,15 +13,15 @@ from typing import Any
 
 import torch
 
-from hpc_dl.arrays import host_view
 from hpc_dl.comm import Op
 from hpc_dl.compress import compatibility
+from hpc_dl.core.arrays import host_view
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.gradients.options import check_shared_momentum, compatible_compression, gradient_options
-from hpc_dl.reduce import Saved, Traffic, state_of_rank
 from hpc_dl.strategies import StepResult, Travels, make
 from hpc_dl.strategies.allreduce import AllReduce
 from hpc_dl.strategies.session import check_allreduce_options, resumes_from_strategy
+from hpc_dl.sync import Saved, Traffic, state_of_rank
+from hpc_dl.sync.options import check_shared_momentum, compatible_compression, gradient_options
 from hpc_dl.torch.allreduce import allreduce
 from hpc_dl.torch.compression import Compression, find_compressor, parse_gradient_compression
 from hpc_dl.torch.functions import broadcast_state_dict
@@ -32,9 +32,9 @@ from hpc_dl.torch.parameters import (
     count_microbatches,
     name_parameters,
 )
-from hpc_dl.torch.sharding import ShardedOptimizer, WholeOptimizer, sharded_parameters
 from hpc_dl.torch.strategies import wrap_with_strategy
-from hpc_dl.torch.synchronizer import GradientSynchronizer
+from hpc_dl.torch.sync.synchronizer import GradientSynchronizer
+from hpc_dl.torch.zero import ShardedOptimizer, WholeOptimizer, sharded_parameters
 from hpc_dl.world import ProcessSet, global_process_set
 
 log = logging.getLogger("hpc_dl")

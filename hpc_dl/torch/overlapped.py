@@ -5,11 +5,11 @@ from collections.abc import Sequence
 import torch
 from torch.autograd import Variable
 
-from hpc_dl.arrays import is_device_tensor
+from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.strategies.session import StrategySession
-from hpc_dl.torch.chunk_hooks import ChunkHooks, Gradients, can_hook
 from hpc_dl.torch.host_copies import copy_to_host
 from hpc_dl.torch.memory import as_real, to_dense
+from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, Gradients, can_hook
 
 
 class EarlyGradients:

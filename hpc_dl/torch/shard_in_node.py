@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
-from hpc_dl.torch.comm_hook import CommHookState
+from hpc_dl.torch.ddp.comm_hook import CommHookState
 from hpc_dl.torch.node_mesh import REPLICATE, SHARD, TENSOR, node_mesh
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ def _check_shards(
     model: torch.nn.Module, mesh: "DeviceMesh", ignored: Sequence[torch.Tensor]
 ) -> None:
     """Check that the ranks of this node, and no others, divide each parameter."""
-    from hpc_dl.torch.fsdp import shard_groups
+    from hpc_dl.torch.ddp.fsdp import shard_groups
 
     expected, sharded = mesh[SHARD].mesh.flatten().tolist(), {id(p) for p in ignored}
     for group in shard_groups(model):

@@ -12,25 +12,25 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpc_dl.arrays import is_device_tensor, torch_view
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy, Segment, Unit
 from hpc_dl.compress.device import has_kernels
+from hpc_dl.core.arrays import is_device_tensor, torch_view
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.gradients.residuals import warn_of_unused_state
-from hpc_dl.reduce import Saved, Traffic
 from hpc_dl.strategies import Piece, Place, StepResult, Strategy, Travels, flat
 from hpc_dl.strategies.flat import AcceleratorModel, Flat
 from hpc_dl.strategies.session import StrategySession
+from hpc_dl.sync import Saved, Traffic
+from hpc_dl.sync.residuals import warn_of_unused_state
 from hpc_dl.torch.host_copies import copy_to_device, copy_to_host
 from hpc_dl.torch.loss_scaling import StepsOnOverflow
 from hpc_dl.torch.memory import as_real, to_dense
 from hpc_dl.torch.onebit import SharedMomentum
 from hpc_dl.torch.overlapped import EarlyGradients
 from hpc_dl.torch.parameters import NamedParameters, rates_of, using_rates
-from hpc_dl.torch.shard import Recipe, ShardOptimizer
+from hpc_dl.torch.server_optimizer import Recipe, ShardOptimizer
 from hpc_dl.world import ProcessSet
 
 

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
-from hpc_dl.arrays import gpu_type, type_named
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array
+from hpc_dl.core.arrays import gpu_type, type_named
 
 #: What a rank does in an agreement: it makes a call, or it has joined.
 CALLS, JOINED = 1, 2

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpc_dl.arrays import concatenate, from_host, host_view, is_device_tensor, torch_view
 from hpc_dl.comm import Communicator, Op, Work
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.kernels import is_integer, scale_integers
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.streams import keep_alive
+from hpc_dl.core.arrays import concatenate, from_host, host_view, is_device_tensor, torch_view
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.world.calls import CallSignature, broadcast_bytes
 from hpc_dl.world.devices import load_object

@@ -7,7 +7,7 @@ import threading
 from dataclasses import dataclass
 from typing import Any
 
-from hpc_dl.arrays import gpu_module, gpu_type
+from hpc_dl.core.arrays import gpu_module, gpu_type
 
 
 @dataclass

@@ -14,7 +14,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import numpy as np
 
 from hpc_dl.comm.abort import original_error
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.errors import CheckpointError, TooFewRanksError, UnsupportedError
 from hpc_dl.world import process_sets

@@ -19,13 +19,13 @@ import numpy as np
 
 from hpc_dl.comm import Communicator, Op, Work
 from hpc_dl.comm.base import BaseCommunicator
-from hpc_dl.comm.elastic import ElasticCommunicator, last_admission
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator, last_admission
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Array, with_current_names
 from hpc_dl.comm.stall import REMEDY
 from hpc_dl.comm.streams import has_device_streams, submit_on_device
+from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import MismatchError, OptionError, RanksJoinedError, UnsupportedError
-from hpc_dl.tracing import clock
 from hpc_dl.world.call_order import CallOrder
 from hpc_dl.world.calls import (
     AS_BYTES,

@@ -9,9 +9,9 @@ from typing import NamedTuple
 import numpy as np
 
 from hpc_dl.comm import Communicator
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, ELASTIC, ELASTIC_TIMEOUT
 from hpc_dl.errors import TooFewRanksError
-from hpc_dl.launcher_env import DEFAULT_ELASTIC_TIMEOUT, ELASTIC, ELASTIC_TIMEOUT
 
 log = logging.getLogger("hpc_dl")
 #: Seconds between two looks for ranks that have come.

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+from hpc_dl.core.launcher_env import find_place
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.launcher_env import find_place
 from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.collectives import allgather_object
 from hpc_dl.world.process_sets import ProcessSet, add_partition

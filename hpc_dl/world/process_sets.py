@@ -7,7 +7,7 @@ import numpy as np
 
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.base import BaseCommunicator
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.errors import MismatchError, NotInitializedError, OptionError
 from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.group import Group

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 from hpc_dl.comm import ThreadsCommunicator
 from hpc_dl.comm import abort as job_abort
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR, find_place
 from hpc_dl.errors import Interrupted
-from hpc_dl.launcher_env import NEW_RUN_DIR, RUN_DIR, find_place
 from hpc_dl.world.membership import name_run_folder
 from hpc_dl.world.state import current, is_initialized
 

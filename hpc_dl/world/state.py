@@ -20,9 +20,9 @@ from hpc_dl.comm import (
 )
 from hpc_dl.comm import abort as job_abort
 from hpc_dl.comm.base import BaseCommunicator
-from hpc_dl.comm.elastic import ElasticCommunicator, stays_alone
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator, stays_alone
+from hpc_dl.core.launcher_env import mark_rank
 from hpc_dl.errors import NotInitializedError, OptionError
-from hpc_dl.launcher_env import mark_rank
 from hpc_dl.world.group import Group
 
 log = logging.getLogger("hpc_dl")
@@ -156,7 +156,7 @@ def _communicator(comm: Any, framework: str | None) -> tuple[Communicator, Choic
     if isinstance(comm, BaseCommunicator):
         return comm, Choice(comm.name, "given to init()")
     if is_mpi_communicator(comm):
-        from hpc_dl.comm.mpi import MpiCommunicator
+        from hpc_dl.comm.mpi.communicator import MpiCommunicator
 
         return MpiCommunicator(comm), Choice("mpi", "an MPI communicator was given to init()")
     if isinstance(comm, Sequence):

@@ -11,12 +11,13 @@ from typing import Any
 
 import numpy as np
 
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import FaultTolerant
+from hpc_dl.core.launcher_env import TIMELINE, node_name
+from hpc_dl.core.step_clock import clock
+from hpc_dl.core.trace_events import EventLog
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.launcher_env import TIMELINE, node_name
-from hpc_dl.tracing import clock, trace_file
-from hpc_dl.tracing.events import EventLog
+from hpc_dl.observe import trace_file
 from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.clocks import measure_offset, to_first_clock
 from hpc_dl.world.group import Group

@@ -9,8 +9,9 @@ from keras_training import equal_on_all_ranks
 import hpc_dl.keras as hvd
 from hpc_dl.comm.checks import warn_once
 from hpc_dl.compress import unchecked
-from hpc_dl.gradients import chunks, division
-from hpc_dl.gradients.selector import CHOICE_KEY
+from hpc_dl.sync import chunks
+from hpc_dl.sync.auto.selector import CHOICE_KEY
+from hpc_dl.sync.zero import partition as division
 
 # Keras' own variables on torch, with NumPy 2.
 pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")

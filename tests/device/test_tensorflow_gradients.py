@@ -14,7 +14,7 @@ from tensorflow_gpus import pretend_gpus
 import hpc_dl.tensorflow as hvd
 from hpc_dl.compress import unchecked
 from hpc_dl.errors import MismatchError
-from hpc_dl.gradients import reducers
+from hpc_dl.sync import reducers
 from hpc_dl.tensorflow import device_gradients, dlpack
 from hpc_dl.tensorflow.devices import physical_index
 

@@ -17,15 +17,14 @@ from torch_training import equal_on_all_ranks, furthest
 
 import hpc_dl.torch as hvd
 from hpc_dl.comm.checks import warn_once
-from hpc_dl.comm.device_collectives import DeviceCollectives
+from hpc_dl.comm.torch.device_collectives import DeviceCollectives
 from hpc_dl.compress import Auto, Limits, policy_of, unchecked
 from hpc_dl.compress.device import _warn_once
-from hpc_dl.gradients import step_meter
-from hpc_dl.gradients.link_times import time_links
-from hpc_dl.gradients.step_monitor import StepMonitor
-from hpc_dl.reduce import choose, measure
-from hpc_dl.reduce.links import measure_links
-from hpc_dl.torch import ddp
+from hpc_dl.sync.auto import choose, measure, step_meter
+from hpc_dl.sync.auto.links import measure_links
+from hpc_dl.sync.link_times import time_links
+from hpc_dl.sync.step_monitor import StepMonitor
+from hpc_dl.torch.ddp import reducer as ddp
 from hpc_dl.world import current
 
 SHAPES = ((180, 96), (180,), (90, 200), (130, 130))

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.horovod import HorovodCommunicator
+from hpc_dl.comm.horovod.communicator import HorovodCommunicator
 from hpc_dl.errors import LaunchError
 
 

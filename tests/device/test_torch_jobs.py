@@ -9,10 +9,11 @@ import torch
 from PIL import Image
 
 import hpc_dl.torch as hvd
-from hpc_dl.data import ShardedSampler, image_folder, speed
-from hpc_dl.models.gpt_torch import Block, Sizes
-from hpc_dl.training.compute_torch import compile_blocks
-from hpc_dl.training.device_batches import DeviceReader
+from hpc_dl.data import ShardedSampler, image_folder
+from hpc_dl.data.sampling import speed
+from hpc_dl.jobs.models.gpt_torch import Block, Sizes
+from hpc_dl.jobs.training.compute_torch import compile_blocks
+from hpc_dl.jobs.training.device_batches import DeviceReader
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -72,7 +73,7 @@ def test_buckets_are_reduced_while_compiled_blocks_run_backward(device, counted,
 
 def test_shares_follow_the_times_of_the_device(device, monkeypatch):
     """The hosts of all ranks take equally long, as they do when they only enqueue kernels."""
-    from hpc_dl.arrays.device_timer import DeviceTimer
+    from hpc_dl.core.arrays.device_timer import DeviceTimer
 
     ticks, completed = iter(range(10**6)), DeviceTimer.completed
     seconds = 3.0 if hvd.rank() == 0 else 1.0

@@ -20,8 +20,8 @@ WARMUP, STEPS = 5, 3
 def _world(device, monkeypatch):
     """Use several buckets, which are sent during backward."""
     hvd.init()
-    monkeypatch.setattr("hpc_dl.torch.buckets.DEVICE_BUCKET_BYTES", 256)
-    monkeypatch.setattr("hpc_dl.reduce.reducer.OVERLAP_BYTES", 0)
+    monkeypatch.setattr("hpc_dl.torch.sync.buckets.DEVICE_BUCKET_BYTES", 256)
+    monkeypatch.setattr("hpc_dl.sync.reducer.OVERLAP_BYTES", 0)
 
 
 def sgd(net, **options):
@@ -115,7 +115,7 @@ class Branches(nn.Module):
 def test_gradients_of_several_streams_share_buckets_without_a_race(
     bucket_bytes, device, monkeypatch
 ):
-    monkeypatch.setattr("hpc_dl.torch.buckets.DEVICE_BUCKET_BYTES", bucket_bytes)
+    monkeypatch.setattr("hpc_dl.torch.sync.buckets.DEVICE_BUCKET_BYTES", bucket_bytes)
     nets = Branches("cpu"), Branches(device)
     for net, where in zip(nets, ("cpu", device), strict=True):
         train(net, sgd(net), batches(where, 4))
@@ -228,7 +228,7 @@ def test_a_model_on_the_cpu_of_one_rank_is_refused(shard, device):
 
 def test_the_wait_for_gradients_is_the_devices(device, monkeypatch):
     """The host only enqueues the collectives, so its own clock knows nothing about them."""
-    monkeypatch.setattr("hpc_dl.reduce.reducer.time", type("Frozen", (), {"perf_counter": float}))
+    monkeypatch.setattr("hpc_dl.sync.reducer.time", type("Frozen", (), {"perf_counter": float}))
     net = model(torch.float32, device=device)
     optimizer = sgd(net)
     for data in batches(device, 3):

@@ -10,10 +10,9 @@ from torch_training import OPTIMIZERS, batch, equal_on_all_ranks, furthest, loss
 
 import hpc_dl.torch as hvd
 from hpc_dl.comm.checks import warn_once
-from hpc_dl.gradients import chunks, reducers
-from hpc_dl.reduce import reducer
 from hpc_dl.strategies import flat
 from hpc_dl.strategies.periodic import LocalSgd, Periodic
+from hpc_dl.sync import chunks, reducer, reducers
 
 ON_DEVICE = [
     "local_sgd:every=2",

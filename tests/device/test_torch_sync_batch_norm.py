@@ -91,8 +91,8 @@ def test_a_process_set_has_its_own_statistics(device):
 
 def test_ranks_may_skip_different_layers_with_one_group(device, monkeypatch):
     """Otherwise their buckets would come at different places among the layer's all-reduces."""
-    monkeypatch.setattr("hpc_dl.torch.buckets.DEVICE_BUCKET_BYTES", 16)
-    monkeypatch.setattr("hpc_dl.reduce.reducer.OVERLAP_BYTES", 0)
+    monkeypatch.setattr("hpc_dl.torch.sync.buckets.DEVICE_BUCKET_BYTES", 16)
+    monkeypatch.setattr("hpc_dl.sync.reducer.OVERLAP_BYTES", 0)
     torch.manual_seed(0)
     layers = [torch.nn.Linear(3, 3), hvd.SyncBatchNorm(3), torch.nn.Linear(3, 3)]
     net = torch.nn.Sequential(*layers, torch.nn.Linear(3, 3)).to(device)

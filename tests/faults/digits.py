@@ -9,12 +9,12 @@ import sys
 from pathlib import Path
 
 from hpc_dl import world
-from hpc_dl.cli.job import adapter
 from hpc_dl.compress import unchecked
 from hpc_dl.data import digits
-from hpc_dl.training import Outcome, Plan, Session, facts, session
-from hpc_dl.training.schedule import Cosine
-from hpc_dl.training.session import Saving
+from hpc_dl.jobs.training import Outcome, Plan, Session, facts, session
+from hpc_dl.jobs.training.options import adapter
+from hpc_dl.jobs.training.schedule import Cosine
+from hpc_dl.jobs.training.session import Saving
 
 COMPRESSION = unchecked("topk:ratio=0.05")
 
@@ -24,8 +24,8 @@ def train_torch(name: str, plan: Plan, running: Session) -> Outcome:
     import torch
 
     import hpc_dl.torch as hvd
-    from hpc_dl.models.digits_torch import digits_cnn
-    from hpc_dl.training.classify_torch import Learner, fit, own_device
+    from hpc_dl.jobs.models.digits_torch import digits_cnn
+    from hpc_dl.jobs.training.classify_torch import Learner, fit, own_device
 
     own_device()
     torch.manual_seed(1)
@@ -45,8 +45,8 @@ def train_keras(name: str, plan: Plan, running: Session) -> Outcome:
     import keras
 
     import hpc_dl.keras as hvd
-    from hpc_dl.models.digits_keras import digits_cnn
-    from hpc_dl.training.classify_keras import fit, own_device
+    from hpc_dl.jobs.models.digits_keras import digits_cnn
+    from hpc_dl.jobs.training.classify_keras import fit, own_device
 
     own_device()
     keras.utils.set_random_seed(1)

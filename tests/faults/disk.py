@@ -49,7 +49,10 @@ class FaultyDisk:
     @contextmanager
     def mounted(self) -> Iterator[None]:
         """Let checkpoints be written to this disk."""
-        with mock.patch("hpc_dl.files.os", self), mock.patch("hpc_dl.checkpoint.files.os", self):
+        with (
+            mock.patch("hpc_dl.core.files.os", self),
+            mock.patch("hpc_dl.checkpoint.files.os", self),
+        ):
             yield
 
     def __getattr__(self, name: str) -> Any:

@@ -16,12 +16,12 @@ import torch
 import hpc_dl.torch as hvd
 from hpc_dl import world
 from hpc_dl.data import Batch, Images, digits
-from hpc_dl.models.digits_torch import digits_cnn
-from hpc_dl.training import Plan, Session, facts, session
-from hpc_dl.training.classify_torch import Learner, fit, own_device
-from hpc_dl.training.elastic import communicator
-from hpc_dl.training.schedule import Cosine
-from hpc_dl.training.session import Saving
+from hpc_dl.jobs.models.digits_torch import digits_cnn
+from hpc_dl.jobs.training import Plan, Session, facts, session
+from hpc_dl.jobs.training.classify_torch import Learner, fit, own_device
+from hpc_dl.jobs.training.elastic import communicator
+from hpc_dl.jobs.training.schedule import Cosine
+from hpc_dl.jobs.training.session import Saving
 
 
 class Recorder:

@@ -15,8 +15,8 @@ from disk import Fault, FaultyDisk
 
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.checkpoint.tree import unflatten
+from hpc_dl.core.files import PART
 from hpc_dl.errors import CheckpointError
-from hpc_dl.files import PART
 
 KINDS = ("killed before", "killed after", "power cut", "torn", errno.ENOSPC, errno.EIO)
 #: Exit code of a save that failed with the error it may fail with.

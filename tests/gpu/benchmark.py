@@ -18,8 +18,8 @@ from torch import Tensor, nn
 import hpc_dl.torch as hvd
 from hpc_dl.compress import make
 from hpc_dl.compress.device import Shard, kernels_of
-from hpc_dl.models.characters_torch import CharacterTransformer
-from hpc_dl.models.resnet50_torch import resnet50
+from hpc_dl.jobs.models.characters_torch import CharacterTransformer
+from hpc_dl.jobs.models.resnet50_torch import resnet50
 
 Workload = tuple[nn.Module, Tensor, Tensor]
 

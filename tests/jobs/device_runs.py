@@ -18,7 +18,7 @@ from PIL import Image
 from simulator import build
 
 from hpc_dl.observe import read_metrics
-from hpc_dl.reduce.guard import is_due
+from hpc_dl.sync.replica_guard import is_due
 
 EPOCHS, STEPS = 2, 6
 #: The step of the checkpoint from which a killed run resumes; it is killed one step later.

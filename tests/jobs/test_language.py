@@ -21,7 +21,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from torch.nn.functional import cross_entropy  # noqa: E402
 
-from hpc_dl.training.gpt2_files import load_model, open_pretrained  # noqa: E402
+from hpc_dl.jobs.training.gpt2_files import load_model, open_pretrained  # noqa: E402
 
 #: A model that learns the text in seconds.
 SMALL = ("--context", 16, "--layers", 2, "--width", 32, "--heads", 2, "--batch-size", 8)

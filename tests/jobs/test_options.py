@@ -6,8 +6,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from hpc_dl.cli.job import JobOptions, optimizer_momentum
 from hpc_dl.jobs import digits, resnet50
+from hpc_dl.jobs.training.options import JobOptions, optimizer_momentum
 
 JOBS = [digits.main, resnet50.main]
 

@@ -11,8 +11,8 @@ import pytest
 from job_runs import ROOT, TIMEOUT, Finished, RunJob
 from waiting import wait_until
 
+from hpc_dl.core.launcher_env import ROSTER
 from hpc_dl.launch.processes import process_environments
-from hpc_dl.launcher_env import ROSTER
 
 #: Three workers, and servers 3 and 4.
 RANKS, SERVERS = 3, 2

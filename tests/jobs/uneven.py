@@ -10,8 +10,8 @@ from pathlib import Path
 from unittest.mock import patch
 
 from hpc_dl import world
-from hpc_dl.data import speed
-from hpc_dl.data.sampler_state import Position
+from hpc_dl.data.sampling import speed
+from hpc_dl.data.sampling.state import Position
 
 
 def main() -> None:

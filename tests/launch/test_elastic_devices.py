@@ -83,7 +83,7 @@ def test_a_step_is_repeated_without_a_lost_rank(
     script = f"""
 if RANK > 2: raise ValueError("not needed")
 {TRAINING}
-from hpc_dl.reduce import reducer
+from hpc_dl.sync import reducer
 reducer.OVERLAP_BYTES = 1
 on_device, on_host = Training(device, **{options}), Training("cpu", **{options})
 die, agree = lambda _: os.kill(os.getpid(), signal.SIGKILL), current().group.agree
@@ -110,8 +110,8 @@ print("done", flush=True)
 def test_a_lost_rank_is_replaced_under_elastic_run(launch_on_device: Launch) -> None:
     """A step and its commit wait for the device once, however many buckets there are."""
     script = """
-from hpc_dl.gradients import reducers
-from hpc_dl.reduce import reducer
+from hpc_dl.sync import reducers
+from hpc_dl.sync import reducer
 reducers.DEVICE_BUCKET_BYTES, reducer.OVERLAP_BYTES = 500, 1
 import torch, simulator, signal
 import hpc_dl.torch as hvd

@@ -275,7 +275,7 @@ def test_a_job_stays_on_this_machine_in_an_allocation_of_two(
 def test_an_error_of_all_ranks_is_shown_once(launch: Launch) -> None:
     done = launch(
         "import click\n"
-        "from hpc_dl.cli.job import JobCommand\n"
+        "from hpc_dl.jobs.training.options import JobCommand\n"
         "from hpc_dl.errors import OptionError\n"
         "@click.command(cls=JobCommand)\n"
         "def main(): raise OptionError('unknown communicator nope')\n"

@@ -13,7 +13,7 @@ import pytest
 SCRIPT = """
 import os, signal
 from pathlib import Path
-from hpc_dl.launcher_env import find_place
+from hpc_dl.core.launcher_env import find_place
 from hpc_dl.observe.heartbeat import RunPositionWriter
 
 place = find_place()
@@ -31,7 +31,7 @@ if place.rank == 0:
 STRONG = """
 import os, sys
 from pathlib import Path
-from hpc_dl.launcher_env import find_place
+from hpc_dl.core.launcher_env import find_place
 from hpc_dl.observe.heartbeat import RunPositionWriter
 
 place = find_place()

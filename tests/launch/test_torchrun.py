@@ -11,8 +11,8 @@ import pytest
 from launches import TIMEOUT
 
 from hpc_dl.comm.choice import installed_horovod
-from hpc_dl.framework_variables import NETWORK_VARIABLES
-from hpc_dl.launcher_env import LAUNCHER_VARIABLES
+from hpc_dl.core.framework_variables import NETWORK_VARIABLES
+from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
 
 SCRIPT = """
 import torch

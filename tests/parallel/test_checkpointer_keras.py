@@ -7,7 +7,7 @@ from same_training import assert_same_training, runs_repeat
 
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.gradients import division
+from hpc_dl.sync.zero import partition as division
 
 # Keras' own variables on torch, with NumPy 2.
 pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")

@@ -11,7 +11,7 @@ import hpc_dl.keras as hvd
 from hpc_dl.compress import Auto, Limits, Unit, make, only, policy_of, unchecked
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.reduce import reshard
-from hpc_dl.reduce.exchange import make_exchange
+from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing.same import assert_same_bytes
 from hpc_dl.world import current
 

@@ -13,11 +13,11 @@ import hpc_dl.torch as hvd
 from hpc_dl.compress import Auto, Limits, error_feedback, make, only, policy_of, unchecked
 from hpc_dl.data import digits
 from hpc_dl.errors import MismatchError, OptionError
+from hpc_dl.jobs.training import Plan, Session
+from hpc_dl.jobs.training.classify_torch import Learner, fit
 from hpc_dl.observe import Run
 from hpc_dl.reduce import reshard
 from hpc_dl.testing.same import assert_same_bytes
-from hpc_dl.training import Plan, Session
-from hpc_dl.training.classify_torch import Learner, fit
 from hpc_dl.world import current
 
 SPECS = (
@@ -428,7 +428,7 @@ def test_adding_parameters_loses_nothing(spec, between):
 @pytest.mark.parametrize("broadcast", [False, True])
 def test_a_state_that_is_loaded_within_a_step_ends_the_step(broadcast, monkeypatch):
     """Buckets that were sent are waited for, and have no effect on the next step."""
-    monkeypatch.setattr("hpc_dl.reduce.reducer.OVERLAP_BYTES", 0)
+    monkeypatch.setattr("hpc_dl.sync.reducer.OVERLAP_BYTES", 0)
     net = network()
     optimizer = wrapped(net, "onebit")
     take(net, optimizer, range(2))
@@ -480,7 +480,7 @@ def test_compression_is_suspended_on_the_same_step_everywhere(caplog, device):
 def test_ranks_that_have_joined_take_part(monkeypatch, device):
     if current().comm.negotiates:
         pytest.skip("Horovod serves only all-reduce after join()")
-    monkeypatch.setattr("hpc_dl.torch.buckets.BUCKET_BYTES", 4096)
+    monkeypatch.setattr("hpc_dl.torch.sync.buckets.BUCKET_BYTES", 4096)
     net = network(device)
     optimizer = wrapped(net, "onebit", lr=0.1, guard=False)
     take(net, optimizer, range(2 + hvd.rank()))

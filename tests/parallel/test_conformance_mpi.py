@@ -18,8 +18,8 @@ import pytest
 from waiting import wait_until
 
 from hpc_dl.comm import Communicator, Op, make
-from hpc_dl.comm.cuda import mpi_library
-from hpc_dl.comm.mpi_messages import read_status
+from hpc_dl.comm.mpi.cuda import mpi_library
+from hpc_dl.comm.mpi.messages import read_status
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.testing.conformance import CommunicatorConformance, PointToPointConformance
 from hpc_dl.testing.conformance.allreduce import AllreduceConformance
@@ -119,9 +119,9 @@ class TestManyNodes(AllreduceConformance, GathersConformance):
     @classmethod
     def comm(cls) -> Iterator[Communicator]:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("hpc_dl.comm.internode_allreduce.FEW", 0)
-            patch.setattr("hpc_dl.comm.native_allreduce.CHUNK", 24 * KB)
-            patch.setattr("hpc_dl.comm.pairwise.MAX_RANKS", 0)
+            patch.setattr("hpc_dl.comm.mpi.internode_allreduce.FEW", 0)
+            patch.setattr("hpc_dl.comm.mpi.native_allreduce.CHUNK", 24 * KB)
+            patch.setattr("hpc_dl.comm.mpi.pairwise.MAX_RANKS", 0)
             comm, _ = make("mpi:node_size=1")
             yield comm
             comm.close()
@@ -170,7 +170,7 @@ class CountingMpi:
     ],
 )
 def test_many_nodes_use_the_collectives_of_mpi(nodes, dtype, length, op):
-    from hpc_dl.comm import internode_allreduce
+    from hpc_dl.comm.mpi import internode_allreduce
 
     comm, x = CountingMpi(nodes), np.ones(length, dtype)
     internode_allreduce.allreduce(comm, internode_allreduce.LinkSpeed(comm), [x], op)
@@ -179,7 +179,7 @@ def test_many_nodes_use_the_collectives_of_mpi(nodes, dtype, length, op):
 
 @pytest.mark.parametrize("size", [512, 8192])
 def test_many_ranks_take_no_turns(size):
-    from hpc_dl.comm import pairwise
+    from hpc_dl.comm.mpi import pairwise
 
     comm, x, counts = CountingMpi(size), np.ones(64, np.float32), np.full(size, 64)
     pairwise.allgather_rows(comm, comm, x, counts)
@@ -196,7 +196,7 @@ class TestRing(AllreduceConformance):
     @classmethod
     def comm(cls) -> Iterator[Communicator]:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("hpc_dl.comm.internode_allreduce.FEW", 0)
+            patch.setattr("hpc_dl.comm.mpi.internode_allreduce.FEW", 0)
             comm, _ = make("mpi:node_size=1,allreduce=builtin")
             yield comm
             comm.close()
@@ -211,7 +211,7 @@ class TestMoreThanMpiCounts(GathersConformance, PointToPointConformance):
     @classmethod
     def comm(cls) -> Iterator[Communicator]:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("hpc_dl.comm.large_count.MAX_COUNT", 100)
+            patch.setattr("hpc_dl.comm.mpi.large_count.MAX_COUNT", 100)
             comm, _ = make("mpi")
             yield comm
             comm.close()
@@ -232,9 +232,9 @@ def test_last_pieces_between_nodes(
     node_size: int, dtype: type, fast: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Shares differ in length, so the last piece of one may be short, and that of another empty."""
-    monkeypatch.setattr("hpc_dl.comm.internode_allreduce.PIECE_BYTES", KB)
-    monkeypatch.setattr("hpc_dl.comm.internode_allreduce.TIMED_BYTES", 0)
-    monkeypatch.setattr("hpc_dl.comm.internode_allreduce.FAST_BYTES", 0 if fast else np.inf)
+    monkeypatch.setattr("hpc_dl.comm.mpi.internode_allreduce.PIECE_BYTES", KB)
+    monkeypatch.setattr("hpc_dl.comm.mpi.internode_allreduce.TIMED_BYTES", 0)
+    monkeypatch.setattr("hpc_dl.comm.mpi.internode_allreduce.FAST_BYTES", 0 if fast else np.inf)
     comm, _ = make(f"mpi:node_size={node_size}")
     whole = 80 * comm.size * KB // np.dtype(dtype).itemsize
     memory = comm.allocate(81 * comm.size * KB).view(dtype)
@@ -251,7 +251,7 @@ def test_messages_do_not_pile_up_at_a_late_rank() -> None:
     """Also where the sender receives nothing, for which it would have to wait."""
     from mpi4py import MPI
 
-    from hpc_dl.comm.pairwise import Turns
+    from hpc_dl.comm.mpi.pairwise import Turns
 
     comm = MPI.COMM_WORLD.Dup()
     turns, last = Turns(comm), comm.size - 1

@@ -22,9 +22,10 @@ from hpc_dl.errors import (
     ReplicaDivergenceError,
     UnsupportedError,
 )
-from hpc_dl.gradients import division, row_reduction
 from hpc_dl.keras.backend import to_numpy
-from hpc_dl.keras.sharding.scope import is_elementwise
+from hpc_dl.keras.zero.scope import is_elementwise
+from hpc_dl.sync.zero import partition as division
+from hpc_dl.sync.zero import reduce_scatter as row_reduction
 from hpc_dl.world import current
 
 # Keras' own variables on torch, with NumPy 2.

@@ -13,7 +13,7 @@ from torch_training import batch, equal_on_all_ranks, furthest, linear_loss, los
 import hpc_dl.torch as hvd
 from hpc_dl.compress import unchecked
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.gradients import options as pairing
+from hpc_dl.sync import options as pairing
 from hpc_dl.world import current
 
 KINDS = {"adam": hvd.OneBitAdam, "lamb": hvd.OneBitLamb}

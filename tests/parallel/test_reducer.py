@@ -10,7 +10,7 @@ from hpc_dl.arrays import Layout, Parameter, plan
 from hpc_dl.comm import Communicator, Op, make
 from hpc_dl.errors import ReplicaDivergenceError
 from hpc_dl.reduce import Reducer
-from hpc_dl.reduce.guard import check_replicas
+from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.world import CallSignature, Group
 
 F32, F64 = np.dtype(np.float32), np.dtype(np.float64)

@@ -44,9 +44,9 @@ def rows() -> int:
 @pytest.fixture
 def small_buckets(monkeypatch):
     """Use several buckets, sent during backward, for the small models of these tests."""
-    monkeypatch.setattr("hpc_dl.torch.buckets.BUCKET_BYTES", 4096)
-    monkeypatch.setattr("hpc_dl.torch.buckets.DEVICE_BUCKET_BYTES", 1024)
-    monkeypatch.setattr("hpc_dl.reduce.reducer.OVERLAP_BYTES", 0)
+    monkeypatch.setattr("hpc_dl.torch.sync.buckets.BUCKET_BYTES", 4096)
+    monkeypatch.setattr("hpc_dl.torch.sync.buckets.DEVICE_BUCKET_BYTES", 1024)
+    monkeypatch.setattr("hpc_dl.sync.reducer.OVERLAP_BYTES", 0)
 
 
 def sgd(net, **options):

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 import hpc_dl.torch as hvd
-from hpc_dl.planning import layout
-from hpc_dl.planning.cluster import Cluster
-from hpc_dl.planning.layout import memory_use
-from hpc_dl.planning.model import OPTIMIZERS, PRECISIONS, ModelSize
-from hpc_dl.torch.sharding import buffered, reduction
+from hpc_dl.cli.planning import layout
+from hpc_dl.cli.planning.cluster import Cluster
+from hpc_dl.cli.planning.layout import memory_use
+from hpc_dl.cli.planning.model import OPTIMIZERS, PRECISIONS, ModelSize
+from hpc_dl.torch.zero import buffered, reduction
 from hpc_dl.world import current
 
 WIDTH, LAYERS = 256, 12

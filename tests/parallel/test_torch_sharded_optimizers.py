@@ -13,7 +13,7 @@ from torch.nn.utils import clip_grad_norm_
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.errors import HpcDlError, UnsupportedError
-from hpc_dl.torch.sharding import reduction
+from hpc_dl.torch.zero import reduction
 
 pytestmark = pytest.mark.skipif("hvd.init() or hvd.size() == 1", reason="one rank shards nothing")
 
@@ -23,9 +23,9 @@ def _small_shards(monkeypatch):
     """Cut even tiny parameters into rows, and send buckets during backward."""
     hvd.init()
     for name in ("SMALL", "MEDIUM"):
-        monkeypatch.setattr(f"hpc_dl.gradients.division.{name}", 32)
-    monkeypatch.setattr("hpc_dl.torch.sharding.device_layout._TINY", 32)
-    monkeypatch.setattr("hpc_dl.torch.sharding.device_layout.SMALL", 32)
+        monkeypatch.setattr(f"hpc_dl.sync.zero.partition.{name}", 32)
+    monkeypatch.setattr("hpc_dl.torch.zero.device_layout._TINY", 32)
+    monkeypatch.setattr("hpc_dl.torch.zero.device_layout.SMALL", 32)
     monkeypatch.setattr(reduction, "OVERLAP_BYTES", 0)
 
 

@@ -15,7 +15,7 @@ from waiting import is_freed
 
 import hpc_dl.torch as hvd
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
-from hpc_dl.torch.sharding import buffered, chunks, device_exchange, in_place, reduction, weights
+from hpc_dl.torch.zero import buffered, chunks, device_exchange, in_place, reduction, weights
 
 MAKERS = {
     "adamw": lambda p: torch.optim.AdamW(p, lr=0.01, weight_decay=0.1),
@@ -156,7 +156,7 @@ class Reader(torch.nn.Module):
 @pytest.mark.parametrize("model", [model, Reader])
 def test_weights_may_arrive_during_the_next_forward_pass(model, monkeypatch):
     gather = weights.WeightBuffer.gather
-    monkeypatch.setattr("hpc_dl.gradients.division.BUFFER_BYTES", 1)  # one for each parameter
+    monkeypatch.setattr("hpc_dl.sync.zero.partition.BUFFER_BYTES", 1)  # one for each parameter
     monkeypatch.setattr(
         weights.WeightBuffer, "gather", lambda self: (time.sleep(0.02), gather(self))
     )
@@ -174,7 +174,7 @@ def test_weights_may_arrive_during_the_next_forward_pass(model, monkeypatch):
 
 def test_optimizers_of_two_models_take_turns(exchange, monkeypatch):
     """All of them exchange gradients and weights in the background, on ranks of different speed."""
-    monkeypatch.setattr("hpc_dl.gradients.division.BUFFER_BYTES", 1)
+    monkeypatch.setattr("hpc_dl.sync.zero.partition.BUFFER_BYTES", 1)
     both = []
     for shard in (None, "optimizer"):
         both.append(nets := torch.nn.ModuleList([model(), torch.nn.Linear(8, 512)]))

@@ -77,7 +77,7 @@ def a_node_for_each_rank(monkeypatch):
     """Begin anew with ranks that count as nodes, and with pieces of a few bytes between them."""
     if current().comm.name != "mpi":
         pytest.skip("only MPI sends in pieces")
-    from hpc_dl.comm import pairwise
+    from hpc_dl.comm.mpi import pairwise
 
     monkeypatch.setattr(pairwise, "PIECE_BYTES", 64)
     hvd.shutdown()

@@ -9,8 +9,9 @@ import torch
 
 import hpc_dl.torch as hvd
 from hpc_dl.errors import OptionError
-from hpc_dl.gradients.step_monitor import FIRST_STEPS, SECONDS, StepMonitor
-from hpc_dl.tracing import clock, record
+from hpc_dl.observe import step_times as record
+from hpc_dl.sync.step_monitor import FIRST_STEPS, SECONDS, StepMonitor
+from hpc_dl.tracing import clock
 from hpc_dl.world import current
 
 TICK = 0.01

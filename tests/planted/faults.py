@@ -13,7 +13,7 @@ class Fault(NamedTuple):
     file: str
     right: str
     wrong: str
-    tests: str = "unit/test_*.py"
+    tests: str = "unit/**/test_*.py"
 
 
 FAULTS = (
@@ -25,7 +25,7 @@ FAULTS = (
     ),
     Fault(
         "barrier skipped",
-        "hpc_dl/comm/mpi.py",
+        "hpc_dl/comm/mpi/communicator.py",
         """\
             self._reduce_views(views, op, scale)
             self._node_barrier.wait()
@@ -37,13 +37,13 @@ FAULTS = (
     ),
     Fault(
         "residual dropped",
-        "hpc_dl/reduce/exchange/base.py",
+        "hpc_dl/sync/exchange/base.py",
         "self.residual.store(new.residual)",
         "self.residual.store(new.residual * 0)",
     ),
     Fault(
         "rename before fsync",
-        "hpc_dl/files.py",
+        "hpc_dl/core/files.py",
         "                os.fsync(descriptor)\n        finally",
         "                pass\n        finally",
         "faults/test_*.py",
@@ -75,7 +75,7 @@ FAULTS = (
     ),
     Fault(
         "guard that never looks",
-        "hpc_dl/reduce/guard.py",
+        "hpc_dl/sync/replica_guard.py",
         "return step in FIRST_CHECKS or (step > 0 and step % FIRST_CHECKS[-1] == 0)",
         "return False",
     ),
@@ -132,28 +132,28 @@ FAULTS = (
     ),
     Fault(
         "halves scaled too late",
-        "hpc_dl/comm/horovod_torch.py",
+        "hpc_dl/comm/horovod/on_torch.py",
         "before, after = (scale, 1.0) if tensor.dtype.itemsize == 2 else (1.0, scale)",
         "before, after = 1.0, scale",
         "parallel/test_torch_conformance.py",
     ),
     Fault(
         "samples again after a restart",
-        "hpc_dl/data/epoch.py",
+        "hpc_dl/data/sampling/epoch.py",
         "segment, start = self._segment, self._position.consumed",
         "segment, start = self._segment, 0",
-        "unit/test_sampler*.py",  # with this fault, trainings in other tests never end
+        "unit/data/test_sampler*.py",  # with this fault, trainings in other tests never end
     ),
     Fault(
         "rate not scaled by ranks",
-        "hpc_dl/cli/job.py",
+        "jobs/training/options.py",
         "return options.lr * (size if options.shares_gradients else 1)",
         "return options.lr",
-        "unit/test_cli*.py",
+        "unit/cli/test_*.py",
     ),
     Fault(
         "root forgotten",
-        "hpc_dl/comm/large_count.py",
+        "hpc_dl/comm/mpi/large_count.py",
         "comm.Bcast([piece, piece.nbytes, MPI.BYTE], root)",
         "comm.Bcast([piece, piece.nbytes, MPI.BYTE], 0)",
         "parallel/test_conformance_mpi.py",

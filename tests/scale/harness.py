@@ -227,7 +227,7 @@ _here = threading.local()
 @contextmanager
 def ranks_on_nodes():
     """Let each thread claim a node, with the function that this yields."""
-    from hpc_dl.comm import torch_distributed
+    from hpc_dl.comm.torch import communicator as torch_distributed
 
     with mock.patch.multiple(
         torch_distributed,
@@ -247,8 +247,8 @@ def threaded_world(size, per_node=PER_NODE, store=None):
     """
     import torch.distributed as dist
 
-    from hpc_dl.comm.torch_distributed import Ranks, TorchCommunicator
-    from hpc_dl.comm.torch_store import Job
+    from hpc_dl.comm.torch.communicator import Ranks, TorchCommunicator
+    from hpc_dl.comm.torch.store import Job
 
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -11,14 +11,15 @@ import numpy as np
 from rich.console import Console
 
 from hpc_dl.cli.top import make_table
-from hpc_dl.data import speed
-from hpc_dl.data.balance import Balance
-from hpc_dl.data.division import Division
-from hpc_dl.data.sampler_state import Position
-from hpc_dl.gradients import step_monitor
+from hpc_dl.data.sampling import speed
+from hpc_dl.data.sampling.balance import Balance
+from hpc_dl.data.sampling.batch_split import Division
+from hpc_dl.data.sampling.state import Position
 from hpc_dl.observe import heartbeat
-from hpc_dl.reduce.guard import check_replicas
-from hpc_dl.tracing import StepTimes, record
+from hpc_dl.observe import step_times as record
+from hpc_dl.sync import step_monitor
+from hpc_dl.sync.replica_guard import check_replicas
+from hpc_dl.tracing import StepTimes
 from hpc_dl.world.group import Group
 from scale.harness import MirrorCommunicator, measured, node_of
 

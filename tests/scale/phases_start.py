@@ -6,9 +6,9 @@ import numpy as np
 import torch.distributed as dist
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.torch_distributed import Ranks, TorchCommunicator
-from hpc_dl.comm.torch_store import START_TIMEOUT, Job
-from hpc_dl.comm.tree import Tree
+from hpc_dl.comm.torch.communicator import Ranks, TorchCommunicator
+from hpc_dl.comm.torch.store import START_TIMEOUT, Job
+from hpc_dl.comm.torch.tree import Tree
 from scale.harness import CountingStore, measured, node_of, ranks_on_nodes
 from scale.test_start import announce_others
 

@@ -10,7 +10,7 @@ import torch
 
 import hpc_dl.torch as hvd
 from hpc_dl.comm.streams import StreamQueue
-from hpc_dl.gradients.step_monitor import StepMonitor
+from hpc_dl.sync.step_monitor import StepMonitor
 from scale.harness import SIZES, MirrorCommunicator, measured
 
 MODES = {

@@ -13,8 +13,8 @@ import pytest
 from waiting import wait_until
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic import ElasticCommunicator
-from hpc_dl.comm.joining import JoiningCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+from hpc_dl.comm.elastic.joining import JoiningCommunicator
 from hpc_dl.comm.protocol import MembershipView
 from hpc_dl.comm.tcp import communicator, limits
 from hpc_dl.comm.tcp.communicator import TcpCommunicator

@@ -12,19 +12,20 @@ from hpc_dl.cli import logs
 from hpc_dl.cli.launched import is_running
 from hpc_dl.cli.top import LATE_INTERVALS, OUTLIERS, make_table
 from hpc_dl.compress import Limits
-from hpc_dl.data.balance import Balance
-from hpc_dl.data.division import Division
+from hpc_dl.data.sampling.balance import Balance
+from hpc_dl.data.sampling.batch_split import Division
 from hpc_dl.errors import MismatchError, ReplicaDivergenceError
-from hpc_dl.gradients import step_monitor
-from hpc_dl.gradients.link_times import ProbeSchedule
-from hpc_dl.gradients.parameters import ParameterSpec, check_parameters
 from hpc_dl.observe import heartbeat
-from hpc_dl.reduce.compression_guard import CompressionGuard
-from hpc_dl.reduce.exchange import Health
-from hpc_dl.reduce.guard import check_replicas
+from hpc_dl.observe import step_times as record
+from hpc_dl.observe.stragglers import SlowRank, find_late
+from hpc_dl.sync import step_monitor
+from hpc_dl.sync.compression_guard import CompressionGuard
+from hpc_dl.sync.exchange import Health
+from hpc_dl.sync.link_times import ProbeSchedule
+from hpc_dl.sync.parameters import ParameterSpec, check_parameters
+from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.testing import run_threads
-from hpc_dl.tracing import StepTimes, record
-from hpc_dl.tracing.slow import SlowRank, find_late
+from hpc_dl.tracing import StepTimes
 from hpc_dl.world.group import Group
 from scale.harness import SIZES, MirrorCommunicator, measured, node_of, roles
 from scale.phases_monitor import (

@@ -11,14 +11,14 @@ import torch.distributed as dist
 from click.testing import CliRunner
 from waiting import wait_until
 
-from hpc_dl.comm import torch_distributed
-from hpc_dl.comm.torch_distributed import Ranks
-from hpc_dl.comm.torch_store import Job, listen
+from hpc_dl.comm.torch import communicator as torch_distributed
+from hpc_dl.comm.torch.communicator import Ranks
+from hpc_dl.comm.torch.store import Job, listen
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch import members
-from hpc_dl.reduce import guard
+from hpc_dl.sync import replica_guard as guard
 from hpc_dl.testing.members import MemberKilled, run_elastic_members
-from hpc_dl.torch import plan_agreement
+from hpc_dl.torch.sync import plan_agreement
 from scale.harness import ranks_on_nodes
 
 ROW = np.array([3, 5], np.int64)

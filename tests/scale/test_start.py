@@ -6,9 +6,9 @@ from datetime import timedelta
 import pytest
 import torch.distributed as dist
 
-from hpc_dl.comm import torch_store
-from hpc_dl.comm.torch_distributed import Ranks, TorchCommunicator
-from hpc_dl.comm.torch_store import Job, announce, gather
+from hpc_dl.comm.torch import store as torch_store
+from hpc_dl.comm.torch.communicator import Ranks, TorchCommunicator
+from hpc_dl.comm.torch.store import Job, announce, gather
 from hpc_dl.errors import LaunchError
 from scale.harness import CountingStore, measured, node_of, ranks_on_nodes, roles
 

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpc_dl.comm.horovod import HorovodCommunicator
-from hpc_dl.gradients.division import Rows, lay_out, ranges_of
+from hpc_dl.comm.horovod.communicator import HorovodCommunicator
+from hpc_dl.sync.zero.partition import Rows, lay_out, ranges_of
 from hpc_dl.testing import run_threads
-from hpc_dl.torch import plan_agreement
+from hpc_dl.torch.sync import plan_agreement
 from scale.harness import SIZES, MirrorCommunicator, measured
 from scale.phases_step import MODES, step
 

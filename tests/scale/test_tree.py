@@ -5,10 +5,11 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from hpc_dl.comm import Op, torch_distributed
+from hpc_dl.comm import Op
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
-from hpc_dl.comm.tree import parents_of
+from hpc_dl.comm.torch import communicator as torch_distributed
+from hpc_dl.comm.torch.tree import parents_of
 from hpc_dl.errors import MismatchError
 from hpc_dl.testing.conformance import CommunicatorConformance
 from hpc_dl.world import CallSignature, Group
@@ -95,7 +96,7 @@ class TestManyRanks:
 
 def test_without_gloo_large_arrays_take_the_tree_with_a_warning(monkeypatch, caplog):
     monkeypatch.setattr(torch_distributed, "MAX_GLOO_RANKS", 10)
-    monkeypatch.setattr("hpc_dl.comm.tree.CHUNK_BYTES", 100_001)
+    monkeypatch.setattr("hpc_dl.comm.torch.tree.CHUNK_BYTES", 100_001)
 
     def call(comm):
         assert (comm.allreduce(np.ones(50_000)) == 11).all()

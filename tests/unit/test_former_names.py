@@ -1,55 +1,43 @@
-"""Programs written for the first release find every module and name that it had."""
+"""Programs written for a release still find its modules and names."""
 
-import ast
 import importlib
-import json
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-import hpc_dl
+GOLDEN = Path(__file__).parents[1] / "golden"
+IMPORT_ALL = """
+import importlib, json, sys
+for path in sys.argv[1:]:
+    for module, names in json.load(open(path)).items():
+        try:
+            found = importlib.import_module(f"hpc_dl.{module}".rstrip("."))
+            lost = [name for name in names.split() if not hasattr(found, name)]
+        except ImportError as error:
+            lost = [error]
+        for name in lost:
+            print("lost:", module, name)
 
-PACKAGE = Path(hpc_dl.__file__).parent
-FIRST = json.loads((Path(__file__).parents[1] / "golden" / "names_of_92707bf.json").read_text())
-TABLE = json.loads((PACKAGE / "former_names.json").read_text())
-
-
-def source_of(module: str) -> Path | None:
-    """Return the file of a module below the package, if there is one."""
-    path = PACKAGE.joinpath(*module.split(".")) if module else PACKAGE
-    return next((p for p in (path.with_suffix(".py"), path / "__init__.py") if p.is_file()), None)
-
-
-def names_in(path: Path) -> set[str]:
-    """Return what a module defines or imports at its top; ``*`` if it finds names by itself."""
-    names: set[str] = set()
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            names |= {(alias.asname or alias.name).partition(".")[0] for alias in node.names}
-        elif isinstance(node, ast.FunctionDef | ast.ClassDef):
-            names.add(node.name)
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            names.add(node.id)
-    return names | ({"*"} if "__getattr__" in names else set())
+import hpc_dl.torch, hpc_dl.training
+assert callable(hpc_dl.torch.comm_hook) and callable(hpc_dl.training.session)
+"""
 
 
-def test_every_name_of_the_first_release_can_be_imported() -> None:
-    missing = []
-    for module, names in FIRST.items():
-        own = source_of(module)
-        places = {
-            former: (place, new or former)
-            for place, moved in TABLE.get(module, {}).items()
-            for former, _, new in (text.partition("=") for text in moved.split())
-        }
-        has = names_in(own) if own else set()
-        for name in set(names.split()) - has:
-            place, new = places.get(name, ("", name))
-            found = source_of(place) if place else own if "*" in has else None
-            if found is None or not {new, "*"} & names_in(found):
-                missing.append(f"{module}:{name} -> {place}:{new}")
-    assert missing == []
+def test_every_name_of_the_releases_can_be_imported() -> None:
+    """In a process of its own, because importing some modules initializes MPI."""
+    command = [sys.executable, "-c", IMPORT_ALL, *sorted(GOLDEN.glob("names_of_*.json"))]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
+    assert done.returncode == 0, done.stderr
+    assert [line for line in done.stdout.splitlines() if line.startswith("lost:")] == []
+
+
+def test_a_star_import_of_a_moved_module_has_its_names() -> None:
+    names = {}
+    exec("from hpc_dl.spec import *", names)
+    assert names["parse"] is importlib.import_module("hpc_dl.core.spec").parse
 
 
 def test_a_former_name_is_the_thing_itself() -> None:

@@ -5,14 +5,14 @@ from pathlib import Path
 import nearest
 import pytest
 
-TESTS = sorted(Path(__file__).parent.glob("test_*.py"))
+TESTS = sorted(Path(__file__).parent.rglob("test_*.py"))
 
 
 @pytest.mark.parametrize(
     ("file", "first", "last"),
     [
-        ("hpc_dl/reduce/guard.py", "test_guard", "test_torch_strategies"),
-        ("hpc_dl/strategies/topology.py", "test_strategies_topology", None),
+        ("hpc_dl/sync/replica_guard.py", "test_guard", "test_strategies"),
+        ("hpc_dl/strategies/topology.py", "test_topology", None),
         ("tests/run_parallel.py", "test_run_parallel", None),
     ],
 )

@@ -29,8 +29,9 @@ def declared(section: str, key: str) -> list[str]:
 
 def test_every_package_is_declared() -> None:
     found = [path.parent.relative_to(ROOT) for path in ROOT.glob("hpc_dl/**/__init__.py")]
+    found += ["hpc_dl" / path.parent.relative_to(ROOT) for path in ROOT.glob("jobs/*/__init__.py")]
     assert declared("options", "packages") == sorted(
-        [*(".".join(path.parts) for path in found), *MAPPED]
+        {*(".".join(path.parts) for path in found), *MAPPED}
     )
 
 
@@ -39,7 +40,8 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Copy what a distribution is made of into a folder with a space."""
     copy = tmp_path_factory.mktemp("a source")
     for name in ("hpc_dl", "jobs", "slurm"):
-        shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns("__pycache__"))
+        ignore = shutil.ignore_patterns("__pycache__")
+        shutil.copytree(ROOT / name, copy / name, symlinks=True, ignore=ignore)
     for name in ("setup.cfg", "pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, copy / name)
     return copy
@@ -163,7 +165,7 @@ def test_jobs_are_found_in_an_editable_installation(
     )
     done = run(site, site, "-c", script)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.split("\n")[:2] == [
-        str(source / "jobs" / "__init__.py"),
-        str(source / "slurm" / "__init__.py"),
+    assert [Path(line).resolve() for line in done.stdout.splitlines()] == [
+        source / "jobs" / "__init__.py",
+        source / "slurm" / "__init__.py",
     ]

@@ -20,8 +20,8 @@ from hpc_dl.checkpoint.coordination import Ranks
 from hpc_dl.checkpoint.files import disk_error
 from hpc_dl.checkpoint.manifest import FileRecord, Manifest
 from hpc_dl.comm.protocol import Array
+from hpc_dl.core.spec import Value, check_options, parse
 from hpc_dl.errors import CheckpointError, MissingComponentError, OptionError
-from hpc_dl.spec import Value, check_options, parse
 
 #: Name -> its options and their defaults: nodes in a set, and how many of them may be lost.
 SCHEMES: dict[str, dict[str, Value]] = {

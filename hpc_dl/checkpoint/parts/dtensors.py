@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
-from hpc_dl.arrays import TensorShard, read_box
 from hpc_dl.checkpoint.parts.subclasses import flatten_wrapper, is_wrapper
 from hpc_dl.checkpoint.tree import tensor_of
+from hpc_dl.core.arrays import TensorShard, read_box
 from hpc_dl.errors import CheckpointError
 
 

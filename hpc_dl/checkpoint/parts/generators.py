@@ -14,9 +14,9 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from hpc_dl.arrays import gpu_module, gpu_type
 from hpc_dl.checkpoint.parts.base import LOAD_LAST, entries_of_all
 from hpc_dl.checkpoint.writer import host_array
+from hpc_dl.core.arrays import gpu_module, gpu_type
 
 log = logging.getLogger("hpc_dl.checkpoint")
 

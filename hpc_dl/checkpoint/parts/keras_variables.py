@@ -8,7 +8,7 @@ from typing import Any
 
 import keras
 
-from hpc_dl.arrays import StoredTensor
+from hpc_dl.core.arrays import StoredTensor
 from hpc_dl.errors import CheckpointError
 from hpc_dl.world import current, is_initialized
 

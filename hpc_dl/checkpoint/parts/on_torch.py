@@ -11,7 +11,6 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 
-from hpc_dl.arrays import NAME_IN_MODEL, StoredTensor
 from hpc_dl.checkpoint.parts.base import (
     LOAD_FIRST,
     LibraryPart,
@@ -25,6 +24,7 @@ from hpc_dl.checkpoint.parts.layers import BY_NAME, NAMES, by_name, by_number
 from hpc_dl.checkpoint.parts.subclasses import is_wrapper, map_inner, rebuild_wrappers
 from hpc_dl.checkpoint.stored import restored
 from hpc_dl.checkpoint.tree import torch_type
+from hpc_dl.core.arrays import NAME_IN_MODEL, StoredTensor
 from hpc_dl.errors import CheckpointError
 
 

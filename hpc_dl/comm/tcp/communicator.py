@@ -12,15 +12,11 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from hpc_dl.arrays import gpu_type
 from hpc_dl.comm.allreduce_by_shares import allreduce_by_shares, split_scale
-from hpc_dl.comm.elastic import ElasticCommunicator
-from hpc_dl.comm.joining import JoiningCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+from hpc_dl.comm.elastic.joining import JoiningCommunicator
 from hpc_dl.comm.kernels import reduce_in_place, scale_in_place
 from hpc_dl.comm.mailbox import Mailbox, MailboxCommunicator, PeerFailedError
-from hpc_dl.comm.mapped_files import allocate_in_file
-from hpc_dl.comm.node_collectives import STAGE_BYTES, NodeCollectives
-from hpc_dl.comm.node_memory import NUMBERS
 from hpc_dl.comm.protocol import (
     ANY,
     Array,
@@ -32,6 +28,9 @@ from hpc_dl.comm.protocol import (
     Work,
 )
 from hpc_dl.comm.queue import CommQueue, completed
+from hpc_dl.comm.shm.collectives import STAGE_BYTES, NodeCollectives
+from hpc_dl.comm.shm.mapped_files import allocate_in_file
+from hpc_dl.comm.shm.memory import NUMBERS
 from hpc_dl.comm.small_sums import QuickSums, is_small
 from hpc_dl.comm.stall import StallWatchdog
 from hpc_dl.comm.streams import StreamQueue
@@ -39,9 +38,10 @@ from hpc_dl.comm.tcp.group_messages import PIECE, GroupMessages, MessageGroup, M
 from hpc_dl.comm.tcp.limits import MAX_TCP_NODES, check_tcp
 from hpc_dl.comm.tcp.member import Member, local_member
 from hpc_dl.comm.through_host import ThroughHost
-from hpc_dl.comm.tree import Tree, as_bytes
+from hpc_dl.comm.torch.tree import Tree, as_bytes
+from hpc_dl.core.arrays import gpu_type
+from hpc_dl.core.launcher_env import ELASTIC
 from hpc_dl.errors import HpcDlError, MismatchError
-from hpc_dl.launcher_env import ELASTIC
 
 log = logging.getLogger("hpc_dl.comm")
 #: Bytes up to which each node sums the whole arrays of all others: one message instead of two.

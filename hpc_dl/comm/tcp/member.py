@@ -20,8 +20,8 @@ from hpc_dl.comm.tcp.failure_detector import HEARTBEAT_SECONDS, MAX_TIMEOUT, Fai
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.tcp.roster import Peer
 from hpc_dl.comm.tcp.updates import decode_runs, patch_view
+from hpc_dl.core.launcher_env import ELASTIC, RANK, ROSTER, ROSTER_SECRET, node_name
 from hpc_dl.errors import LaunchError, OptionError
-from hpc_dl.launcher_env import ELASTIC, RANK, ROSTER, ROSTER_SECRET, node_name
 
 log = logging.getLogger("hpc_dl.comm")
 

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from hpc_dl.arrays import concatenate, torch_view
 from hpc_dl.compress.base import Array, Bytes
 from hpc_dl.compress.numerics import LANES
 from hpc_dl.compress.random import GOLDEN, MIX
+from hpc_dl.core.arrays import concatenate, torch_view
 from hpc_dl.former_names import renamed_keywords
 
 _MASK = 0xFFFFFFFF

@@ -6,11 +6,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpc_dl.arrays import host_view, torch_view
 from hpc_dl.compress.base import Floats, Round, State, Step, Unit
 from hpc_dl.compress.casts import Cast
 from hpc_dl.compress.low_rank import MatrixOps
 from hpc_dl.compress.powersgd import PowerSgd
+from hpc_dl.core.arrays import host_view, torch_view
 
 #: (x, out, residual, state, unit, step): see ``AllReduced.rounds``.
 Rounds = Callable[

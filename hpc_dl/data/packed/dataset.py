@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from hpc_dl.data.blocks import Blocks
 from hpc_dl.data.image_decoding import require_pillow
 from hpc_dl.data.images import Indices
 from hpc_dl.data.packed.decoding import DECODERS, collate, with_arrays
@@ -21,7 +20,8 @@ from hpc_dl.data.packed.nodes import find_placement
 from hpc_dl.data.packed.read_ahead import read_ahead
 from hpc_dl.data.packed.reader import SplitReader
 from hpc_dl.data.packed.tar import Sample
-from hpc_dl.data.sampler import ShardedSampler
+from hpc_dl.data.sampling.blocks import Blocks
+from hpc_dl.data.sampling.sampler import ShardedSampler
 from hpc_dl.errors import DataError, OptionError
 
 #: Among ``columns``: the name of each sample, as WebDataset calls it.

@@ -7,7 +7,7 @@ import numpy as np
 
 from hpc_dl.data.batches import prefetched
 from hpc_dl.data.packed.dataset import PackedDataset
-from hpc_dl.data.sampler import ShardedSampler
+from hpc_dl.data.sampling.sampler import ShardedSampler
 from hpc_dl.errors import OptionError
 
 

@@ -10,9 +10,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Any, Literal, get_args
 
+from hpc_dl.core.files import replace_file
 from hpc_dl.data.listing import TEST
 from hpc_dl.errors import DataError, OptionError
-from hpc_dl.files import replace_file
 
 MANIFEST = "packed.json"
 #: The folder in which a pack that is not complete keeps its state.

@@ -34,7 +34,7 @@ def find_placement(folder: str, checksum: str) -> Placement:
         DataError: ranks have different data.
     """
     from hpc_dl import world
-    from hpc_dl.comm.elastic import ElasticCommunicator
+    from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 
     comm = world.current().comm
     if isinstance(comm, ElasticCommunicator):

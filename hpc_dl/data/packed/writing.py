@@ -8,10 +8,10 @@ from typing import Any
 
 import xxhash
 
+from hpc_dl.core.files import replace_file
 from hpc_dl.data.packed.index import encode_index
 from hpc_dl.data.packed.manifest import Column, Manifest, Shard, write_manifest
 from hpc_dl.data.packed.tar import END, Sample, encode_sample, valid_key
-from hpc_dl.files import replace_file
 
 #: Bytes that are written at once: shared file systems are slow with small writes.
 _BUFFER = 4 << 20

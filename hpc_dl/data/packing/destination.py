@@ -19,12 +19,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hpc_dl.core.files import replace_file
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packed.manifest import MANIFEST, UNFINISHED, Manifest, Shard, write_manifest
 from hpc_dl.data.packing.omissions import Omission
 from hpc_dl.data.packing.source import file_state
 from hpc_dl.errors import DataError, OptionError
-from hpc_dl.files import replace_file
 
 log = logging.getLogger("hpc_dl")
 

@@ -54,7 +54,7 @@ from hpc_dl.data.packing.values import (
     read_file,
     refuse_pickle,
 )
-from hpc_dl.data.texts import marked_encoding
+from hpc_dl.data.text.files import marked_encoding
 from hpc_dl.errors import DataError, OptionError
 
 log = logging.getLogger("hpc_dl")

@@ -15,7 +15,7 @@ from hpc_dl.data.packing.omissions import leave_out
 from hpc_dl.data.packing.options import FORMATS
 from hpc_dl.data.packing.source import file_state
 from hpc_dl.data.packing.splits import split_of
-from hpc_dl.data.texts import COMPRESSED, JSON_LINES, marked_encoding
+from hpc_dl.data.text.files import COMPRESSED, JSON_LINES, marked_encoding
 from hpc_dl.errors import DataError
 
 

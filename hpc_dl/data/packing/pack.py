@@ -16,6 +16,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from hpc_dl.core.files import replace_file
 from hpc_dl.data.listing import list_files, shortened
 from hpc_dl.data.packed.manifest import (
     MANIFEST,
@@ -51,7 +52,6 @@ from hpc_dl.data.packing.tasks import Conversion, Mixture, Places, convert, mix
 from hpc_dl.data.packing.text import TOKENIZER_FILE, open_text
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.errors import DataError, HpcDlError, OptionError
-from hpc_dl.files import replace_file
 
 log = logging.getLogger("hpc_dl")
 

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing.options import Options
-from hpc_dl.data.shard import permutation
+from hpc_dl.data.sampling.order import permutation
 
 T = TypeVar("T")
 #: Size and time of the last change; a file that is missing has (0, 0).

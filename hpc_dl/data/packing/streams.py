@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpc_dl.data.compression import open_stream as open_stream
-from hpc_dl.data.texts import marked_encoding, wrong_encoding
+from hpc_dl.data.text.files import marked_encoding, wrong_encoding
 from hpc_dl.errors import DataError
 
 #: Encodings in which the byte 10 is always the end of a line, and nothing depends on earlier lines.

@@ -16,9 +16,9 @@ from hpc_dl.data.packing.source import Item, Source, grouped, make_part
 from hpc_dl.data.packing.splits import by_split
 from hpc_dl.data.packing.streams import Span, out_of_memory, read_span, spans_of
 from hpc_dl.data.packing.values import encode_array
-from hpc_dl.data.texts import find_texts
-from hpc_dl.data.tokenizer_file import TokenizerFile
-from hpc_dl.data.tokens import Bytes, ChunkedEncoder, Tokenizer, Tokens
+from hpc_dl.data.text.files import find_texts
+from hpc_dl.data.text.tokenizer_file import TokenizerFile
+from hpc_dl.data.text.tokens import Bytes, ChunkedEncoder, Tokenizer, Tokens
 from hpc_dl.errors import MissingComponentError, OptionError
 
 TOKENS = Column("tokens", "tokens", ("npy",))

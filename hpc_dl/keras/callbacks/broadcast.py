@@ -6,13 +6,13 @@ from typing import Any
 import keras
 
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.gradients.parameters import LocalVariables
 from hpc_dl.keras import backend
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.callbacks.coordination import ModelCallback, distributions_of
 from hpc_dl.keras.distribution import is_distributed
 from hpc_dl.keras.replicas import broadcast_model
-from hpc_dl.reduce.guard import check_replicas
+from hpc_dl.sync.parameters import LocalVariables
+from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.world import allgather_object, size
 from hpc_dl.world.process_sets import global_process_set
 

@@ -12,14 +12,14 @@ import numpy as np
 
 from hpc_dl.checkpoint.parts.on_keras import model_optimizers
 from hpc_dl.checkpoint.save_scheduler import steps_to_next_exchange
-from hpc_dl.comm.elastic import last_admission, stays_alone
+from hpc_dl.comm.elastic.communicator import last_admission, stays_alone
 from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.errors import MismatchError, ReplicaDivergenceError
 from hpc_dl.keras import backend
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.collectives import broadcast_variables
 from hpc_dl.keras.distribution import Distribution, is_distributed
-from hpc_dl.reduce.guard import check_replicas
+from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.world import (
     CallSignature,
     Group,

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from hpc_dl.comm.elastic import agreed_size
+from hpc_dl.comm.elastic.communicator import agreed_size
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.callbacks.coordination import ModelCallback

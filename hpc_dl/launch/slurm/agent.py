@@ -17,9 +17,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from hpc_dl.comm.tcp import connection
+from hpc_dl.core.launcher_env import ROSTER_SECRET
 from hpc_dl.launch.processes import die_with_parent
 from hpc_dl.launch.slurm.slingshot import job_vni_variables
-from hpc_dl.launcher_env import ROSTER_SECRET
 
 #: Depending on its configuration, Slurm signals either all processes of a step or only its tasks.
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)

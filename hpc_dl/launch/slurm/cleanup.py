@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from hpc_dl.core.files import replace_file
 from hpc_dl.errors import HpcDlError
-from hpc_dl.files import replace_file
 from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.submission import sbatch

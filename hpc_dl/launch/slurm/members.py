@@ -15,11 +15,11 @@ from pathlib import Path
 from hpc_dl.comm.tcp.channel import Channel
 from hpc_dl.comm.tcp.connection import AuthenticatedListener, encode_json, recv_json
 from hpc_dl.comm.tcp.roster import Roster
+from hpc_dl.core.launcher_env import ROSTER_SECRET
 from hpc_dl.errors import HpcDlError, LaunchError
+from hpc_dl.launch.elastic.starters import JobProcesses, Location, StartedProcess, member_variables
 from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.slingshot import request_job_vni
-from hpc_dl.launch.starters import JobProcesses, Location, StartedProcess, member_variables
-from hpc_dl.launcher_env import ROSTER_SECRET
 
 AGENT_MODULE = ("-m", "hpc_dl.launch.slurm.agent")
 #: Seconds between two questions to Slurm's controller. A lost rank is known sooner, by the roster.

@@ -22,9 +22,9 @@ from typing import Any
 
 import numpy as np
 
-from hpc_dl import resources
-from hpc_dl.network import neighbour_pairs
-from hpc_dl.programs import run_program
+from hpc_dl.core import resources
+from hpc_dl.core.network import neighbour_pairs
+from hpc_dl.core.programs import run_program
 
 #: Packages whose versions must be the same on all nodes.
 PACKAGES = ("hpc_dl", "horovod", "keras", "mpi4py", "numpy", "tensorflow", "torch")

@@ -5,9 +5,9 @@ import shlex
 import subprocess
 from collections.abc import Mapping, Sequence
 
+from hpc_dl.core.programs import run_program
 from hpc_dl.errors import HpcDlError, LaunchError, MissingComponentError, NoAnswerError, OptionError
 from hpc_dl.launch.slurm.settings import Settings
-from hpc_dl.programs import run_program
 
 #: Seconds for one call; a busy controller is slow.
 TIMEOUT = 60.0

@@ -15,9 +15,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hpc_dl.core.files import replace_file
+from hpc_dl.core.programs import git
 from hpc_dl.errors import DataError, OptionError
-from hpc_dl.files import replace_file
-from hpc_dl.programs import git
 
 SUBMIT, SCRIPT, LOG, ENVIRONMENT = "submit.json", "job.sbatch", "job.log", "environment.txt"
 

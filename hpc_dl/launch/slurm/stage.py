@@ -20,18 +20,18 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from hpc_dl.core.files import replace_file
+from hpc_dl.core.programs import program_output
 from hpc_dl.errors import HpcDlError
-from hpc_dl.files import replace_file
 from hpc_dl.launch import outcome
 from hpc_dl.launch.slurm import supervisor
 from hpc_dl.launch.slurm.cleanup import CleanupJobs, ended_jobs
 from hpc_dl.launch.slurm.programs import call
-from hpc_dl.programs import program_output
-from hpc_dl.staging import wrapper
-from hpc_dl.staging.connection import SECRET
-from hpc_dl.staging.coordinator import Coordinator
-from hpc_dl.staging.listing import describe
-from hpc_dl.staging.nodes import Nodes, write_agent
+from hpc_dl.launch.staging import wrapper
+from hpc_dl.launch.staging.connection import SECRET
+from hpc_dl.launch.staging.coordinator import Coordinator
+from hpc_dl.launch.staging.listing import describe
+from hpc_dl.launch.staging.nodes import Nodes, write_agent
 
 _SYSTEM_PYTHON = "/usr/bin/python3"
 _SIGNALS = (signal.SIGUSR1, signal.SIGTERM)

@@ -9,8 +9,8 @@ from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm.render import JobSpec
 from hpc_dl.launch.slurm.settings import Settings
 from hpc_dl.launch.slurm.shell import activates
-from hpc_dl.staging.archive import why_not
-from hpc_dl.staging.wrapper import original, spellings
+from hpc_dl.launch.staging.archive import why_not
+from hpc_dl.launch.staging.wrapper import original, spellings
 
 
 def check_staging(settings: Settings, given: Collection[str], run: Path, submitted: bool) -> None:

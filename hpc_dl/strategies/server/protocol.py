@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpc_dl.arrays import type_named
 from hpc_dl.comm.protocol import Array
+from hpc_dl.core.arrays import type_named
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies.messages import Bytes
 

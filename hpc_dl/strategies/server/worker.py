@@ -12,11 +12,10 @@ import numpy as np
 import xxhash
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic import ElasticCommunicator
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.comm.tcp.limits import check_servers
 from hpc_dl.compress.random import generator
-from hpc_dl.reduce import Traffic
 from hpc_dl.strategies.base import Setting, StepResult, StrategyRunner
 from hpc_dl.strategies.server.client import Client, Request, ServersLostError, WorkerShard
 from hpc_dl.strategies.server.elastic import ElasticService
@@ -29,6 +28,7 @@ from hpc_dl.strategies.server.protocol import (
     unpack,
 )
 from hpc_dl.strategies.server.service import Service, ThreadService
+from hpc_dl.sync import Traffic
 
 log = logging.getLogger("hpc_dl.strategies")
 

@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpc_dl.arrays import host_view
 from hpc_dl.comm import Communicator
 from hpc_dl.compress import AllReduced, Codec, Scheme, Sparsifier, Unit, error_feedback
-from hpc_dl.reduce.exchange import make_exchange
-from hpc_dl.reduce.exchange.gather import DENSE_ABOVE
-from hpc_dl.reduce.traffic import allreduce_bytes
+from hpc_dl.core.arrays import host_view
+from hpc_dl.sync.exchange import make_exchange
+from hpc_dl.sync.exchange.gather import DENSE_ABOVE
+from hpc_dl.sync.traffic import allreduce_bytes
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.compression.suite import (
     UNIT,

@@ -6,12 +6,12 @@ from typing import Any, ClassVar, NamedTuple, cast
 import numpy as np
 import pytest
 
-from hpc_dl.arrays import Parameter, plan
 from hpc_dl.comm import Communicator
 from hpc_dl.compress import Array, Compressor, Floats, Scheme, Sparsifier, Unit, make
 from hpc_dl.compress.scheme import scheme_of
-from hpc_dl.reduce.compression import compression_unit
-from hpc_dl.reduce.exchange import make_exchange
+from hpc_dl.core.arrays import Parameter, plan
+from hpc_dl.sync.bucket_compression import compression_unit
+from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.same import assert_same_bytes
 

@@ -7,9 +7,9 @@ from typing import Any, ClassVar
 import numpy as np
 import pytest
 
-from hpc_dl.arrays import BFLOAT16
 from hpc_dl.comm import Communicator, Op
 from hpc_dl.comm.protocol import Array, with_current_names
+from hpc_dl.core.arrays import BFLOAT16
 
 #: Runs a check on every rank of this process.
 OnRanks = Callable[[Callable[[Any], None]], object]

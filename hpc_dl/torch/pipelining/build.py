@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 
-from hpc_dl.arrays import NAME_IN_MODEL
+from hpc_dl.core.arrays import NAME_IN_MODEL
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.functions import broadcast_parameters
 from hpc_dl.torch.parameters import MICROBATCHES

@@ -11,7 +11,7 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.torch_store import dist
+from hpc_dl.comm.torch.store import dist
 from hpc_dl.errors import CheckpointError, MismatchError, OptionError, UnsupportedError
 from hpc_dl.torch.allreduce import allreduce
 from hpc_dl.torch.pipelining.batch_means import BatchMeans

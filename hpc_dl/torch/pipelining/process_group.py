@@ -9,9 +9,9 @@ import torch
 
 from hpc_dl.comm import ThreadsCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
-from hpc_dl.comm.torch_store import LAUNCHER_GRACE, dist
+from hpc_dl.comm.torch.store import LAUNCHER_GRACE, dist
 from hpc_dl.errors import HpcDlError, MissingComponentError, UnsupportedError
-from hpc_dl.torch.default_group import make_default_group
+from hpc_dl.torch.backend.default_group import make_default_group
 from hpc_dl.world import Mesh, allgather_object, current
 
 

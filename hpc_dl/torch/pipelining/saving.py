@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import torch
 from torch._subclasses.fake_tensor import FakeTensor
 
-from hpc_dl.comm.torch_store import dist
+from hpc_dl.comm.torch.store import dist
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.world import Mesh, allgather_object
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.distributed.pipelining import PipelineStage
 
-from hpc_dl.comm.torch_store import dist
+from hpc_dl.comm.torch.store import dist
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
 from hpc_dl.torch.pipelining.batch_means import BatchMeans
 from hpc_dl.torch.pipelining.forward_order import Action, forward_order

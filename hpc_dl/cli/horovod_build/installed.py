@@ -1,0 +1,239 @@
+"""The installed Horovod: install a wheel, and report whether it works with what is installed."""
+
+import json
+import os
+import subprocess
+import sys
+import zipfile
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from pathlib import Path
+
+from hpc_dl.cli.horovod_build import environment, source, wheel_cache
+from hpc_dl.cli.horovod_build.plan import BuildRequest, Frameworks, plan_build
+from hpc_dl.cli.horovod_build.toolchain import Gpu
+from hpc_dl.cli.horovod_build.wheel_cache import CachedWheel, Key
+from hpc_dl.core.programs import run_program
+from hpc_dl.errors import BuildError, HpcDlError
+
+_FRAMEWORK_MODULES = {"torch": "horovod.torch", "tensorflow": "horovod.tensorflow"}
+_PROBE_TIMEOUT = 180
+_INSTALL_TIMEOUT = 300
+#: Prints what one framework's Horovod was built with. It runs in a process of its own, as a library
+#: that does not fit crashes, and as the caller should not have to load a framework.
+_PROBE = """
+import importlib, json, sys
+hvd = importlib.import_module(sys.argv[1])
+names = ("mpi", "gloo", "nccl", "cuda", "rocm")
+print("built " + json.dumps({name: bool(getattr(hvd, name + "_built")()) for name in names}))
+"""
+_REBUILD = "`hpc-dl horovod build`"
+
+
+def install_wheel(wheel: Path) -> bool:
+    """Install a wheel into this environment, unless these very files are installed already.
+
+    Returns:
+        whether anything was installed.
+
+    Raises:
+        BuildError: pip failed.
+    """
+    if is_installed(wheel):
+        return False
+    command = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
+    command += ["--no-deps", "--no-index", "--force-reinstall", os.fspath(wheel)]
+    try:
+        answer = run_program(command, _INSTALL_TIMEOUT)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise BuildError(f"pip could not install {wheel}: {error}") from error
+    if answer.returncode != 0:
+        raise BuildError(f"pip could not install {wheel}: {answer.stderr.strip()[-500:]}")
+    return True
+
+
+def is_installed(wheel: Path) -> bool:
+    """Return whether the compiled libraries in this environment are those of the wheel."""
+    home = environment.module_folder("horovod")
+    if home is None:
+        return False
+    with zipfile.ZipFile(wheel) as content:
+        for name in content.namelist():
+            if name.endswith((".so", "metadata.json")):
+                placed = home.parent / name
+                if not placed.is_file() or placed.read_bytes() != content.read(name):
+                    return False
+    return True
+
+
+@dataclass(frozen=True)
+class Probe:
+    """Whether Horovod loads with one framework, and what it was built with.
+
+    Args:
+        error: the last line of the error; empty if it loads.
+        built: whether ``mpi``, ``gloo``, ``nccl``, ``cuda`` and ``rocm`` are built in.
+    """
+
+    error: str = ""
+    built: dict[str, bool] = field(default_factory=dict)
+
+
+def probe(framework: str) -> Probe:
+    """Load Horovod with one framework in a process of its own."""
+    command = [sys.executable, "-c", _PROBE, _FRAMEWORK_MODULES[framework]]
+    environ = {**os.environ, "TF_CPP_MIN_LOG_LEVEL": "3"}
+    try:
+        answer = run_program(command, _PROBE_TIMEOUT, environ)
+    except subprocess.TimeoutExpired:
+        return Probe(f"loading it took more than {_PROBE_TIMEOUT} s")
+    for line in answer.stdout.splitlines():
+        if line.startswith("built "):
+            return Probe(built=json.loads(line.removeprefix("built ")))
+    errors = answer.stderr.strip().splitlines()
+    return Probe(errors[-1] if errors else f"loading it ended with exit code {answer.returncode}")
+
+
+def compiled_versions() -> dict[str, str]:
+    """Return the version of each framework that the installed Horovod was compiled against."""
+    home = environment.module_folder("horovod")
+    try:
+        data = json.loads((home / "metadata.json").read_text()) if home else {}
+    except (OSError, ValueError):
+        return {}
+    names = {"pytorch": "torch", "tensorflow": "tensorflow"}
+    return {names[name]: str(version) for name, version in data.items() if name in names}
+
+
+@dataclass(frozen=True)
+class FrameworkState:
+    """Horovod's state for one framework.
+
+    Args:
+        installed: the framework's version here, or None.
+        built_for: the version that the installed Horovod was compiled against, or None.
+        probe: the result of loading the two together; None if not tried.
+        problem: what is wrong, with the remedy; empty if there is no fault, or nothing is built.
+    """
+
+    installed: str | None
+    built_for: str | None
+    probe: Probe | None = None
+    problem: str = ""
+
+    @property
+    def works(self) -> bool:
+        """Whether Horovod can be used with this framework."""
+        return self.probe is not None and not self.problem
+
+
+@dataclass(frozen=True)
+class Status:
+    """The installed Horovod and the cache of wheels.
+
+    Args:
+        version: the installed Horovod's, or None.
+        frameworks: its state for each framework.
+        wheels: the wheels in the cache.
+        folder: the cache.
+        origin: the wheel that is installed, if it is in the cache; its key says how it was built.
+        differences: how the key of a build made now would differ.
+    """
+
+    version: str | None
+    frameworks: Mapping[str, FrameworkState] = field(default_factory=dict)
+    wheels: tuple[CachedWheel, ...] = ()
+    folder: Path = Path()
+    origin: CachedWheel | None = None
+    differences: tuple[str, ...] = ()
+
+    @property
+    def problems(self) -> list[str]:
+        """The faults of the installed Horovod."""
+        return [state.problem for state in self.frameworks.values() if state.problem]
+
+
+def find_status(folder: Path, environ: Mapping[str, str], *, load: bool = True) -> Status:
+    """Return the state of Horovod in this environment.
+
+    Args:
+        folder: the cache of wheels.
+        environ: the present environment.
+        load: also load it with each framework, which takes seconds; else only read its files.
+    """
+    present = {f.name: f for f in (environment.find_torch(), environment.find_tensorflow()) if f}
+    is_installed_here = environment.module_folder("horovod") is not None
+    version = environment.module_version("horovod") if is_installed_here else None
+    compiled = compiled_versions()
+    states = {}
+    for name in ("torch", "tensorflow"):
+        framework = present.get(name)
+        installed = framework.version if framework else None
+        states[name] = _framework_state(name, installed, compiled.get(name), load=load)
+    wheels = tuple(wheel_cache.list_wheels(folder))
+    origin = next((wheel for wheel in wheels if is_installed(wheel.path)), None)
+    differences = _key_differences(origin.key, folder, environ) if origin else ()
+    return Status(version, states, wheels, folder, origin, differences)
+
+
+def _framework_state(
+    name: str, installed: str | None, built: str | None, *, load: bool
+) -> FrameworkState:
+    if built is None or installed is None:
+        return FrameworkState(installed, built)
+    if installed != built:
+        problem = (
+            f"Horovod was compiled for {name} {built}, but {name} {installed} is installed: "
+            f"{_REBUILD}"
+        )
+        return FrameworkState(installed, built, problem=problem)
+    if not load:
+        return FrameworkState(installed, built)
+    found = probe(name)
+    problem = f"Horovod does not load with {name}: {found.error}: {_REBUILD}" if found.error else ""
+    return FrameworkState(installed, built, found, problem)
+
+
+def _key_differences(then: Key, folder: Path, environ: Mapping[str, str]) -> tuple[str, ...]:
+    """Compare a key with that of the same build made now."""
+    frameworks: Frameworks = "both"
+    if then.torch is None or then.tensorflow is None:
+        frameworks = "torch" if then.torch else "tensorflow"
+    gpu: Gpu = "nccl" if then.gpu == "nccl" else "mpi" if then.gpu == "mpi" else "none"
+    try:
+        now = plan_build(BuildRequest(folder, frameworks, gpu), environ).key
+    except HpcDlError as error:
+        return (f"it could not be built here now: {error}",)
+    return tuple(
+        f"{part.name}: it was built with {getattr(then, part.name) or 'none'}, now there is "
+        f"{getattr(now, part.name) or 'none'}"
+        for part in fields(Key)
+        if getattr(then, part.name) != getattr(now, part.name)
+    )
+
+
+def status_json(state: Status) -> dict[str, object]:
+    """Return the status as data for JSON."""
+    return {
+        "horovod": state.version,
+        "source": f"{source.VERSION} + patches {source.patches_digest()}",
+        "frameworks": {
+            name: {
+                "installed": framework.installed,
+                "built_for": framework.built_for,
+                "built_with": framework.probe.built if framework.probe else {},
+                "works": framework.works,
+                "problem": framework.problem,
+            }
+            for name, framework in state.frameworks.items()
+        },
+        "installed_wheel": _wheel_json(state.origin) if state.origin else None,
+        "differences": list(state.differences),
+        "wheel_folder": str(state.folder),
+        "wheels": [_wheel_json(wheel) for wheel in state.wheels],
+    }
+
+
+def _wheel_json(wheel: CachedWheel) -> dict[str, object]:
+    key = wheel.key
+    return {"path": str(wheel.path), "seconds": wheel.seconds, "digest": key.digest, **vars(key)}

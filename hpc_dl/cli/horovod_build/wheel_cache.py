@@ -1,0 +1,222 @@
+"""A cache of built wheels; the key of a wheel holds everything that the wheel depends on.
+
+A wheel's folder holds the wheel and ``wheel.json``: the parts of the key, the wheel's name and its
+hash. That file is written last, so that an interrupted build leaves no wheel that looks complete.
+"""
+
+import contextlib
+import errno
+import fcntl
+import hashlib
+import json
+import os
+import stat
+import sys
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from hpc_dl.core.files import replace_file
+from hpc_dl.errors import BuildError
+
+METADATA = "wheel.json"
+LOG = "build.log"
+#: Bytes of a wheel that are copied at a time.
+_PIECE = 1 << 20
+#: Errors of file systems without locks.
+_NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP)
+_CACHE_HINT = "choose another cache with --wheel-dir or XDG_CACHE_HOME"
+
+
+@dataclass(frozen=True)
+class Key:
+    """Everything that a compiled Horovod depends on; any change needs another wheel.
+
+    Args:
+        horovod: its version.
+        patches: a hash of the patches applied to it.
+        python: Python's version and ABI.
+        machine: the architecture and the extensions of the processor that are used.
+        torch: PyTorch's version with its local part; None if it is left out.
+        tensorflow: TensorFlow's version; None if it is left out.
+        mpi: name, version and place of the MPI.
+        gpu: ``nccl``, ``mpi`` or ``none``.
+        cuda: CUDA's release and NCCL's version, or None.
+        settings: the compiler and flags that the user sets, or None.
+    """
+
+    horovod: str
+    patches: str
+    python: str
+    machine: str
+    torch: str | None
+    tensorflow: str | None
+    mpi: str
+    gpu: str
+    cuda: str | None
+    settings: str | None = None
+
+    @property
+    def digest(self) -> str:
+        """Return a hash of all parts."""
+        parts = asdict(self)
+        if self.settings is None:  # older wheels have no such part
+            del parts["settings"]
+        return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:16]
+
+    @property
+    def name(self) -> str:
+        """Return a readable folder name that is unique to this key."""
+        parts = [f"horovod-{self.horovod}", self.python]
+        parts += [f"torch{self.torch}"] if self.torch else []
+        parts += [f"tf{self.tensorflow}"] if self.tensorflow else []
+        parts += [self.gpu] if self.gpu != "none" else []
+        return "-".join([*parts, self.digest])
+
+
+@dataclass(frozen=True)
+class CachedWheel:
+    """A complete wheel, whose hash was verified."""
+
+    path: Path
+    key: Key
+    seconds: float
+    log: Path
+
+
+def default_folder(environ: Mapping[str, str]) -> Path:
+    """Return ``$XDG_CACHE_HOME/hpc_dl/wheels``, by default below ``~/.cache``.
+
+    Raises:
+        BuildError: there is no home folder, and the temporary folder used instead is not private.
+    """
+    base = environ.get("XDG_CACHE_HOME")
+    try:
+        return (Path(base) if base else Path.home() / ".cache") / "hpc_dl" / "wheels"
+    except RuntimeError:  # no home: a container that runs with a user id that has no name
+        return _private_folder() / "wheels"
+
+
+def _private_folder() -> Path:
+    # Wheels are installed from here, so other users must not be able to write to it.
+    user = os.getuid()
+    folder = Path(tempfile.gettempdir()) / f"hpc_dl-{user}"
+    try:
+        folder.mkdir(mode=0o700, exist_ok=True)
+        found = folder.lstat()
+    except OSError as error:
+        raise BuildError(
+            f"no home folder, and {folder} cannot be made: {error}; {_CACHE_HINT}"
+        ) from None
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != user or found.st_mode & 0o077:
+        raise BuildError(f"no home folder, and others can write to {folder}; {_CACHE_HINT}")
+    return folder
+
+
+def find_wheel(folder: Path, key: Key) -> CachedWheel | None:
+    """Return the wheel of this key, if it is there, complete and unchanged."""
+    wheel = _read_wheel(folder / key.name)
+    return wheel if wheel is not None and wheel.key == key else None
+
+
+def list_wheels(folder: Path) -> list[CachedWheel]:
+    """Return all complete wheels in the cache, the newest first."""
+    try:
+        folders = list(folder.iterdir())
+    except OSError:  # missing, or not readable
+        return []
+    wheels = [wheel for home in folders if (wheel := _read_wheel(home)) is not None]
+    return sorted(wheels, key=lambda wheel: wheel.path.stat().st_mtime, reverse=True)
+
+
+def _read_wheel(home: Path) -> CachedWheel | None:
+    try:
+        data = json.loads((home / METADATA).read_text())
+        key = Key(**data["key"])
+        path = home / Path(data["wheel"]).name
+        if _sha256(path) != data["sha256"]:
+            return None
+        return CachedWheel(path, key, float(data["seconds"]), home / LOG)
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def store_wheel(folder: Path, key: Key, built: Path, seconds: float) -> CachedWheel:
+    """Copy a new wheel into the cache.
+
+    Args:
+        folder: the cache.
+        key: what the wheel depends on.
+        built: the path of the wheel.
+        seconds: how long the build took.
+
+    Raises:
+        BuildError: the cache cannot be written to.
+    """
+    try:
+        return _store_wheel(folder / key.name, key, built, seconds)
+    except OSError as error:
+        raise _write_error(folder, error) from error
+
+
+def _store_wheel(home: Path, key: Key, built: Path, seconds: float) -> CachedWheel:
+    home.mkdir(parents=True, exist_ok=True)
+    (home / METADATA).unlink(missing_ok=True)
+    path = home / built.name
+    with built.open("rb") as wheel:
+        _write(path, iter(lambda: wheel.read(_PIECE), b""))
+    data = {
+        "key": asdict(key),
+        "wheel": path.name,
+        "sha256": _sha256(path),
+        "seconds": round(seconds, 1),
+    }
+    _write(home / METADATA, [json.dumps(data, indent=2).encode() + b"\n"])
+    return CachedWheel(path, key, seconds, home / LOG)
+
+
+def _write(path: Path, content: Iterable[bytes]) -> None:
+    # Where the file system has no locks, two builds may write the same file.
+    replace_file(path, content, mode=0o644, several_writers=True)
+
+
+@contextlib.contextmanager
+def lock_key(folder: Path, key: Key, waiting: str) -> Iterator[None]:
+    """Hold the lock of a key, so that no wheel is built twice at the same time.
+
+    Args:
+        folder: the cache.
+        key: the key of the wheel.
+        waiting: a message that is printed if another process holds the lock.
+
+    Raises:
+        BuildError: the cache cannot be written to.
+    """
+    home = folder / key.name
+    try:
+        home.mkdir(parents=True, exist_ok=True)
+        lock = (home / ".lock").open("w")
+    except OSError as error:
+        raise _write_error(folder, error) from error
+    with lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            print(waiting, file=sys.stderr, flush=True)
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        except OSError as error:
+            if error.errno not in _NO_LOCKS:
+                raise _write_error(folder, error) from error
+            # Two builds at once waste time but are correct: files are replaced atomically.
+            print(f"going on without a lock in {folder}: {error}", file=sys.stderr, flush=True)
+        yield
+
+
+def _write_error(folder: Path, error: OSError) -> BuildError:
+    return BuildError(f"cannot write to the wheel cache {folder}: {error}; {_CACHE_HINT}")
+
+
+def _sha256(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()

@@ -1,0 +1,1 @@
+"""Collectives that survive rank failures and admit new ranks."""

@@ -1,0 +1,1 @@
+"""The ``horovod`` communicator: Horovod's collectives over NCCL, MPI or Gloo."""

@@ -1,0 +1,1 @@
+"""The ``mpi`` communicator: plain MPI, with shared-memory all-reduce within a node."""

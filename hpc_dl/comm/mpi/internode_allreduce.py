@@ -1,0 +1,176 @@
+"""All-reduce between nodes, with our algorithms or the MPI library's.
+
+On a few nodes, each sums one share of the buffer and pipelines it with the reduction inside the
+node. That takes a Python call per node and piece, so many nodes use the library's collectives. The
+``builtin`` algorithm uses a ring there instead. The choice depends only on sizes, never on timing,
+so that a resumed run sums in the same order.
+"""
+
+import time
+from collections.abc import Sequence
+from functools import partial
+
+import numpy as np
+from mpi4py import MPI
+
+from hpc_dl.comm.allreduce_by_shares import allreduce_by_shares as by_shares
+from hpc_dl.comm.kernels import reduce_in_place, share_bounds
+from hpc_dl.comm.mpi import native_allreduce
+from hpc_dl.comm.mpi.pairwise import PIECE_BYTES, UNDER_WAY, Turns
+from hpc_dl.comm.protocol import Array, Op
+from hpc_dl.core.arrays import is_half
+
+#: The values of the communicator's option ``allreduce``.
+ALGORITHMS = ("auto", "builtin", "native")
+#: Bytes below which latency counts more than bandwidth.
+SMALL_BYTES = 16 * 1024
+#: The most nodes that sum by shares.
+FEW = 32
+SEGMENT_BYTES = 256 * 1024
+#: The most bytes of a piece on fast links, of a round of them, and turns that are under way.
+LARGE_PIECE_BYTES, ROUND_BYTES, LARGE_UNDER_WAY = 1 << 20, 8 << 20, 16
+#: Bytes that a rank sends in a second over a fast link: somewhat more than 1 Gbit/s.
+FAST_BYTES = 150e6
+#: All-reduces that are timed, and their fewest bytes.
+TIMED, TIMED_BYTES = 8, 4 << 20
+
+
+class LinkSpeed:
+    """Tells whether the links between the ranks of a communicator are fast.
+
+    On slow links small pieces keep all links busy. On fast ones the processor is the limit, and
+    large pieces spare it: there are fewer calls, and MPI sends them from where they lie, while it
+    copies small ones.
+    """
+
+    def __init__(self, comm: MPI.Comm):
+        """Begin as if they were slow."""
+        self._comm, self._timed = comm, 0
+        self.fast = False
+
+    def record(self, nbytes: int, seconds: float) -> None:
+        """Learn from the first large all-reduces; all ranks call this alike."""
+        if self.fast or self._timed == TIMED or nbytes < TIMED_BYTES:
+            return
+        self._timed += 1
+        sent = 2 * nbytes * (self._comm.size - 1) / self._comm.size
+        # The last rank to come has waited for none.
+        rate = np.array([sent / seconds])
+        self._comm.Allreduce(MPI.IN_PLACE, rate, MPI.MAX)
+        self.fast = bool(rate[0] > FAST_BYTES)
+
+
+def allreduce(
+    comm: MPI.Comm,
+    speed: LinkSpeed,
+    views: Sequence[Array],
+    op: Op,
+    inside: float = 1.0,
+    between: float = 1.0,
+    algorithm: str = "auto",
+) -> None:
+    """Combine 1-D arrays over all ranks of all nodes, in place.
+
+    Every rank gets the same bytes. They are also the same in every run, provided that the library's
+    all-reduce is reproducible where it is used. 16-bit floats are summed in float32, and rounded
+    once in a node of several ranks and once between nodes.
+
+    Args:
+        comm: one rank of each node.
+        speed: of the links between them.
+        views: the arrays of the ranks of this node.
+        op: SUM, MIN, MAX or PRODUCT.
+        inside: a factor on what each node sends to the others.
+        between: a factor on the result.
+        algorithm: one of ``ALGORITHMS``.
+    """
+    flat = views[0]
+    prefers_native = comm.size > FEW if algorithm == "auto" else algorithm == "native"
+    native = prefers_native and native_allreduce.supports(flat, op)
+    if not native and flat.nbytes > SMALL_BYTES and (comm.size <= FEW or is_half(flat.dtype)):
+        start = time.perf_counter()
+        allreduce_by_shares(comm, views, op, inside, between, speed.fast)
+        speed.record(flat.nbytes, time.perf_counter() - start)
+        return
+    if len(views) > 1 or inside != 1.0:
+        reduce_in_place(views, 0, len(flat), op, inside, out=[flat])
+    if native:
+        native_allreduce.allreduce(comm, flat, op, between)
+        for view in views[1:]:
+            view[:] = flat
+    elif flat.nbytes <= SMALL_BYTES:
+        everyone = np.empty((comm.size, len(flat)), flat.dtype)
+        comm.Allgather([flat, flat.nbytes, MPI.BYTE], [everyone, flat.nbytes, MPI.BYTE])
+        reduce_in_place(list(everyone), 0, len(flat), op, between, out=views)
+    else:
+        allreduce_by_ring(comm, flat, op)
+        reduce_in_place([flat], 0, len(flat), op, between, out=views)
+
+
+def allreduce_by_shares(
+    comm: MPI.Comm,
+    views: Sequence[Array],
+    op: Op,
+    inside: float = 1.0,
+    between: float = 1.0,
+    fast: bool = False,
+) -> None:
+    """Combine 1-D arrays as ``allreduce`` does; each node sums a share.
+
+    Args:
+        fast: whether the links are; see ``LinkSpeed``.
+    """
+    piece_bytes, under_way = PIECE_BYTES, UNDER_WAY
+    if fast:
+        # At least two, so that one is summed while the other is on its way.
+        share_bytes = -(-len(views[0]) // comm.size) * views[0].itemsize
+        large = min(LARGE_PIECE_BYTES, ROUND_BYTES // comm.size, share_bytes // 2)
+        piece_bytes, under_way = max(large, PIECE_BYTES), LARGE_UNDER_WAY
+    begin = partial(Turns, comm)
+    sizes = piece_bytes, under_way
+    by_shares(begin, comm.rank, comm.size, views, op, inside, between, *sizes)
+
+
+def allreduce_by_ring(comm: MPI.Comm, flat: Array, op: Op) -> None:
+    """Combine the 1-D ``flat`` over the ranks of ``comm``, in place, along a segmented ring.
+
+    Patarasuk and Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations"
+    (2009). Each block is cut into segments, and a segment goes on to the next rank as soon as it is
+    reduced, so the wire is busy while the processor adds.
+
+    Every rank gets the same bytes. The order of the sum differs from block to block, but
+    not from run to run. 16-bit floats would be rounded, and could overflow, at every hop.
+    """
+    size = comm.size
+    bounds = [share_bounds(len(flat), block, size) for block in range(size)]
+    blocks = [_segments(flat[lo:hi]) for lo, hi in bounds]
+    sends = [_isend(comm, part, 0) for part in blocks[comm.rank]]
+    for step in range(2 * (size - 1)):
+        block = blocks[(comm.rank - step - 1) % size]
+        reducing = step < size - 1
+        landing = [np.empty_like(part) for part in block] if reducing else block
+        receives = _irecvs(comm, landing, step)
+        next_sends: list[MPI.Request] = []
+        for part, landed, receive in zip(block, landing, receives, strict=True):
+            receive.Wait()
+            if reducing:
+                reduce_in_place([part, landed], 0, len(part), op, out=[part])
+            if step < 2 * (size - 1) - 1:
+                next_sends.append(_isend(comm, part, step + 1))
+        MPI.Request.Waitall(sends)
+        sends = next_sends
+    MPI.Request.Waitall(sends)
+
+
+def _segments(block: Array) -> list[Array]:
+    step = SEGMENT_BYTES // block.itemsize
+    return [block[start : start + step] for start in range(0, len(block), step)]
+
+
+def _isend(comm: MPI.Comm, part: Array, tag: int) -> MPI.Request:
+    return comm.Isend([part, part.nbytes, MPI.BYTE], (comm.rank + 1) % comm.size, tag)
+
+
+def _irecvs(comm: MPI.Comm, parts: Sequence[Array], tag: int) -> list[MPI.Request]:
+    source = (comm.rank - 1) % comm.size
+    return [comm.Irecv([part, part.nbytes, MPI.BYTE], source, tag) for part in parts]

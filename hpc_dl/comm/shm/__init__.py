@@ -1,0 +1,1 @@
+"""Shared-memory collectives between the ranks of one node."""

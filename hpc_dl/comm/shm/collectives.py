@@ -1,0 +1,186 @@
+"""Collectives on flat arrays inside a node, for ranks that need no MPI."""
+
+import math
+from collections.abc import Callable, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpc_dl.comm.kernels import reduce_in_place, scale_in_place, share_bounds
+from hpc_dl.comm.protocol import Array, Op
+from hpc_dl.comm.shm.group import NodeGroup
+from hpc_dl.comm.shm.mapped_files import FILE_BYTES, BufferFile, MappedFiles, find_file
+from hpc_dl.comm.shm.memory import CACHE_LINE, NodeBarrier, SmallSums, Windows
+from hpc_dl.comm.shm.staging import Staging
+
+#: Up to this size it is not worth it to share the sum among the ranks.
+SMALL_BYTES = 64 * 1024
+#: Bytes of each rank's staging area, which should stay in cache.
+STAGE_BYTES = 1 << 20
+#: The types of which small sums take a short way.
+QUICK_TYPES = frozenset({np.dtype(np.float32), np.dtype(np.float64)})
+
+#: Combines the arrays of a node's ranks with those of other nodes, and writes the result to all.
+BetweenNodes = Callable[[list[Array], Op, float], None]
+
+
+class NodeCollectives:
+    """Collectives in which all ranks of a node pass 1-D arrays of equal lengths and types."""
+
+    description = "shared memory"
+    reads_files = True
+
+    def __init__(
+        self,
+        node: NodeGroup,
+        between: BetweenNodes | None = None,
+        shares: int | None = None,
+        timeout: float = math.inf,
+        stage_bytes: int = STAGE_BYTES,
+        barrier: NodeBarrier | None = None,
+    ):
+        """Allocate shared memory; all ranks of the node call this.
+
+        Args:
+            node: the ranks.
+            between: goes on with a share of an all-reduce where there are other nodes.
+            shares: into how many each node then cuts an array: the ranks of the smallest node.
+            timeout: seconds after which a rank that waits for others raises an error.
+            stage_bytes: of each rank's staging area. With other nodes each piece has a latency.
+            barrier: the barrier to use instead of a plain one.
+        """
+        self.rank, self.size = node.rank, node.size
+        self._group = node
+        self._between, self._shares = between, shares or node.size
+        self.agree: Callable[[bool], bool] | None = None
+        """Tells the ranks with the same share, one of each node, whether something holds for all:
+        then none has to stage an array, and they send it in one go."""
+        self.barrier = barrier or NodeBarrier(node)
+        self.barrier.timeout = timeout
+        self.sum_small = SmallSums(node, self.barrier, SMALL_BYTES).sum
+        """Sums an array of up to SMALL_BYTES and one of QUICK_TYPES, in place."""
+        self._staging = Staging(node, self.barrier, stage_bytes)
+        self._files = MappedFiles(self.barrier)
+        self.windows = Windows()
+        """Memory whose arrays are combined where they lie."""
+
+    def allreduce(self, flat: Array, op: Op, scale: float, file: BufferFile | None = None) -> None:
+        """Combine ``flat`` in place.
+
+        Args:
+            flat: the array of this rank.
+            op: neither AVERAGE nor ADASUM.
+            scale: a factor on the result.
+            file: where ``flat`` lies; other ranks then work on it directly, if they have one, too.
+                By default the one from ``allocate_in_file``.
+        """
+        if flat.size == 0:
+            return
+        if self.size == 1 and self._between is None:
+            scale_in_place(flat, scale)
+        elif self.size == 1:
+            self._reduce_share([flat], op, scale)
+        elif (
+            self._between is None
+            and flat.nbytes <= SMALL_BYTES
+            and op is Op.SUM
+            and flat.dtype in QUICK_TYPES
+        ):
+            self.sum_small(flat)
+            scale_in_place(flat, scale)
+        elif (views := self.windows.views(flat)) is not None:
+            self.barrier.wait()
+            self._reduce_share(views, op, scale)
+            self.barrier.wait()
+        elif (
+            flat.nbytes >= FILE_BYTES
+            and (views := self._files.views(flat, file or find_file(flat))) is not None
+        ):
+            self._reduce_share(views, op, scale)
+            self.barrier.wait()
+        elif self._between is None:
+            self._staging.allreduce(flat, op, scale)
+        else:
+            if flat.nbytes > self._staging.nbytes:
+                self._send_whole(False)
+            self._staging.allreduce_between(
+                flat, lambda views: self._reduce_share(views, op, scale)
+            )
+
+    def allocate(self, nbytes: int) -> NDArray[np.uint8]:
+        """Return zeroed memory in which ``allreduce`` is fastest; all ranks call it alike."""
+        return self.windows.allocate(self._group, nbytes)
+
+    def _reduce_share(self, views: list[Array], op: Op, scale: float) -> None:
+        """Combine this rank's share of the arrays of all ranks, over all nodes, in place."""
+        if self.rank >= self._shares:
+            return
+        if self._between is None:
+            reduce_in_place(views, *self._share_of(views[0]), op, scale)
+            return
+        # Another node may have to stage the array, and all nodes must send the same pieces.
+        pieces = self._staging.pieces(len(views[0]), views[0].itemsize)
+        if len(pieces) > 1 and self._send_whole(True):
+            pieces = [slice(None)]
+        for piece in pieces:
+            parts = [view[piece] for view in views]
+            lo, hi = self._share_of(parts[0])
+            if hi > lo:
+                self._between([part[lo:hi] for part in parts], op, scale)
+
+    def _send_whole(self, possible: bool) -> bool:
+        """Tell whether all nodes can send an array in one go, of which each has to ask all."""
+        if self.agree is None or self.rank >= self._shares:
+            return False
+        return self.agree(possible)
+
+    def _share_of(self, flat: Array) -> tuple[int, int]:
+        """Return the bounds of this rank's share of an array."""
+        return share_bounds(len(flat), self.rank, self._shares, CACHE_LINE // flat.itemsize)
+
+    def allgather(self, flat: Array, results: Sequence[Array]) -> None:
+        """Write the ``flat`` of rank r to ``results[r]``."""
+        self._staging.allgather(flat, results)
+
+    def read_parts(self, sent: Array, longest: int, parts: Sequence[tuple[int, Array]]) -> None:
+        """Let each rank read parts of the others' bytes; see ``Staging``."""
+        self._staging.read_parts(sent, longest, parts)
+
+    def allgather_arrays(self, x: Array) -> list[Array]:
+        """Return the arrays of all ranks, by rank; they may differ in dimension 0."""
+        rows = np.empty((self.size, 1), np.int64)
+        self.allgather(np.array([len(x)], np.int64), list(rows))
+        received = [np.empty((int(count), *x.shape[1:]), x.dtype) for count in rows[:, 0]]
+        places = [(0, _bytes(part)) for part in received]
+        self.read_parts(_bytes(x), max(part.nbytes for part in received), places)
+        return received
+
+    def alltoall(self, parts: Sequence[Array]) -> list[Array]:
+        """Send ``parts[i]`` to rank ``i``; return the received parts, by source rank."""
+        rows = np.empty((self.size, self.size), np.int64)
+        self.allgather(np.array([len(part) for part in parts], np.int64), list(rows))
+        shape, dtype = parts[0].shape[1:], parts[0].dtype
+        received = [np.empty((int(count), *shape), dtype) for count in rows[:, self.rank]]
+        width = dtype.itemsize * math.prod(shape)
+        starts = (rows[:, : self.rank].sum(axis=1) * width).tolist()
+        sent = np.concatenate([_bytes(part) for part in parts])
+        longest = int(rows.sum(axis=1).max()) * width
+        self.read_parts(sent, longest, list(zip(starts, map(_bytes, received), strict=True)))
+        return received
+
+    def broadcast(self, flat: Array, root: int) -> None:
+        """Overwrite ``flat`` with that of rank ``root``."""
+        self._staging.broadcast(flat, root)
+
+    def reduce_scatter(self, parts: Sequence[Array], result: Array, op: Op, scale: float) -> None:
+        """Combine ``parts[r]`` of all ranks into ``result`` of rank r."""
+        self._staging.reduce_scatter(parts, result, op, scale)
+
+    def close(self) -> None:
+        """Leave the others; the memory goes with the last reference to it."""
+        self.barrier.leave()
+
+
+def _bytes(x: Array) -> Array:
+    """View a contiguous array as flat bytes."""
+    return x.reshape(-1).view(np.uint8)

@@ -1,0 +1,51 @@
+"""Views between framework tensors and flat host arrays, and their layout in fusion buckets."""
+
+from typing import TYPE_CHECKING
+
+from hpc_dl.core.arrays.convert import (
+    bfloat16,
+    concatenate,
+    from_host,
+    host_view,
+    is_bfloat16,
+    is_device_tensor,
+    is_half,
+    is_host_device,
+    largest,
+    torch_view,
+    type_named,
+)
+from hpc_dl.core.arrays.gpus import gpu_module, gpu_type
+from hpc_dl.core.arrays.layout import Bucket, Layout, Parameter, plan
+from hpc_dl.core.arrays.shard import NAME_IN_MODEL, StoredTensor, TensorShard, read_box
+
+if TYPE_CHECKING:
+    from hpc_dl.core.arrays.convert import BFLOAT16, HALF_TYPES
+else:
+    from hpc_dl.core.arrays.convert import __getattr__ as __getattr__
+
+__all__ = [
+    "BFLOAT16",
+    "HALF_TYPES",
+    "NAME_IN_MODEL",
+    "Bucket",
+    "Layout",
+    "Parameter",
+    "StoredTensor",
+    "TensorShard",
+    "bfloat16",
+    "concatenate",
+    "from_host",
+    "gpu_module",
+    "gpu_type",
+    "host_view",
+    "is_bfloat16",
+    "is_device_tensor",
+    "is_half",
+    "is_host_device",
+    "largest",
+    "plan",
+    "read_box",
+    "torch_view",
+    "type_named",
+]

@@ -1,0 +1,253 @@
+"""The variables by which frameworks find the other ranks of their job.
+
+torch.distributed (also below Accelerate, Transformers and Lightning), TensorFlow and JAX read what
+their own launchers would set. All functions here are pure: an environment in, variables out.
+"""
+
+import json
+import re
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from hpc_dl.core.launcher_env import EXPECTED_SIZE, Place
+
+#: Set by launchers: where the ranks run, as ``host:ranks,host:ranks``, and a free port there.
+LAUNCH_HOSTS, LAUNCH_PORT = "HPC_DL_LAUNCH_HOSTS", "HPC_DL_LAUNCH_PORT"
+#: Set by job scripts: the address of rank 0 in the network that the site names.
+LAUNCH_ADDRESS = "HPC_DL_LAUNCH_ADDRESS"
+#: The names of the variables that were set for this rank: a job that it starts gets others.
+LAUNCH_VARIABLES = "HPC_DL_LAUNCH_VARIABLES"
+#: They describe one rank. What a shell still holds of them is wrong for the ranks that it starts.
+RANK_VARIABLES = frozenset(
+    {"RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "NODE_RANK"}
+)
+#: They describe the network: those that the user sets stay.
+NETWORK_VARIABLES = (
+    *("MASTER_ADDR", "MASTER_PORT", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"),
+    *("JAX_COORDINATOR_ADDRESS", "JAX_COORDINATOR_BIND_ADDRESS"),
+)
+
+#: The ports from which those of a job are taken: systems give later ones to connections.
+PORTS = range(20_000, 29_000)
+_LOOPBACK = "127.0.0.1"
+#: No program can be started with a variable that is longer than twice this.
+_LONGEST = 1 << 16
+#: Together they are equal on all ranks of a job, and different at its next start.
+_JOB_VARIABLES = (
+    *("PMIX_NAMESPACE", "SLURM_JOB_ID", "SLURM_RESTART_COUNT"),
+    *("PBS_JOBID", "LSB_JOBID", "OAR_JOB_ID", "PALS_APID", "FLUX_JOB_ID"),
+    "HOROVOD_GLOO_RENDEZVOUS_PORT",
+)
+#: With these JAX reads the rank and the size from Open MPI's variables.
+_JAX_MARK = "OMPI_MCA_orte_hnp_uri"
+_VISIBLE_DEVICES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
+
+
+class Node(NamedTuple):
+    """A node and the number of its ranks."""
+
+    name: str
+    ranks: int
+
+
+class Position(NamedTuple):
+    """The node of a rank, by its number, the number of the rank there, and of the ranks there."""
+
+    node: int
+    local_rank: int
+    local_size: int
+
+
+def framework_variables(place: Place, environ: Mapping[str, str]) -> dict[str, str]:
+    """Return what frameworks read in the rank at this place.
+
+    Args:
+        place: what the launcher tells this rank.
+        environ: its environment. The `NETWORK_VARIABLES` there stay as they are.
+    """
+    by_hand = not place.launcher and EXPECTED_SIZE not in environ
+    if by_hand or place.size is None or place.rank >= place.size:  # servers are no ranks
+        return {}
+    nodes = find_nodes(place, environ)
+    position = find_position(place, nodes)
+    port = int(environ.get(LAUNCH_PORT) or derive_port(_describe_start(environ)))
+    found = {
+        "RANK": str(place.rank),
+        "WORLD_SIZE": str(place.size),
+        "LOCAL_RANK": str(position.local_rank),
+        "LOCAL_WORLD_SIZE": str(position.local_size),
+        "GROUP_RANK": str(position.node),
+        "NODE_RANK": str(position.node),
+        # Lightning then reads these variables, and not those of Slurm or MPI.
+        "TORCHELASTIC_RUN_ID": environ.get("TORCHELASTIC_RUN_ID") or "hpc_dl",
+        **_network_variables(nodes, port, environ),
+        **_jax_variables(place, position, environ),
+    }
+    # torch and JAX have the ports before these.
+    workers = [f"{name}:{port + 2 + i}" for name, i in _order_ranks(nodes, environ)]
+    # The rank's own index is not counted, so that either all ranks get the variable or none.
+    if place.size > 1 and workers and len(json.dumps(workers)) < _LONGEST:
+        task = {"type": "worker", "index": place.rank}
+        found["TF_CONFIG"] = json.dumps({"cluster": {"worker": workers}, "task": task})
+    return found
+
+
+def is_too_large_for_tf_config(place: Place, environ: Mapping[str, str]) -> bool:
+    """Return whether ``TF_CONFIG`` is omitted only because the list of workers is too long."""
+    found = framework_variables(place, environ)
+    if not found or "TF_CONFIG" in found:
+        return False
+    return len(_order_ranks(find_nodes(place, environ), environ)) > 1
+
+
+def _network_variables(
+    nodes: Sequence[Node], port: int, environ: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the address of rank 0, two ports there, and the network, unless they are given."""
+    address = environ.get("MASTER_ADDR") or environ.get(LAUNCH_ADDRESS)
+    address = address or (nodes[0].name if nodes else _mpirun_host(environ))
+    found = {"MASTER_PORT": str(port)}
+    if address:
+        found |= {"MASTER_ADDR": address, "JAX_COORDINATOR_ADDRESS": f"{address}:{port + 1}"}
+    if address == _LOOPBACK:
+        found |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
+        found["JAX_COORDINATOR_BIND_ADDRESS"] = f"{address}:{port + 1}"
+    return {name: value for name, value in found.items() if not environ.get(name)}
+
+
+def _jax_variables(place: Place, position: Position, environ: Mapping[str, str]) -> dict[str, str]:
+    """Return what ``jax.distributed.initialize()`` needs to find the rank and its devices.
+
+    JAX has variables for the address alone, and reads the rest from those of Slurm or Open MPI 4.
+    """
+    found = {}
+    numbers = (str(place.rank), str(place.size), str(position.local_rank))
+    slurm = dict(zip(("SLURM_PROCID", "SLURM_NTASKS", "SLURM_LOCALID"), numbers, strict=True))
+    in_step = "SLURM_STEP_NODELIST" in environ
+    by_slurm = in_step and slurm.items() <= environ.items()
+    by_mpi = _is_by_mpirun(environ) or (place.mpi_size > 0 and not in_step)
+    if (EXPECTED_SIZE in environ or by_mpi) and not by_slurm and _JAX_MARK not in environ:
+        names = ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK")
+        found = {_JAX_MARK: "hpc_dl", **dict(zip(names, numbers, strict=True))}
+    visible = next((environ[name].split(",") for name in _VISIBLE_DEVICES if name in environ), [])
+    if 0 < len(visible) <= position.local_rank and "JAX_LOCAL_DEVICE_IDS" not in environ:
+        # JAX takes the device with the local rank's number, also where a rank sees only its own.
+        found["JAX_LOCAL_DEVICE_IDS"] = str(position.local_rank % len(visible))
+    return found
+
+
+# --- where the ranks are --------------------------------------------------------------
+
+
+def find_nodes(place: Place, environ: Mapping[str, str]) -> list[Node]:
+    """Return the nodes in the order of their ranks; nothing if they are not known.
+
+    Ranks on one machine find each other by the loopback address.
+    """
+    size = place.size or 1
+    if place.local_size == size:
+        return [Node(_LOOPBACK, size)]
+    if LAUNCH_HOSTS in environ:
+        names, ranks = _split_hosts(environ[LAUNCH_HOSTS])
+    elif _is_by_mpirun(environ):
+        names = expand_hosts(environ.get("SLURM_JOB_NODELIST", ""))
+        ranks = [place.local_size or 0] * (size // (place.local_size or size))
+    else:
+        names = expand_hosts(environ.get("SLURM_STEP_NODELIST", ""))
+        ranks = _expand_counts(environ.get("SLURM_STEP_TASKS_PER_NODE", ""))
+    if sum(ranks) != size or len(ranks) > len(names):
+        return []
+    nodes = [Node(*pair) for pair in zip(names, ranks, strict=False)]
+    return nodes if len(nodes) > 1 else [Node(_LOOPBACK, size)]
+
+
+def _order_ranks(nodes: Sequence[Node], environ: Mapping[str, str]) -> list[tuple[str, int]]:
+    """Return the node and the local rank of each rank; nothing if Slurm's order is not known."""
+    in_blocks = [(name, i) for name, ranks in nodes for i in range(ranks)]
+    order = "block" if _is_by_mpirun(environ) else environ.get("SLURM_DISTRIBUTION", "block")
+    if order.startswith("cyclic"):  # also Slurm's default where each node has one rank
+        return sorted(in_blocks, key=lambda rank: rank[1])
+    return in_blocks if order.startswith(("block", "*")) else []
+
+
+def find_position(place: Place, nodes: Sequence[Node]) -> Position:
+    """Return where a rank is, given the nodes; without them all are taken to hold equally many."""
+    if not nodes:
+        local_size = place.local_size or 1
+        return Position(place.rank // local_size, place.local_rank or 0, local_size)
+    names = [node.name for node in nodes]
+    number, first = 0, 0
+    while first + nodes[number].ranks <= place.rank:
+        first += nodes[number].ranks
+        number += 1
+    if place.node in names:  # also if the ranks are not in blocks
+        number = names.index(place.node)
+    local_rank = place.rank - first if place.local_rank is None else place.local_rank
+    return Position(number, local_rank, nodes[number].ranks)
+
+
+def find_other_node(place: Place, environ: Mapping[str, str]) -> str:
+    """Return the name of a node where other ranks run; "" if none is known."""
+    nodes = find_nodes(place, environ)
+    if len(nodes) < 2:
+        return ""
+    return nodes[0 if find_position(place, nodes).node else 1].name
+
+
+def expand_hosts(text: str) -> list[str]:
+    """Return the hosts that Slurm abbreviates.
+
+    >>> expand_hosts("login,n[09-11,20]")
+    ['login', 'n09', 'n10', 'n11', 'n20']
+    """
+    found = []
+    for word in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", text):
+        before, bracket, rest = word.partition("[")
+        if not bracket:
+            found.append(word)
+            continue
+        ranges, _, after = rest.partition("]")
+        for part in ranges.split(","):
+            first, _, last = part.partition("-")
+            for number in range(int(first), int(last or first) + 1):
+                found += expand_hosts(f"{before}{number:0{len(first)}}{after}")
+    return found
+
+
+def _expand_counts(text: str) -> list[int]:
+    """Return the numbers that Slurm writes as ``2(x3),1``."""
+    pairs = re.findall(r"(\d+)(?:\(x(\d+)\))?", text)
+    return [int(count) for count, times in pairs for _ in range(int(times or 1))]
+
+
+def _split_hosts(text: str) -> tuple[list[str], list[int]]:
+    """Split ``a:2,b`` into names and numbers of ranks."""
+    pairs = [host.partition(":") for host in text.split(",") if host]
+    return [name for name, *_ in pairs], [int(ranks or 1) for *_, ranks in pairs]
+
+
+def _is_by_mpirun(environ: Mapping[str, str]) -> bool:
+    """Tell whether mpirun has started this rank; a step of Slurm then holds its daemons at most."""
+    return "OMPI_COMM_WORLD_RANK" in environ or "MPI_LOCALNRANKS" in environ
+
+
+def _mpirun_host(environ: Mapping[str, str]) -> str:
+    """Return the host of Open MPI's mpirun, which batch systems start where rank 0 is; or ""."""
+    version_5 = re.fullmatch(r"prterun-(.+)-\d+@\d+", environ.get("PMIX_NAMESPACE", ""))
+    version_4 = re.search(r"tcp://([\d.]+)", environ.get(_JAX_MARK, ""))
+    found = version_5 or version_4
+    return found[1] if found else ""
+
+
+def _describe_start(environ: Mapping[str, str]) -> str:
+    """Return what is the same for all ranks of this start, and for no other."""
+    start = [environ.get(name, "") for name in _JOB_VARIABLES]
+    if not _is_by_mpirun(environ):
+        start.append(environ.get("SLURM_STEP_ID", ""))
+    return "\n".join(start)
+
+
+def derive_port(start: str) -> int:
+    """Return the port that all ranks derive from this text, and hardly any other job."""
+    return PORTS[zlib.crc32(start.encode()) % len(PORTS)]

@@ -1,0 +1,365 @@
+"""The rank, the job and the deadline of this process, from variables of launchers and Slurm."""
+
+import logging
+import os
+import re
+import socket
+import stat
+import subprocess
+import sys
+import zlib
+from collections.abc import Iterator, Mapping, MutableMapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from hpc_dl.core.programs import run_program
+from hpc_dl.errors import OptionError
+
+log = logging.getLogger("hpc_dl.comm")
+#: How many ranks the user asked for; a world of another size is an error.
+EXPECTED_SIZE = "HPC_DL_EXPECTED_SIZE"
+#: The number of a process in jobs that survive the loss of ranks: workers from 0, then servers.
+RANK = "HPC_DL_RANK"
+#: Set where Slurm numbers the processes of such a job: what to add to its numbers.
+RANK_BASE = "HPC_DL_RANK_BASE"
+LOCAL_RANK, LOCAL_SIZE = "HPC_DL_LOCAL_RANK", "HPC_DL_LOCAL_SIZE"
+#: The addresses of the roster; set only in jobs that survive the loss of ranks.
+ROSTER = "HPC_DL_ROSTER"
+#: The secret that authenticates the members of a job.
+ROSTER_SECRET = "HPC_DL_ROSTER_SECRET"
+#: The fewest and the most ranks of a job whose number of ranks may change, as ``2:8``.
+ELASTIC = "HPC_DL_ELASTIC"
+#: Seconds for which such a job waits with fewer ranks than that.
+ELASTIC_TIMEOUT = "HPC_DL_ELASTIC_TIMEOUT"
+DEFAULT_ELASTIC_TIMEOUT = 600.0
+#: Seconds for which the processes of a job wait for each other at the start.
+START_TIMEOUT = "HPC_DL_START_TIMEOUT"
+#: When the job will be ended, in seconds since 1970; `hpc-dl launch --deadline` sets it.
+DEADLINE = "HPC_DL_DEADLINE"
+#: A job on Slurm leaves out a node that makes steps so many times as long, when it starts again.
+EXCLUDE_SLOW = "HPC_DL_EXCLUDE_SLOW"
+#: The file for a time line of all ranks; Horovod's variable.
+TIMELINE = "HOROVOD_TIMELINE"
+#: The folder of the run, and one that `hpc-dl launch` names for scripts that report and have none.
+RUN_DIR, NEW_RUN_DIR = "HPC_DL_RUN_DIR", "HPC_DL_NEW_RUN_DIR"
+
+
+class _Variables(NamedTuple):
+    """The variables that a launcher sets for each rank; "" for what it does not tell.
+
+    Of several local ones, separated by spaces, the first that is set counts.
+    """
+
+    rank: str
+    size: str = ""
+    local_rank: str = ""
+    local_size: str = ""
+    marks: str = ""
+    """Those by which it is known, separated by spaces, if the rank's alone does not tell."""
+
+
+_TORCH = ("RANK", "WORLD_SIZE", "LOCAL_RANK")
+#: The first launcher that fits counts. Those that other launchers start on each node come first, as
+#: their ranks inherit the variables of both: srun starts torchrun, and Open MPI its ranks by srun.
+_LAUNCHERS: Mapping[str, _Variables] = {
+    # Also `accelerate launch`. Its RUN_ID is no mark, as `hpc-dl launch` sets that for Lightning.
+    "torchrun": _Variables(*_TORCH, "LOCAL_WORLD_SIZE", "RANK TORCHELASTIC_RESTART_COUNT"),
+    "deepspeed": _Variables(*_TORCH, "LOCAL_SIZE", "RANK CROSS_SIZE"),
+    "hpc-dl launch": _Variables(RANK, EXPECTED_SIZE, LOCAL_RANK, LOCAL_SIZE, EXPECTED_SIZE),
+    "Open MPI's mpirun": _Variables(
+        *("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
+        *("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
+    ),
+    "horovodrun": _Variables(
+        *("HOROVOD_RANK", "HOROVOD_SIZE", "HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE")
+    ),
+    # That of MPICH and Intel MPI; that of Cray systems with PBS; `srun --mpi=pmi2`; Flux.
+    "mpiexec or srun (PMI)": _Variables(
+        *("PMI_RANK", "PMI_SIZE"),
+        "MPI_LOCALRANKID PMI_LOCAL_RANK FLUX_TASK_LOCAL_ID SLURM_LOCALID",
+        "MPI_LOCALNRANKS PMI_LOCAL_SIZE",
+    ),
+    "MVAPICH's mpirun_rsh": _Variables(
+        *("MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
+        *("MV2_COMM_WORLD_LOCAL_RANK", "MV2_COMM_WORLD_LOCAL_SIZE"),
+    ),
+    # A batch shell has SLURM_PROCID, too, but is no step.
+    "srun": _Variables(
+        *("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", "", "SLURM_STEP_NUM_TASKS")
+    ),
+    "PALS's mpiexec": _Variables("PALS_RANKID", "", "PALS_LOCAL_RANKID", "PALS_LOCAL_SIZE"),
+    "MPT's mpiexec": _Variables("MPT_MPI_RANK"),
+    "a PMIx launcher": _Variables("PMIX_RANK"),
+    # What init_process_group() reads, set by a launcher without a mark, or by hand.
+    "a launcher for PyTorch": _Variables(*_TORCH, "LOCAL_WORLD_SIZE", "RANK WORLD_SIZE"),
+    # Its first process starts the others, and has these variables only from then on.
+    "Lightning": _Variables(
+        *("LOCAL_RANK", "WORLD_SIZE", "LOCAL_RANK", "", "LOCAL_RANK NODE_RANK WORLD_SIZE")
+    ),
+}
+#: All variables of launchers; a process without them was started by hand.
+LAUNCHER_VARIABLES = frozenset(" ".join(map(" ".join, _LAUNCHERS.values())).split())
+#: Launchers whose ranks are none of MPI's, also if MPI has started the launcher itself.
+_WITHOUT_MPI = ("torchrun", "deepspeed", "a launcher for PyTorch", "Lightning", "horovodrun")
+#: Launcher -> how many of its own processes start the ranks: one on each node.
+_AGENTS = {"torchrun": "GROUP_WORLD_SIZE", "deepspeed": "CROSS_SIZE"}
+#: srun sets one of them, or the user names Slurm's library, unless it is told `--mpi=none`.
+_PMI = ("PMI_RANK", "PMIX_RANK", "PALS_RANKID", "I_MPI_PMI_LIBRARY")
+
+
+class Launcher(NamedTuple):
+    """The launcher of this process."""
+
+    name: str
+    size: int | None
+    """The number of ranks, if it is known."""
+    mpi: bool = True
+    """Whether its ranks can find each other by MPI."""
+    mark: str = ""
+    """A variable by which it is known."""
+
+
+def find_launcher(environ: Mapping[str, str] = os.environ) -> Launcher | None:
+    """Return the launcher of this process, or None if it was started by hand."""
+    return next(_fitting(environ), None)
+
+
+def _fitting(environ: Mapping[str, str]) -> Iterator[Launcher]:
+    for name, variables in _LAUNCHERS.items():
+        marks = (variables.marks or variables.rank).split()
+        if all(environ.get(mark) for mark in marks):
+            pmi = name != "srun" or any(variable in environ for variable in _PMI)
+            size = _number(environ.get(variables.size))
+            yield Launcher(name, size, pmi and name not in _WITHOUT_MPI, marks[-1])
+
+
+def find_outer_launchers(environ: Mapping[str, str] = os.environ) -> list[Launcher]:
+    """Return what has started several torchruns that know nothing of each other; usually nothing.
+
+    Each of them makes a world of its own, as in ``srun --nodes=2 torchrun train.py``.
+    """
+    inner = find_launcher(environ)
+    agents = environ.get(_AGENTS.get(inner.name, "")) if inner else None
+    alone = agents == "1" and environ.get("MASTER_ADDR") in ("localhost", "127.0.0.1")
+    if not alone or "SLURM_PTY_PORT" in environ:  # `srun --pty` starts a shell, on one node
+        return []
+    outer = [other for other in _fitting(environ) if other.name not in _WITHOUT_MPI]
+    return [] if outer and outer[0].size == 1 else [one for one in outer if (one.size or 1) > 1]
+
+
+@dataclass(frozen=True)
+class Place:
+    """The rank and the node of a process.
+
+    Args:
+        launcher: the source of this; empty for a process that was started by hand.
+        rank: of the process.
+        size: the number of ranks; None where the launcher does not tell it.
+        local_rank: the rank on its node, likewise.
+        local_size: the number of ranks on its node, likewise.
+        node: the name by which the scheduler knows the node, or the host's name.
+    """
+
+    launcher: str
+    rank: int
+    size: int | None
+    local_rank: int | None
+    local_size: int | None
+    node: str
+
+    @property
+    def mpi_size(self) -> int:
+        """The expected size of MPI's world; 0 where the launcher does not tell it."""
+        return 0 if self.launcher in _WITHOUT_MPI else self.size or 0
+
+
+def find_place(environ: Mapping[str, str] = os.environ) -> Place:
+    """Return the place of this process; rank 0 of 1 if it was started by hand."""
+    host = socket.gethostname().partition(".")[0]
+    for launcher in _fitting(environ):
+        variables = _LAUNCHERS[launcher.name][:4]
+        rank, size, local_rank, local_size = (_first_number(names, environ) for names in variables)
+        if rank is not None:
+            # Other launchers may hand the environment of the first node to all ranks.
+            node = environ.get("SLURMD_NODENAME") if launcher.name == "srun" else None
+            return Place(launcher.name, rank, size, local_rank, local_size, node or host)
+    return Place("", 0, 1, 0, 1, host)
+
+
+def _first_number(names: str, environ: Mapping[str, str]) -> int | None:
+    return next((_number(environ[name]) for name in names.split() if name in environ), None)
+
+
+def _number(text: str | None) -> int | None:
+    return int(text) if text and text.isdigit() else None
+
+
+def node_name() -> str:
+    """Return the name by which Slurm knows this node, else the host's name."""
+    return os.environ.get("SLURMD_NODENAME") or socket.gethostname()
+
+
+def rank_label() -> str:
+    """Return ``rank N`` of this process for an error message, without touching MPI."""
+    return f"rank {find_place().rank}"
+
+
+def process_group_size() -> int:
+    """Return the size of torch's process group, if the script has made one; else 0."""
+    dist = sys.modules.get("torch.distributed")
+    if dist is None or not (dist.is_available() and dist.is_initialized()):
+        return 0
+    return int(dist.get_world_size())
+
+
+def assign_rank(environ: MutableMapping[str, str]) -> None:
+    """Set ``HPC_DL_RANK`` from Slurm's number where only Slurm could tell processes apart."""
+    if RANK_BASE in environ:
+        environ[RANK] = str(int(environ.pop(RANK_BASE)) + int(environ["SLURM_PROCID"]))
+
+
+# --- processes that a rank starts -------------------------------------------------------
+
+#: Tells child processes which process is the rank, its state, by which start of a launcher, and its
+#: connection with that.
+RANK_PROCESS = "HPC_DL_RANK_PROCESS"
+#: Together these differ for each rank and each start of a launcher.
+_START_VARIABLES = (
+    *("PMIX_NAMESPACE", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMI_FD", "PMI_PORT"),
+    *("SLURM_STEP_ID", "SLURM_PROCID", "HOROVOD_RANK", "HOROVOD_GLOO_RENDEZVOUS_PORT"),
+    *("TORCHELASTIC_ERROR_FILE", "HPC_DL_LAUNCH_SOCKET", ROSTER, RANK),
+    *("SLURM_JOB_ID", "PBS_JOBID", "PALS_APID", "FLUX_JOB_ID"),  # a rank may have submitted it
+)
+
+
+def mark_rank(state: Literal["started", "joined"], environ: MutableMapping[str, str]) -> None:
+    """Tell the processes that this one starts from now on that it is a rank.
+
+    Args:
+        state: ``joined`` once it is connected with the others; until then a child may be the rank.
+        environ: the environment that they inherit.
+    """
+    connection = _launcher_connection(environ) or "none"
+    environ[RANK_PROCESS] = f"{os.getpid()} {state} {_start_id(environ)} {connection}"
+
+
+def state_of_parent(environ: Mapping[str, str]) -> str:
+    """Return the state of the rank that has started this process; "" if none has."""
+    process, state, start, connection = environ.get(RANK_PROCESS, "0 - - -").split()
+    is_child = process != str(os.getpid()) and start == _start_id(environ)
+    return state if is_child and _launcher_connection(environ) in ("", connection) else ""
+
+
+def _launcher_connection(environ: Mapping[str, str]) -> str:
+    """Return what identifies this process's own connection with Hydra; "" if it has none.
+
+    Hydra sets the same variables at each start. A child inherits them, and this connection at most.
+    """
+    with suppress(KeyError, ValueError, OverflowError, OSError):
+        found = os.fstat(int(environ["PMI_FD"]))
+        return str(found.st_ino) if stat.S_ISSOCK(found.st_mode) else ""
+    return ""
+
+
+def _start_id(environ: Mapping[str, str]) -> str:
+    values = "\n".join(environ.get(name, "") for name in _START_VARIABLES)
+    return f"{zlib.crc32(values.encode()):08x}"
+
+
+# --- the job in its scheduler ---------------------------------------------------------
+
+#: Seconds for Slurm to answer.
+_SQUEUE_TIMEOUT = 10.0
+#: What ``squeue -o %L`` prints: [days-][[hours:]minutes:]seconds
+_TIME_LEFT = re.compile(r"(?:(\d+)-)?(?:(?:(\d+):)?(\d+):)?(\d+)")
+
+
+def scheduled_job() -> tuple[str, int]:
+    """Return Slurm's number of this job, or "", and how often it was requeued."""
+    return os.environ.get("SLURM_JOB_ID", ""), _number(os.environ.get("SLURM_RESTART_COUNT")) or 0
+
+
+def was_started_before() -> bool:
+    """Tell whether a scheduler runs this command again, after an earlier start in the same run."""
+    by_torchrun = _number(os.environ.get("TORCHELASTIC_RESTART_COUNT")) or 0
+    return scheduled_job()[1] + by_torchrun > 0 or "HPC_DL_STARTED_BEFORE" in os.environ
+
+
+def start_timeout(default: float = 600.0) -> float:
+    """Return the seconds to wait for the other processes of a job to start.
+
+    Raises:
+        OptionError: ``HPC_DL_START_TIMEOUT`` has an invalid value.
+    """
+    text = os.environ.get(START_TIMEOUT)
+    if not text:
+        return default
+    if not (text.isdecimal() and 0 < int(text) <= 86400):
+        raise OptionError(f"{START_TIMEOUT}={text!r}; give whole seconds from 1 to 86400")
+    return float(text)
+
+
+def find_deadline(now: float) -> float | None:
+    """Return when this job will be ended, in seconds since 1970; None if that is not known.
+
+    May call ``squeue``, so that one rank should do it for all.
+
+    Args:
+        now: the present time, likewise.
+
+    Raises:
+        OptionError: ``HPC_DL_DEADLINE`` is no time.
+    """
+    known = [_read_time(DEADLINE), _slurm_deadline(now)]
+    return min((deadline for deadline in known if deadline is not None), default=None)
+
+
+def _read_time(name: str) -> float | None:
+    text = os.environ.get(name)
+    if not text:
+        return None
+    try:
+        return float(text)
+    except ValueError:
+        raise OptionError(f"{name}={text!r}; give seconds since 1970, as of `date +%s`") from None
+
+
+def _slurm_deadline(now: float) -> float | None:
+    job, _ = scheduled_job()
+    if not job:
+        return None
+    end = _read_time("SLURM_JOB_END_TIME")
+    if end is not None:
+        return end
+    command = ["squeue", "--noheader", "--jobs", job, "--format", "%L"]
+    try:
+        answer = run_program(command, _SQUEUE_TIMEOUT)
+        answer.check_returncode()
+    except (OSError, subprocess.SubprocessError) as error:
+        log.warning("the end of the job's time is not known, as squeue failed: %s", error)
+        return None
+    left = seconds_left(answer.stdout)
+    return None if left is None else now + left
+
+
+def seconds_left(text: str) -> float | None:
+    """Read the time left that ``squeue`` prints, the least of several lines; None: no limit.
+
+    There are several for the parts of a heterogeneous job, and for the tasks of an array.
+
+    >>> seconds_left("UNLIMITED\\n1-02:03:04")
+    93784.0
+    """
+    lines = [line.strip() for line in text.strip().splitlines() or [""]]
+    return min((left for left in map(_parse_time_left, lines) if left is not None), default=None)
+
+
+def _parse_time_left(line: str) -> float | None:
+    matched = _TIME_LEFT.fullmatch(line)
+    if matched is None:
+        if line != "UNLIMITED":
+            log.warning("the end of the job's time may not be known: squeue printed %r", line)
+        return None
+    days, hours, minutes, seconds = (int(part or 0) for part in matched.groups())
+    return float(((days * 24 + hours) * 60 + minutes) * 60 + seconds)

@@ -1,0 +1,229 @@
+"""Break down the time of this rank's training steps.
+
+A step lasts from the end of one reduction of gradients to the end of the next. Loaders,
+communicators and the ``Checkpointer`` report what they do; what is left is compute. The parts are
+exclusive, and their sum is the time that has passed, without that of measuring the links:
+
+``data``
+    the training waits for its next batch
+``compute``
+    forward, backward, the optimizer, and all that no other part names
+``reduction``
+    after backward, or while it stands still for them: gradients are on their way
+``waiting``
+    after backward: other ranks have not come to the reduction yet
+``checkpoint``
+    the training waits for a checkpoint
+
+>>> before = clock.times()
+>>> # ... some steps later: seconds of compute in each of them
+>>> mean = clock.times().since(before).per_step().compute
+"""
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple, TypeVar
+
+from hpc_dl.core.trace_events import EventLog
+
+T = TypeVar("T")
+#: The parts of a step, in the order in which tables and files have them.
+PARTS = ("data", "compute", "reduction", "waiting", "checkpoint")
+#: How many batches that are loaded ahead, and how many agreements of a step, are remembered.
+MOST_AHEAD, MOST_AGREEMENTS = 1024, 4096
+
+
+class StepTimes(NamedTuple):
+    """Seconds spent in each phase of a number of steps."""
+
+    steps: int = 0
+    data: float = 0.0
+    compute: float = 0.0
+    reduction: float = 0.0
+    waiting: float = 0.0
+    checkpoint: float = 0.0
+
+    def since(self, earlier: "StepTimes") -> "StepTimes":
+        """Return the times of the steps after ``earlier``."""
+        parts = zip(self[1:], earlier[1:], strict=True)
+        return StepTimes(self.steps - earlier.steps, *(now - before for now, before in parts))
+
+    def per_step(self) -> "StepTimes":
+        """Return the mean over the steps."""
+        count = max(1, self.steps)
+        return StepTimes(1, *(seconds / count for seconds in self[1:]))
+
+    @property
+    def total(self) -> float:
+        """Sum of all phases, in seconds."""
+        return sum(self[1:])
+
+
+class StepClock:
+    """Accumulates this rank's step time breakdown, at a cost of a few microseconds per step."""
+
+    def __init__(self) -> None:
+        self.data = self.checkpoint = self.reduction = 0.0
+        """Seconds spent in this phase since the end of the last step."""
+        self._measuring = 0.0
+        self._steps = 0
+        self._sums = [0.0] * len(PARTS)
+        self._ended: float | None = None
+        self._agreements = deque[tuple[float, float]](maxlen=MOST_AGREEMENTS)
+        self._batches = deque[float](maxlen=MOST_AHEAD)
+        """When each batch was ready that another thread has loaded and no step has used."""
+        self.device_steps = deque[tuple[int, float]](maxlen=MOST_AHEAD)
+        """Recent steps as an accelerator has timed them: the value of ``times().steps`` during the
+        step, and the seconds from the end of the previous reduction to the end of backward."""
+        self.wait_for_device: Callable[[], object] | None = None
+        """Waits until ``device_steps`` includes the last step; None without an accelerator."""
+        self.idle_timer: Any = None
+        """During backward on an accelerator, the ``DeviceTimer`` for the wait at the agreement."""
+        self.events: EventLog | None = None
+        """Collects events while a timeline is being recorded."""
+
+    def times(self) -> StepTimes:
+        """Return the total times so far, excluding the first step, whose start is unknown."""
+        return StepTimes(self._steps, *self._sums)
+
+    def met_others(self, begin: float) -> None:
+        """Record that all ranks have reached a collective. May be called from any thread.
+
+        Args:
+            begin: When this rank reached it, by ``time.perf_counter``.
+        """
+        end = time.perf_counter()
+        self._agreements.append((begin, end))
+        if self.events is not None:
+            self.events.add("waiting for other ranks", begin, end)
+
+    def end_loading(self, before: float, begin: float) -> None:
+        """Record that the next batch has arrived. Loaders may be nested.
+
+        Args:
+            before: The value of ``data`` when the wait started.
+            begin: When the wait started, by ``time.perf_counter``.
+        """
+        self.data = before + time.perf_counter() - begin
+        if self.events is not None:
+            self.events.add("data", begin)
+
+    def loaded_ahead(self) -> None:
+        """Record that a background thread has prefetched a batch."""
+        self._batches.append(time.perf_counter())
+
+    def end_step(self, began: float) -> None:
+        """Record that the gradients of a step have been reduced.
+
+        Args:
+            began: When the backward pass ended, by ``time.perf_counter``.
+        """
+        now, ended, self._ended = time.perf_counter(), self._ended, None
+        data, self.data = self.data, 0.0
+        checkpoint, self.checkpoint = self.checkpoint, 0.0
+        reduction, self.reduction = self.reduction, 0.0
+        measuring, self._measuring = self._measuring, 0.0
+        self._ended, ready, waiting = now, 0.0, 0.0
+        with suppress(IndexError):
+            ready = self._batches.popleft()
+        with suppress(IndexError):
+            while True:
+                begin, end = self._agreements.popleft()
+                if end > began:
+                    waiting += end - max(begin, began)
+        if self.events is not None:
+            self.events.add_step(ended, began, now)
+        if ended is None:
+            return
+        data += max(0.0, min(ready, began) - ended - measuring)
+        sums = self._sums
+        sums[0] += data
+        sums[1] += max(0.0, began - ended - measuring - data - checkpoint - reduction)
+        sums[2] += max(0.0, now - began - waiting) + reduction
+        sums[3] += waiting
+        sums[4] += checkpoint
+        self._steps += 1
+
+    def since_last_step(self) -> float:
+        """Return the seconds since the last step ended, excluding reduction; 0 before that."""
+        return 0.0 if self._ended is None else time.perf_counter() - self._ended - self.reduction
+
+    def move_to_compute(self, seconds: float) -> None:
+        """Reattribute time in recent steps from ``reduction`` to ``compute``.
+
+        Args:
+            seconds: The amount. A negative value moves time the other way.
+        """
+        sums = self._sums
+        seconds = max(-sums[1], min(seconds, sums[2]))
+        sums[1] += seconds
+        sums[2] -= seconds
+
+    @contextmanager
+    def measuring_links(self) -> Iterator[None]:
+        """Exclude the enclosed link measurement from the next step.
+
+        Counting it as compute would hide a slow link, because slow links take longer to measure.
+        """
+        begin = time.perf_counter()
+        try:
+            yield
+        finally:
+            self._measuring += time.perf_counter() - begin
+            if self.events is not None:
+                self.events.add("measuring links", begin)
+
+    @contextmanager
+    def reducing(self) -> Iterator[None]:
+        """Count the enclosed block as ``reduction``."""
+        begin = time.perf_counter()
+        try:
+            yield
+        finally:
+            self.reduction += time.perf_counter() - begin
+
+    @contextmanager
+    def saving(self) -> Iterator[None]:
+        """Count the enclosed block as ``checkpoint``. Blocks may be nested."""
+        before, begin = self.checkpoint, time.perf_counter()
+        try:
+            yield
+        finally:
+            self.checkpoint = before + time.perf_counter() - begin
+            if self.events is not None:
+                self.events.add("checkpoint", begin)
+
+
+#: Of this process, whose training is one rank.
+clock = StepClock()
+_training_thread = threading.main_thread().ident
+
+
+def on_training_thread() -> bool:
+    """Tell whether this thread trains, and does not load ahead."""
+    return threading.get_ident() == _training_thread
+
+
+def timed(loader: Iterable[T]) -> Iterator[T]:
+    """Yield the batches of a loader, and record how long training waits for each.
+
+    Loaders may be nested. On a prefetching thread, it records when each batch became ready.
+    """
+    iterator = iter(loader)
+    if not on_training_thread():
+        for batch in iterator:
+            clock.loaded_ahead()
+            yield batch
+        return
+    while True:
+        before, begin = clock.data, time.perf_counter()
+        try:
+            batch = next(iterator)
+        except StopIteration:
+            return
+        finally:
+            clock.end_loading(before, begin)
+        yield batch

@@ -1,0 +1,1 @@
+"""The resumable distributed sampler: epoch order, per-rank shards and dynamic batch sizes."""

@@ -1,0 +1,324 @@
+"""Divide each epoch's samples among the ranks, and resume in the middle of one."""
+
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from hpc_dl.core.step_clock import timed
+from hpc_dl.data.batches import generator_reset, keep_order
+from hpc_dl.data.images import Indices
+from hpc_dl.data.sampling.balance import Balance, parse_balance
+from hpc_dl.data.sampling.batch_split import Division
+from hpc_dl.data.sampling.blocks import Blocks
+from hpc_dl.data.sampling.epoch import DistributedEpoch
+from hpc_dl.data.sampling.order import Order, Remainder, check_shard
+from hpc_dl.data.sampling.speed import check_world
+from hpc_dl.data.sampling.state import ALL_USED, NO_SAMPLES, SamplerState, Segment, parse_state
+from hpc_dl.errors import OptionError
+
+log = logging.getLogger("hpc_dl")
+
+T = TypeVar("T")
+
+
+class ShardedSampler(DistributedEpoch):
+    """Distributed sampler that can resume mid-epoch, even with a different world size.
+
+    Each step takes the next ``size * batch_size`` samples of a global order that depends only on
+    the seed and the epoch. The position advances when a step is counted, not when a loader
+    prefetches: iterate over ``count(loader)``, or call ``advance()`` after each step. The next
+    epoch starts automatically after the last step.
+
+    Iterating yields sample indices, for ``DataLoader(sampler=...)``. ``batches`` yields lists of
+    indices, for ``batch_sampler=``, and ``rest()`` returns the remaining indices as an array.
+
+    >>> sampler = ShardedSampler(8, rank=0, size=2, batch_size=2, shuffle=False)
+    >>> list(sampler)
+    [0, 2, 4, 6]
+    >>> sampler.advance()
+    4
+    >>> list(sampler)
+    [4, 6]
+    """
+
+    def __init__(
+        self,
+        samples: int,
+        rank: int,
+        size: int,
+        batch_size: int,
+        *,
+        seed: int = 0,
+        shuffle: bool = True,
+        remainder: Remainder = "uneven",
+        weights: ArrayLike | None = None,
+        replacement: bool = True,
+        draws: int | None = None,
+        global_batch: bool = False,
+        balance: str | Balance | None = None,
+        blocks: Blocks | None = None,
+    ):
+        """Start at epoch 0.
+
+        Args:
+            samples: Number of samples in the dataset.
+            rank: This rank, such as ``hvd.rank()``.
+            size: Number of ranks, such as ``hvd.size()``.
+            batch_size: Batch size per rank.
+            seed: Seed for shuffling. It must be the same on all ranks.
+            shuffle: If False, every epoch uses the order 0, 1, 2, ...
+            remainder: How to handle samples that do not divide evenly; see `shard_indices`. With
+                ``"uneven"``, the last step of an epoch may have fewer samples than there are ranks,
+                in which case the highest ranks get one batch fewer.
+            weights: Relative sampling weights. By default, each sample is drawn once per epoch.
+            replacement: Whether weighted sampling draws with replacement.
+            draws: Samples per epoch. Defaults to the size of the dataset.
+            global_batch: Treat ``batch_size`` as the global batch size, which stays constant when
+                the world size changes. Use `batches`, and multiply the loss by `weight`.
+            balance: ``"speed"`` gives faster ranks a larger share of each global batch. Limits can
+                be added, as in ``"speed:multiple_of=8,smallest=8,largest=96"``. Use `batches`, and
+                multiply the loss by `weight`.
+            blocks: Shard layout of the dataset. Each node then reads its own shards block by block,
+                and the order also depends on the nodes. ``PackedDataset.sampler`` sets this.
+
+        Raises:
+            OptionError: A number is out of range, options conflict, or the limits of ``balance``
+                cannot be met.
+        """
+        check_shard("ShardedSampler", samples, rank, size, remainder)
+        least = size if global_batch else 1
+        if batch_size < least:
+            raise OptionError(f"ShardedSampler(batch_size={batch_size}): give {least} or more")
+        length = samples if draws is None else draws
+        given = None if weights is None else np.asarray(weights, np.float64)
+        order = Order(samples, length, seed, shuffle, given, replacement)
+        per_step = batch_size * (1 if global_batch else size)
+        shares = parse_balance(balance)
+        division = Division(rank, size, per_step, remainder, least=shares.smallest if shares else 1)
+        if blocks is not None:
+            blocks.check(samples, size)
+        if shares is not None:
+            if blocks is not None and any(blocks.nodes_of(range(size))):
+                raise OptionError(
+                    f"balance={shares} with blocks on several nodes: each node gets its shards "
+                    "when an epoch begins, so its part of a step cannot follow its speed. Leave "
+                    "out balance; or give all ranks the same node in blocks: each node then reads "
+                    "all shards"
+                )
+            check_world(shares, division)
+        super().__init__(order, division, batch_size, global_batch, shares, blocks)
+        self._all_have_batch = True  # the ranks that have fewer batches have one in this step, too
+        self._deferred: list[Callable[[], object]] = []  # called when the next loop begins
+        self._before_batches: Callable[[], object] | None = None  # called when a loader begins
+        self._warn_of_uneven_steps()
+
+    @property
+    def batches(self) -> "Batches":
+        """Batch sampler over this rank's remaining indices for the epoch."""
+        return Batches(self)
+
+    def __len__(self) -> int:
+        """Return the number of samples that this rank gets in a full epoch."""
+        return self._division.own(self._shared())
+
+    def __iter__(self) -> Iterator[int]:
+        """Yield this rank's remaining sample indices for the epoch."""
+        for batch in self.batches:
+            yield from batch
+
+    def count(self, loader: Iterable[T]) -> Iterator[T]:
+        """Yield the remaining batches of the epoch, counting each one as a completed step.
+
+        Inside the loop, ``state_dict()`` already includes the current batch, so save after the
+        optimizer step. A run that resumes from the last batch of an epoch first runs an empty loop,
+        so that the code after the loop, such as ``scheduler.step()``, still runs.
+        ``Checkpointer.step`` instead defers its save until that code has run. After ``break``, the
+        next loop continues with the next batch.
+
+        Args:
+            loader: A loader that uses this sampler. It may prefetch any number of batches.
+
+        Raises:
+            OptionError: The loader's batches differ from the sampler's, or the position was changed
+                inside the loop.
+        """
+        deferred, self._deferred = self._deferred, []
+        for call in deferred:
+            call()
+        given = getattr(loader, "batch_size", None)
+        if given is not None and (self._global_batch or self._balance is not None):
+            change = "grow when ranks are lost" if self._global_batch else "follow the ranks' speed"
+            option = "global_batch=True" if self._global_batch else f"balance={self._balance}"
+            raise OptionError(
+                f"with {option} batches {change}: give the loader batch_sampler=sampler.batches "
+                "instead of a batch_size"
+            )
+        if given is not None and given != self.batch_size:
+            raise OptionError(
+                f"the loader has batch_size={given} and its sampler {self.batch_size}; steps are "
+                "counted in the sampler's batches: give both the same"
+            )
+        if self._members and isinstance(loader, Iterator):
+            raise OptionError(
+                f"count({type(loader).__name__}): where ranks may be lost and join, the loader has "
+                "to begin again within an epoch; pass an object that can be iterated again, such "
+                "as a DataLoader, not an iterator"
+            )
+        epoch = self.epoch
+        # Workers that persist draw no random number in later epochs.
+        persistent = epoch > 0 and getattr(loader, "persistent_workers", False)
+        resumed = self._position.consumed or persistent
+        ordered = keep_order(loader, warn=self._division.rank == 0 and not self._looped)
+        self._looped = self._was_read = True  # it may be made of rest() already
+        while True:
+            self._before_batches = generator_reset(loader) if resumed else None
+            yield from self._count_batches(ordered)
+            if not self._redistributed:
+                break
+            self._redistributed, self._was_read, resumed = False, False, True
+        self._end_epoch(epoch)  # also where the other ranks had a batch more
+
+    def _count_batches(self, loader: Iterable[T]) -> Iterator[T]:
+        """Yield the batches of a loader until it ends, or the samples are redistributed."""
+        epoch = self.epoch
+        expected = self._division.steps(self._left, self._division.rank)
+        seen = 0
+        if self._shares is not None:
+            self._shares.begin_step()
+        for batch in timed(loader):
+            self._before_batches = None  # a loader with batches of its own never asks for any
+            seen += 1
+            if seen > expected:
+                break
+            if not self._was_read:
+                raise OptionError(
+                    "ranks were lost or have joined, and the loader has begun again without asking "
+                    "its sampler which samples are left: give it sampler.batches, or call "
+                    "sampler.rest() whenever it begins"
+                )
+            segment, began = self._segment, self._position
+            own, samples = self.next_batch_size, self.advance()
+            position, self._all_have_batch = self._position, samples >= self._division.size
+            at_end = position.epoch != epoch
+            self._epoch_end = segment.position(began.consumed + samples) if at_end else None
+            self._in_batch = True
+            try:
+                yield batch
+            finally:
+                self._in_batch, self._epoch_end = False, None
+            if self._redistributed:
+                return
+            if self._shares is not None:
+                self._shares.end_step(began, own)
+                self._shares.begin_step()
+            if self._position != position:
+                raise OptionError(
+                    f"the position went from {position} to {self._position} within a loop over "
+                    "count(), which counts by itself. Leave out advance(); leave the loop after "
+                    "load_state_dict() or set_epoch()"
+                )
+        self._before_batches = None  # also where the loop was empty
+        if seen != expected:
+            raise OptionError(
+                f"the loader has {'more' if seen > expected else seen} batches where its sampler "
+                f"has {expected}; make it with this sampler, and without drop_last: to leave out "
+                f"the last samples of an epoch, give the sampler draws={self._whole_batches}"
+            )
+
+    @property
+    def at_epoch_end(self) -> bool | None:
+        """Whether the current batch of `count` is the last of its epoch; None outside a loop."""
+        return (self._epoch_end is not None and self._all_have_batch) if self._in_batch else None
+
+    def defer(self, call: Callable[[], object]) -> None:
+        """Schedule a function to be called when the next loop over `count` starts."""
+        self._deferred.append(call)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position and shuffle settings. They are JSON and identical on all ranks.
+
+        Raises:
+            OptionError: Batches were read without counting steps, so the position is unknown.
+        """
+        if self._uncounted > len(self.batches):
+            raise OptionError(
+                f"{self._uncounted} batches were read and no step was counted, so the "
+                "sampler does not know how far the training is. Iterate over "
+                "`sampler.count(loader)`, or call `sampler.advance()` after each step"
+            )
+        state = SamplerState(self._position, self._segment, self._looped)
+        if self._epoch_end is not None:
+            segment = Segment(self._epoch_end.epoch, 0, NO_SAMPLES, ALL_USED)
+            state = SamplerState(self._epoch_end, segment, self._looped)
+        return state.to_json(self._order.identity, self._shards_digest)
+
+    @property
+    def _shards_digest(self) -> str | None:
+        return None if self._block_order is None else self._block_order.digest
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Resume from a saved position. The world size and batch size may have changed.
+
+        If the dataset has changed size, the sampler skips as many samples as the saved run had
+        consumed. The rest of that epoch may then repeat some samples and miss others.
+
+        Raises:
+            OptionError: The saved run used a different sample order.
+        """
+        saved = parse_state(
+            state, self._order.identity, self._division.rank == 0, self._shards_digest
+        )
+        position, segment, self._looped = saved
+        self._begin(segment, position.consumed)
+        if self._looped:  # Also if none are left: what follows the loop is still to come.
+            self._position = position
+        else:
+            self._move(*position)
+        self._segment = self._segment._replace(start=self._position.consumed)
+        self._unconfirmed = []
+        self._begin_balance()
+
+    def _warn_of_uneven_steps(self) -> None:
+        rank, size, per_step = self._division.rank, self._division.size, self._division.per_step
+        last = self._order.length % per_step
+        if rank == 0 and self._division.remainder == "uneven" and 0 < last < size:
+            log.warning(
+                "ShardedSampler: the last step of an epoch has fewer samples (%d) than there are "
+                "ranks (%d), so some have a batch less, and all must call join() after it; "
+                "remainder='drop' or 'pad' gives all equally many",
+                last,
+                size,
+            )
+
+
+class Batches:
+    """The batches of a `ShardedSampler`, for one iteration in each epoch."""
+
+    def __init__(self, sampler: ShardedSampler):
+        self._sampler = sampler
+
+    def __len__(self) -> int:
+        """Return this rank's batches in a whole epoch."""
+        return self._sampler._own_steps
+
+    @property
+    def left(self) -> int:
+        """This rank's batches that are left of the epoch."""
+        division = self._sampler._division
+        return division.steps(self._sampler._left, division.rank)
+
+    def of(self, epoch: int) -> Iterator[Indices]:
+        """Return an iterator over those of an epoch that are left, as arrays."""
+        return self._sampler._batches_to_read(epoch)
+
+    def __iter__(self) -> Iterator[list[int]]:
+        """Yield those that are left of the epoch."""
+        call, self._sampler._before_batches = self._sampler._before_batches, None
+        if call is not None:
+            call()
+        for batch in self._sampler._batches_to_read():
+            self._sampler._uncounted += 1
+            yield batch.tolist()

@@ -1,0 +1,319 @@
+"""Measure how fast each rank computes, and agree on shares of the steps by that."""
+
+import logging
+import threading
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from hpc_dl.core.step_clock import clock
+from hpc_dl.data.sampling.balance import Balance, Shares
+from hpc_dl.data.sampling.batch_split import Division
+from hpc_dl.data.sampling.state import Position
+from hpc_dl.errors import OptionError
+
+log = logging.getLogger("hpc_dl")
+
+#: Steps from a change of the shares to the next exchange of speeds; then twice as many each time.
+FIRST, MOST = 4, 96
+#: An exchange costs CPU time in proportion to the world size, so the shortest interval is ``FIRST``
+#: steps for every so many ranks.
+RANKS_PER_INTERVAL = 1024
+#: The interval only grows up to these seconds, as speeds change during a run; up to the second
+#: ones while ranks are equal, where an exchange of a few milliseconds gains nothing.
+SECONDS, EQUAL_SECONDS = 0.25, 4.0
+#: The part of a step that shares must save, compared with equal ones.
+GAIN = 0.05
+#: What other shares must save beyond doubt, compared with the present: at two exchanges, or at one.
+SMALL_GAIN, LARGE_GAIN = 0.02, 0.2
+#: The same at one exchange, once ranks are known to be unequal.
+FURTHER_GAIN = 0.04
+#: The part of a step that takes as long with any share is at most that of so many equal shares.
+#: So a rank that is much slower gets fewer samples, also if that part was overestimated.
+MOST_FIXED = 6
+
+
+def compute_clock() -> float:
+    """Return the seconds of this rank's own work in all steps, with its data, without waiting."""
+    times = clock.times()
+    return times.compute + times.data
+
+
+class Row(NamedTuple):
+    """What a rank tells the others."""
+
+    speed: float
+    """Samples per second of its own work: the median over some steps."""
+    error: float
+    """The uncertainty of the median."""
+    epoch: float
+    """Of the last step whose samples its loader has read."""
+    consumed: float
+
+
+class Steps(NamedTuple):
+    """A step of each rank, as measured."""
+
+    samples: NDArray[np.float64]
+    seconds: NDArray[np.float64]
+    error: NDArray[np.float64]
+    """The uncertainty of the seconds, as a part of them."""
+
+    def longest(self, shares: ArrayLike, fixed: float, doubt: float = 0.0) -> float:
+        """Predict the seconds of the last rank with other shares.
+
+        Args:
+            fixed: what a step needs with any share, in samples.
+            doubt: 1 for the most seconds that agree with the measurement, -1 for the fewest.
+        """
+        seconds = self.seconds / np.maximum(1 - doubt * self.error, 1e-9)
+        return float((seconds * (np.array(shares) + fixed) / (self.samples + fixed)).max())
+
+    def fixed_parts(self, before: "Steps") -> tuple[float, NDArray[np.float64]]:
+        """Return what a step needs at least with any share, in samples.
+
+        Returns:
+            What the ranks tell that have more samples than before: the others may have been
+            disturbed then. And as much of that as the times of each rank confirm.
+        """
+        change = np.sign(self.samples - before.samples)
+        longer = self.seconds / before.seconds * (1 + change * np.hypot(self.error, before.error))
+        each = change * (self.samples - longer * before.samples)
+        each /= np.maximum(change * (longer - 1), 1e-9)
+        most, grown = MOST_FIXED * self.samples.mean(), change > 0
+        common = float(np.clip(np.median(each[grown]), 0, most)) if grown.any() else 0.0
+        return common, np.clip(each, 0, common)
+
+
+class SharesBySpeed:
+    """The shares of the ranks in each step, which all change together.
+
+    Loaders read ahead, maybe on other threads: what they have read keeps its size.
+    """
+
+    def __init__(self, balance: Balance, division: Division):
+        """Begin with equal shares; all ranks make this before the same step."""
+        self._balance, self._division = balance, division
+        self._shares = self._before = balance.equal(division.per_step, division.size)
+        self._after = self._last_read = Position(-1, 0)
+        """The last step with the shares before, and the last that the loader has read."""
+        self._lock = threading.Lock()
+        """Held while the ranks agree, so that no loader reads on with the former shares."""
+        self._shortest = min(MOST, FIRST * -(-division.size // RANKS_PER_INTERVAL))
+        self._steps, self._interval = 0, self._shortest
+        """Steps since the last exchange, and from it to the next one."""
+        self._speeds: list[float] = []
+        """In each step since then."""
+        self._timed: list[tuple[range, int]] = []
+        """For each of these speeds, the clock's numbers of the steps, and the samples in them."""
+        self._began: float | None = None
+        self._first = 0
+        self._is_warm = False
+        """Whether the step before was timed, too: the first one may also allocate memory, compile,
+        or include an exchange."""
+        self._has_warned = False
+        self._gained = False
+        """Whether other shares would have been better at the last exchange, too."""
+        self._former: Steps | None = None
+        """Those before a change of the shares, until the next exchange."""
+        self._fixed = 0.0
+        """What a step needs with any share, such as for the optimizer, in samples."""
+        self._change = 1.0
+        """The largest change of a share, as a factor, from which that was estimated."""
+        self._confirmed = np.zeros(division.size)
+        """The part of that which each rank has been seen to need."""
+
+    def at(self, position: Position) -> Shares:
+        """Return the shares of the step that begins there."""
+        return self._shares if position > self._after else self._before
+
+    def read(self, position: Position) -> Shares:
+        """Return the same for a loader, which reads the samples of that step now."""
+        with self._lock:
+            self._last_read = max(self._last_read, position)
+            return self.at(position)
+
+    # --- the time of steps --------------------------------------------------------------
+
+    def begin_step(self) -> None:
+        """Begin to take the time of a step."""
+        self._began, self._first = compute_clock(), clock.times().steps
+
+    def end_step(self, position: Position, samples: int) -> None:
+        """Take the time of a step, or of several.
+
+        Args:
+            position: where it has begun.
+            samples: of this rank in it.
+        """
+        began, self._began = self._began, None
+        if began is None:
+            return
+        seconds = compute_clock() - began
+        if position <= self._after:  # Its size is from before.
+            return
+        if self._is_warm and seconds > 0:
+            self._speeds.append(samples / seconds)
+        if self._is_warm:
+            self._timed.append((range(self._first, clock.times().steps), samples))
+        self._is_warm = True
+
+    def _measured_speeds(self) -> list[float]:
+        """Return this rank's samples per second in the steps since the last exchange.
+
+        The host only enqueues an accelerator's work, and is held back by the slowest rank, so its
+        own times would make all GPUs look alike. This waits for the device, once per exchange.
+        """
+        if clock.wait_for_device is None:
+            return self._speeds
+        clock.wait_for_device()
+        seconds = dict(clock.device_steps)
+        speeds = [
+            samples / sum(seconds[step] for step in steps)
+            for steps, samples in self._timed
+            if steps and all(seconds.get(step) for step in steps)
+        ]
+        return speeds or self._speeds
+
+    # --- the exchange -------------------------------------------------------------------
+
+    def count(self, position: Position) -> None:
+        """Agree with the other ranks on new shares now and then.
+
+        All ranks call this after the same steps. Several that are counted at once give one speed,
+        so they are one step here.
+
+        Args:
+            position: of the step that is counted.
+        """
+        if position <= self._after:
+            return
+        self._steps += 1
+        if self._steps < self._interval:
+            return
+        with self._lock:
+            self._agree(position)
+        self._steps, self._speeds, self._timed, self._is_warm = 0, [], [], False
+
+    def _agree(self, position: Position) -> None:
+        """Exchange the speeds, and change the shares if that pays."""
+        interval, self._interval = self._interval, min(2 * self._interval, MOST)
+        last = max(self._last_read, position)
+        rows = _exchange(Row(*_median(self._measured_speeds()), *last))
+        speeds, errors, epochs, consumed = np.transpose(rows)
+        if (speeds <= 0).any():
+            self._warn_of_unknown_speeds()
+            return
+        present = self._sizes(self._shares).astype(np.float64)
+        steps = Steps(present, present / speeds, errors / speeds)
+        if self._former is not None:
+            self._estimate_fixed_part(steps, self._former)
+            self._former = None
+        shares = self._choose(steps)
+        if np.array_equal(self._sizes(shares), present):
+            are_equal = present.max() - present.min() <= self._balance.multiple_of
+            limit = EQUAL_SECONDS if are_equal and not self._gained else SECONDS
+            if self._interval > (most := int(limit / steps.seconds.max())):
+                self._interval = max(self._shortest, min(interval, most))
+            return
+        self._former = steps
+        self._before, self._shares = self._shares, shares
+        epoch = epochs.max()
+        self._after = Position(int(epoch), int(consumed[epochs == epoch].max()))
+        self._interval, self._gained = self._shortest, False
+
+    def _estimate_fixed_part(self, steps: Steps, former: Steps) -> None:
+        """Compare steps with those before a change; in small changes drifts would count most."""
+        # Without a logarithm, whose last bit may differ between the processors of the ranks.
+        change = float(
+            np.maximum(steps.samples / former.samples, former.samples / steps.samples).max()
+        )
+        if change * change >= self._change:
+            self._change = max(self._change, change)
+            self._fixed, self._confirmed = steps.fixed_parts(former)
+
+    def _choose(self, steps: Steps) -> Shares:
+        """Return the shares of the next steps: equal ones, unless others pay."""
+        balance, samples, fixed = self._balance, self._division.per_step, self._fixed
+        best = balance.divide(samples, (steps.samples + fixed) / steps.seconds, fixed)
+        equal = balance.equal(samples, self._division.size)
+        # Without this, ranks stay with the shares that a short disturbance has given them.
+        if steps.longest(best, fixed) > (1 - GAIN) * steps.longest(self._sizes(equal), fixed):
+            self._gained = False
+            return equal
+        present = self._sizes(self._shares)
+        gain = 1 - steps.longest(best, fixed, 1) / steps.longest(present, fixed, -1)
+        gained, self._gained = self._gained, gain > SMALL_GAIN
+        enough = LARGE_GAIN if np.array_equal(present, self._sizes(equal)) else FURTHER_GAIN
+        if gain < enough and not (gained and self._gained):
+            return self._shares
+        # With a fixed part that is too large the shares would go too far.
+        confirmed = self._confirmed
+        return balance.divide(samples, (steps.samples + confirmed) / steps.seconds, confirmed)
+
+    def _sizes(self, shares: Shares) -> NDArray[np.int64]:
+        """Return the samples of each rank in a full step."""
+        return replace(self._division, shares=shares).sizes()
+
+    def _warn_of_unknown_speeds(self) -> None:
+        if self._division.rank == 0 and not self._has_warned:
+            log.warning(
+                "balance=%s: shares stay equal, as no steps could be timed. That needs gradients "
+                "that hvd.DistributedOptimizer reduces in each step, and several steps in an epoch",
+                self._balance,
+            )
+        self._has_warned = True
+
+
+def _median(speeds: Sequence[float]) -> tuple[float, float]:
+    """Return the median of some speeds, and its uncertainty; 0 for none."""
+    if not speeds:
+        return 0.0, 0.0
+    low, middle, high = np.percentile(speeds, [25, 50, 75]).tolist()
+    return middle, (high - low) / len(speeds) ** 0.5
+
+
+def _exchange(row: Row) -> NDArray[np.float64]:
+    """All-gather the ranks' rows into a table."""
+    from hpc_dl.world import CallSignature, current
+
+    group, numbers = current().group, np.array(row, np.float64)
+    call = CallSignature("balance", "speed", numbers.shape, numbers.dtype.name)
+    table: NDArray[np.float64] = group.run(call, lambda: group.comm.allgather_into_array(numbers))
+    return table
+
+
+def check_world(balance: Balance, division: Division) -> None:
+    """Check that a sampler's ranks are those of the job, which exchange their speeds.
+
+    Raises:
+        OptionError: they are others, or may change, or cannot share a step within the limits.
+    """
+    from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+    from hpc_dl.comm.protocol import FaultTolerant
+    from hpc_dl.world import current, is_initialized
+
+    balance.check(division.per_step, division.size)
+    comm = current().comm if is_initialized() else None
+    if comm is None or (comm.rank, comm.size) != (division.rank, division.size):
+        found = "init() has not been called" if comm is None else f"rank {comm.rank} of {comm.size}"
+        raise OptionError(
+            f"balance={balance} for rank {division.rank} of {division.size}, and here is "
+            f"{found}: all ranks of the job measure their speeds. Call hvd.init() first, and give "
+            "hvd.rank() and hvd.size()"
+        )
+    if isinstance(comm, ElasticCommunicator):
+        raise OptionError(
+            f"balance={balance} in an elastic job: ranks can share steps by speed only if none are "
+            "lost and none join. Leave it out, or start the job without --elastic and let it "
+            "resume from checkpoints"
+        )
+    if isinstance(comm, FaultTolerant) and comm.view().servers:
+        raise OptionError(
+            f"balance={balance} in a job with separate servers: ranks can share steps by speed "
+            "only if none are lost, and there workers may be. Leave it out, or start the job "
+            "without --servers"
+        )

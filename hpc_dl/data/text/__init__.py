@@ -1,0 +1,1 @@
+"""Text datasets for language models: files, tokenizers and token windows."""

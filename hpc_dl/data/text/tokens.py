@@ -1,0 +1,263 @@
+"""Texts as numbers of tokens: made once, kept compactly, and dealt to ranks by number."""
+
+import hashlib
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpc_dl.core.files import replace_file
+from hpc_dl.data.images import Batch, Images, Indices
+from hpc_dl.data.sampling.order import Purpose, random_bits
+from hpc_dl.data.text.files import is_json_lines, read_documents
+from hpc_dl.errors import DataError
+
+Tokens = NDArray[Any]
+#: Bytes of text files up to which each process makes the tokens for itself.
+SMALL = 4_000_000
+#: The last tenth of each million of tokens is for the test, so that it resembles all of the text.
+PIECE, TEST_PART = 1 << 20, 0.1
+#: Tokens for the test, unless fewer are asked for.
+MOST_TESTED = 1 << 18
+#: Characters that are tokenized at once; a tokenizer needs over 100 bytes of memory for each.
+CHUNK = 1 << 15
+#: Characters on each side of a cut between chunks that may affect the tokens next to it.
+MARGIN = 128
+#: Where cuts are tried, in this order: before a space, at any word boundary, anywhere.
+_CUTS = (re.compile(r"(?<=\S) (?=\S)"), re.compile(r"\b"), re.compile(""))
+
+
+class Tokenizer(Protocol):
+    """Protocol for converting between text and token IDs."""
+
+    name: str
+    """Identifier of the tokenizer. Tokenizers with equal names produce equal IDs."""
+    size: int
+    """Vocabulary size."""
+    end: int
+    """ID of the end-of-text token."""
+
+    def encode(self, text: str) -> Sequence[int] | Tokens:
+        """Convert text to token IDs."""
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        """Convert token IDs to text."""
+
+
+class Bytes:
+    """Byte-level UTF-8 tokenizer, for training from scratch in any language."""
+
+    name, size, end = "bytes", 256, 0  # no text has a zero byte
+
+    def encode(self, text: str) -> Tokens:
+        """Return the UTF-8 bytes of a text."""
+        return np.frombuffer(text.encode(), np.uint8)
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        """Decode UTF-8 bytes, replacing invalid sequences with U+FFFD."""
+        return bytes(tokens).decode(errors="replace")
+
+
+class ChunkedEncoder:
+    """Tokenizes one text of any length in bounded memory, with the IDs of the whole text.
+
+    The text is cut only where the tokenizer itself ends a token. Each chunk is encoded after the
+    end of the previous one, whose tokens are then dropped, so whatever the tokenizer adds at the
+    start of its input (Llama's leading space) appears only once.
+    """
+
+    def __init__(self, tokenizer: Tokenizer, before: str = ""):
+        """Start a text. If only its remainder will follow, ``before`` precedes that."""
+        self._tokenizer, self._before, self._rest = tokenizer, before, ""
+        self._dtype = np.min_scalar_type(tokenizer.size - 1)
+
+    def encode(self, text: str, last: bool) -> Tokens:
+        """Append to the text, and return the tokens that are final; with ``last``, all the rest."""
+        text, start, found = self._rest + text, 0, [np.empty(0, self._dtype)]
+        while len(text) - start > CHUNK + MARGIN:
+            cut = self._cut(text, start + CHUNK)
+            found.append(self._after(text[start:cut]))
+            start, self._before = cut, text[cut - MARGIN : cut]
+        self._rest = "" if last else text[start:]
+        if last and text:
+            found.append(self._after(text[start:]))
+        return np.concatenate(found)
+
+    def _ids(self, text: str) -> Tokens:
+        return np.asarray(self._tokenizer.encode(text), self._dtype)
+
+    def _continuation(self, before: str, text: str) -> Tokens | None:
+        """Return the tokens of ``text`` after ``before``; None if a token spans both."""
+        known, both = self._ids(before), self._ids(before + text)
+        return both[len(known) :] if np.array_equal(both[: len(known)], known) else None
+
+    def _after(self, text: str) -> Tokens:
+        tokens = self._continuation(self._before, text) if self._before else None
+        return self._ids(text) if tokens is None else tokens
+
+    def _cut(self, text: str, end: int) -> int:
+        for pattern in _CUTS:
+            cuts = [match.start() for match in pattern.finditer(text, end - CHUNK // 16, end)]
+            for cut in cuts[:-33:-1]:
+                left, right = text[cut - MARGIN : cut], text[cut : cut + MARGIN]
+                if self._continuation(left, right) is not None:
+                    return cut
+        return end
+
+
+def tokenize(texts: Iterable[Iterable[str]], tokenizer: Tokenizer) -> Iterator[Tokens]:
+    """Yield the token IDs of each text, followed by ``tokenizer.end``.
+
+    Args:
+        texts: Each text as a sequence of chunks, as yielded by `read_text`.
+        tokenizer: The tokenizer to use.
+    """
+    dtype = np.min_scalar_type(tokenizer.size - 1)
+    for text in texts:
+        encoder = ChunkedEncoder(tokenizer)
+        for part in text:
+            yield encoder.encode(part, last=False)
+        yield encoder.encode("", last=True)
+        yield np.array([tokenizer.end], dtype)
+
+
+def load_tokens(files: Sequence[Path], encoding: str, tokenizer: Tokenizer, cache: Path) -> Tokens:
+    """Tokenize text files. Large results are cached on disk and memory-mapped.
+
+    If several processes start together, let one of them call this first.
+
+    Args:
+        files: Text files or JSON Lines, as returned by `find_texts`.
+        encoding: See `read_text`.
+        tokenizer: The tokenizer to use.
+        cache: Cache directory, used for more than a few megabytes of text.
+
+    Raises:
+        DataError: A file cannot be read, or the cache cannot be written.
+    """
+    parts = tokenize((text for file in files for text in read_documents(file, encoding)), tokenizer)
+    states = [file.stat() for file in files]
+    if sum(state.st_size for state in states) <= SMALL:
+        return np.concatenate([np.empty(0, np.min_scalar_type(tokenizer.size - 1)), *parts])
+    known = [
+        (_lasting_name(file), state.st_size, state.st_mtime_ns)
+        for file, state in zip(files, states, strict=True)
+    ]
+    # Earlier versions cached the tokens of the raw JSON.
+    rows = ["rows"] if any(map(is_json_lines, files)) else []
+    key = hashlib.sha256(repr((tokenizer.name, encoding, known, *rows)).encode()).hexdigest()[:16]
+    path = cache / f"{key}.tokens"
+    if not path.exists():
+        _write(path, parts)
+    return np.memmap(path, np.min_scalar_type(tokenizer.size - 1), "r")
+
+
+def _lasting_name(file: Path) -> str:
+    """Return the path of a file; in staged data without the part that changes with each job."""
+    staged = os.environ.get("HPC_DL_DATA")
+    if staged and file.absolute().is_relative_to(staged):
+        return str(file.absolute().relative_to(Path(staged).parent))
+    return str(file.resolve())
+
+
+def _write(path: Path, parts: Iterable[Tokens]) -> None:
+    """Write tokens; other processes see the whole file or none."""
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(path, (part.data for part in parts), durable=False, several_writers=True)
+    except OSError as error:
+        raise DataError(
+            f"{path.parent}: the tokens of the texts cannot be written ({error.strerror}); set "
+            "XDG_CACHE_HOME to a folder with more space"
+        ) from error
+
+
+class Windows:
+    """Fixed-length token windows with next-token targets, accessed by index.
+
+    It implements the ``Images`` protocol, so the same samplers and training loops accept it.
+    """
+
+    def __init__(
+        self,
+        tokens: Tokens,
+        segments: Sequence[tuple[int, int]],
+        length: int,
+        classes: int,
+        seed: int | None = None,
+        most: int | None = None,
+    ):
+        """Split a token sequence into windows.
+
+        Args:
+            tokens: Token IDs of the text.
+            segments: Ranges of ``tokens`` to use, as (start, end) pairs.
+            length: Tokens per window.
+            classes: Vocabulary size.
+            seed: Seed for shifting the window boundaries in each epoch. None keeps them fixed.
+            most: Maximum number of windows, spread across the whole text.
+        """
+        self.classes, self.length = classes, length
+        self._tokens, self._seed = tokens, seed
+        places = np.array(segments, np.int64).reshape(-1, 2)
+        self._begins, room = places[:, 0], places[:, 1] - places[:, 0] - 1  # one follows the last
+        counts = np.maximum(room // length, 0)
+        if seed is not None:  # leave room to shift, unless that would leave nothing
+            counts = np.maximum(counts - 1, np.minimum(counts, 1))
+        self._spare = room - counts * length
+        self._ends = np.cumsum(counts)
+        self._all = int(self._ends[-1]) if len(counts) else 0
+        self._count = self._all if most is None else min(self._all, most)
+
+    def __len__(self) -> int:
+        """Return the number of windows."""
+        return self._count
+
+    def batch(self, indices: Indices, epoch: int = 0) -> Batch:
+        """Return windows and their next-token targets, both of shape (batch, length)."""
+        numbers = indices * self._all // max(1, self._count)
+        segments = np.searchsorted(self._ends, numbers, "right")
+        before = np.concatenate([[0], self._ends])[segments]
+        begins = self._begins[segments] + (numbers - before) * self.length
+        if self._seed is not None:
+            shift = int(random_bits(Purpose.WINDOWS, self._seed, epoch).random_raw() >> 1)
+            begins = begins + shift % (self._spare[segments] + 1)
+        found = self._tokens[begins[:, None] + np.arange(self.length + 1)].astype(np.int64)
+        return Batch(found[:, :-1], found[:, 1:])
+
+
+class Corpus(NamedTuple):
+    """Training and test windows of a text."""
+
+    train: Images
+    test: Images
+
+
+def split_text(
+    tokens: Tokens, length: int, classes: int, seed: int, most_tested: int | None = None
+) -> Corpus:
+    """Split a token sequence into training and test windows.
+
+    Args:
+        tokens: Token IDs of the text.
+        length: Tokens per window.
+        classes: Vocabulary size.
+        seed: Seed for shifting the training windows in each epoch.
+        most_tested: Maximum number of test windows, spread across the test text. The default
+            corresponds to about 250,000 tokens.
+    """
+    train, test = [], []
+    for begin in range(0, len(tokens), PIECE):
+        end = min(begin + PIECE, len(tokens))
+        middle = end - int((end - begin) * TEST_PART)
+        train.append((begin, middle))
+        test.append((middle, end))
+    most = max(1, MOST_TESTED // length) if most_tested is None else most_tested
+    return Corpus(
+        Windows(tokens, train, length, classes, seed),
+        Windows(tokens, test, length, classes, most=most),
+    )

@@ -1,1 +1,0 @@
-"""Reduce the gradients of one optimizer or tape: what the adapters of all frameworks share."""

@@ -1,0 +1,58 @@
+"""Add up the backward passes of a step, of which each rank keeps its rows of the gradients."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from hpc_dl.comm import Op
+from hpc_dl.comm.protocol import Array
+from hpc_dl.keras.accumulation import Accumulation, AccumulationState, Accumulator, BackwardPasses
+from hpc_dl.keras.zero.parts import Part
+from hpc_dl.keras.zero.updates import ShardedUpdates
+
+
+class RowAccumulation(Accumulation):
+    """Adds up gradients that are reduced already.
+
+    Its states are those of whole gradients that are yet to be reduced, as checkpoints have them.
+    """
+
+    def __init__(self, passes: BackwardPasses, op: Op, sharded: ShardedUpdates, ranks: int):
+        """Begin with no pass."""
+        super().__init__(passes, op)
+        self._sharded, self._parts = sharded, list[Part]()
+        self._share = ranks if op is Op.AVERAGE else 1
+        """The factor on this rank's rows which the reduction of all states would undo."""
+        self._totals: Sequence[Array] = ()
+        """What the reduction would make of the states that were loaded."""
+
+    def _make(self, variables: Sequence[Any]) -> Accumulator:
+        self._parts = [self._sharded.part_of(variable) for variable in variables]
+        return Accumulator(variables, *self.passes, like=[part.own for part in self._parts])
+
+    def load(self, states: Sequence[AccumulationState], rank: int, size: int) -> None:
+        """Continue from the states of all ranks; see ``Accumulation``."""
+        combine = np.mean if self._op is Op.AVERAGE else np.sum
+        by_variable = zip(*(state.sums for state in states), strict=True)
+        share = self._share if size == 1 else 1  # Then this rank returns to a state of its own.
+        self._totals = [(combine(x, axis=0) / share).astype(x[0].dtype) for x in by_variable]
+        super().load(states, rank, size)
+
+    def _to_accumulator(self, state: AccumulationState) -> AccumulationState:
+        found = zip(self._parts, self._totals, state.sums, strict=False)  # none between steps
+        self._totals = ()
+        return state._replace(sums=tuple(p.of(all_) if p.rows else own for p, all_, own in found))
+
+    def _from_accumulator(self, state: AccumulationState) -> AccumulationState:
+        pairs = zip(self._parts, state.sums, strict=False)
+        return state._replace(sums=tuple(self._whole(part, rows) for part, rows in pairs))
+
+    def _whole(self, part: Part, rows: Array) -> Array:
+        """Return a whole sum that has zeros for the rows of other ranks."""
+        if not part.rows:
+            return rows
+        whole = np.zeros(tuple(part.whole.shape), rows.dtype)
+        if part.mine is not None:
+            np.atleast_1d(whole)[part.mine.first : part.mine.stop] = rows * self._share
+        return whole

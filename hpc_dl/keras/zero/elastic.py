@@ -1,0 +1,226 @@
+"""The steps of a Keras optimizer whose state is on two ranks each, as any may be lost."""
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import keras
+import numpy as np
+
+from hpc_dl.keras import backend
+from hpc_dl.keras.server_optimizer import apply_arrays
+from hpc_dl.keras.zero.parts import Part
+from hpc_dl.keras.zero.updates import ShardedUpdates
+from hpc_dl.sync.options import GradientOptions
+from hpc_dl.sync.zero.placement import Placement
+from hpc_dl.sync.zero.replicas import Replicas
+from hpc_dl.sync.zero.resharding import Division, Segment
+
+
+class ElasticUpdates(ShardedUpdates):
+    """Updates this rank's part, and those of which it has a copy; see ``Replicas``.
+
+    A graph of TensorFlow would keep the slots of before, so the update runs in Python.
+    """
+
+    def __init__(
+        self,
+        optimizer: Any,
+        options: GradientOptions,
+        elementwise: bool,
+        is_local: Callable[[Any], bool],
+        label: str,
+    ):
+        """Divide the optimizer; see ``ShardedUpdates``."""
+        self.options, self._copies = options, list[_Copy]()
+        self._replicas = Replicas(options.process_set.group(), label, self)
+        super().__init__(optimizer, options, elementwise, is_local, label)
+        self._weights.follow(self._replicas)
+
+    @property
+    def _ranks(self) -> int:
+        return self._replicas.ranks
+
+    @property
+    def _place(self) -> int:
+        return next(iter(self._replicas.parts), -1)
+
+    def build(self, variables: Sequence[Any]) -> None:
+        """Divide variables, and make the slots of this rank's parts and copies."""
+        if self._optimizer.built:
+            return
+        super().build(variables)
+        with backend.outside_graph():
+            self._copies = [_Copy(self, part, variables) for part in self._replicas.parts[1:]]
+        self.slots.copies = [copy.slots for copy in self._copies]
+
+    def apply(self, grads: Sequence[Any], trainable_variables: Iterable[Any] | None = None) -> None:
+        """Update the parts that this rank has, and receive the others; see ``ShardedUpdates``."""
+        optimizer, grads = self._optimizer, list(grads)
+        variables = list(
+            optimizer._trainable_variables if trainable_variables is None else trainable_variables
+        )
+        if backend.is_traced():
+            from hpc_dl.keras.in_graph import step_on_host
+
+            step = partial(apply_arrays, self.apply, variables=variables)
+            backend.without_autograph(step_on_host)(step, grads, variables)
+            return
+        self.follow_ranks()
+        self._compare_once()
+        self._weights.prepare(self._updated_parts())
+        self._replicas.count_update()
+        for copy in self._copies:
+            copy.follow_options()
+            copy.apply(grads, variables)
+        super().apply(grads, variables)
+
+    def _updated_parts(self) -> list[Part]:
+        copied = [part for copy in self._copies for part in copy._all_parts() if part.rows]
+        return [*self._all_parts(), *copied]
+
+    def gather_during_forward(self, model: Any) -> None:
+        """Do nothing: all ranks have the weights of a step before any is lost or joins."""
+
+    def _compare_once(self) -> None:
+        if self._replicas.updates == 0:  # Ranks that join later have the weights of the others.
+            super()._compare_once()
+
+    def finalize_variable_values(self, var_list: Sequence[Any]) -> None:
+        """Set the variables to their moving averages; see ``ShardedUpdates``."""
+        self.follow_ranks()
+        if self._optimizer.use_ema and self._optimizer.built:
+            self._weights.prepare(self._updated_parts())
+            for copy in self._copies:
+                copy.finalize_variable_values(var_list)
+        super().finalize_variable_values(var_list)
+
+    # --- changes of the ranks -------------------------------------------------------
+
+    def follow_ranks(self, leaving: Collection[int] = ()) -> None:
+        """Divide the state anew if others are there than before; see ``Replicas``."""
+        if self._optimizer.built:
+            self._replicas.follow_ranks(leaving)
+
+    def divide(self, ranks: int) -> Division:
+        """Return the rows of all variables for a number of ranks."""
+        return self._divide(ranks)
+
+    def read(self, segment: Segment) -> Any:
+        """Return the slots of some rows that this rank has."""
+        for updates in (self, *self._copies):
+            part = updates._all_parts()[segment.number]
+            if part.mine is not None and part.mine.first <= segment.first < part.mine.stop:
+                first, stop = (x - part.mine.first for x in (segment.first, segment.stop))
+                slots = updates.slots.by_part().get(id(part), [])
+                arrays = [np.array(backend.to_numpy(slot)) for slot in slots]
+                return [x[first:stop] if _has_rows(x, part) else x for x in arrays]
+        raise AssertionError(segment)
+
+    def adopt(self, states: Mapping[Segment, Sequence[Any]]) -> None:
+        """Have other parts from now on, with these slots."""
+        self._build_again()
+        for updates in (self, *self._copies):
+            slots = updates.slots.by_part()
+            for number, part in enumerate(updates._all_parts()):
+                if part.mine is None:
+                    continue
+                found = states[Segment(number, part.mine.first, part.mine.stop)]
+                for place, slot in enumerate(slots.get(id(part), [])):
+                    arrays = [arrays[place] for arrays in found]
+                    slot.assign(np.concatenate(arrays) if _has_rows(slot, part) else arrays[0])
+
+    # --- for copies in memory, to which all ranks may return ------------------------
+
+    def state_methods(self, optimizer: Any) -> dict[str, Any]:
+        """Return the methods by which an optimizer is saved, and follows the ranks."""
+        return {
+            **super().state_methods(optimizer),
+            "is_replicated": True,
+            "follow_ranks": self.follow_ranks,
+            "state_here": self.state_here,
+            "load_state_here": self.load_state_here,
+        }
+
+    def state_here(self) -> dict[str, Any]:
+        """Return the state that this rank has: the variables themselves, not copies."""
+        members, replicas = self._replicas.placement
+        return {
+            "placement": [list(members), list(replicas)],
+            "updates": self._replicas.updates,
+            "slots": [
+                [slot.variable for slot in updates.slots.all()]
+                for updates in (self, *self._copies)
+                if self._optimizer.built
+            ],
+        }
+
+    def load_state_here(self, saved: Mapping[str, Any]) -> None:
+        """Return to what ``state_here`` has returned on this rank."""
+        members, replicas = saved["placement"]
+        self._replicas.placement = Placement(tuple(members), tuple(replicas))
+        self._replicas.updates = saved["updates"]
+        if not self._optimizer.built:
+            return
+        self._build_again()
+        for updates, values in zip((self, *self._copies), saved["slots"], strict=False):
+            for slot, value in zip(updates.slots.all(), values, strict=True):
+                slot.variable.assign(value)
+
+
+class _Copy(ShardedUpdates):
+    """Updates the part of another rank, by an optimizer of its own."""
+
+    def __init__(self, owner: ElasticUpdates, part: int, variables: Sequence[Any]):
+        """Make the optimizer, without a state.
+
+        Args:
+            owner: updates this rank's own part.
+            part: the number of the other one.
+            variables: all that are trained.
+        """
+        self._owner, self._part = owner, part
+        original = owner._optimizer
+        optimizer = type(original).from_config(original.get_config())
+        excluded = {k: v for k, v in vars(original).items() if k.startswith("_exclude_from")}
+        vars(optimizer).update(excluded)
+        super().__init__(
+            optimizer, owner.options, owner._elementwise, owner._is_local, owner._label
+        )
+        self._weights, self._compares = _OnlyCut(owner._weights), False
+        with keras.name_scope(optimizer.name):
+            self.build(variables)
+        optimizer._iterations.assign(original._iterations)
+
+    @property
+    def _ranks(self) -> int:
+        return self._owner._ranks
+
+    @property
+    def _place(self) -> int:
+        return self._part
+
+    def follow_options(self) -> None:
+        """Take over the learning rate, and what else the script may have changed."""
+        own, theirs = vars(self._optimizer), vars(self._owner._optimizer)
+        own["_learning_rate"] = theirs["_learning_rate"]
+        plain = (bool, int, float, type(None))
+        own.update({k: v for k, v in theirs.items() if k in own and type(v) in plain})
+
+
+class _OnlyCut:
+    """Makes parts of variables that other objects send and receive."""
+
+    def __init__(self, weights: Any):
+        self.cut, self.in_background = weights.cut, False
+
+    def _do_nothing(self, *arguments: Any, **options: Any) -> None:
+        pass
+
+    follow = divide = prepare = keep_reductions = gather = check_received = wait = _do_nothing
+
+
+def _has_rows(slot: Any, part: Part) -> bool:
+    """Return whether a slot has the rows of its variable, and not something for the whole."""
+    shape = tuple(slot.shape)
+    return len(shape) > 0 and shape == tuple(part.own.shape)

@@ -1,0 +1,229 @@
+"""Variables of TensorFlow of which each rank updates some rows.
+
+TensorFlow decides where variables lie, so the rows pass through buffers on the host.
+"""
+
+import weakref
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+from tensorflow.python.eager.record import stop_recording
+
+from hpc_dl.comm import Work
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+from hpc_dl.comm.protocol import Array
+from hpc_dl.comm.sharded_buffers import Buffer, GatheredBuffers, HostShards, PrivateHostBuffers
+from hpc_dl.core.step_clock import clock
+from hpc_dl.errors import HpcDlError
+from hpc_dl.keras.zero.parts import ROWS, Part
+from hpc_dl.sync.parameters import unwrap_variable
+from hpc_dl.sync.zero.partition import (
+    Rows,
+    Senders,
+    by_buffer,
+    lay_out,
+    ranges_by_rank,
+    sent_ranges,
+)
+from hpc_dl.sync.zero.replicas import Replicas
+from hpc_dl.tensorflow import host
+from hpc_dl.world import CallSignature, Group
+
+
+class _WeightBuffer:
+    """The copy of some variables on the host; they are known by their ``id``."""
+
+    def __init__(self, variables: Sequence[Any], rows: Mapping[int, Sequence[Rows]], ranks: int):
+        self.variables = list(variables)
+        sizes = {id(v): (_nbytes(v), int([*v.shape, 1][0])) for v in variables}
+        self.places, self.nbytes, self.ranges = lay_out(sizes, rows, ranks)
+        self.memory: Buffer | None = None
+        self.pending: Work | None = None
+        """Receives rows that the variables do not have yet."""
+
+    def write(self, variable: Any, first: int, values: Array) -> None:
+        """Set some rows."""
+        assert self.memory is not None
+        place, data = self.places[id(variable)], np.ascontiguousarray(values).reshape(-1)
+        start = place.start + first * place.row
+        self.memory.own[start : start + data.nbytes] = data.view(np.uint8)
+
+    def read(self) -> list[Array]:
+        """Return copies of all variables: TensorFlow may keep them, and the next step writes."""
+        assert self.memory is not None
+        found = []
+        for v in self.variables:
+            start = self.places[id(v)].start
+            data = self.memory.own[start : start + _nbytes(v)].copy()
+            found.append(data.view(v.dtype.as_numpy_dtype).reshape(tuple(v.shape)))
+        return found
+
+    def receive(self) -> None:
+        """Assign what has arrived to the variables."""
+
+        def arrived() -> list[Array]:
+            work, self.pending = self.pending, None
+            if work is not None:
+                work.wait()
+            self.pending = work  # An error may end a graph before it has assigned them.
+            return self.read()
+
+        def assigned() -> list[Array]:
+            self.pending = None
+            return []
+
+        types, shapes = [v.dtype for v in self.variables], [v.shape for v in self.variables]
+        values = zip(self.variables, host.call(arrived, [], types, shapes), strict=True)
+        with tf.control_dependencies([v.assign(value, read_value=False) for v, value in values]):
+            host.call(assigned, [], [], [])
+
+    @host.without_autograph
+    def receive_if_pending(self) -> None:
+        """Do so unless they have it; a graph decides that whenever it runs."""
+        if not tf.executing_eagerly():
+            is_pending = host.call(
+                lambda: [np.asarray(self.pending is not None)], [], [tf.bool], [[]]
+            )
+            with stop_recording():  # A tape would ask for its gradient.
+                tf.cond(is_pending[0], self.receive, lambda: None)
+        elif self.pending is not None:
+            with clock.reducing():
+                self.receive()
+
+
+class HostWeights:
+    """Implements ``hpc_dl.keras.zero.parts.Weights``."""
+
+    def __init__(self, group: Group, label: str):
+        """Begin without buffers; ``label`` names the optimizer."""
+        self._group, self._label = group, label
+        self._shards: GatheredBuffers | None = None
+        self._buffers: list[_WeightBuffer] = []
+        self._buffer_of: dict[int, _WeightBuffer] = {}
+        self._senders: Senders = lambda: None
+        self.in_background = False
+        self._stepping = weakref.WeakSet[Any]()
+        """Graphs that have taken a step in the background, as far as they are traced."""
+
+    def follow(self, replicas: Replicas) -> None:
+        """Let those ranks send rows that have them, where some may be lost."""
+        self._senders = replicas.senders
+
+    def divide(self, parts: Sequence[Part], ranks: int) -> None:
+        """Let these ranks update the rows from now on."""
+        natives = [unwrap_variable(part.whole) for part in parts if part.rows]
+        rows = {id(unwrap_variable(part.whole)): part.rows for part in parts}
+        if not self._buffers:
+            self._buffers = [_WeightBuffer(x, rows, ranks) for x in by_buffer(natives, _nbytes)]
+            self._buffer_of = {key: buffer for buffer in self._buffers for key in buffer.places}
+        for buffer in self._buffers:
+            buffer.ranges = ranges_by_rank(buffer.places, rows, ranks)
+
+    def cut(self, whole: Any, first: int, stop: int) -> Any:
+        """Return a variable with a copy of these rows."""
+        values = tf.convert_to_tensor(unwrap_variable(whole))
+        values = values[first:stop] if values.shape.rank else values[tf.newaxis][:0]
+        return keras.Variable(values, dtype=whole.dtype, trainable=False, name=ROWS)
+
+    def prepare(self, parts: Sequence[Part]) -> None:
+        """Copy the rows: the script may have set the variable."""
+        if tf.executing_eagerly():
+            self.wait()
+        for part in parts:
+            if part.is_cut and part.mine is not None:
+                part.own.assign(part.of(unwrap_variable(part.whole)))
+
+    def keep_reductions(self, gradients: Sequence[Any]) -> None:
+        """Use a number of each: TensorFlow would remove Horovod's operation on this rank alone."""
+        if self._group.comm.negotiates and not tf.executing_eagerly():
+            dense = [g for g in gradients if isinstance(g, tf.Tensor)]
+            host.call(lambda *_: [], [tf.reshape(g, [-1])[:1] for g in dense], [], [])
+
+    def gather(self, parts: Sequence[Part]) -> None:
+        """Exchange the rows, buffer by buffer."""
+        held = [part for part in parts if part.mine is not None]
+        for number, buffer in enumerate(self._buffers):
+            sent = [part for part in held if id(unwrap_variable(part.whole)) in buffer.places]
+            tensors = [tf.convert_to_tensor(unwrap_variable(part.own)) for part in sent]
+            host.call(partial(self._send, number, sent, self.in_background), tensors, [], [])
+        if not self.in_background:
+            for buffer in self._buffers:
+                buffer.receive()
+        elif not tf.executing_eagerly():
+            self._stepping.add(_outermost_graph())
+
+    def _send(
+        self, number: int, parts: Sequence[Part], in_background: bool, *arrays: Array
+    ) -> list[Array]:
+        """Write the rows that this rank has updated, and start to exchange them."""
+        buffer, comm = self._buffers[number], self._group.comm
+        if buffer.memory is None:
+            buffer.memory = comm.run(partial(self._allocate, buffer.nbytes))
+        for part, array in zip(parts, arrays, strict=True):
+            assert part.mine is not None
+            buffer.write(unwrap_variable(part.whole), part.mine.first, array)
+        call = CallSignature("gather", f"{self._label}.weights.{number}")
+        exchange = partial(self._exchange, buffer)
+        if in_background or number < len(self._buffers) - 1:
+            buffer.pending = self._group.start(call, exchange)
+        else:
+            self._group.run(call, exchange)
+        return []
+
+    def _allocate(self, nbytes: int) -> Buffer:
+        """Return memory on the host; all ranks call this."""
+        if self._shards is None:
+            comm = self._group.comm
+            is_elastic = isinstance(comm, ElasticCommunicator)
+            self._shards = PrivateHostBuffers(comm) if is_elastic else HostShards(comm)
+        return self._shards.allocate(nbytes)
+
+    def _exchange(self, buffer: _WeightBuffer) -> None:
+        assert self._shards is not None
+        assert buffer.memory is not None
+        self._shards.allgather(buffer.memory, sent_ranges(buffer.ranges, self._senders))
+
+    def check_received(self) -> None:
+        """Have a graph refuse to go on with variables that lack the weights of the last step."""
+
+        def check() -> list[Array]:
+            if self.in_background and any(buffer.pending for buffer in self._buffers):
+                raise HpcDlError(
+                    f"{self._label}: this step has used weights that the last one was still "
+                    "receiving (gather_during_forward); call optimizer.wait() first in each "
+                    "tf.function that reads the variables"
+                )
+            return []
+
+        host.call(check, [], [], [])
+
+    def wait(self, variable: Any = None) -> None:
+        """Give a variable, or all, the weights of the last step.
+
+        A graph waits for a single one only after a step of its own: it may be one to be exported.
+        """
+        if not self.in_background:
+            return
+        if variable is None:
+            for buffer in self._buffers:
+                buffer.receive_if_pending()
+            return
+        own = self._buffer_of.get(id(unwrap_variable(variable)))
+        if own is not None and (tf.executing_eagerly() or _outermost_graph() in self._stepping):
+            own.receive_if_pending()
+
+
+def _outermost_graph() -> Any:
+    """Return the function that is being traced, also from within its conditionals and loops."""
+    graph = tf.compat.v1.get_default_graph()
+    while getattr(graph, "is_control_flow_graph", False):
+        graph = graph.outer_graph
+    return graph
+
+
+def _nbytes(variable: Any) -> int:
+    return int(np.prod(tuple(variable.shape))) * int(variable.dtype.size)

@@ -1,0 +1,92 @@
+"""Variables of Keras on torch of which each rank updates some rows, where they lie."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import keras
+import torch
+
+from hpc_dl.keras.zero.parts import ROWS, Part
+from hpc_dl.sync.parameters import unwrap_variable
+from hpc_dl.sync.zero.replicas import Replicas
+from hpc_dl.torch.zero.weights import Weights
+from hpc_dl.world import CallSignature, Group
+
+
+class TorchWeights:
+    """Implements ``hpc_dl.keras.zero.parts.Weights``."""
+
+    def __init__(self, group: Group, label: str):
+        """Begin without buffers; ``label`` names the optimizer."""
+        self._group, self._label = group, label
+        self._weights = Weights(group, label)
+        self._names: dict[torch.Tensor, str] = {}
+        self._ranks: int | None = None
+        self.in_background = False
+
+    def follow(self, replicas: Replicas) -> None:
+        """Let those ranks send rows that have them, where some may be lost."""
+        self._weights.senders = replicas.senders
+
+    def divide(self, parts: Sequence[Part], ranks: int) -> None:
+        """Let these ranks update the rows from now on."""
+        self._ranks = ranks
+        self._weights.divide({_native(part.whole): part.rows for part in parts if part.rows}, ranks)
+
+    def cut(self, whole: Any, first: int, stop: int) -> Any:
+        """Return a variable that is a view of these rows."""
+        made = keras.Variable(torch.zeros(0), dtype=whole.dtype, trainable=False, name=ROWS)
+        _show(made, _rows(_native(whole), first, stop))
+        return made
+
+    def prepare(self, parts: Sequence[Part]) -> None:
+        """Move the variables into buffers that the ranks share, in the first step.
+
+        Raises:
+            HpcDlError: the script has moved or converted the model since then.
+        """
+        self.wait()
+        if not self._names:
+            divided = {_native(part.whole): part for part in parts if part.rows}
+            self._names = {p: part.whole.name for p, part in divided.items()}
+            self._weights.add({p: part.rows for p, part in divided.items()}, self._ranks)
+            for part in parts:
+                if part.own is not part.whole and part.mine is not None:
+                    _show(part.own, _rows(_native(part.whole), *part.mine[1:]))
+        self._weights.check_places(self._names)
+
+    def keep_reductions(self, gradients: Sequence[Any]) -> None:
+        """Do nothing: they are reduced already."""
+
+    def gather(self, parts: Sequence[Part]) -> None:
+        """Receive the rows in their places."""
+        if self.in_background:
+            self._weights.start_gathering()
+        else:
+            call = CallSignature("gather", f"{self._label}.weights")
+            self._group.run(call, self._weights.gather_all)
+
+    def check_received(self) -> None:
+        """Do nothing: each variable waits when it is read."""
+
+    def wait(self, variable: Any = None) -> None:
+        """Return when a variable, or all, have the weights of the last step."""
+        if self._weights.pending:
+            weights = self._weights
+            weights.wait(None if variable is None else weights.buffers_of([_native(variable)]))
+
+
+def _native(variable: Any) -> torch.Tensor:
+    tensor: torch.Tensor = unwrap_variable(variable)
+    return tensor
+
+
+def _rows(p: torch.Tensor, first: int, stop: int) -> torch.Tensor:
+    return p.detach()[first:stop] if p.ndim else p.detach().reshape(1)[:0]
+
+
+def _show(variable: Any, values: torch.Tensor) -> None:
+    """Have a Keras variable show a tensor's memory."""
+    variable._value = torch.nn.Parameter(values, requires_grad=False)
+    variable._shape = tuple(values.shape)
+    variable._ndim = values.ndim

@@ -1,0 +1,122 @@
+"""The part of each variable that an optimizer updates on this rank."""
+
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple, Protocol
+
+import keras
+
+from hpc_dl.keras import backend
+from hpc_dl.sync.zero.partition import Rows, divide
+from hpc_dl.sync.zero.replicas import Replicas
+
+#: The first name of a variable with some rows, until it gets that of the whole. Keras numbers
+#: variables without a name, and ranks make different numbers of these.
+ROWS = "rows"
+
+
+class Part(NamedTuple):
+    """This rank's rows of a variable."""
+
+    whole: Any
+    """The variable of the model."""
+    own: Any
+    """What the optimizer has instead: the same if the rank has all rows, or one of these rows."""
+    rows: tuple[Rows, ...]
+    """Those that the ranks update; none: each rank updates all of it."""
+    mine: Rows | None
+    """This rank's."""
+
+    @property
+    def is_here(self) -> bool:
+        """Whether this rank updates any rows."""
+        return not self.rows or self.mine is not None
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether several ranks have rows of it."""
+        return len(self.rows) > 1
+
+    def of(self, tensor: Any) -> Any:
+        """Return these rows of a tensor, or of an array, that has the shape of the variable."""
+        if self.own is self.whole or tensor is None:
+            return tensor
+        if self.mine is None and not len(self.whole.shape):
+            return keras.ops.zeros((0,), tensor.dtype)
+        first, stop = (0, 0) if self.mine is None else self.mine[1:]
+        return tensor[first:stop]
+
+
+class Weights(Protocol):
+    """Keeps the variables of the ranks equal, of which each rank updates some rows."""
+
+    in_background: bool
+    """Whether ``gather`` only begins, and ``wait`` ends it."""
+
+    def follow(self, replicas: Replicas) -> None:
+        """Let those ranks send rows that have them, where some may be lost."""
+
+    def divide(self, parts: Sequence[Part], ranks: int) -> None:
+        """Let so many ranks update the rows of these parts from now on."""
+
+    def cut(self, whole: Any, first: int, stop: int) -> Any:
+        """Return a variable with some rows of another one; for one without dimensions none."""
+
+    def prepare(self, parts: Sequence[Part]) -> None:
+        """Give the parts what the variables have now, before a step; all ranks call this."""
+
+    def keep_reductions(self, gradients: Sequence[Any]) -> None:
+        """Let this rank take part in reducing these gradients, of which it uses only some."""
+
+    def gather(self, parts: Sequence[Part]) -> None:
+        """Send the rows of these parts, and receive all others; all ranks call this."""
+
+    def check_received(self) -> None:
+        """Have a graph refuse to go on with variables that lack the weights of the last step."""
+
+    def wait(self, variable: Any = None) -> None:
+        """Return when a variable, or all, have the weights of the last step."""
+
+
+def divide_variables(
+    variables: Sequence[Any], replicated: Collection[int], uncut: Collection[int], ranks: int
+) -> list[tuple[Rows, ...]]:
+    """Return the rows of each variable that the ranks update.
+
+    Args:
+        replicated: numbers of the variables that each rank updates by itself; they have no rows.
+        uncut: numbers of those that are updated as a whole.
+        ranks: how many there are.
+    """
+    divided = [number for number in range(len(variables)) if number not in replicated]
+    shapes = [tuple(int(n) for n in variables[number].shape) for number in divided]
+    whole = [place for place, number in enumerate(divided) if number in uncut]
+    rows = dict(zip(divided, divide(shapes, ranks, whole), strict=True))
+    return [rows.get(number, ()) for number in range(len(variables))]
+
+
+def make_parts(
+    variables: Sequence[Any], rows: Sequence[tuple[Rows, ...]], weights: Weights, rank: int
+) -> list[Part]:
+    """Return the part of each variable that one rank has.
+
+    Args:
+        rows: from ``divide_variables``.
+        weights: makes the parts.
+        rank: that one.
+    """
+    parts = []
+    for variable, known in zip(variables, rows, strict=True):
+        mine = next((part for part in known if part.rank == rank), None)
+        own = variable
+        if known and (mine is None or len(known) > 1):
+            with backend.outside_graph():
+                own = weights.cut(variable, *((0, 0) if mine is None else mine[1:]))
+            _name_alike(own, variable)
+        parts.append(Part(variable, own, known, mine))
+    return parts
+
+
+def _name_alike(own: Any, variable: Any) -> None:
+    """Give a part the names of the variable, by which optimizers choose and name their slots."""
+    own._name = variable.name
+    own._path = getattr(variable, "path", variable.name.replace(":", "_"))

@@ -1,0 +1,292 @@
+"""Start the processes of a job that may lose some: on this machine, over ssh, or by Slurm.
+
+The job's secret is never on a command line, which all users of a machine can read.
+"""
+
+import os
+import shlex
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import IO, NamedTuple, Protocol
+
+from hpc_dl.comm.tcp.roster import Roster
+from hpc_dl.core.launcher_env import (
+    EXPECTED_SIZE,
+    LOCAL_RANK,
+    LOCAL_SIZE,
+    RANK,
+    RANK_BASE,
+    ROSTER,
+    ROSTER_SECRET,
+)
+from hpc_dl.launch import protocol
+
+SERVER_MODULE = ("-m", "hpc_dl.strategies.server.process")
+#: Names the program that runs a command on another machine, called as ssh is.
+SSH_VARIABLE = "HPC_DL_SSH"
+
+
+@dataclass(frozen=True)
+class JobProcesses:
+    """What to start: workers, numbered from 0, and servers, numbered after them.
+
+    Without a command for servers all that are started later are workers.
+    """
+
+    workers: int
+    servers: int
+    worker_command: Sequence[str]
+    server_command: Sequence[str] = ()
+
+    def command(self, number: int) -> Sequence[str]:
+        """Return the command of one member."""
+        is_server = number >= self.workers and self.server_command
+        return self.server_command if is_server else self.worker_command
+
+
+class Location(NamedTuple):
+    """Where a member runs."""
+
+    host: str
+    """"": this machine."""
+    local_rank: int | None = None
+    """Its number there; None: it is a server."""
+    local_size: int = 1
+    """How many workers share the host."""
+
+    def variables(self) -> dict[str, str]:
+        """Return what tells a worker that it shares the cores of the host."""
+        if self.local_rank is None:
+            return {}
+        return {LOCAL_RANK: str(self.local_rank), LOCAL_SIZE: str(self.local_size)}
+
+
+class Process(Protocol):
+    """The part of ``subprocess.Popen`` that supervisors use."""
+
+    @property
+    def pid(self) -> int:
+        """The id of the process on this machine."""
+
+    def poll(self) -> int | None:
+        """Return the exit code, or None while the process runs."""
+
+    def send_signal(self, number: int, /) -> None:
+        """Send the process a signal."""
+
+    def kill(self) -> None:
+        """Send the process SIGKILL."""
+
+
+@dataclass(frozen=True)
+class StartedProcess:
+    """A process that runs one member of the job, or several.
+
+    Args:
+        process: the process on this machine.
+        members: their numbers.
+        readers: the threads that forward their output.
+    """
+
+    process: Process
+    members: range
+    readers: tuple[threading.Thread, ...] = ()
+
+
+class Starter(Protocol):
+    """A way to start all processes of a job."""
+
+    everywhere: bool
+    """Whether some of them run on other machines."""
+
+    def start(self, job: JobProcesses, roster: Roster) -> list[StartedProcess]:
+        """Start them, with the address and the secret of the roster in their environment."""
+
+
+class MemberStarter(Protocol):
+    """A way to start members one at a time."""
+
+    everywhere: bool
+    """Whether some of them run on other machines."""
+
+    def start_member(
+        self, job: JobProcesses, roster: Roster, number: int, where: Location
+    ) -> StartedProcess:
+        """Start one member of the job."""
+
+
+def site_interface() -> str:
+    """Return the network device that job scripts export for the site's ``interface``, or ""."""
+    name = os.environ.get("GLOO_SOCKET_IFNAME", "")
+    return "" if name == "lo" else name  # which reaches no other machine
+
+
+def _common_variables(job: JobProcesses, roster: Roster) -> dict[str, str]:
+    return {ROSTER: roster.address, EXPECTED_SIZE: str(job.workers)}
+
+
+def member_variables(
+    job: JobProcesses, roster: Roster, number: int, where: Location
+) -> dict[str, str]:
+    """Return what a member reads to join the job, except the secret."""
+    return {**_common_variables(job, roster), **where.variables(), RANK: str(number)}
+
+
+class LocalStarter:
+    """Starts each member as a child process."""
+
+    everywhere = False
+
+    def start(self, job: JobProcesses, roster: Roster) -> list[StartedProcess]:
+        """See `Starter`."""
+        return [
+            self.start_member(job, roster, number, Location("", number, job.workers))
+            for number in range(job.workers + job.servers)
+        ]
+
+    def start_member(
+        self, job: JobProcesses, roster: Roster, number: int, where: Location
+    ) -> StartedProcess:
+        """See `MemberStarter`."""
+        variables = {**member_variables(job, roster, number, where), ROSTER_SECRET: roster.secret}
+        process = subprocess.Popen(job.command(number), env={**os.environ, **variables})
+        return StartedProcess(process, range(number, number + 1))
+
+
+class SshStarter:
+    """Starts each member over an ssh connection, and tags its output as Open MPI does.
+
+    Args:
+        hosts: ``name:ranks`` each; the servers are spread over them in turn.
+        exported: variables that members get from this process.
+    """
+
+    everywhere = True
+
+    def __init__(self, hosts: Sequence[str], exported: Sequence[str]):
+        #: The host of each worker.
+        self._worker_hosts: list[str] = []
+        for host in hosts:
+            name, _, count = host.partition(":")
+            self._worker_hosts += [name] * int(count or 1)
+        self._names = list(dict.fromkeys(self._worker_hosts))
+        self._exported = exported
+
+    def start(self, job: JobProcesses, roster: Roster) -> list[StartedProcess]:
+        """See `Starter`."""
+        started = []
+        for number in range(job.workers + job.servers):
+            if number < job.workers:
+                host = self._worker_hosts[number]
+                local_rank = self._worker_hosts[:number].count(host)
+                where = Location(host, local_rank, self._worker_hosts.count(host))
+            else:
+                where = Location(self._names[(number - job.workers) % len(self._names)])
+            started.append(self.start_member(job, roster, number, where))
+        return started
+
+    def start_member(
+        self, job: JobProcesses, roster: Roster, number: int, where: Location
+    ) -> StartedProcess:
+        """See `MemberStarter`."""
+        variables = {
+            **{name: os.environ[name] for name in self._exported if name in os.environ},
+            **member_variables(job, roster, number, where),
+            protocol.REMOTE: "1",
+            "PYTHONUNBUFFERED": "1",
+        }
+        process = _start_over_ssh(where.host, job.command(number), variables, roster.secret)
+        readers = tuple(
+            threading.Thread(
+                target=_tag_lines,
+                args=(pipe, own.buffer, b"[1,%d]<%s>: " % (number, name)),
+                daemon=True,
+            )
+            for pipe, own, name in (
+                (process.stdout, sys.stdout, b"stdout"),
+                (process.stderr, sys.stderr, b"stderr"),
+            )
+        )
+        for reader in readers:
+            reader.start()
+        return StartedProcess(process, range(number, number + 1), readers)
+
+
+def _start_over_ssh(
+    host: str, command: Sequence[str], variables: Mapping[str, str], secret: str
+) -> "subprocess.Popen[bytes]":
+    """Run a command on a host, in this folder; it reads the secret from its stdin."""
+    words = shlex.join([f"{name}={value}" for name, value in variables.items()])
+    remote = (
+        f"read -r {ROSTER_SECRET}; export {ROSTER_SECRET}; cd {shlex.quote(os.getcwd())} && "
+        f"exec env {words} {shlex.join(command)} </dev/null"
+    )
+    start = [*shlex.split(os.environ.get(SSH_VARIABLE, "ssh")), host]
+    if SSH_VARIABLE not in os.environ and host in ("localhost", "127.0.0.1", socket.gethostname()):
+        start = ["sh", "-c"]  # many machines let nobody in from themselves
+    process = subprocess.Popen(
+        [*start, remote],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+    )
+    assert process.stdin is not None
+    with suppress(BrokenPipeError):  # It has failed at once; its exit code tells.
+        process.stdin.write(secret.encode() + b"\n")
+        process.stdin.close()
+    return process
+
+
+def _tag_lines(pipe: IO[bytes], out: IO[bytes], tag: bytes) -> None:
+    """Forward lines with a tag, except the empty line that a rank writes before its report."""
+    empty = b""
+    with pipe:
+        for line in pipe:
+            if line == b"\n" and not empty:
+                empty = tag + line
+                continue
+            out.write((b"" if line.startswith(protocol.REPORT_PREFIX) else empty) + tag + line)
+            out.flush()
+            empty = b""
+
+
+class SlurmStarter:
+    """Starts workers and servers as two steps of a heterogeneous job: servers in its first part.
+
+    Args:
+        cores: of each worker, and of each server; 0: Slurm's default.
+        options: more options for srun.
+    """
+
+    everywhere = True
+
+    def __init__(self, cores: tuple[int, int], options: Sequence[str]):
+        self._cores, self._options = cores, options
+
+    def start(self, job: JobProcesses, roster: Roster) -> list[StartedProcess]:
+        """See `Starter`."""
+        total = job.workers + job.servers
+        workers = self._start_step(job, roster, range(job.workers), 1, self._cores[0])
+        servers = self._start_step(job, roster, range(job.workers, total), 0, self._cores[1])
+        return [workers, servers]
+
+    def _start_step(
+        self, job: JobProcesses, roster: Roster, members: range, part: int, cores: int
+    ) -> StartedProcess:
+        variables = {
+            **_common_variables(job, roster),
+            ROSTER_SECRET: roster.secret,
+            RANK_BASE: str(members.start),
+        }
+        # Slurm must not end the other members when one is lost.
+        keep_running = ("--no-kill", "--kill-on-bad-exit=0", "--wait=0")
+        options = [f"--het-group={part}", "--mpi=none", *keep_running]
+        if cores:  # srun does not take this from the job
+            options.append(f"--cpus-per-task={cores}")
+        command = ["srun", *options, *self._options, *job.command(members.start)]
+        return StartedProcess(subprocess.Popen(command, env={**os.environ, **variables}), members)

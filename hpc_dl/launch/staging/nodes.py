@@ -1,0 +1,171 @@
+"""The coordinator's connections to the agents of all nodes."""
+
+import queue
+import secrets
+import threading
+import time
+import zipfile
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from io import BytesIO
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from hpc_dl.core.files import replace_file
+from hpc_dl.core.launcher_env import start_timeout
+from hpc_dl.launch.staging.connection import Connection, Listener
+
+#: Seconds that agents have to start, and without a heartbeat after which a node is lost.
+START_TIMEOUT, SILENCE_TIMEOUT = 120.0, 90.0
+#: Seconds without a copied byte after which a command is given up, as on a disk that hangs.
+STALL_TIMEOUT = 900.0
+#: Seconds to remove the copies, which may be millions of files.
+REMOVE_TIMEOUT = 300.0
+#: The modules of `agent`, below the package.
+AGENT_MODULES = (
+    "core/resources",
+    *(f"launch/staging/{name}" for name in ("agent", "broadcast", "connection", "disk")),
+    *(f"launch/staging/{name}" for name in ("listing", "relocation")),
+)
+LOST = "its staging process has ended, or makes no progress"
+
+
+class Node(NamedTuple):
+    """What an agent says of itself."""
+
+    name: str
+    hostname: str
+    address: str
+    port: int
+    folder: str
+    other_jobs: list[str]
+
+
+class Answers(NamedTuple):
+    """By node: what a command has returned, or why it has failed."""
+
+    results: dict[str, Any]
+    errors: dict[str, str]
+
+
+def write_agent(path: Path) -> None:
+    """Write the program of the agents as one file, the only one of ours that a node reads."""
+    content, package = BytesIO(), Path(__file__).parents[2]
+    with zipfile.ZipFile(content, "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("__main__.py", "from hpc_dl.launch.staging.agent import main\nmain()\n")
+        for name in ("", "core/", "launch/", "launch/staging/"):
+            archive.writestr(f"hpc_dl/{name}__init__.py", "")
+        for name in AGENT_MODULES:
+            archive.writestr(f"hpc_dl/{name}.py", (package / f"{name}.py").read_bytes())
+    replace_file(path, [content.getvalue()])
+
+
+class Nodes:
+    """Admits the agents, and sends them commands.
+
+    Args:
+        names: the nodes.
+        address: where to listen for them until all are there; empty: at all addresses.
+    """
+
+    def __init__(self, names: Collection[str], address: str = "") -> None:
+        self.secret = secrets.token_hex(32)
+        self.joined: dict[str, Node] = {}
+        self.copied: dict[str, int] = {}
+        """The bytes that each node has got in the present broadcast."""
+        self.ending = threading.Event()
+        self._names, self._removed = set(names), set[str]()
+        self._connections: dict[str, Connection] = {}
+        self._heard: dict[str, float] = {}
+        self._progressed: dict[str, float] = {}
+        self._answers: queue.SimpleQueue[tuple[str, Mapping[str, Any]]] = queue.SimpleQueue()
+        self._changed = threading.Condition()
+        self._listener = Listener(address, self.secret, self._follow)
+        self.port = self._listener.port
+
+    def wait_for_agents(self, may_come: Callable[[], bool]) -> None:
+        """Wait until all have joined, or no more may come; then admit none."""
+        end = time.monotonic() + max(START_TIMEOUT, start_timeout(START_TIMEOUT))
+        with self._changed:
+            while len(self.joined) < len(self._names) and time.monotonic() < end and may_come():
+                self._changed.wait(0.2)
+            self._listener.close()
+
+    def ask(
+        self,
+        command: str,
+        arguments: Mapping[str, Mapping[str, Any]],
+        meanwhile: Callable[[], object] = lambda: None,
+    ) -> Answers:
+        """Let nodes carry out a method of `Agent`, each with its arguments, and wait for all."""
+        answers, waiting = Answers({}, {}), set(arguments)
+        for name, own in arguments.items():
+            self._progressed[name] = time.monotonic()
+            self._send(name, [command, own])
+        while waiting:
+            try:
+                name, answer = self._answers.get(timeout=0.2)
+            except queue.Empty:
+                meanwhile()
+                for name in [name for name in waiting if not self._lives(name)]:
+                    waiting.remove(name)
+                    answers.errors[name] = LOST
+                continue
+            if name in waiting:
+                waiting.remove(name)
+                if "error" in answer:
+                    answers.errors[name] = answer["error"]
+                else:
+                    answers.results[name] = answer["result"]
+        return answers
+
+    def end(self, keep: bool) -> set[str]:
+        """End the agents, whatever they do; return the nodes that have removed their copies."""
+        with self._changed:
+            self.ending.set()
+            self._listener.close()
+        for name in list(self._connections):
+            self._send(name, ["end", {"keep": keep}])
+        with self._changed:
+            timeout = 2.0 if keep else REMOVE_TIMEOUT  # a restart does not wait for a lost node
+            self._changed.wait_for(lambda: not self._connections, timeout)
+        return set(self._removed)
+
+    def _lives(self, name: str) -> bool:
+        connection, now = self._connections.get(name), time.monotonic()
+        if connection is None:
+            return False
+        if now > min(self._heard[name] + SILENCE_TIMEOUT, self._progressed[name] + STALL_TIMEOUT):
+            connection.interrupt()
+        return True
+
+    def _send(self, name: str, message: object) -> None:
+        if (connection := self._connections.get(name)) is not None:
+            with suppress(OSError):  # its reader learns of it, too
+                connection.send(message)
+
+    def _follow(self, connection: Connection) -> None:
+        node = Node(**connection.receive())
+        connection.expect_acknowledgements(SILENCE_TIMEOUT)
+        with self._changed:
+            if not self._listener.is_open or node.name not in self._names - self.joined.keys():
+                return
+            self._heard[node.name] = time.monotonic()
+            self.joined[node.name], self._connections[node.name] = node, connection
+            self._changed.notify_all()
+        try:
+            while True:
+                message = connection.receive()
+                self._heard[node.name] = time.monotonic()
+                if "copied" in message:
+                    if message["copied"] != self.copied.get(node.name):
+                        self._progressed[node.name] = time.monotonic()
+                    self.copied[node.name] = message["copied"]
+                elif "removed" in message:
+                    self._removed.add(node.name)
+                else:
+                    self._answers.put((node.name, message))
+        finally:
+            with self._changed:
+                del self._connections[node.name]
+                self._changed.notify_all()

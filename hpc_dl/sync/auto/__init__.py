@@ -1,0 +1,1 @@
+"""``compression="auto"``: measure the links and the step, and choose a compressor by cost."""

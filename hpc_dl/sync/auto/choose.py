@@ -1,0 +1,244 @@
+"""``compression="auto"``: choose a scheme after the first steps, alike on all ranks.
+
+The collectives are measured between these ranks, and the kernels on these machines. The steps
+before the choice show how much time backward leaves for communication. The choice may be not to
+compress: in most data centres float16 is hard to beat (Agarwal et al., "On the utility of gradient
+compression", MLSys 2022).
+
+A prediction may be wrong, so the chosen scheme is timed for as many steps, and replaced where
+another one is now expected to be faster. The choice is final when it falls on a scheme that has
+been timed; each is timed at most once. A cast, which hardly changes gradients, is also timed
+wherever it could be faster than the choice, whatever is predicted of it.
+"""
+
+import itertools
+import logging
+import statistics
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from hpc_dl.comm import Communicator
+from hpc_dl.compress import Auto, Policy, policy_of
+from hpc_dl.core import resources
+from hpc_dl.core.arrays import Parameter
+from hpc_dl.sync.auto.cost import (
+    ExchangeCost,
+    MeasuredCosts,
+    Prediction,
+    StepLoad,
+    best,
+    predict,
+    render_table,
+)
+from hpc_dl.sync.auto.measure import (
+    RUNS,
+    casts_of,
+    elements_of,
+    is_resident,
+    measure_cast,
+    measure_network,
+    measure_work,
+    schemes_of,
+    slowest,
+)
+from hpc_dl.sync.reducer import DENSE, plan_buckets
+
+log = logging.getLogger("hpc_dl.compress")
+
+#: Steps that are not measured: they allocate memory and load kernels.
+WARMUP_STEPS = 2
+
+
+class Chooser:
+    """Measures the first steps, chooses a scheme, and measures the steps with it."""
+
+    def __init__(self, auto: Auto, count: Callable[[], int] | None = None):
+        """Start to measure.
+
+        Args:
+            count: counts steps alike on all ranks, also after some have joined.
+        """
+        self._auto = auto
+        self._count = itertools.count(1).__next__ if count is None else count
+        self._steps_taken, self._next_choice = 0, auto.steps
+        self._first_gradient: float | None = None
+        self._policies = [policy_of(candidate) for candidate in auto.candidates]
+        self._names = [_name(candidate) for candidate in auto.candidates]
+        self._predictions: list[Prediction] = []
+        self._dense_step, self._bias = 0.0, 1.0
+        self._lower_bounds: list[float] = []
+        self._current = -1
+        self._timed: dict[int, float] = {}
+        self.is_final = False
+        """Whether no further choice follows; else the caller goes on to record steps."""
+        self._reset()
+
+    def _reset(self) -> None:
+        """Start a new series of measured steps."""
+        self._ended: float | None = None
+        self._steps: list[float] = []
+        self._waits: list[float] = []
+        self._backwards: list[float] = []
+
+    def note_gradient(self, when: float | None = None) -> None:
+        """Record that a gradient is ready: with the first of a step, communication can begin."""
+        if self._first_gradient is None:
+            self._first_gradient = time.perf_counter() if when is None else when
+
+    def record_step(self, began: float, waited: float) -> None:
+        """Record a step that has been reduced.
+
+        Args:
+            began: when backward was over and waiting began; ``time.perf_counter``.
+            waited: seconds of waiting.
+        """
+        self._steps_taken = self._count()
+        now = time.perf_counter()
+        if self._ended is not None:
+            self._steps.append(now - self._ended)
+            self._waits.append(waited)
+            first = began if self._first_gradient is None else self._first_gradient
+            self._backwards.append(max(0.0, began - first))
+        self._ended, self._first_gradient = now, None
+
+    def is_due(self) -> bool:
+        """Tell whether enough steps were measured for a choice."""
+        return self._steps_taken > self._next_choice
+
+    def choose(
+        self,
+        comm: Communicator,
+        parameters: Sequence[Parameter],
+        capacity: int,
+        device: Any = None,
+    ) -> Policy:
+        """Choose a policy; all ranks call this alike.
+
+        Args:
+            parameters: all dense gradients, with their types, in their order.
+            capacity: bytes of a bucket.
+            device: of torch, where gradients lie; by default on the host.
+        """
+        series = (self._steps, self._waits, self._backwards)
+        mine = [statistics.median(each[WARMUP_STEPS:] or each or [0.0]) for each in series]
+        step, waited, backward = slowest(comm, *mine)
+        if not self._predictions:
+            load = max(0.0, step - waited), backward
+            *self._predictions, dense = self._predict(comm, parameters, capacity, device, *load)
+            self._dense_step = step
+            self._lower_bounds = [
+                _lower_bound(*load, (waited + backward) * p.sent / (dense.sent or 1.0))
+                for p in self._predictions
+            ]
+            if step > 0 and dense.step > 0:
+                self._bias = step / dense.step
+        else:
+            self._timed[self._current] = step
+        expected = self._expected()
+        fastest = expected.index(best(expected, self._auto.gain))
+        candidate = self._untimed_cast(expected[fastest].step)
+        if candidate is None or not self._is_timed(fastest):
+            candidate = fastest
+        # Ranks may round differently, so rank 0 decides.
+        choice = comm.broadcast(np.array([fastest, candidate], np.int64))
+        fastest, chosen = int(choice[0]), int(choice[1])
+        self.is_final = self._is_timed(chosen)
+        if comm.rank == 0:
+            self._log_choice(fastest, chosen, step)
+        self._current = chosen
+        self._next_choice = self._steps_taken + self._auto.steps
+        self._reset()
+        return self._policies[chosen]
+
+    def _predict(
+        self,
+        comm: Communicator,
+        parameters: Sequence[Parameter],
+        capacity: int,
+        device: Any,
+        compute: float,
+        backward: float,
+    ) -> list[Prediction]:
+        """Measure, and predict a step with each candidate, and at the end without compression."""
+        policies = [*self._policies, DENSE]
+        plans = [
+            plan_buckets(parameters, capacity, policy, overfill=device is not None)
+            for policy in policies
+        ]
+        schemes, casts = schemes_of(plans), casts_of(plans)
+        elements = elements_of(plans)
+        network = measure_network(comm, casts, device)
+        resident = is_resident(comm, device)
+        exchanges = [
+            measure_work(s, comm.size, elements, device, comm.barrier, RUNS, resident)
+            for s in schemes
+        ]
+        casting = [measure_cast(name, elements, device, comm.barrier) for name in casts]
+        cores = resources.cores() / comm.local_size
+        # All ranks wait for the slowest.
+        shared_core, *figures = slowest(
+            comm, float(cores < 2), *(exchange.seconds for exchange in exchanges), *casting
+        )
+        agreed = [
+            ExchangeCost(s, exchange.calls) for s, exchange in zip(figures, exchanges, strict=False)
+        ]
+        costs = MeasuredCosts(
+            network,
+            dict(zip(schemes, agreed, strict=True)),
+            dict(zip(casts, figures[len(exchanges) :], strict=True)),
+        )
+        # On an accelerator, the kernels of compression compete with those of backward.
+        load = StepLoad(compute, backward, spare_core=not (shared_core or resident))
+        return [
+            predict(name, plan, load, costs)
+            for name, plan in zip([*self._names, "none"], plans, strict=True)
+        ]
+
+    def _is_timed(self, candidate: int) -> bool:
+        return candidate in self._timed or not self._policies[candidate].rules
+
+    def _expected(self) -> list[Prediction]:
+        """Return measured steps, and else predictions corrected by the error of the dense one."""
+        return [
+            p._replace(step=self._timed.get(number, p.step * self._bias))
+            for number, p in enumerate(self._predictions)
+        ]
+
+    def _untimed_cast(self, step: float) -> int | None:
+        """Return a cast that was not timed and could be faster than ``step``."""
+        for number, policy in enumerate(self._policies):
+            promising = self._lower_bounds[number] < step * (1 - self._auto.gain)
+            if policy.cast is not None and promising and not self._is_timed(number):
+                return number
+        return None
+
+    def _log_choice(self, fastest: int, chosen: int, step: float) -> None:
+        """Log the predictions that the choice was made from, later the measured steps."""
+        if self._current < 0:
+            log.info(
+                "compression=auto: a step takes %.2f ms without compression; predicted:\n%s%s",
+                step * 1e3,
+                render_table(self._predictions, self._predictions[fastest]),
+                "" if chosen == fastest else f"\ntried: {self._names[chosen]}",
+            )
+            return
+        log.info(
+            "compression=auto: a step with %s takes %.2f ms, without compression %.2f ms; %s: %s",
+            self._names[self._current],
+            step * 1e3,
+            self._dense_step * 1e3,
+            "from now on" if self.is_final else "next",
+            self._names[chosen],
+        )
+
+
+def _lower_bound(compute: float, backward: float, communication: float) -> float:
+    """Return the shortest possible step: backward hides as much communication as it can."""
+    return compute + max(0.0, communication - backward)
+
+
+def _name(candidate: Any) -> str:
+    return candidate if isinstance(candidate, str) else str(candidate.describe())

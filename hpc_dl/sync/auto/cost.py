@@ -1,0 +1,322 @@
+"""Predict what a training step costs with each compression.
+
+A collective takes ``start + bytes * rate``: the linear model of Hockney, "The communication
+challenge for MPP" (1994), measured on this cluster (``measure``) or derived from a link. Which
+collectives a compressor needs, and what a rank computes beside them, is measured on the exchange
+itself, among simulated ranks. The time of backward determines how much of the communication is
+hidden.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from hpc_dl.comm import Op
+from hpc_dl.comm.base import BaseCommunicator
+from hpc_dl.comm.kernels import combine
+from hpc_dl.comm.protocol import Array
+from hpc_dl.compress import Scheme, Unit
+from hpc_dl.sync.bucket_compression import compression_unit
+from hpc_dl.sync.reducer import BucketPlan
+
+#: Messages that a rank sends at a time; as in ``comm.mpi.pairwise``.
+CONCURRENT_MESSAGES = 8
+#: Ranks above which a float32 all-reduce is modelled as a ring, as in ``comm.mpi``.
+MAX_DIRECT_RANKS = 32
+#: What the others are compared with in the table, if it is among them.
+CONTROLS = ("none", "fp16")
+#: Marks the choice in the table.
+MARK = "<-"
+
+
+class LinearCost(NamedTuple):
+    """Seconds of a collective, linear in its bytes."""
+
+    start: float
+    rate: float
+    """Seconds for each byte; ``Network`` says which bytes count."""
+
+    def seconds(self, nbytes: float) -> float:
+        """Return the seconds for ``nbytes``."""
+        return self.start + self.rate * nbytes
+
+
+class Collective(NamedTuple):
+    """A collective."""
+
+    name: str
+    """``allreduce``, ``alltoall`` or ``allgather``."""
+    nbytes: float
+    """Bytes that this rank reduces, sends to all others together, or contributes."""
+    dtype: str
+
+
+class Network(NamedTuple):
+    """The cost of collectives among these ranks."""
+
+    size: int
+    allreduce: LinearCost
+    """By the bytes of the buffer."""
+    alltoall: LinearCost
+    """By the bytes that a rank sends to all others together."""
+    allgather: LinearCost
+    """By the bytes that each rank contributes."""
+    narrow: tuple[tuple[str, LinearCost], ...] = ()
+    """All-reduce of other types than float32, by name: their sums take another time."""
+    working: float = 0.0
+    """The part of a collective's time in which the processor works and does not wait."""
+    agreement: float = 0.0
+    """Seconds in which the ranks agree on a bucket, before its first collective."""
+
+    def seconds(self, call: Collective) -> float:
+        """Return the seconds of a collective."""
+        if call.name == "allreduce":
+            return dict(self.narrow).get(call.dtype, self.allreduce).seconds(call.nbytes)
+        return (self.alltoall if call.name == "alltoall" else self.allgather).seconds(call.nbytes)
+
+    def sent(self, call: Collective) -> float:
+        """Return the bytes that a rank sends for a collective."""
+        others = self.size - 1
+        if call.name == "allreduce":
+            return 2 * others / self.size * call.nbytes
+        return call.nbytes if call.name == "alltoall" else others * call.nbytes
+
+
+def network_of_link(
+    size: int,
+    bandwidth: float,
+    latency: float,
+    per_node: int = 1,
+    node_bandwidth: float = math.inf,
+) -> Network:
+    """Derive the cost of collectives from a link, for the algorithms of ``comm``.
+
+    Args:
+        size: ranks, in full nodes, each of which has such a link.
+        bandwidth: bytes per second.
+        latency: seconds of a message.
+        per_node: ranks on a node, which share its link.
+        node_bandwidth: bytes per second between a rank and the others of its node.
+    """
+    nodes, inside = size // per_node, (per_node - 1) / node_bandwidth
+    others, remote = nodes - 1, size - per_node
+    wait = math.ceil(others / CONCURRENT_MESSAGES) * latency
+    # The ranks of a node reduce among themselves, and send the sum once.
+    direct = LinearCost(2 * wait, 2 * others / nodes / bandwidth + 2 * inside / per_node)
+    sent = per_node * remote / max(1, size - 1)
+    return Network(
+        size,
+        direct if nodes <= MAX_DIRECT_RANKS else direct._replace(start=2 * others * latency),
+        LinearCost(wait, sent / bandwidth + inside / max(1, size - 1)),
+        LinearCost(wait, remote / bandwidth + inside * nodes),
+        narrow=(("float16", direct), ("bfloat16", direct)),
+    )
+
+
+class ExchangeCost(NamedTuple):
+    """What one compressed exchange costs a rank."""
+
+    seconds: float
+    """Of encoding, summing and decoding, per byte of float32."""
+    calls: tuple[Collective, ...]
+    """The collectives, with their bytes per byte of ``payload_bytes``."""
+
+
+class MeasuredCosts(NamedTuple):
+    """All that was measured for a prediction."""
+
+    network: Network
+    exchanges: Mapping[Scheme, ExchangeCost]
+    casts: Mapping[str, float]
+    """By type, seconds of a cast to it and back, per byte of float32."""
+
+
+class StepLoad(NamedTuple):
+    """A training step without the reduction of its gradients."""
+
+    compute: float
+    """Seconds of a step without any communication."""
+    backward: float
+    """Seconds of it that can hide communication."""
+    spare_core: bool = True
+    """Whether there is a core for communication that the computation does not use."""
+    evenly: bool = False
+    """Whether ``backward`` begins with the first gradient, and the others come evenly in it, so
+    that a bucket is not sent before it is full. Else communication may begin at once."""
+
+
+class Prediction(NamedTuple):
+    """The predicted cost of a step with one compression."""
+
+    name: str
+    sent: float
+    """Bytes that a rank sends."""
+    network: float
+    """Seconds of communication."""
+    kernels: float
+    """Seconds of encoding, decoding and casts."""
+    step: float
+    """Seconds of the step."""
+
+
+class _Cost(NamedTuple):
+    """The predicted cost of one bucket."""
+
+    sent: float
+    network: float
+    kernels: float
+    cast: float
+
+
+def predict(name: str, plan: BucketPlan, load: StepLoad, costs: MeasuredCosts) -> Prediction:
+    """Predict a step in which the buckets of ``plan`` are reduced."""
+    parts = zip(plan.layout.buckets, plan.schemes, plan.casts, strict=True)
+    each = [
+        _dense_cost(bucket.size, str(bucket.dtype), bucket.nbytes, cast, costs)
+        if scheme is None
+        else _unit_cost(scheme, compression_unit(bucket), costs)
+        for bucket, scheme, cast in parts
+    ]
+    agreement = costs.network.agreement
+    each = [cost._replace(network=cost.network + agreement) for cost in each]
+    total = _Cost(*(sum(column) for column in zip(_Cost(0, 0, 0, 0), *each, strict=True)))
+    busy = total.network + total.kernels
+    exposed = _exposed(plan, [cost.network + cost.kernels for cost in each], load)
+    stolen = 0.0
+    if not load.spare_core:
+        # Work of the processor for communication slows backward down.
+        stolen = min(busy - exposed, total.kernels + costs.network.working * total.network)
+    # The training thread casts, as it moves gradients to their buckets and back.
+    step = load.compute + total.cast + exposed + max(stolen, 0.0)
+    return Prediction(name, total.sent, total.network, total.kernels + total.cast, step)
+
+
+def _exposed(plan: BucketPlan, seconds: Sequence[float], load: StepLoad) -> float:
+    """Return the seconds for which buckets, which take so long, are still sent after backward."""
+    if not load.evenly:
+        # The last bucket is sent when backward is over, so its time is never hidden.
+        return max(seconds[-1] if seconds else 0.0, sum(seconds) - load.backward)
+    sizes = [sum(p.size for p in bucket.parameters) for bucket in plan.layout.buckets]
+    first = plan.layout.buckets[0].parameters[0].size if sizes else 0
+    end, ready, rest = 0.0, -first, max(1, sum(sizes) - first)
+    for size, taken in zip(sizes, seconds, strict=True):
+        ready += size
+        end = max(end, load.backward * ready / rest) + taken
+    return max(0.0, end - load.backward)
+
+
+def _dense_cost(size: int, dtype: str, nbytes: int, cast: bool, costs: MeasuredCosts) -> _Cost:
+    call = Collective("allreduce", nbytes, dtype)
+    casting = 4 * size * costs.casts.get(dtype, 0.0) if cast else 0.0
+    return _Cost(costs.network.sent(call), costs.network.seconds(call), 0.0, casting)
+
+
+def _unit_cost(scheme: Scheme, unit: Unit, costs: MeasuredCosts) -> _Cost:
+    exchange, network = costs.exchanges[scheme], costs.network
+    payload = scheme.compressor.payload_bytes(unit, network.size)
+    calls = [call._replace(nbytes=call.nbytes * payload) for call in exchange.calls]
+    sent, seconds = sum(map(network.sent, calls)), sum(map(network.seconds, calls))
+    return _Cost(sent, seconds, 4 * unit.size * exchange.seconds, 0.0)
+
+
+def best(predictions: Sequence[Prediction], gain: float = 0.03) -> Prediction:
+    """Return the first prediction that no other beats by more than ``gain``, a part of its step.
+
+    Args:
+        predictions: in the order of how much they change gradients, least first.
+    """
+    fastest = min(prediction.step for prediction in predictions)
+    return next(p for p in predictions if fastest >= p.step * (1 - gain))
+
+
+class SimulatedCommunicator(BaseCommunicator):
+    """Sends nothing and takes no time, and records what would have been sent.
+
+    All ranks behave like this one, so shards must have the same size on all.
+    """
+
+    name = "simulated"
+
+    def __init__(self, size: int, has_device_streams: bool = False):
+        """Simulate ``size`` ranks; with ``has_device_streams`` they exchange device tensors."""
+        super().__init__(rank=0, size=size, threaded=False)
+        self.has_device_streams = has_device_streams
+        self.calls: list[Collective] = []
+
+    def _allreduce(self, flat: Array, op: Op, scale: float) -> None:
+        self._record("allreduce", [flat])
+        factor = round(scale * self.size, 9) if op is Op.SUM else scale
+        if factor != 1:
+            flat *= flat.dtype.type(factor)
+
+    def _allreduce_device(self, x: Any, op: Op, scale: float) -> None:
+        self._record("allreduce", [x])
+        x *= scale * self.size if op is Op.SUM else scale
+
+    def _allgather(self, x: Array) -> list[Array]:
+        self._record("allgather", [x])
+        return [x] * self.size
+
+    def _alltoall(self, parts: list[Array]) -> list[Array]:
+        self._record("alltoall", parts[1:])
+        # Each of the others sends here what this rank sends to one of them.
+        return parts[:1] + parts[1:2] * (self.size - 1)
+
+    def allgather_into(self, out: Any, x: Any) -> None:
+        """Fill ``out`` with copies of ``x``."""
+        self._record("allgather", [x])
+        out.view(self.size, -1).copy_(x)
+
+    def alltoall_into(
+        self, out: Any, x: Any, out_counts: Any = None, in_counts: Any = None
+    ) -> None:
+        """Receive what was sent: all parts have the same size."""
+        self._record("alltoall", [x[len(x) // self.size :]])
+        out.copy_(x)
+
+    def _allgather_into_array(self, row: Array) -> Array:
+        return row[None].repeat(self.size, axis=0)
+
+    def _reduce_parts(self, parts: list[Array], op: Op, scale: float) -> Array:
+        return combine(parts, op, scale)
+
+    def _broadcast(self, flat: Array, root: int) -> None:
+        pass
+
+    def _barrier(self) -> None:
+        pass
+
+    def check_device(self, x: Any) -> None:
+        """Accept every tensor."""
+
+    def split(self, color: int | None, key: int = 0) -> "SimulatedCommunicator | None":
+        """Return a communicator of the same size, as if all ranks gave the same color."""
+        self._check_color(color)
+        return None if color is None else SimulatedCommunicator(self.size)
+
+    def _record(self, name: str, arrays: list[Any]) -> None:
+        dtype = str(arrays[0].dtype).removeprefix("torch.") if arrays else ""
+        self.calls.append(Collective(name, sum(x.nbytes for x in arrays), dtype))
+
+
+def render_table(predictions: Sequence[Prediction], chosen: Prediction) -> str:
+    """Return a table of the predictions, with a mark at the chosen one."""
+    by_name = {p.name: p for p in predictions}
+    controls = [by_name[name] for name in CONTROLS if name in by_name] or [predictions[0]]
+    titles = ["compression", "MB sent", "network ms", "kernels ms", "step ms"]
+    lines = [[*titles, *(f"than {control.name}" for control in controls)]]
+    for p in predictions:
+        figures = [p.sent / 1e6, p.network * 1e3, p.kernels * 1e3, p.step * 1e3]
+        ratios = [f"{control.step / p.step:.2f} x" if p.step else "" for control in controls]
+        name = f"{p.name} {MARK}" if p is chosen else p.name
+        lines.append([name, f"{figures[0]:.2f}", *(f"{ms:.1f}" for ms in figures[1:]), *ratios])
+    return align_columns(lines)
+
+
+def align_columns(lines: Sequence[Sequence[str]]) -> str:
+    """Return a table of texts and figures; the first line has the titles."""
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    return "\n".join(
+        "  ".join([line[0].ljust(widths[0]), *map(str.rjust, line[1:], widths[1:])])
+        for line in lines
+    )

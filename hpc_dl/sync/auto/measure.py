@@ -1,0 +1,293 @@
+"""Measure collectives between the ranks, and exchanges on this machine, for predictions.
+
+On an accelerator, calls only enqueue work, so they are timed with device events.
+"""
+
+import functools
+import importlib
+import statistics
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import numpy as np
+
+from hpc_dl.comm import Communicator, Op
+from hpc_dl.comm.streams import has_device_streams
+from hpc_dl.compress import Codec, Scheme, Sparsifier, Unit
+from hpc_dl.core.arrays import type_named
+from hpc_dl.core.arrays.gpus import gpu_module, has_streams
+from hpc_dl.sync.auto.cost import ExchangeCost, LinearCost, Network, SimulatedCommunicator
+from hpc_dl.sync.exchange import make_exchange
+from hpc_dl.sync.exchange.base import Memory
+from hpc_dl.sync.reducer import BucketPlan
+
+#: A collective is measured with the first number of bytes, and with more up to the second.
+SMALL, LARGEST = 4 << 10, 16 << 20
+#: Seconds of a collective from which on larger messages show nothing new.
+ENOUGH = 0.02
+#: How often a short collective is timed, as the machine may be busy with something else.
+REPEATS = 8
+#: About the number of elements on which exchanges are measured, more than caches hold.
+ELEMENTS = 1 << 22
+#: How often exchanges are timed.
+RUNS = 5
+#: A step after all warm-ups and ramps of compressors.
+LATE = 1 << 20
+#: Compressors that send all entries above a threshold are measured with one of so many above it.
+RARE = 100
+
+#: Prepares a collective of so many bytes; returns the call, which alone is timed.
+Prepare = Callable[[int], Callable[[], object]]
+
+
+def _no_barrier() -> None:
+    """Wait for no other rank."""
+
+
+def measure_network(comm: Communicator, narrow: Iterable[str] = (), device: Any = None) -> Network:
+    """Measure the collectives; all ranks call this alike, and get the same figures.
+
+    Args:
+        narrow: names of types of which all-reduce is measured beside that of float32.
+        device: of torch, where buckets lie.
+    """
+    memory, others = memory_of(device), max(1, comm.size - 1)
+    on_device = is_resident(comm, device)
+    into: Any = comm
+    payloads = device if on_device else None  # where encodings are exchanged
+
+    def allreduce(nbytes: int, dtype: str = "float32") -> Callable[[], object]:
+        x = memory.zeros(nbytes // type_named(dtype).itemsize)
+        if dtype != "float32":
+            x = memory.narrow(x, type_named(dtype))
+        return lambda: memory.allreduce(comm, x, Op.SUM)
+
+    # Not zeros, which may have no physical memory until they are written.
+    def alltoall(nbytes: int) -> Callable[[], object]:
+        if on_device:
+            x = memory.zeros(max(1, nbytes // others // 4) * comm.size)
+            return functools.partial(into.alltoall_into, memory.zeros(len(x)), x)
+        parts = [np.ones(nbytes // others, np.uint8)] * comm.size
+        parts[comm.rank] = np.empty(0, np.uint8)
+        return lambda: comm.alltoall(parts)
+
+    def allgather(nbytes: int) -> Callable[[], object]:
+        # The ranks share the bytes, so that many ranks need no more memory than few.
+        if on_device:
+            x = memory.zeros(max(1, nbytes // comm.size // 4))
+            return functools.partial(into.allgather_into, memory.zeros(len(x) * comm.size), x)
+        mine = np.ones(max(1, nbytes // comm.size), np.uint8)
+        return lambda: comm.allgather(mine)
+
+    worked, began = time.process_time(), time.perf_counter()
+    reduced = _fit_cost(comm, allreduce, device)
+    working = (time.process_time() - worked) / max(time.perf_counter() - began, 1e-9)
+    gathered = _fit_cost(comm, allgather, payloads)
+    return Network(
+        comm.size,
+        reduced,
+        _fit_cost(comm, alltoall, payloads),
+        gathered._replace(rate=gathered.rate * comm.size),
+        tuple(
+            (name, _fit_cost(comm, functools.partial(allreduce, dtype=name), device))
+            for name in narrow
+        ),
+        0.0 if on_device else min(1.0, *slowest(comm, working)),
+    )
+
+
+def is_resident(comm: Communicator, device: Any) -> bool:
+    """Return whether the payloads of buckets on ``device`` (None: the host) stay on the device."""
+    return device is not None and has_device_streams(comm)
+
+
+def _fit_cost(comm: Communicator, prepare: Prepare, device: Any = None) -> LinearCost:
+    small = timed(comm, prepare(SMALL), device)
+    nbytes = 16 * SMALL
+    large = timed(comm, prepare(nbytes), device)
+    while large < ENOUGH and nbytes < LARGEST:
+        nbytes *= 4
+        large = timed(comm, prepare(nbytes), device)
+    rate = max(large - small, 0.0) / (nbytes - SMALL)
+    return LinearCost(max(small - rate * SMALL, 0.0), rate)
+
+
+def timed(comm: Communicator, call: Callable[[], object], device: Any = None) -> float:
+    """Return the seconds of a collective on the slowest rank: the shortest of a few.
+
+    Args:
+        device: of torch, in whose current stream the collective runs; None for the host.
+    """
+    call()
+    shortest = np.inf
+    for _ in range(REPEATS):
+        comm.barrier()
+        shortest = min(shortest, seconds_of(call, device))
+        if slowest(comm, shortest)[0] > ENOUGH:  # so long that noise does not matter
+            break
+    return slowest(comm, shortest)[0]
+
+
+def seconds_of(call: Callable[[], object], device: Any = None) -> float:
+    """Make a call and return its seconds, including the work that it enqueues on ``device``."""
+    if device is None or not has_streams(device):
+        begin = time.perf_counter()
+        call()
+        return time.perf_counter() - begin
+    module = gpu_module(device)
+    start, end = module.Event(enable_timing=True), module.Event(enable_timing=True)
+    start.record(module.current_stream(device))
+    call()
+    end.record(module.current_stream(device))
+    end.synchronize()
+    return float(start.elapsed_time(end)) / 1e3
+
+
+def slowest(comm: Communicator, *seconds: float) -> list[float]:
+    """Return the maximum of each figure over the ranks."""
+    figures: list[float] = comm.allreduce(np.array(seconds, np.float64), Op.MAX).tolist()
+    return figures
+
+
+def schemes_of(plans: Iterable[BucketPlan]) -> list[Scheme]:
+    """Return the schemes whose exchanges must be measured, each once."""
+    every = (scheme for plan in plans for scheme in plan.schemes)
+    return list(dict.fromkeys(scheme for scheme in every if scheme is not None))
+
+
+def casts_of(plans: Iterable[BucketPlan]) -> list[str]:
+    """Return the types of buckets that gradients are cast to, each once."""
+    return list(
+        dict.fromkeys(
+            str(bucket.dtype)
+            for layout, schemes, casts in plans
+            for bucket, scheme, cast in zip(layout.buckets, schemes, casts, strict=True)
+            if cast and scheme is None
+        )
+    )
+
+
+def elements_of(plans: Iterable[BucketPlan]) -> int:
+    """Return on how many elements to measure: those of the largest bucket, within a limit."""
+    sizes = (bucket.size for plan in plans for bucket in plan.layout.buckets)
+    return min(ELEMENTS, max(sizes, default=1))
+
+
+def measure_work(
+    scheme: Scheme,
+    size: int,
+    elements: int = ELEMENTS,
+    device: Any = None,
+    barrier: Callable[[], object] = _no_barrier,
+    runs: int = RUNS,
+    resident: bool = False,
+) -> ExchangeCost:
+    """Measure the work of a rank in an exchange of one bucket, on this machine.
+
+    The exchange is the real one, with its residuals and sums, in a ``SimulatedCommunicator``.
+
+    Args:
+        size: of the simulated world.
+        elements: about the size of the bucket.
+        device: of torch, where gradients lie; compressors without kernels for it work on the
+            host, and copies to the host and back count.
+        barrier: called before each run, so that all ranks of a machine work at the same time, as
+            they do in training.
+        runs: how often it is timed.
+        resident: whether the real communicator keeps payloads on the device; see ``is_resident``.
+    """
+    unit = _unit(scheme, size, elements)
+    gradient = _gradient(scheme, unit.size)
+    memory, kernel_device = memory_of(device), device if _has_kernels(scheme, device) else None
+    comm = SimulatedCommunicator(size, resident)
+    exchange = make_exchange(comm, unit, scheme, device=kernel_device)
+    home = gradient if kernel_device is None else memory.from_host(gradient)
+    bucket, step = exchange.memory.copy(home), max(LATE, scheme.warmup)
+    outside = memory.from_host(gradient) if device is not None and kernel_device is None else None
+
+    def run() -> None:
+        if outside is None:
+            exchange.run(bucket, step)
+            return
+        with memory.in_stream():  # waits for the device at its end
+            inside = memory.to_host(outside)
+            exchange.run(inside, step)
+            outside[:] = memory.from_host(inside)
+
+    def prepare() -> None:
+        comm.calls.clear()
+        bucket[:] = home
+        barrier()
+
+    try:
+        seconds = _seconds(run, prepare, runs, device)
+    finally:
+        comm.close()  # ends the thread that watches for stalls
+    payload = max(1.0, scheme.compressor.payload_bytes(unit, size))
+    calls = tuple(call._replace(nbytes=call.nbytes / payload) for call in comm.calls)
+    return ExchangeCost(seconds / (4 * unit.size), calls)
+
+
+def measure_cast(
+    dtype: str,
+    elements: int = ELEMENTS,
+    device: Any = None,
+    barrier: Callable[[], object] = _no_barrier,
+) -> float:
+    """Return the seconds of a cast of float32 and back, per byte."""
+    memory = memory_of(device)
+    x = memory.from_host(_normal(elements))
+    kept = memory.copy(x)
+
+    def cast() -> None:
+        memory.widen(memory.narrow(x, type_named(dtype)), kept)
+
+    return _seconds(cast, barrier, RUNS, device) / (4 * elements)
+
+
+def _seconds(
+    call: Callable[[], object], prepare: Callable[[], object], runs: int, device: Any
+) -> float:
+    """Return the seconds of a call: the median of a few, after a first one that may compile."""
+    taken = []
+    for _ in range(runs + 1):
+        prepare()
+        taken.append(seconds_of(call, device))
+    return statistics.median(taken[1:])
+
+
+def _unit(scheme: Scheme, size: int, elements: int) -> Unit:
+    """Make a matrix that divides into equal shards, almost a square if there are few."""
+    align = scheme.compressor.align if isinstance(scheme.compressor, Codec) else 1
+    side = max(1, round(elements**0.5))
+    width = -(-side // align) * align
+    return Unit.single("measured", (size * max(1, round(elements / width / size)), width))
+
+
+def _gradient(scheme: Scheme, size: int) -> np.ndarray[Any, np.dtype[np.float32]]:
+    if isinstance(scheme.compressor, Sparsifier) and not scheme.compressor.fixed:
+        x = np.zeros(size, np.float32)
+        x[::RARE] = 2.0**40
+        return x
+    return _normal(size)
+
+
+def _normal(size: int) -> np.ndarray[Any, np.dtype[np.float32]]:
+    return np.random.default_rng(0).standard_normal(size, np.float32)
+
+
+def memory_of(device: Any) -> Memory:
+    """Return the operations on buckets of a device of torch; None: of the host."""
+    if device is None:
+        return Memory()
+    module = importlib.import_module("hpc_dl.sync.exchange.device")  # loads torch
+    memory: Memory = module.DeviceMemory(device)
+    return memory
+
+
+def _has_kernels(scheme: Scheme, device: Any) -> bool:
+    if device is None:
+        return False
+    module = importlib.import_module("hpc_dl.compress.device")  # loads torch
+    return bool(module.has_kernels(scheme.compressor))

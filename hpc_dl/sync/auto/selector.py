@@ -1,0 +1,145 @@
+"""What ``compression="auto"`` has chosen: the same on all ranks, and in a run that is resumed."""
+
+import logging
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+
+from hpc_dl.compress import Policy, policy_of
+from hpc_dl.core.arrays import Parameter
+from hpc_dl.errors import MismatchError
+from hpc_dl.sync import Saved
+from hpc_dl.sync.auto.choose import Chooser
+from hpc_dl.world.group import Group
+
+log = logging.getLogger("hpc_dl.compress")
+#: The entry of a state that holds the choice; no parameter has this name.
+CHOICE_KEY = "compression=auto"
+
+
+class CompressionSelector:
+    """The compression policy of one optimizer; ``auto`` replaces it by one of its candidates."""
+
+    def __init__(self, group: Group, policy: Policy):
+        """Start to watch steps if there is a choice to make; all ranks call this alike."""
+        self.policy = policy
+        """Which gradients are compressed how, at present."""
+        self._group, self._auto = group, policy.auto
+        self._chosen: str | None = None
+        self._loaded: str | None = None
+        self._seen_steps = False
+        self._chooser: Chooser | None = None
+        if policy.auto is not None:
+            self._chooser = Chooser(policy.auto, group.counter("compression.auto"))
+            self._candidates = {_spec(p): p for p in map(policy_of, policy.auto.candidates)}
+
+    @property
+    def automatic(self) -> bool:
+        """Whether ``auto`` chooses, or has chosen, the policy."""
+        return self._auto is not None
+
+    @property
+    def deciding(self) -> bool:
+        """Whether ``auto`` still watches steps, to choose or to choose again."""
+        return self._chooser is not None
+
+    def note_gradient(self, when: float | None = None) -> None:
+        """Record that a gradient is ready, now or at the ``time.perf_counter`` value ``when``."""
+        if self._chooser is not None:
+            self._chooser.note_gradient(when)
+
+    def decide(
+        self,
+        began: float,
+        waited: float,
+        parameters: Iterable[Parameter],
+        capacity: int,
+        device: Any = None,
+    ) -> bool:
+        """Record a step that has been reduced, and choose if it is time; all ranks call this alike.
+
+        Args:
+            began: when backward was over and waiting began; ``time.perf_counter``.
+            waited: seconds of waiting.
+            parameters: all dense gradients, in their order.
+            capacity: bytes of a bucket.
+            device: of torch, where gradients lie; by default on the host.
+
+        Returns:
+            True if the caller must detach its reducers and make new ones: the policy has changed,
+            or was chosen for the first time, and loaded states can be attached only now.
+
+        Raises:
+            MismatchError: on all ranks, which have loaded states with different choices.
+        """
+        self._seen_steps = True
+        chooser = self._chooser
+        if chooser is None:
+            return False
+        chooser.record_step(began, waited)
+        if not (chooser.is_due() and self._group.none_joined()):
+            return False
+        before, loaded = self.policy, self._loaded_anywhere()
+        if loaded is None:
+            comm = self._group.comm
+            policy = chooser.choose(comm, list(parameters), capacity, device)
+            self._adopt(policy, chooser.is_final)
+        else:
+            self._adopt(self._candidates[loaded])
+        return before.auto is not None or self.policy.rules != before.rules
+
+    def state_dict(self) -> Saved:
+        """Return the choice, as an entry of a saved state; nothing if there is none."""
+        chosen = self._chosen or self._loaded
+        return {} if chosen is None else {CHOICE_KEY: {"chosen": np.array(chosen)}}
+
+    def load_state_dict(self, saved: Saved) -> None:
+        """Adopt a saved choice: at once before the first step, later at the next decision."""
+        if self._auto is None or CHOICE_KEY not in saved:
+            return
+        loaded = str(saved[CHOICE_KEY]["chosen"])
+        if loaded not in self._candidates:
+            log.warning(
+                "the state of compression=auto was saved with the choice %s, which is not among "
+                "the candidates now (%s); it is chosen anew",
+                loaded,
+                "; ".join(self._candidates),
+            )
+        elif self._chosen is not None:
+            if loaded != self._chosen:
+                log.warning(
+                    "the state of compression=auto was saved with the choice %s; this run has "
+                    "chosen %s before, and goes on with that",
+                    loaded,
+                    self._chosen,
+                )
+        elif self._seen_steps:
+            self._loaded = loaded
+        else:
+            self._adopt(self._candidates[loaded])
+
+    def _adopt(self, policy: Policy, final: bool = True) -> None:
+        self.policy = self.policy._replace(rules=policy.rules, auto=None)
+        self._chosen, self._loaded = _spec(policy), None
+        if final:
+            self._chooser = None
+
+    def _loaded_anywhere(self) -> str | None:
+        """Agree on the choice that ranks have loaded since the first step, if any has."""
+        specs = list(self._candidates)
+        mine = -1 if self._loaded is None else specs.index(self._loaded)
+        everyone = (
+            self._group.comm.allgather_into_array(np.array([mine], np.int64)).reshape(-1).tolist()
+        )
+        found = sorted({index for index in everyone if index >= 0})
+        if len(found) > 1:
+            raise MismatchError(
+                "ranks have loaded states of compression=auto with different choices: "
+                f"{' and '.join(specs[index] for index in found)}; load those of the same step"
+            )
+        return specs[found[0]] if found else None
+
+
+def _spec(policy: Policy) -> str:
+    return policy.rules[0].scheme.describe() if policy.rules else "none"

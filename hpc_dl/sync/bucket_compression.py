@@ -1,0 +1,394 @@
+"""Average the buckets of one reducer through compressors, and save and load what they keep."""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, NamedTuple, cast
+
+import numpy as np
+
+from hpc_dl.comm import Communicator, Op
+from hpc_dl.comm.checks import warn_once
+from hpc_dl.compress import Array, Limits, Scheme, Segment, Unit
+from hpc_dl.compress.casts import Cast
+from hpc_dl.core.arrays import Bucket, Layout, bfloat16
+from hpc_dl.errors import OptionError
+from hpc_dl.sync.compression_guard import CompressionGuard
+from hpc_dl.sync.exchange import Exchange, make_exchange
+from hpc_dl.sync.exchange.two_phase import ShardedExchange
+
+_LIMITS = Limits()
+#: State by parameter: ``saved[name]["residual"]`` is flat, of the parameter's size.
+Saved = dict[str, dict[str, Array]]
+#: Marks a state that ``reshard`` made for all ranks, of which each takes its part.
+RESHARDED = "resharded"
+#: Returns the number of the current step: the optimizer's own, the same on all ranks.
+Clock = Callable[[], int]
+
+
+class Snapshot(NamedTuple):
+    """A copy of the state of a ``BucketCompression``, which stays on the device of its buckets."""
+
+    clones: dict[int, tuple[Exchange, Any]]
+    """By bucket, the exchange and the result of its ``clone_state``."""
+    names: frozenset[str] | None
+    """The parameters that were asked for; None for all."""
+    step: int
+    guard: Array
+
+    def state_dict(self, names: Collection[str] | None = None) -> Saved:
+        """Return what ``BucketCompression.state_dict`` would have returned, on the host."""
+        saved: Saved = {}
+        for exchange, clones in self.clones.values():
+            if wanted := _segments(exchange, self.names if names is None else names):
+                arrays = exchange.arrays_of(clones)
+                saved |= _by_parameter(arrays, exchange.unit, wanted, self.step, self.guard)
+        return saved
+
+
+class BucketCompression:
+    """Averages some buckets of a layout, compressed; a guard suspends compression if it harms."""
+
+    def __init__(
+        self,
+        comm: Communicator,
+        layout: Layout,
+        schemes: Sequence[Scheme | None],
+        op: Op = Op.AVERAGE,
+        scale: float = 1.0,
+        limits: Limits = _LIMITS,
+        seed: int = 0,
+        clock: Clock | None = None,
+        device: Any = None,
+    ):
+        """Begin with no residuals; all ranks call this alike.
+
+        Args:
+            schemes: one for each bucket; None leaves it to an all-reduce.
+            op: AVERAGE or SUM.
+            scale: a factor on the result.
+            limits: when compression is suspended.
+            clock: returns the number of a step, where steps are counted elsewhere.
+            device: as for ``make_exchange``.
+        """
+        self._comm = comm
+
+        def make_exchanges() -> dict[int, Exchange]:
+            made = {
+                number: make_exchange(comm, compression_unit(bucket), scheme, seed, device)
+                for number, (bucket, scheme) in enumerate(zip(layout.buckets, schemes, strict=True))
+                if scheme is not None
+            }
+            for exchange in made.values():
+                exchange.factor = np.float32(scale * (comm.size if op is Op.SUM else 1))
+            _warn_of_host_copies(comm, made.values(), device)
+            return made
+
+        self._make_exchanges = make_exchanges
+        self._exchanges = make_exchanges()
+        self._step = 0
+        self._clock = clock
+        self._limits = limits
+        self.guard = CompressionGuard(comm, limits)
+
+    def covers(self, bucket: int) -> bool:
+        """Tell whether a bucket is averaged here."""
+        return bucket in self._exchanges
+
+    def note_gradient(self, bucket: int) -> None:
+        """Record that a gradient was written to a bucket, in the caller's stream of a GPU."""
+        self._exchanges[bucket].memory.record_event()
+
+    def run(self, bucket: int, buffer: Any) -> int:
+        """Average a bucket in place; return the bytes this rank sent."""
+        exchange = self._exchanges[bucket]
+        if self._clock is not None:
+            self._step = self._clock()
+        step = self._step
+        if self.guard.is_suspended(step):
+            sent = exchange.run(buffer, step, wire=bfloat16())
+        else:
+            measured = self.guard.measures(step)
+            sent = exchange.run(buffer, step, measured)
+            if measured and getattr(exchange, "statistics", None) is not None:
+                self.guard.add_resident(exchange)
+            elif measured and exchange.health is not None:
+                self.guard.add(exchange.health, not exchange.memory.is_finite(buffer))
+        if bucket == max(self._exchanges):  # the last of this step, on all ranks
+            self.guard.decide(step)
+            self._step = step + 1
+        return sent
+
+    @property
+    def schemes(self) -> dict[str, Scheme]:
+        """How each parameter that is averaged here is compressed."""
+        return {
+            segment.name: exchange.scheme
+            for exchange in self._exchanges.values()
+            for segment in exchange.unit.segments
+        }
+
+    def position(self) -> str:
+        """Describe what must be the same on all ranks: the step, and the guard's suspensions."""
+        step = self._step if self._clock is None else self._clock()
+        until, suspensions, _ = self.guard.state().astype(np.int64).tolist()
+        return f"step {step}, suspended {suspensions} times, until step {until}"
+
+    @property
+    def can_reduce_zeros(self) -> bool:
+        """Whether a rank that has joined can take part: not if its optimizer counts the steps."""
+        return self._clock is None
+
+    # --- state ----------------------------------------------------------------------
+
+    def state_dict(self, names: Collection[str] | None = None) -> Saved:
+        """Return copies of what is kept between steps, by parameter.
+
+        Args:
+            names: of the parameters; None: of all.
+        """
+        saved: Saved = {}
+        for exchange in self._exchanges.values():
+            if wanted := _segments(exchange, names):
+                arrays, guard = exchange.arrays(), self.guard.state()
+                saved |= _by_parameter(arrays, exchange.unit, wanted, self._step, guard)
+        return saved
+
+    def snapshot(self, names: Collection[str] | None = None) -> Snapshot:
+        """Copy the state. Over NCCL the copy stays on the device, and the host does not wait.
+
+        Args:
+            names: The parameters whose state is needed; None for all.
+        """
+        clones = {
+            number: (exchange, exchange.clone_state())
+            for number, exchange in self._exchanges.items()
+            if _segments(exchange, names)
+        }
+        wanted = None if names is None else frozenset(names)
+        return Snapshot(clones, wanted, self._step, self.guard.state())
+
+    def restore(self, snapshot: Snapshot, names: Collection[str] | None = None) -> None:
+        """Go back to a snapshot that was taken among the same ranks; see also ``restart``.
+
+        Args:
+            names: Restore only these parameters, and neither the step nor the guard.
+        """
+        if names is not None:
+            self.restore_where(snapshot, dict.fromkeys(names, True))
+            return
+        self.begin_again()
+        self._step = snapshot.step
+        self.guard.load(snapshot.guard)
+        self.restore_where(snapshot, dict.fromkeys(self.schemes, True))
+
+    def restore_where(self, snapshot: Snapshot, flags: Mapping[str, Any]) -> None:
+        """Restore the parameters of a snapshot whose flag is true.
+
+        Args:
+            flags: By parameter name, ``True`` or a boolean tensor on the device of the buckets.
+        """
+        names = flags.keys() if snapshot.names is None else flags.keys() & snapshot.names
+        through_host: list[str] = []
+        for number, (taken_of, clones) in snapshot.clones.items():
+            exchange = self._exchanges[number]
+            wanted = {segment: flags[segment.name] for segment in _segments(exchange, names)}
+            if exchange is not taken_of or not exchange.is_resident:
+                through_host += [segment.name for segment, flag in wanted.items() if flag]
+            elif wanted:
+                everything = len(wanted) == len(exchange.unit.segments)
+                everything &= all(flag is True for flag in wanted.values())
+                cast(Any, exchange).restore_state(clones, None if everything else wanted)
+        states = snapshot.state_dict(through_host)
+        for state in states.values():
+            del state["step"], state["guard"]
+        self.load_state_dict(states)
+
+    def begin_again(self) -> None:
+        """Reset the step and the guard, before a state with its own is loaded."""
+        loss = self.guard.loss
+        self._step, self.guard = 0, CompressionGuard(self._comm, self._limits)
+        self.guard.loss = loss
+
+    def restart(self, saved: Saved | Snapshot) -> None:
+        """Begin again from a state, with the ranks that there are now. Collective."""
+        if isinstance(saved, Snapshot):
+            saved = saved.state_dict()
+        self._exchanges = self._make_exchanges()
+        self.begin_again()
+        self.load_state_dict(saved)
+
+    def load_state_dict(self, saved: Saved) -> None:
+        """Restore what ``state_dict`` returned, or what ``reshard`` made of it.
+
+        Of different steps, in ``saved`` and here, the last counts.
+        """
+        for exchange in self._exchanges.values():
+            if not any(segment.name in saved for segment in exchange.unit.segments):
+                continue
+            arrays = exchange.arrays()
+            for segment in exchange.unit.segments:
+                state = saved.get(segment.name, {})
+                for key, value in state.items():
+                    if key == "step":
+                        self._step = max(self._step, int(value))
+                    elif key == "guard":
+                        self.guard.load(value)
+                    elif key not in arrays:
+                        continue  # of another compressor, or of a parameter elsewhere
+                    elif key.startswith("state."):
+                        arrays[key] = value
+                    else:
+                        if value.size != segment.size:
+                            raise OptionError(
+                                describe_mismatch(segment.name, key, value, segment.size)
+                            )
+                        if key == "server" and RESHARDED in state:
+                            assert isinstance(exchange, ShardedExchange)
+                            value = exchange.own_part(segment.offset, value)
+                        arrays[key][segment.offset : segment.stop] = value
+            exchange.load_arrays(arrays)
+
+
+def _segments(exchange: Exchange, names: Collection[str] | None) -> list[Segment]:
+    return [s for s in exchange.unit.segments if names is None or s.name in names]
+
+
+def _by_parameter(
+    arrays: Mapping[str, Array], unit: Unit, wanted: Sequence[Segment], step: int, guard: Array
+) -> Saved:
+    """Split the arrays of an exchange into the states of some of its parameters."""
+    saved: Saved = {}
+    for segment in wanted:
+        state = {
+            key: value[segment.offset : segment.stop].copy()
+            for key, value in arrays.items()
+            if not key.startswith("state.") and value.size == unit.size
+        }
+        state |= {
+            key: value
+            for key, value in arrays.items()
+            if key.startswith("state.") and key.endswith(f".{segment.name}")
+        }
+        saved[segment.name] = state | {"step": np.array(step, np.int64), "guard": guard.copy()}
+    return saved
+
+
+def _warn_of_host_copies(comm: Communicator, exchanges: Collection[Exchange], device: Any) -> None:
+    """Log once that payloads leave the device; a cast takes the path of any all-reduce."""
+    if device is None or device.type == "cpu" or comm.size == 1:
+        return
+    if not all(e.is_resident or isinstance(e.scheme.compressor, Cast) for e in exchanges):
+        warn_once(
+            comm.rank,
+            f"compressed gradients are copied through the host: the communicator {comm.name!r} "
+            "has no collectives in device streams; the communicator 'torch' with the "
+            "accelerator's own backend, such as NCCL, keeps them on the device",
+        )
+
+
+def describe_mismatch(name: str, key: str, value: Array, size: int) -> str:
+    """Return the error message for an entry of a state that is of a parameter of another size."""
+    return (
+        f"compression state of {name!r}: {key} has {value.size} values, the parameter has {size}; "
+        "load the state of the same model"
+    )
+
+
+def compression_unit(bucket: Bucket) -> Unit:
+    """Describe a bucket to a compressor."""
+    segments = tuple(
+        Segment(parameter.name, parameter.shape, offset)
+        for parameter, offset in zip(bucket.parameters, bucket.offsets, strict=True)
+    )
+    return Unit(segments, bucket.size)
+
+
+# --- saved states for another number of ranks, or other names -----------------------
+
+
+def reshard(states: Sequence[Saved], *, op: Op = Op.AVERAGE, size: int | None = None) -> Saved:
+    """Merge the compression states of all ranks into one state for a different world size.
+
+    The total residual is preserved, so nothing is lost or counted twice. With averaging, each new
+    rank gets the mean of the residuals. With summing, each gets an equal share of their sum. Server
+    residuals, which belong to the shard that each rank sums, cover different elements on different
+    ranks and are added up.
+
+    Args:
+        op: How gradients are combined: AVERAGE or SUM.
+        size: The new world size. Required for SUM.
+
+    Raises:
+        OptionError: ``op`` is SUM and ``size`` is missing.
+    """
+    if not states:
+        return {}
+    share = 1.0
+    if op is Op.SUM:
+        if size is None:
+            raise OptionError(
+                f"reshard() of the states of {len(states)} ranks with op=Sum; give size=, the "
+                "number of ranks that share their residuals"
+            )
+        share = len(states) / size
+    result: Saved = {}
+    for name, first in states[0].items():
+        every = [state[name] for state in states if name in state]
+        result[name] = {
+            key: _merge(key, [state[key] for state in every if key in state], share)
+            for key in first
+        }
+        if "server" in first:
+            result[name][RESHARDED] = np.array(True)
+    return result
+
+
+def _merge(key: str, every: Sequence[Array], share: float) -> Array:
+    if key in ("server", "residual", "momentum") and all(x is every[0] for x in every):
+        # A large job averages these while it reads a checkpoint; do not stack a copy per rank.
+        return np.asarray(every[0] * (share * (len(every) if key == "server" else 1)), np.float32)
+    if key == "server":
+        return np.asarray(np.stack(every).sum(axis=0) * share, np.float32)
+    if key in ("residual", "momentum"):
+        return np.asarray(np.stack(every).mean(axis=0) * share, np.float32)
+    return every[0]
+
+
+def state_of_rank(states: Sequence[Saved], rank: int, size: int, op: Op) -> Saved:
+    """Return the state with which a rank resumes: its own, or ``reshard`` of all.
+
+    Args:
+        states: of all ranks that saved, by rank.
+        rank: this rank.
+        size: the number of ranks now.
+        op: how gradients are combined.
+    """
+    return states[rank] if len(states) == size else reshard(states, op=op, size=size)
+
+
+def rename_by_position(saved: Saved, before: Sequence[str], names: Sequence[str]) -> Saved:
+    """Rename the parameters of a state to those at the same positions now.
+
+    Keras numbers layers without a name on and on: ``dense_2`` is ``dense_4`` in the next model of a
+    process.
+
+    Args:
+        saved: by the names that parameters had.
+        before: the names of all parameters then, in their order.
+        names: those of now. If there are more or fewer, the model is another one, and nothing is
+            renamed.
+    """
+    if len(before) != len(names):
+        return saved
+    now = dict(zip(before, names, strict=True))
+    return {
+        now.get(old, old): rename_state_keys(state, old, now.get(old, old))
+        for old, state in saved.items()
+    }
+
+
+def rename_state_keys(state: Mapping[str, Any], old: str, new: str) -> dict[str, Any]:
+    """Rename the entries of a parameter's state that contain its name."""
+    return {
+        key.removesuffix(old) + new if key.endswith(f".{old}") else key: value
+        for key, value in state.items()
+    }

@@ -1,0 +1,388 @@
+"""One step of a compressed average: what is common to all kinds of exchange.
+
+A step works on a copy of all that is kept between steps, ``StepState``, and commits it at the end.
+If anything was not finite on any rank it is dropped, so the step leaves no trace.
+
+Exchanges are written once for NumPy arrays and for tensors of torch: slices, ``+=`` and the like
+mean the same for both, and ``Memory`` has the few operations that do not.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpc_dl.comm import Communicator, Op
+from hpc_dl.compress import Array, Floats, State, Step, Unit
+from hpc_dl.compress.casts import narrow, widen
+from hpc_dl.compress.numerics import is_finite
+from hpc_dl.compress.residual import Residual, make_residual
+from hpc_dl.compress.scheme import Scheme
+from hpc_dl.former_names import renamed_keywords
+from hpc_dl.sync.traffic import allreduce_bytes
+
+
+class Health(NamedTuple):
+    """How compression changed a gradient in one step, on this rank: squared norms, a product."""
+
+    gradient: float
+    corrected: float
+    """The squared norm of the gradient plus the residual of earlier steps."""
+    product: float
+    """The dot product of the corrected gradient and what was sent of it."""
+    sent: float
+    residual: float
+    not_finite: float
+    """1 where the gradient was not finite, which leaves all others 0."""
+
+    @property
+    def whole(self) -> float:
+        """Alias of ``corrected``."""
+        return self.corrected
+
+    @property
+    def left(self) -> float:
+        """Alias of ``residual``."""
+        return self.residual
+
+
+# A NamedTuple cannot define its own `__new__`.
+Health.__new__ = renamed_keywords(whole="corrected", left="residual")(Health.__new__)  # type: ignore[method-assign]
+
+
+class StepState(NamedTuple):
+    """Copies of what a rank keeps between steps: changed by a step, and kept if it counts."""
+
+    residual: Floats | None
+    """What was not sent; None without error feedback, or where it is zero."""
+    server_residual: Floats | None
+    """What was not sent of the sum of this rank's shard, where ranks sum shards."""
+    momentum: Floats | None
+    """The momentum that is taken before compression."""
+    compressor: State
+
+
+class Exchange(ABC):
+    """Averages one bucket over the ranks, compressed, step after step."""
+
+    #: Whether this is a ``ResidentExchange``, whose steps never wait for the device.
+    is_resident = False
+
+    def __init__(
+        self,
+        comm: Communicator,
+        unit: Unit,
+        scheme: Scheme,
+        seed: int = 0,
+        memory: "Memory | None" = None,
+    ):
+        """Begin with no residual; all ranks call this alike.
+
+        Args:
+            memory: where buckets lie; by default on the host.
+        """
+        self.comm, self.unit, self.scheme, self.seed = comm, unit, scheme, seed
+        self.memory = memory or Memory()
+        #: A factor on the result.
+        self.factor = np.float32(1)
+        self.state: State = scheme.compressor.init(unit)
+        self.residual = self.memory.residual(scheme.residual, unit.size)
+        self.momentum = self.memory.zeros(unit.size) if scheme.momentum else None
+        self.shared = self.memory.zeros(unit.size) if scheme.shared_momentum else None
+        self.health: Health | None = None
+        """Of the last step, if it was measured."""
+        self._gaps = _gaps(unit)
+        self._gap_places = self.memory.from_host(self._gaps)
+        self._has_residual = False
+
+    @renamed_keywords(watch="measure")
+    def run(
+        self,
+        bucket: Floats,
+        number: int,
+        measure: bool = False,
+        wire: np.dtype[Any] | None = None,
+    ) -> int:
+        """Replace a gradient by its average over the ranks, as compression conveys it.
+
+        Where the gradient of any rank is not finite, or the sum is not, the result is NaN on all
+        ranks, and the step leaves no trace on any: residuals, momentum and the compressor's state
+        are as before. All gradients of that step are dropped, as they are where an optimizer skips
+        a step without compression.
+
+        Args:
+            bucket: flat, float32.
+            number: the step, from 0.
+            measure: set ``health``.
+            wire: send everything in this type, with the residuals, instead of compressing it.
+
+        Returns:
+            Bytes that this rank sent.
+        """
+        if self.unit.size == 0:
+            return 0
+        with self.memory.in_stream():
+            return self._run(bucket, number, measure, wire)
+
+    def _run(self, bucket: Floats, number: int, measure: bool, wire: np.dtype[Any] | None) -> int:
+        finite, warming = self.memory.is_finite(bucket), number < self.scheme.warmup
+        dense = warming or wire is not None
+        self.health = None
+        new = self._copy_state()
+        if finite:
+            self._prepare(bucket, new, warming)
+        elif dense:
+            bucket[:] = np.nan  # Values that are too large may have a finite average.
+        if dense:
+            new = self._with_residuals(new) if self._has_residual else new
+            sent = self._send_dense(bucket, new, None if warming else wire)
+            counts = self.memory.is_finite(bucket)
+        else:
+            new = self._with_input(bucket, new)
+            sent, counts = self._send_compressed(bucket, new, number, finite, measure)
+        if not counts:
+            bucket[:] = np.nan
+        # Values between parameters would count as gradients in the next step.
+        bucket[self._gap_places] = 0
+        if counts:
+            self._commit(new)
+            self._has_residual = not dense
+            self._update_shared_momentum(bucket, warming)
+        if self.factor != 1:
+            bucket *= self.factor
+        return sent
+
+    # --- the parts of a step --------------------------------------------------------
+
+    def _copy_state(self) -> StepState:
+        """Copy what is kept, except the residuals."""
+        momentum = None if self.momentum is None else self.memory.copy(self.momentum)
+        compressor = {key: value.copy() for key, value in self.state.items()}
+        return StepState(None, None, momentum, compressor)
+
+    def _with_residuals(self, new: StepState) -> StepState:
+        """Add copies of the residuals."""
+        return new if self.residual is None else new._replace(residual=self.residual.load())
+
+    def _with_input(self, bucket: Floats, new: StepState) -> StepState:
+        """Add what ``_average`` reads beside the bucket: the residuals."""
+        return self._with_residuals(new)
+
+    def _prepare(self, bucket: Floats, new: StepState, warming: bool) -> None:
+        """Let the compressor change a gradient, and apply momentum."""
+        self.scheme.compressor.prepare(bucket, self.comm.size)
+        if new.momentum is not None:
+            momentum = new.momentum
+            momentum *= np.float32(self.scheme.momentum)
+            momentum += bucket
+            bucket[:] = momentum
+        if self.shared is not None and not warming:
+            bucket *= np.float32(1 - self.scheme.shared_momentum)
+            bucket += self.shared * np.float32(self.scheme.shared_momentum)
+
+    def _send_dense(self, bucket: Floats, new: StepState, wire: np.dtype[Any] | None) -> int:
+        self._flush(bucket, new)
+        sent = bucket if wire is None else self.memory.narrow(bucket, wire)
+        self.memory.allreduce(self.comm, sent, Op.AVERAGE)
+        if sent is not bucket:
+            self.memory.widen(sent, bucket)
+        return allreduce_bytes(sent.nbytes, self.comm.size)
+
+    def _send_compressed(
+        self, bucket: Floats, new: StepState, number: int, finite: bool, measure: bool
+    ) -> tuple[int, bool]:
+        step = Step(number, self.comm.rank, self.comm.size, self.seed)
+        residual, corrected = new.residual, None
+        if measure and finite:
+            gradient = self.memory.dot(bucket, bucket)
+            corrected = self._corrected(bucket, residual)
+        result = self._average(bucket, new, step, finite)
+        if residual is not None:
+            residual[self._gap_places] = 0
+        if corrected is not None:
+            self.health = self._measure(gradient, corrected, residual, step)
+        elif measure:
+            self.health = Health(0, 0, 0, 0, 0, 1)
+        return result
+
+    @abstractmethod
+    def _average(
+        self, bucket: Floats, new: StepState, step: Step, finite: bool
+    ) -> tuple[int, bool]:
+        """Average a bucket, and leave in ``new`` what was not sent.
+
+        Args:
+            finite: else ``bucket`` holds NaN or infinity.
+
+        Returns:
+            The bytes sent, and whether the step counts, which is the same on all ranks: not if
+            the gradient of any is not finite, or any result. Then the contents of ``bucket`` and
+            ``new`` do not matter.
+        """
+
+    def _commit(self, new: StepState) -> None:
+        """Keep the state of a step that counts."""
+        if self.residual is not None and new.residual is not None:
+            self.residual.store(new.residual)
+        self.momentum, self.state = new.momentum, new.compressor
+
+    def _update_shared_momentum(self, average: Floats, warming: bool) -> None:
+        if self.shared is None:
+            return
+        if warming:
+            beta = np.float32(self.scheme.shared_momentum)
+            self.shared *= beta
+            self.shared += average * (1 - beta)
+        else:
+            self.shared[:] = average
+
+    def flush(self, bucket: Floats) -> None:
+        """Add the residuals to a gradient, and reset them."""
+        with self.memory.in_stream():
+            new = self._with_residuals(self._copy_state())
+            self._flush(bucket, new)
+            self._commit(new)
+            self._has_residual = False
+
+    def _flush(self, bucket: Floats, new: StepState) -> None:
+        """Add the residuals to a gradient, and reset them in ``new``."""
+        if new.residual is not None:
+            bucket += new.residual
+            new.residual[:] = 0
+
+    # --- measuring ------------------------------------------------------------------
+
+    def _corrected(self, bucket: Floats, residual: Floats | None) -> Floats:
+        """Return a copy of the gradient with the residual, before ``_average``."""
+        return self.memory.copy(bucket) if residual is None else bucket + residual
+
+    def _measure(
+        self, gradient: float, corrected: Floats, residual: Floats | None, step: Step
+    ) -> Health:
+        dot, rest = self.memory.dot, 0.0
+        if residual is None:
+            sent = self._decoded(corrected, step)
+            sent[self._gap_places] = 0
+        else:
+            sent, rest = corrected - residual, dot(residual, residual)
+        product = dot(corrected, sent)
+        return Health(gradient, dot(corrected, corrected), product, dot(sent, sent), rest, 0)
+
+    @abstractmethod
+    def _decoded(self, x: Floats, step: Step) -> Floats:
+        """Encode and decode a gradient: what is sent of it, where no residual shows that."""
+
+    # --- saving and loading ---------------------------------------------------------
+
+    def arrays(self) -> dict[str, Array]:
+        """Return what must be saved: flat arrays over the unit, and the compressor's state."""
+        with self.memory.in_stream():
+            return self._arrays()
+
+    def clone_state(self) -> Any:
+        """Return a copy of the state; a resident exchange leaves it on the device."""
+        return self.arrays()
+
+    def arrays_of(self, clones: Any) -> dict[str, Array]:
+        """Convert the result of ``clone_state`` to what ``arrays`` would have returned then."""
+        arrays: dict[str, Array] = clones
+        return arrays
+
+    def _arrays(self) -> dict[str, Array]:
+        saved = {f"state.{key}": value.copy() for key, value in self.state.items()}
+        if self.residual is not None:
+            saved["residual"] = self.memory.to_host(self.residual.load())
+        if self.momentum is not None:
+            saved["momentum"] = self.memory.to_host(self.momentum)
+        if self.shared is not None:
+            saved["shared"] = self.memory.to_host(self.shared)
+        return saved
+
+    def load_arrays(self, saved: dict[str, Array]) -> None:
+        """Restore what ``arrays`` returned."""
+        with self.memory.in_stream():
+            self._load(saved)
+
+    def _load(self, saved: dict[str, Array]) -> None:
+        self._has_residual = True
+        for key, value in saved.items():
+            if key.startswith("state."):
+                self.state[key.removeprefix("state.")] = np.array(value)
+        if self.residual is not None and "residual" in saved:
+            self.residual.store(self.memory.from_host(saved["residual"].astype(np.float32)))
+        if self.momentum is not None and "momentum" in saved:
+            self.momentum[:] = self.memory.from_host(saved["momentum"])
+        if self.shared is not None and "shared" in saved:
+            self.shared[:] = self.memory.from_host(saved["shared"])
+
+
+def _gaps(unit: Unit) -> Array:
+    """Return the indices of all elements that belong to no parameter."""
+    used = np.zeros(unit.size, np.bool_)
+    for segment in unit.segments:
+        used[segment.offset : segment.stop] = True
+    return np.flatnonzero(~used)
+
+
+class Memory:
+    """The memory of the host; ``device.DeviceMemory`` has the same operations for a GPU's."""
+
+    def record_event(self) -> None:
+        """Let the next exchange wait for all that the caller has started so far."""
+
+    @contextmanager
+    def in_stream(self) -> Iterator[None]:
+        """Run operations on arrays; they are complete when the context ends."""
+        yield
+
+    def zeros(self, size: int) -> Any:
+        """Make a flat array."""
+        return np.zeros(size, np.float32)
+
+    def residual(self, kind: str, size: int) -> Residual | None:
+        """Make a residual of zeros; None for ``off``."""
+        return make_residual(kind, size)
+
+    def copy(self, x: Any) -> Any:
+        """Return a copy."""
+        return x.copy()
+
+    def to_host(self, x: Any) -> Floats:
+        """Return a copy on the host."""
+        values: Floats = x.copy()
+        return values
+
+    def from_host(self, x: Array) -> Any:
+        """Return an array that may share the memory of one on the host."""
+        return x
+
+    def is_finite(self, x: Any) -> bool:
+        """Tell whether no value is, or is near to, infinity."""
+        return is_finite(x)
+
+    def dot(self, x: Any, y: Any) -> float:
+        """Return the dot product; not finite where it overflows."""
+        with np.errstate(over="ignore", invalid="ignore"):
+            return float(np.dot(x, y))
+
+    def narrow(self, x: Any, dtype: np.dtype[Any]) -> Any:
+        """Return ``x`` in another type."""
+        return narrow(x, dtype)
+
+    def widen(self, x: Any, out: Any) -> None:
+        """Write ``x`` to ``out`` as float32."""
+        widen(x, out)
+
+    def allreduce(self, comm: Communicator, x: Any, op: Op) -> None:
+        """Combine an array over the ranks, in place."""
+        comm.allreduce(x, op)
+
+    def alltoall(self, comm: Communicator, payloads: Sequence[Any]) -> list[Any]:
+        """Send a payload to each rank, and return those received."""
+        return comm.alltoall(list(payloads))
+
+    def allgather(self, comm: Communicator, payload: Any) -> list[Any]:
+        """Return every rank's payload."""
+        return comm.allgather(payload)

@@ -1,0 +1,167 @@
+"""The operations of ``Memory`` on an accelerator, and the streams in which exchanges run."""
+
+import functools
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpc_dl.comm import Communicator, Op
+from hpc_dl.comm.streams import has_device_streams
+from hpc_dl.compress import Array, Floats
+from hpc_dl.compress.device.codecs import make_residual
+from hpc_dl.compress.numerics import INFINITE_FROM
+from hpc_dl.compress.residual import Residual
+from hpc_dl.core.arrays import host_view, is_device_tensor, torch_view
+from hpc_dl.core.arrays.gpus import gpu_module
+from hpc_dl.errors import UnsupportedError
+from hpc_dl.sync.exchange.base import Memory
+
+
+class DeviceMemory(Memory):
+    """Device memory for communicators that know no streams, such as MPI.
+
+    Exchanges run on the communication thread and in a stream of their own, so that encoding does
+    not wait for all of backward, which is queued in another.
+    """
+
+    def __init__(self, device: torch.device):
+        self.device = device
+        self._functions = gpu_module(device)
+        self._events: list[Any] = []
+        self._depth = 0
+
+    @property
+    def _stream(self) -> Any:
+        return None if self.device.type == "cpu" else _stream(self.device)
+
+    def record_event(self) -> None:
+        """Record an event in the caller's stream, for which the next exchange waits."""
+        if self._stream is not None:
+            self._events.append(self._functions.current_stream(self.device).record_event())
+
+    @contextmanager
+    def in_stream(self) -> Iterator[None]:
+        """Enter the stream, after the recorded events, or if there are none, after all work."""
+        if self._stream is None or self._depth:
+            yield
+            return
+        events, self._events = self._events, []
+        for event in events:
+            self._stream.wait_event(event)
+        if not events:
+            self._functions.synchronize(self.device)
+        self._depth += 1
+        try:
+            with self._functions.stream(self._stream):
+                yield
+        finally:
+            self._depth -= 1
+            self._stream.synchronize()
+
+    def zeros(self, size: int) -> Any:
+        """Make a flat tensor."""
+        with self.in_stream():
+            return torch.zeros(size, device=self.device)
+
+    def residual(self, kind: str, size: int) -> Residual | None:
+        """Make a residual of zeros; None for ``off``."""
+        with self.in_stream():
+            return make_residual(kind, size, self.device)
+
+    def copy(self, x: Any) -> Any:
+        """Return a copy."""
+        return x.clone()
+
+    def to_host(self, x: Any) -> Floats:
+        """Return a copy on the host."""
+        return np.array(host_view(x.cpu()))
+
+    def from_host(self, x: Array) -> Any:
+        """Return a tensor of an array's values."""
+        return torch_view(x).to(self.device)
+
+    def is_finite(self, x: Any) -> bool:
+        """Tell whether no value is, or is near to, infinity; a NaN is larger than all."""
+        return len(x) == 0 or bool(x.abs().amax() < float(INFINITE_FROM))
+
+    def dot(self, x: Any, y: Any) -> float:
+        """Return the dot product; not finite where it overflows. The host rounds otherwise."""
+        return float(torch.dot(x, y))
+
+    def narrow(self, x: Any, dtype: np.dtype[Any]) -> Any:
+        """Return ``x`` in another type; NaNs may have other bits than on the host."""
+        return x.to(_torch_type(dtype))
+
+    def widen(self, x: Any, out: Any) -> None:
+        """Write ``x`` to ``out`` as float32."""
+        out.copy_(x)
+
+    def allreduce(self, comm: Communicator, x: Any, op: Op) -> None:
+        """Combine a tensor over the ranks; through the host, unless ``comm`` takes it."""
+        if is_device_tensor(x):
+            try:
+                comm.check_device(x)
+            except UnsupportedError:
+                pass
+            else:
+                if self._stream is not None and not has_device_streams(comm):
+                    self._stream.synchronize()
+                comm.allreduce(x, op)
+                return
+        host = x.cpu()
+        comm.allreduce(host_view(host), op)
+        if host is not x:
+            x.copy_(host)
+
+
+class ResidentMemory(DeviceMemory):
+    """Device memory for stream-ordered communicators: exchanges run in the current stream."""
+
+    _last_stream: Any = None
+
+    def record_event(self) -> None:
+        """Do nothing: the caller orders the current stream after the gradients."""
+
+    @contextmanager
+    def in_stream(self) -> Iterator[None]:
+        """Order the current stream after the one in which the exchange's state was last used."""
+        if self.device.type != "cpu":
+            stream = self._functions.current_stream(self.device)
+            if self._last_stream is not None and stream != self._last_stream:
+                stream.wait_stream(self._last_stream)
+            self._last_stream = stream
+        yield
+
+    def keep_alive(self, x: torch.Tensor) -> None:
+        """Prevent the reuse of a tensor from another stream while the current one reads it."""
+        if self.device.type != "cpu":
+            x.record_stream(self._functions.current_stream(self.device))
+
+    def read_later(self, x: torch.Tensor) -> Callable[[], Array]:
+        """Start a copy to pinned memory, and return a function that waits for it and returns it."""
+        if self.device.type == "cpu":
+            return x.numpy
+        host = torch.empty(x.shape, dtype=x.dtype, device="cpu", pin_memory=True)
+        host.copy_(x, non_blocking=True)
+        copied = self._functions.current_stream(self.device).record_event()
+
+        def read() -> Array:
+            if not copied.query():
+                copied.synchronize()
+            return host.numpy()
+
+        return read
+
+
+@functools.cache
+def _stream(device: torch.device) -> Any:
+    """Return the one stream of all exchanges: torch caches free memory for each stream."""
+    return gpu_module(device).Stream(device)
+
+
+def _torch_type(dtype: np.dtype[Any]) -> torch.dtype:
+    found: torch.dtype = torch_view(np.empty(0, dtype)).dtype
+    return found

@@ -1,0 +1,173 @@
+"""Average selected entries: by all-gather, or in two phases where there are many ranks.
+
+All-gather costs (n - 1) times the entries of one rank. Where that is more than a float16
+all-reduce, entries go to the rank that sums their shard. It selects again, keeps a server residual,
+and sends its selection to all (after Li and Hoefler, "Near-optimal sparse allreduce", PPoPP 2022).
+"""
+
+import functools
+from typing import Any, cast
+
+import numpy as np
+
+from hpc_dl.comm import Op
+from hpc_dl.compress import Array, Floats, Sparse, Sparsifier, State, Step
+from hpc_dl.compress.topk import scatter_add, select_largest
+from hpc_dl.sync.exchange.base import StepState
+from hpc_dl.sync.exchange.two_phase import EMPTY, ShardedExchange
+
+#: Ranks times density above which gathering costs more than a float16 all-reduce.
+DENSE_ABOVE = 0.5
+
+
+class GatherExchange(ShardedExchange):
+    """Averages the entries that ranks select."""
+
+    def __init__(self, *args: Any, **options: Any):
+        super().__init__(*args, **options)
+        self._sparsifier = cast(Sparsifier, self.scheme.compressor)
+        self._make_shards()
+        self._has_server_residual = False
+
+    def _average(
+        self, bucket: Floats, new: StepState, step: Step, finite: bool
+    ) -> tuple[int, bool]:
+        chosen = self._select(bucket, new.residual, new.compressor, step) if finite else None
+        total = self.memory.zeros(len(bucket))
+        two_phases = self.comm.size * self._density(chosen, step) > DENSE_ABOVE
+        if two_phases:
+            sent, complete = self._sum_shards(total, new, chosen, step)
+        else:
+            sent, complete = self._gather(total, chosen)
+        if not complete:
+            return sent, False
+        self._restore(total, bucket)
+        if not self.memory.is_finite(bucket):
+            return sent, False
+        if not two_phases:
+            self._merge_server_residual(new)
+        self._has_server_residual = two_phases
+        if new.momentum is not None and chosen is not None:
+            new.momentum[self.memory.from_host(chosen.indices)] = 0
+        return sent, True
+
+    def _density(self, chosen: Sparse | None, step: Step) -> float:
+        """Return the part of the entries that a rank sends, the same on all ranks."""
+        if self._sparsifier.fixed:
+            return self._sparsifier.density(self.unit, step)
+        count = np.array([0 if chosen is None else len(chosen.indices)], np.int64)
+        self.comm.allreduce(count, Op.SUM)
+        return float(count[0]) / (self.comm.size * self.unit.size)
+
+    # --- all-gather -----------------------------------------------------------------
+
+    def _gather(self, total: Floats, chosen: Sparse | None) -> tuple[int, bool]:
+        """Average the selections of all ranks; return bytes sent, and whether all were finite."""
+        payload = EMPTY if chosen is None else pack_entries(chosen)
+        everyone = self.memory.allgather(self.comm, payload)
+        complete = all(len(part) for part in everyone)
+        if complete:
+            for part in everyone:
+                self._add(part, total)
+            total *= np.float32(1 / self.comm.size)
+        return (self.comm.size - 1) * len(payload), complete
+
+    def _merge_server_residual(self, new: StepState) -> None:
+        """Make the server residual part of the residual: entries that are gathered have none."""
+        server = new.server_residual
+        if self._has_server_residual and new.residual is not None and server is not None:
+            self._add_server_residual(new.residual, server, slice(self._lo, self._hi))
+            server[:] = 0
+
+    # --- two phases -----------------------------------------------------------------
+
+    def _sum_shards(
+        self, total: Floats, new: StepState, chosen: Sparse | None, step: Step
+    ) -> tuple[int, bool]:
+        mine = total[self._lo : self._hi]
+        reduce = functools.partial(self._sum, mine, new.server_residual, step)
+        sums, sent, complete = self._in_two_phases(self._split(chosen), chosen is not None, reduce)
+        if complete:
+            for (lo, hi), part in zip(self._shards, sums, strict=True):
+                if hi > lo:
+                    self._add(part, total[lo:hi])
+        return sent, complete
+
+    def _split(self, chosen: Sparse | None) -> list[Array]:
+        """Return the selected entries by the rank that sums them, with indices in its shard."""
+        if chosen is None:
+            return [EMPTY] * self.comm.size
+        parts = []
+        for lo, hi in self._shards:
+            a, b = np.searchsorted(chosen.indices, [lo, hi])
+            indices = chosen.indices[a:b] - np.int32(lo)
+            parts.append(pack_entries(Sparse(indices, chosen.values[a:b])))
+        return parts
+
+    def _sum(
+        self, mine: Floats, residual: Floats | None, step: Step, received: list[Array]
+    ) -> Array:
+        """Average the entries of this rank's shard, and select of them; ``mine`` stays zero.
+
+        About as many are selected as one rank sent for the shard.
+        """
+        for part in received:
+            self._add(part, mine)
+        mine *= np.float32(1 / self.comm.size)
+        if not self.memory.is_finite(mine):
+            return EMPTY
+        density = self._sparsifier.density(self.unit, step) if self._sparsifier.fixed else 1.0
+        count = min(len(mine), max(1, round(len(mine) * density)))
+        selected = pack_entries(self._largest(mine, residual, count, step))
+        mine[:] = 0
+        return selected
+
+    def _load(self, saved: dict[str, Array]) -> None:
+        super()._load(saved)
+        self._has_server_residual = True  # The state may be of a run that summed shards.
+
+    def _add_server_residual(self, bucket: Floats, residual: Floats, place: slice) -> None:
+        """Add a residual of the average, which may be of coefficients, as selected entries are."""
+        total, gradient = self.memory.zeros(len(bucket)), self.memory.zeros(len(bucket))
+        total[place] = residual * np.float32(self.comm.size)
+        self._restore(total, gradient)
+        bucket += gradient
+
+    def _decoded(self, x: Floats, step: Step) -> Floats:
+        state = {key: value.copy() for key, value in self.state.items()}
+        out: Floats = self.memory.zeros(len(x))
+        total = self.memory.zeros(len(x))
+        self._add(pack_entries(self._select(x, None, state, step)), total)
+        self._restore(total, out)
+        return out
+
+    # --- operations that differ on a GPU --------------------------------------------
+
+    def _select(self, bucket: Floats, residual: Floats | None, state: State, step: Step) -> Sparse:
+        if residual is None:
+            return self._sparsifier.select(bucket, state, self.unit, step)
+        return self._sparsifier.select_with_residual(bucket, residual, state, self.unit, step)
+
+    def _largest(self, mine: Floats, residual: Floats | None, count: int, step: Step) -> Sparse:
+        return select_largest(mine, residual, count, False, step)
+
+    def _add(self, part: Array, out: Floats) -> None:
+        scatter_add(*unpack_entries(part), out)
+
+    def _restore(self, total: Floats, out: Floats) -> None:
+        self._sparsifier.restore(total, out, self.unit)
+
+
+def pack_entries(entries: Sparse) -> Array:
+    """Return the bytes of entries: their number, indices and values."""
+    count = np.array([len(entries.indices)], np.int32)
+    parts = [count.view(np.uint8), entries.indices.view(np.uint8), entries.values.view(np.uint8)]
+    return np.concatenate(parts)
+
+
+def unpack_entries(payload: Array) -> Sparse:
+    """Return the entries of ``pack_entries``."""
+    count = int(payload[:4].view(np.int32)[0])
+    return Sparse(
+        payload[4 : 4 + 4 * count].view(np.int32), payload[4 + 4 * count :].view(np.float32)
+    )

@@ -1,0 +1,68 @@
+"""All-reduce of the buffers that a compressor yields: LINEAR, GLOBAL_SCALE and MULTI_ROUND."""
+
+from collections.abc import Iterator
+from typing import cast
+
+import numpy as np
+
+from hpc_dl.comm import Op
+from hpc_dl.compress import AllReduced, Floats, Round, State, Step
+from hpc_dl.sync.exchange.base import Exchange, StepState
+from hpc_dl.sync.traffic import allreduce_bytes
+
+
+class RoundsExchange(Exchange):
+    """Combines each buffer over the ranks, and gives it back to the compressor.
+
+    The compressor reads the corrected gradient where it leaves the residual: new memory is what a
+    step takes most time for.
+    """
+
+    _input: Floats | None = None
+
+    def _with_input(self, bucket: Floats, new: StepState) -> StepState:
+        return new if self.residual is None else new._replace(residual=self.residual.plus(bucket))
+
+    def _corrected(self, bucket: Floats, residual: Floats | None) -> Floats:
+        corrected: Floats = self.memory.copy(bucket if residual is None else residual)
+        return corrected
+
+    def _average(
+        self, bucket: Floats, new: StepState, step: Step, finite: bool
+    ) -> tuple[int, bool]:
+        x = self._copy(bucket) if new.residual is None else new.residual
+        if not finite:
+            x[:] = np.nan  # This rank takes part in all rounds all the same.
+        sent = self._combine(self._rounds(x, bucket, new.residual, new.compressor, step))
+        return sent, self.memory.is_finite(bucket)
+
+    def _combine(self, rounds: Iterator[Round]) -> int:
+        """Combine the buffer of each round over the ranks; return the bytes sent."""
+        sent = 0
+        with np.errstate(all="ignore"):
+            for wanted in rounds:
+                self.memory.allreduce(self.comm, wanted.buffer, Op(wanted.op))
+                sent += allreduce_bytes(wanted.buffer.nbytes, self.comm.size)
+        return sent
+
+    def _copy(self, bucket: Floats) -> Floats:
+        """Return a copy in memory that is used again, as new memory costs more than the copy."""
+        if self._input is None:
+            self._input = self.memory.zeros(len(bucket))
+        self._input[:] = bucket
+        return self._input
+
+    def _decoded(self, x: Floats, step: Step) -> Floats:
+        """Return the result in a world of one rank."""
+        out: Floats = self.memory.zeros(len(x))
+        state = {key: value.copy() for key, value in self.state.items()}
+        with np.errstate(all="ignore"):
+            for _ in self._rounds(x, out, None, state, step._replace(size=1)):
+                pass
+        return out
+
+    def _rounds(
+        self, x: Floats, out: Floats, residual: Floats | None, state: State, step: Step
+    ) -> Iterator[Round]:
+        compressor = cast(AllReduced, self.scheme.compressor)
+        return compressor.rounds(x, out, residual, state, self.unit, step)

@@ -1,0 +1,232 @@
+"""The options that optimizers and tapes of all frameworks share, checked before training."""
+
+import functools
+import itertools
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from hpc_dl.comm import Op
+from hpc_dl.compress import Policy, compatibility, policy_of
+from hpc_dl.errors import OptionError
+from hpc_dl.sync.parameters import unwrap_variable
+from hpc_dl.sync.reducer import DENSE, check_op
+from hpc_dl.world.process_sets import ProcessSet
+from hpc_dl.world.state import current
+
+Names = tuple[str, ...]
+log = logging.getLogger("hpc_dl.compress")
+
+
+class GradientOptions(NamedTuple):
+    """How an optimizer or a tape combines gradients; made by ``gradient_options``."""
+
+    op: Op
+    compression: Any
+    predivide: float
+    sparse_as_dense: bool
+    groups: int | tuple[tuple[Any, ...], ...]
+    """A number of groups, or the variables of each group."""
+    process_set: ProcessSet
+    guard: bool
+
+    @property
+    def takes_momentum(self) -> bool:
+        """Whether compression applies the momentum, also on one rank, instead of the optimizer."""
+        return isinstance(self.compression, Policy) and self.compression.takes_momentum
+
+    @property
+    def combines(self) -> bool:
+        """Whether this rank combines gradients; a single rank does if it applies momentum."""
+        several = not self.process_set.is_single()
+        return self.process_set.included() and (several or self.takes_momentum)
+
+
+def gradient_options(
+    op: Op | str,
+    compression: Any,
+    predivide: float,
+    sparse_as_dense: bool,
+    groups: Any,
+    process_set: ProcessSet,
+    guard: bool,
+) -> GradientOptions:
+    """Check the options of Horovod's ``DistributedOptimizer`` and ``DistributedGradientTape``.
+
+    Raises:
+        OptionError: a bad value, or two options that exclude each other.
+    """
+    try:
+        op = Op(op)
+    except ValueError:
+        raise OptionError.unknown("op", op, [o.value for o in Op]) from None
+    if isinstance(compression, Policy) and op is not Op.ADASUM:
+        compatibility.check_error_feedback(compression)
+        if compression.lossy:
+            check_op(op)
+    if predivide <= 0:
+        raise OptionError(f"gradient_predivide_factor={predivide}; give a number > 0")
+    if predivide != 1.0 and op is not Op.AVERAGE:
+        raise OptionError(
+            f"gradient_predivide_factor={predivide} goes with op=Average only; got op={op.value}"
+        )
+    return GradientOptions(
+        op, compression, predivide, sparse_as_dense, _groups(groups), process_set, guard
+    )
+
+
+def _groups(groups: Any) -> int | tuple[tuple[Any, ...], ...]:
+    if groups is None:
+        return 0
+    if isinstance(groups, int) and groups >= 0:
+        return groups
+    if (
+        isinstance(groups, list | tuple)
+        and all(isinstance(g, list | tuple) for g in groups)
+        and not any(isinstance(member, str) for g in groups for member in g)
+    ):
+        return tuple(tuple(group) for group in groups)
+    raise OptionError(
+        f"groups={groups!r}: give a number of groups, 0 or more, or a list of lists of variables "
+        "(not of their names)"
+    )
+
+
+def group_names(
+    groups: int | tuple[tuple[Any, ...], ...], names: Sequence[str], variables: Sequence[Any]
+) -> tuple[Names, ...]:
+    """Return the names of the gradients that are sent together.
+
+    Args:
+        groups: a number of groups, or the variables of each.
+        names: of ``variables``, whose gradients are reduced.
+
+    Raises:
+        OptionError: a variable that is in two groups.
+    """
+    if isinstance(groups, int):
+        if groups == 0:
+            return ()
+        count = min(groups, len(names))
+        bounds = [len(names) * i // max(count, 1) for i in range(count + 1)]
+        return tuple(tuple(names[a:b]) for a, b in itertools.pairwise(bounds))
+    name_of = {id(unwrap_variable(v)): name for name, v in zip(names, variables, strict=True)}
+    resolved = tuple(
+        tuple(name_of[id(unwrap_variable(v))] for v in group if id(unwrap_variable(v)) in name_of)
+        for group in groups
+    )
+    flat = [name for group in resolved for name in group]
+    twice = next((name for name in flat if flat.count(name) > 1), None)
+    if twice is not None:
+        raise OptionError(f"groups: {twice!r} is in two groups; a variable goes in one")
+    return resolved
+
+
+def gradient_compression(given: Any, casts: Mapping[Any, str]) -> Any:
+    """Resolve the user's ``compression`` of gradients.
+
+    Args:
+        given: what ``policy_of`` accepts, or a class with ``compress`` and ``decompress``.
+        casts: the compressor that each of Horovod's classes stands for, by name.
+
+    Returns:
+        A ``Policy``, or the class.
+
+    Raises:
+        OptionError: something else, or a bad name or option.
+    """
+    if isinstance(given, type) and given in casts:
+        return policy_of(casts[given])
+    if hasattr(given, "compress") and hasattr(given, "decompress"):
+        return given
+    return policy_of(given)
+
+
+def host_policy(compression: Any) -> Policy:
+    """Return the policy for compressors on the host; DENSE for a cast, which frameworks do."""
+    if isinstance(compression, Policy) and compression.cast is None:
+        return compression
+    return DENSE
+
+
+def compresses_on_device(policy: Policy, rank: int) -> bool:
+    """Return whether every compressor that a policy may use has device kernels; log it if not."""
+    from hpc_dl.compress.device import stays_on_device  # It imports torch.
+
+    policies = [policy, *map(policy_of, policy.auto.candidates if policy.auto else ())]
+    return all(stays_on_device(rule.scheme.compressor, rank) for p in policies for rule in p.rules)
+
+
+def compatible_compression(optimizer: compatibility.OptimizerTraits, compression: Any) -> Any:
+    """Return the compression adapted to an optimizer; warn if it may not converge.
+
+    Args:
+        compression: a ``Policy``, or a class of the user's own, which is not checked.
+
+    Raises:
+        OptionError: a pair that is known not to converge.
+    """
+    if not isinstance(compression, Policy):
+        return compression
+    policy, warnings = compatibility.check_optimizer(optimizer, compression)
+    if current().comm.rank == 0:
+        for text in warnings:
+            _warn(text)
+    return policy
+
+
+@functools.cache
+def _warn(text: str) -> None:
+    """Log a warning once in a process."""
+    log.warning("%s", text)
+
+
+def check_shared_momentum(name: str, given: Any, op: Op, predivide: float) -> None:
+    """Check the options of a distributed optimizer that shares its momentum.
+
+    Args:
+        name: of the optimizer.
+        given: the compression that ``DistributedOptimizer`` was given.
+
+    Raises:
+        OptionError: an option that excludes it.
+    """
+    if not isinstance(given, Policy) or given.rules or given.auto is not None:
+        raise OptionError(
+            f"{name} brings its compression along; write {name}(..., compression='onebit') and "
+            "no compression in DistributedOptimizer"
+        )
+    if op is not Op.AVERAGE or predivide != 1:
+        raise OptionError(
+            f"op={op.value}, gradient_predivide_factor={predivide}: {name} needs averages, so "
+            "leave both at their defaults"
+        )
+
+
+class Gradient(NamedTuple):
+    """A gradient, the name by which ranks compare it, and its variable."""
+
+    name: str
+    value: Any
+    """A tensor of the framework, dense or sparse, or None where there is none."""
+    source: Any
+    """A variable, or a tensor."""
+
+
+def unique_names(names: Sequence[str]) -> list[str]:
+    """Number names that occur more than once."""
+    seen: dict[str, int] = {}
+    result = []
+    for name in names:
+        number = seen[name] = seen.get(name, 0) + 1
+        result.append(name if number == 1 else f"{name}#{number}")
+    return result
+
+
+def is_overwritten_by_gradient(source: Any) -> bool:
+    """Tell whether Keras replaces a variable by its gradient.
+
+    Such variables are scales of float8 and running maxima. Ranks combine them by their maximum, as
+    Keras combines the passes that it accumulates.
+    """
+    return bool(getattr(source, "overwrite_with_gradient", False))

@@ -1,0 +1,204 @@
+"""Which variables all ranks train alike, and which each rank trains by itself."""
+
+import json
+import logging
+import re
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import xxhash
+
+from hpc_dl.comm.protocol import Array
+from hpc_dl.errors import MismatchError, OptionError
+from hpc_dl.sync.replica_guard import NamedArrays, check_replicas, differs_across_ranks, is_due
+from hpc_dl.world.calls import CallSignature, broadcast_bytes
+from hpc_dl.world.group import Group
+from hpc_dl.world.process_sets import ProcessSet
+
+log = logging.getLogger("hpc_dl")
+_KERAS_NUMBERS_LAYERS = (
+    ". Keras numbers layers as they are made, and one of these ranks has made others before: give "
+    "layers names, or let BroadcastGlobalVariablesCallback give all ranks the model of one"
+)
+
+
+class ParameterSpec(NamedTuple):
+    """What ranks compare of a parameter."""
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: str
+
+    def __str__(self) -> str:
+        return f"{self.name!r} {tuple(self.shape)} {self.dtype}"
+
+
+def check_parameters(group: Group, parameters: Sequence[ParameterSpec]) -> str:
+    """Compare the names, shapes and types of parameters over the ranks.
+
+    Returns:
+        A digest of them, the same on all ranks.
+
+    Raises:
+        MismatchError: on all ranks; names the first parameters that differ, of both ranks.
+    """
+    comm, text = group.comm, json.dumps(parameters)
+    group.agree(CallSignature("parameters", "parameters"))
+    digest = xxhash.xxh3_64_intdigest(text.encode())
+    row = np.array([digest], np.uint64).view(np.int64)
+    if not differs_across_ranks(comm, row).any():
+        return f"{digest:016x}"
+
+    def parameters_of(rank: int) -> list[ParameterSpec]:
+        theirs = json.loads(broadcast_bytes(comm, text.encode(), rank).tobytes())
+        return [ParameterSpec(name, tuple(shape), dtype) for name, shape, dtype in theirs]
+
+    digests = comm.allgather_into_array(row)[:, 0]
+    other = int((digests != digests[0]).argmax())
+    raise MismatchError(_difference(parameters_of(0), parameters_of(other), other))
+
+
+def _difference(first: list[ParameterSpec], second: list[ParameterSpec], rank: int) -> str:
+    for index, (a, b) in enumerate(zip(first, second, strict=False)):
+        if a != b:
+            renumbered = _without_numbers(a) == _without_numbers(b) and {*first} != {*second}
+            return (
+                f"ranks have different parameters: number {index} is {a} on rank 0 and {b} on "
+                f"rank {rank}. Build the same model, in the same order, on all ranks"
+                f"{_KERAS_NUMBERS_LAYERS if renumbered else ''}"
+            )
+    longer, names = (first, "rank 0") if len(first) > len(second) else (second, f"rank {rank}")
+    extra = longer[min(len(first), len(second))]
+    return (
+        f"ranks have different numbers of parameters: {len(first)} on rank 0, {len(second)} on "
+        f"rank {rank}; {extra} is only on {names}. Build the same model on all ranks"
+    )
+
+
+def _without_numbers(parameter: ParameterSpec) -> ParameterSpec:
+    """Return a parameter without the numbers that Keras puts into names."""
+    return parameter._replace(name=re.sub(r"_\d+(?=[/_]|$)", "", parameter.name))
+
+
+class DeferredReplicaGuard:
+    """Compares the ranks' parameters where only the reduction of gradients is seen, not the step.
+
+    It compares at the next reduction, when the step before it is complete on all ranks. So the
+    first comparison comes after a broadcast of the initial parameters that follows the first
+    batch, as in Horovod's scripts.
+    """
+
+    def __init__(self, group: Group, enabled: bool = True):
+        """Begin to count steps; all ranks of ``group`` make their guards in the same order."""
+        self._group, self._enabled = group, enabled
+        self._count = group.counter("reductions")
+        self._steps = 0
+
+    def due(self) -> bool:
+        """Count a reduction; tell whether to compare the parameters before its step."""
+        self._steps = self._count() - 1
+        return self._enabled and is_due(self._steps)
+
+    def compare(self, named: NamedArrays) -> None:
+        """Compare parameters over the ranks, unless some have joined (run out of batches).
+
+        Raises:
+            ReplicaDivergenceError: on all ranks; names the first parameter that differs.
+        """
+        if self._group.none_joined():
+            check_replicas(self._group.comm, named, self._steps)
+
+
+class LocalVariables:
+    """Variables that each rank trains by itself: their gradients are not combined.
+
+    Frameworks' variables are not hashable, so they are compared by identity.
+    """
+
+    def __init__(self, process_set: ProcessSet, scale: bool):
+        """Begin with none.
+
+        Args:
+            scale: divide local gradients by the number of ranks, as averaging divides the
+                others, so that both mean the same loss.
+        """
+        self._process_set, self._scale = process_set, scale
+        self._members: dict[int, Any] = {}
+
+    def add(self, variable: Any) -> None:
+        """Make ``variable`` local."""
+        self._members[id(unwrap_variable(variable))] = variable
+
+    def __contains__(self, variable: object) -> bool:
+        return id(unwrap_variable(variable)) in self._members
+
+    def scaled(
+        self, gradient: Any, count_ranks: Callable[[ProcessSet, Any], Any] | None = None
+    ) -> Any:
+        """Return the gradient that the optimizer applies to a local variable.
+
+        Args:
+            count_ranks: returns the number of ranks of a set as a divisor of a tensor, for a graph
+                that keeps no number.
+        """
+        if not self._scale or not self._process_set.included():
+            return gradient
+        sparse = hasattr(gradient, "indices") and hasattr(gradient, "dense_shape")
+        values = gradient.values if sparse else gradient
+        if count_ranks is None:
+            scaled = values / self._process_set.size()
+        else:
+            scaled = values / count_ranks(self._process_set, values)
+        return type(gradient)(scaled, gradient.indices, gradient.dense_shape) if sparse else scaled
+
+
+def local_weights(layer: Any) -> list[Any]:
+    """Return the variables of a Keras layer that the user has made local.
+
+    Raises:
+        OptionError: it is no layer, or is not built: its variables do not exist yet.
+    """
+    if not hasattr(layer, "trainable_weights"):
+        raise OptionError(f"local_layers: {layer!r} is no layer; give Keras layers")
+    if not layer.built:
+        raise OptionError(
+            f"local_layers: {layer!r} has no variables yet; build it first, with "
+            "layer.build(input_shape) or by calling the model once"
+        )
+    return list(layer.trainable_weights)
+
+
+def unwrap_variable(variable: Any) -> Any:
+    """Return the framework's variable inside a Keras variable, whose values may be on their way."""
+    inner = getattr(variable, "_value", None)
+    return up_to_date(variable) if inner is None else inner
+
+
+def up_to_date(variable: Any) -> Any:
+    """Return the same to read or to assign it: a sharded optimizer may have to complete it."""
+    inner = getattr(variable, "value", None)
+    return variable if inner is None or callable(inner) else inner
+
+
+def warn_of_constants(
+    names: Sequence[str], before: Sequence[Array], after: Sequence[Array]
+) -> None:
+    """Warn of Keras layers that a broadcast of their variables does not change.
+
+    Normalization computes constants from its variables, and keeps those of the old values.
+    """
+    paths = [name.removesuffix(":0") for name in names]
+    changed = {
+        path.rpartition("/")[0]
+        for path, old, new in zip(paths, before, after, strict=True)
+        if path.endswith(("/mean", "/variance")) and not np.array_equal(old, new)
+    }
+    for layer in sorted(changed):
+        if f"{layer}/count" in paths:
+            log.warning(
+                "broadcast_variables() has changed what layer %r had adapted to, and the layer has "
+                "made constants of the old values: call its finalize_state(), or use "
+                "hpc_dl.keras.broadcast_global_variables(root_rank, model), which does",
+                layer,
+            )

@@ -1,0 +1,406 @@
+"""Reduce gradients in fusion buckets, each as soon as it is full.
+
+Buckets go out in one fixed order on all ranks, whatever the order in which gradients become ready,
+so ranks can never wait for each other in different buckets.
+
+``make_reducer`` plans the buckets of a set of gradients and makes the reducer that fills them.
+"""
+
+import functools
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any, NamedTuple
+
+from hpc_dl.comm import Communicator, Op, Work
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+from hpc_dl.comm.streams import has_device_streams, submit_on_device
+from hpc_dl.compress import Policy, Scheme
+from hpc_dl.compress.policy import WireFormat
+from hpc_dl.core.arrays import Layout, Parameter, is_device_tensor, plan
+from hpc_dl.core.arrays.device_timer import DeviceTimer
+from hpc_dl.errors import OptionError, RanksJoinedError
+from hpc_dl.former_names import renamed_keywords
+from hpc_dl.sync.bucket_compression import BucketCompression, Clock, Saved
+from hpc_dl.sync.repeat import RepeatableStep
+from hpc_dl.sync.traffic import Traffic, allreduce_bytes
+
+#: Below this many bytes in all there is nothing to overlap: one reduction at the end of
+#: backward costs less than handing buckets to another thread.
+OVERLAP_BYTES = 1 << 20
+#: Nothing is compressed.
+DENSE = Policy(())
+
+
+class Reducer:
+    """Reduces a fixed set of buckets, step after step."""
+
+    def __init__(
+        self,
+        comm: Communicator,
+        layout: Layout,
+        op: Op = Op.AVERAGE,
+        scale: float = 1.0,
+        buffers: Sequence[Any] | None = None,
+        agree: Callable[[], object] | None = None,
+        name: str | None = None,
+        compression: BucketCompression | None = None,
+        dense_bytes: int | None = None,
+        confirm: Callable[[bool], bool] | None = None,
+        skip_agreement: Callable[[], bool] = bool,
+    ):
+        """Allocate the buckets; all ranks call this alike.
+
+        Args:
+            comm: the ranks that reduce together.
+            layout: which parameter lies where.
+            op: how the ranks' values are combined.
+            scale: a factor on the result.
+            buffers: one flat buffer for each bucket, for memory of a GPU; by default NumPy
+                arrays from ``comm.allocate``, in which reduction is fastest.
+            agree: called before each bucket, in the order of the collectives, to check that
+                all ranks are about to reduce it.
+            name: the same on all ranks; Horovod recognises the buckets by it.
+            compression: averages the buckets that it covers.
+            dense_bytes: of the gradients in their own types, for ``traffic``; by default those
+                of the buckets.
+            confirm: as for ``RepeatableStep``, where ranks may be lost.
+            skip_agreement: returns whether a bucket on a device, other than the first of a step,
+                may be reduced without ``agree``.
+        """
+        self.layout = layout
+        self.buffers: list[Any] = (
+            [
+                comm.allocate(bucket.nbytes).view(bucket.dtype)[: bucket.size]
+                for bucket in layout.buckets
+            ]
+            if buffers is None
+            else list(buffers)
+        )
+        self._comm, self._op, self._scale, self._agree = comm, op, scale, agree
+        self.compression = compression
+        self._dense_bytes = layout.nbytes if dense_bytes is None else dense_bytes
+        count = len(self.buffers)
+        self.device = (
+            self.buffers[0].device if count and is_device_tensor(self.buffers[0]) else None
+        )
+        """The ``torch.device`` of the buckets; None if they are arrays on the host."""
+        self._skip_agreement = bool if self.device is None else skip_agreement
+        self._timer = None
+        if self.device is not None and has_device_streams(comm):
+            self._timer = DeviceTimer(self.device)
+        self._names = [None if name is None else f"{name}.{i}" for i in range(count)]
+        self._starts = [self._make_start(bucket) for bucket in range(count)]
+        large = len(layout.buckets) > 1 and layout.nbytes >= OVERLAP_BYTES
+        self._overlap = large or comm.negotiates  # Horovod's thread is there in any case
+        self._repeatable: RepeatableStep | None = None
+        if isinstance(comm, ElasticCommunicator) and self.buffers:
+            self._repeatable = RepeatableStep(
+                comm, self.buffers, compression, comm.vote if confirm is None else confirm
+            )
+        self._next_zeros = 0
+        self._steps, self._bytes, self._waited = 0, 0, 0.0
+        self._begin_step()
+
+    def _begin_step(self) -> None:
+        self._pending = [len(bucket.parameters) for bucket in self.layout.buckets]
+        """For each bucket, the number of gradients that are not ready."""
+        self._next = 0
+        """The first bucket whose reduction has not started."""
+        self._in_place: dict[int, Any] = {}
+        self._works: list[Work] = []
+        self._failed = False
+        self._agreed = False
+        """Whether the ranks have agreed on a bucket of this step."""
+
+    def views(self) -> dict[str, Any]:
+        """Return each parameter's part of its bucket, flat, by name."""
+        return {
+            parameter.name: buffer[offset : offset + parameter.size]
+            for bucket, buffer in zip(self.layout.buckets, self.buffers, strict=True)
+            for parameter, offset in zip(bucket.parameters, bucket.offsets, strict=True)
+        }
+
+    def can_reduce_in_place(self, bucket: int) -> bool:
+        """Tell whether ``ready`` may take a gradient itself instead of its copy in ``bucket``.
+
+        Horovod copies what it fuses, so another copy into a bucket gains nothing.
+        """
+        alone = len(self.layout.buckets[bucket].parameters) == 1
+        return self._comm.negotiates and alone and self._compression_of(bucket) is None
+
+    takes_place_of = can_reduce_in_place  # its name in the first release
+
+    @renamed_keywords(instead="gradient")
+    def ready(self, bucket: int, gradient: Any = None) -> None:
+        """Count one more gradient of ``bucket`` as ready; start the buckets that are full.
+
+        Args:
+            gradient: reduced in place this time, instead of the bucket: flat, of its type and
+                length. Only where ``can_reduce_in_place`` is true.
+        """
+        self._pending[bucket] -= 1
+        compression = self._compression_of(bucket)
+        if compression is not None:
+            compression.note_gradient(bucket)
+        if gradient is not None:
+            self._in_place[bucket] = gradient
+        if self._overlap:
+            while self._next < len(self._pending) and self._pending[self._next] <= 0:
+                self._start(self._next)
+
+    def finish(self) -> None:
+        """Reduce the remaining buckets and wait for all; they then hold the results.
+
+        A gradient that was not reported ready counts with the values in its place.
+        """
+        begin = time.perf_counter()
+        if self._timer is not None:
+            self._timer.start()
+        try:
+            self._finish()
+            if (step := self._repeatable) is not None:
+                self._comm.run(lambda: step.finish(self._agree_and_combine))
+        finally:
+            self._begin_step()
+        if self._timer is None:
+            self._waited += time.perf_counter() - begin
+        else:  # The host has only enqueued the collectives; the device's wait is known later.
+            self._timer.stop()
+            self._waited += sum(seconds for seconds, _ in self._timer.completed())
+        self._steps += 1
+
+    def _finish(self) -> None:
+        if not self._overlap:
+            for bucket in range(len(self.buffers)):
+                self._comm.run(functools.partial(self._reduce, bucket))
+            return
+        while self._next < len(self.buffers):
+            self._start(self._next)
+        errors = []
+        for work in self._works:
+            try:
+                work.wait()
+            except BaseException as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+
+    def finish_with_zeros(self) -> None:
+        """Send the rest of a step that an error has interrupted, before this rank joins.
+
+        The other ranks have enqueued these buckets without another agreement.
+        """
+        if self._agreed and self.device is not None and has_device_streams(self._comm):
+            for buffer in self.buffers[self._next :]:
+                buffer[:] = 0
+            self.finish()
+
+    def reduce_zeros(self) -> None:
+        """Reduce the next bucket with zeros, after ``agree``: for a rank that has joined."""
+        if self.compression is not None and not self.compression.can_reduce_zeros:
+            raise RanksJoinedError(
+                "1-bit optimizers count their own steps, so a rank that has joined cannot take "
+                "part in the steps of the others; give all ranks equally many batches"
+            )
+        if 0 < self._next < len(self.buffers):  # An error has ended this rank's last backward.
+            self._next_zeros = self._next
+            self._begin_step()
+        bucket = self._next_zeros
+        self._next_zeros = (bucket + 1) % len(self.buffers)
+        self.buffers[bucket][:] = 0
+        self._combine(bucket)
+
+    serve = reduce_zeros  # its name in the first release
+
+    def traffic(self) -> Traffic:
+        """Return steps, bytes sent and seconds waited so far."""
+        buckets = enumerate(self.layout.buckets)
+        plain = sum(bucket.nbytes for i, bucket in buckets if self._compression_of(i) is None)
+        sent = self._bytes + self._steps * allreduce_bytes(plain, self._comm.size)
+        dense = allreduce_bytes(self._dense_bytes, self._comm.size)
+        return Traffic(self._steps, sent, self._waited, self._steps * dense)
+
+    def _compression_of(self, bucket: int) -> BucketCompression | None:
+        """Return the compression of a bucket, None for an all-reduce."""
+        if self.compression is not None and self.compression.covers(bucket):
+            return self.compression
+        return None
+
+    def _make_start(self, bucket: int) -> Callable[[], Work]:
+        """Return the function that starts a bucket's reduction."""
+        if self._comm.negotiates and self._compression_of(bucket) is None:
+            # Horovod matches calls by name, and runs them in a thread of its own.
+            buffer = self.buffers[bucket]
+            name = self._names[bucket]
+            return self._comm.persistent_allreduce(buffer, self._op, self._scale, name)
+        if self.device is None:
+            return lambda: self._comm.submit(functools.partial(self._reduce, bucket))
+        return lambda: submit_on_device(
+            self._comm, functools.partial(self._reduce, bucket), self.device
+        )
+
+    def _start(self, bucket: int) -> None:
+        self._next = bucket + 1
+        if bucket in self._in_place:
+            gradient, name = self._in_place[bucket], self._names[bucket]
+            self._works.append(self._comm.allreduce_async(gradient, self._op, self._scale, name))
+        else:
+            self._works.append(self._starts[bucket]())
+
+    def _reduce(self, bucket: int) -> None:
+        """Agree on a bucket and reduce it, unless an earlier one has failed, as on all ranks."""
+        if self._failed:
+            return
+        try:
+            if self._repeatable is not None:
+                self._repeatable.reduce(bucket, self._agree_and_combine)
+            else:
+                self._agree_and_combine(bucket)
+        except BaseException:
+            self._failed = True
+            raise
+
+    def _agree_and_combine(self, bucket: int) -> None:
+        if self._agree is not None and not (bucket and self._agreed and self._skip_agreement()):
+            self._agree()
+            self._agreed = True
+        self._combine(bucket)
+
+    def _combine(self, bucket: int) -> None:
+        buffer, compression = self.buffers[bucket], self._compression_of(bucket)
+        if compression is not None:
+            self._bytes += compression.run(bucket, buffer)
+        else:
+            self._comm.allreduce(buffer, self._op, self._scale)
+
+
+def make_reducer(
+    comm: Communicator,
+    parameters: Sequence[Parameter],
+    op: Op,
+    capacity: int,
+    *,
+    policy: Policy = DENSE,
+    groups: Sequence[Sequence[str]] = (),
+    plain: Collection[str] = (),
+    scale: float = 1.0,
+    make_buffers: Callable[[Layout], list[Any]] | None = None,
+    agree: Callable[[], object] | None = None,
+    confirm: Callable[[bool], bool] | None = None,
+    name: str | None = None,
+    clock: Clock | None = None,
+    device: Any = None,
+    skip_agreement: Callable[[], bool] = bool,
+) -> Reducer:
+    """Make a reducer; all ranks call this alike.
+
+    Args:
+        parameters: with the types of their gradients, in the order in which these become
+            ready.
+        capacity: bytes at which a bucket is closed.
+        policy: which gradients are compressed how; they lie in buckets of their own.
+        groups: names of gradients that are sent together.
+        make_buffers: makes a flat buffer for each bucket of a layout.
+        scale, agree, confirm, name, skip_agreement: as for ``Reducer``.
+        clock, device: as for ``BucketCompression``.
+
+    Raises:
+        OptionError: compression of anything but an average or a sum.
+    """
+    layout, schemes, _ = plan_buckets(
+        parameters, capacity, policy, groups, plain, device is not None
+    )
+    compression = None
+    if any(scheme is not None for scheme in schemes):
+        check_op(op)
+        compression = BucketCompression(
+            comm, layout, schemes, op, scale, policy.limits, policy.seed, clock, device
+        )
+    return Reducer(
+        comm,
+        layout,
+        op,
+        scale,
+        None if make_buffers is None else make_buffers(layout),
+        agree,
+        name,
+        compression,
+        dense_bytes=sum(p.nbytes for p in parameters if p.name not in plain),
+        confirm=confirm,
+        skip_agreement=skip_agreement,
+    )
+
+
+def check_op(op: Op) -> None:
+    """Refuse compression of results that are neither averages nor sums.
+
+    Raises:
+        OptionError: another op than AVERAGE and SUM.
+    """
+    if op not in (Op.AVERAGE, Op.SUM):
+        raise OptionError(f"compression goes with op=Average or Sum; got op={op.value}")
+
+
+class BucketPlan(NamedTuple):
+    """The buckets of a set of gradients, and how each is sent."""
+
+    layout: Layout
+    schemes: tuple[Scheme | None, ...]
+    """For each bucket; None for an all-reduce."""
+    casts: tuple[bool, ...]
+    """For each bucket, whether any of its gradients has another type than the bucket."""
+
+
+def plan_buckets(
+    parameters: Sequence[Parameter],
+    capacity: int,
+    policy: Policy,
+    groups: Sequence[Sequence[str]] = (),
+    plain: Collection[str] = (),
+    overfill: bool = False,
+) -> BucketPlan:
+    """Decide which gradients are sent together, and how.
+
+    Args:
+        parameters: with the types of their gradients, in the order in which these become
+            ready.
+        capacity: bytes at which a bucket is closed.
+        groups: names of gradients that are sent together.
+        plain: names of parameters that are sent as they are, whatever the policy.
+        overfill: as for ``hpc_dl.arrays.plan``.
+    """
+    formats = {
+        p.name: WireFormat(p.dtype, None)
+        if p.name in plain
+        else policy.wire_format(p.name, p.shape, p.dtype)
+        for p in parameters
+    }
+    sent = [p._replace(dtype=formats[p.name].dtype) for p in parameters]
+    schemes = {name: form.scheme for name, form in formats.items()}
+    layout = plan(sent, capacity, groups, schemes, overfill)
+    cast = {p.name for p in parameters if formats[p.name].dtype != p.dtype}
+    return BucketPlan(
+        layout,
+        tuple(schemes[bucket.parameters[0].name] for bucket in layout.buckets),
+        tuple(any(p.name in cast for p in bucket.parameters) for bucket in layout.buckets),
+    )
+
+
+def state_of(reducers: Iterable[Reducer]) -> Saved:
+    """Return what compression keeps between steps, by parameter."""
+    compressions = [r.compression for r in reducers if r.compression is not None]
+    return {name: state for c in compressions for name, state in c.state_dict().items()}
+
+
+def load_state(reducers: Iterable[Reducer], saved: Saved) -> None:
+    """Restore what ``state_of`` returned."""
+    for reducer in reducers:
+        if reducer.compression is not None:
+            reducer.compression.load_state_dict(saved)
+
+
+def report_loss(reducers: Iterable[Reducer], loss: float) -> None:
+    """Give this rank's loss to the guard of compression."""
+    for reducer in reducers:
+        if reducer.compression is not None:
+            reducer.compression.guard.loss = loss

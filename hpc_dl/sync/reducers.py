@@ -1,0 +1,258 @@
+"""The fusion buckets of one optimizer or tape, for adapters that pass lists of gradients.
+
+The buckets are planned when a set of gradients first comes. All ranks see it in the same step, or
+learn there which gradient differs.
+"""
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from hpc_dl.comm import Op
+from hpc_dl.comm.elastic.communicator import last_admission
+from hpc_dl.compress import Policy
+from hpc_dl.core.arrays import Layout, Parameter
+from hpc_dl.sync import Reducer
+from hpc_dl.sync.auto.step_meter import StepMeter
+from hpc_dl.sync.auto.step_recorder import StepRecorder
+from hpc_dl.sync.chunks import ChunkedReduction, Chunks
+from hpc_dl.sync.optimizer_compression import Compression
+from hpc_dl.sync.options import Names
+from hpc_dl.sync.parameters import ParameterSpec, check_parameters
+from hpc_dl.sync.reducer import DENSE, make_reducer
+from hpc_dl.sync.step_monitor import end_step
+from hpc_dl.world.calls import CallSignature
+from hpc_dl.world.group import Group
+
+#: Bytes at which a bucket is closed.
+BUCKET_BYTES = 8 << 20
+#: Bytes at which a bucket on an accelerator is closed: DDP's default.
+DEVICE_BUCKET_BYTES = 25 << 20
+#: Bytes at which a bucket is closed over Horovod, which fuses small buckets itself.
+BUCKET_BYTES_NEGOTIATED = 256 << 10
+
+
+class Reducers:
+    """The reducers of one optimizer or tape: one for each set of gradients so far."""
+
+    def __init__(
+        self,
+        group: Group,
+        label: str,
+        op: Op,
+        scale: float = 1.0,
+        policy: Policy = DENSE,
+        every_step: bool = False,
+    ):
+        """Begin with none.
+
+        Args:
+            label: names the optimizer, the same on all ranks and different for each.
+            scale: a factor on the result.
+            policy: which gradients are compressed how.
+            every_step: ``finish`` ends each training step, which may then be measured.
+        """
+        self.group, self._given_label = group, label
+        self.label = group.name(label, None)
+        self._op, self._scale = op, scale
+        self._known: dict[tuple[tuple[Parameter, ...], tuple[Names, ...], Any], Buckets] = {}
+        self._admission = last_admission(group.comm)
+        self._agreed: set[tuple[Parameter, ...]] = set()
+        self._step: int | None = None
+        self._recorder = StepRecorder.make(group) if every_step else None
+        self.compression = Compression(group, policy)
+        """Has the state to save, the traffic, and the guard that takes losses."""
+
+    def set_step(self, number: int | None) -> None:
+        """Set the number of the optimizer's step; if never or None, steps are counted here."""
+        self._step = number
+
+    def find(
+        self,
+        parameters: tuple[Parameter, ...],
+        groups: tuple[Names, ...] = (),
+        device: Any = None,
+        make_buffers: Callable[[Layout], list[Any]] | None = None,
+    ) -> "Buckets":
+        """Return the buckets for these gradients; all ranks call this alike.
+
+        Args:
+            groups: names of gradients that are sent together.
+            device: of torch, on which the gradients are; with ``make_buffers``, buckets are
+                compressed there.
+            make_buffers: makes a flat buffer for each bucket of a layout; by default they
+                are in the memory in which the communicator reduces fastest.
+
+        Raises:
+            MismatchError: on all ranks, the first time that they pass different gradients.
+            OptionError: on all ranks, if any has loaded the state of another model.
+        """
+        self._follow_joined_ranks()
+        key = (parameters, groups, device)
+        if key not in self._known:
+            self._known[key] = self._make(parameters, groups, device, make_buffers)
+        found = self._known[key]
+        self.compression.attach_reducer(found.reducer)
+        return found
+
+    def finish(self, reducer: Reducer, began: float | None = None) -> None:
+        """Reduce what is left in a reducer's buckets, and wait for the results.
+
+        With ``compression="auto"`` all reducers are made anew in the step that decides: in the
+        next one some ranks may have joined, which cannot take part in that.
+
+        Args:
+            began: when this rank has come to the reduction, if it has met the others before.
+        """
+        compression, device = self.compression, reducer.device
+        began = time.perf_counter() if began is None else began
+        measures = self._recorder is not None or compression.selector.deciding
+        meter = StepMeter(device if measures else None)
+        meter.end_backward()
+        reducer.finish()
+        _, begin, waited = meter.end_reduction()
+        end_step(self.group, began, device)
+        if compression.has_pending_residuals:
+            compression.flush_residuals(reducer.views(), self._op, self._scale)
+        dense = [p for bucket in reducer.layout.buckets for p in bucket.parameters]
+        if self._recorder is not None and self._recorder.record_step(
+            begin, waited, lambda: dense, lambda: device
+        ):
+            self._recorder = None
+        capacity = BUCKET_BYTES if device is None else DEVICE_BUCKET_BYTES
+        if compression.selector.decide(begin, waited, dense, capacity, device):
+            compression.detach_reducers()
+            known, self._known = self._known, {}
+            for key, buckets in known.items():
+                self._known[key] = self._make(*key, buckets.make_buffers)
+
+    def _follow_joined_ranks(self) -> None:
+        """Make all reducers anew if ranks have joined the job, which have none of these."""
+        admission = last_admission(self.group.comm)
+        if admission != self._admission:
+            self._admission = admission
+            self.label = self.group.name(self._given_label, None)
+            self.compression.detach_reducers()
+            self._known.clear()
+            self._agreed.clear()
+
+    def agree(self, parameters: tuple[Parameter, ...]) -> str:
+        """Check that all ranks reduce these gradients; return a digest of them.
+
+        Raises:
+            MismatchError: on all ranks; names the first that differs.
+        """
+        self.group.agree(CallSignature("plan", self.label))
+        policy = self.compression.policy
+        specs = [ParameterSpec(p.name, p.shape, policy.describe_type(p.dtype)) for p in parameters]
+        return check_parameters(self.group, specs)
+
+    def agree_once(self, parameters: tuple[Parameter, ...]) -> None:
+        """Like ``agree``, but only the first time; for gradients that need no buckets.
+
+        Raises:
+            OptionError: on all ranks, if any has loaded the state of another model.
+        """
+        self._follow_joined_ranks()
+        if parameters not in self._agreed:
+            self.agree(parameters)
+            self.compression.check_loaded()
+            self._agreed.add(parameters)
+
+    def _make(
+        self,
+        parameters: tuple[Parameter, ...],
+        groups: tuple[Names, ...],
+        device: Any,
+        make_buffers: Callable[[Layout], list[Any]] | None,
+    ) -> "Buckets":
+        digest = self.agree(parameters)
+        number = len(self._known)
+        call = CallSignature("reduce", f"{self.label}.{number}.{digest}", op=self._op.value)
+        reducer = make_reducer(
+            self.group.comm,
+            parameters,
+            self._op,
+            BUCKET_BYTES if make_buffers is None else DEVICE_BUCKET_BYTES,
+            policy=self.compression.policy,
+            groups=groups,
+            scale=self._scale,
+            make_buffers=make_buffers,
+            agree=lambda: self.compression.agree(call),
+            confirm=self.group.confirm,
+            skip_agreement=lambda: self.group.skip_agreement(call.name),
+            name=call.name,
+            clock=None if self._step is None else lambda: int(self._step or 0),
+            device=None if make_buffers is None else device,
+        )
+        self.compression.add_reducer(call.name, reducer)
+        self._agreed.add(parameters)
+        views, place = reducer.views(), reducer.layout.place()
+        places = tuple(Place(place[p.name][0], views[p.name]) for p in parameters)
+        buckets = Buckets(reducer, places, self.compression, make_buffers)
+        self.group.register(call.name, buckets)
+        return buckets
+
+
+class Place(NamedTuple):
+    """Where a gradient lies: the number of its bucket, and its flat part of it."""
+
+    bucket: int
+    view: Any
+
+
+@dataclass(frozen=True, eq=False)
+class Buckets:
+    """A reducer, and the places of the gradients it was made for, in their order."""
+
+    reducer: Reducer
+    places: tuple[Place, ...]
+    compression: Compression
+    make_buffers: Callable[[Layout], list[Any]] | None
+
+    def reduce_zeros(self) -> None:
+        """Reduce the next bucket with zeros: for a rank that has joined."""
+        self.compression.attach_reducer(self.reducer)
+        self.reducer.reduce_zeros()
+
+    def finish_with_zeros(self) -> None:
+        """Send the rest of an interrupted step, before this rank joins."""
+        self.reducer.finish_with_zeros()
+
+
+class AllReduceStep(ChunkedReduction):
+    """Copies gradients into buckets; its results are their flat places there, until the next."""
+
+    def __init__(
+        self,
+        reducers: Reducers,
+        parameters: Sequence[Parameter],
+        chunks: Chunks,
+        copy: Callable[[Any, Any], object],
+        **where: Any,
+    ):
+        """Find the buckets; all ranks call this alike.
+
+        Args:
+            copy: writes a gradient, the second argument, to its place.
+            where: further arguments of ``Reducers.find``.
+        """
+        super().__init__(parameters, chunks)
+        order = [number for chunk in chunks for number in chunk]
+        found = reducers.find(tuple(parameters[n] for n in order), **where)
+        self._reducers, self._reducer, self._copy = reducers, found.reducer, copy
+        self._places = dict(zip(order, found.places, strict=True))
+
+    def _add(self, numbers: Sequence[int], gradients: Sequence[Any]) -> None:
+        for number, gradient in zip(numbers, gradients, strict=True):
+            place = self._places[number]
+            if gradient is None:
+                place.view[:] = 0
+            else:
+                self._copy(place.view, gradient)
+            self._reducer.ready(place.bucket)
+
+    def _finish(self) -> list[Any]:
+        self._reducers.finish(self._reducer)
+        return [self._places[number].view for number in range(len(self._places))]

@@ -1,0 +1,137 @@
+"""The replica guard: detect early that replicas which must be equal differ.
+
+An optimizer that is wrapped but does not reduce trains wrongly without an error (Horovod 0.28.1
+does so under Keras 3). The guard compares a hash of all parameters over the ranks after the first
+steps, then after 10, 100, 1000 and each further 1000 steps.
+"""
+
+import functools
+import itertools
+from collections.abc import Callable, Iterable
+
+import numpy as np
+import xxhash
+
+from hpc_dl.comm import Communicator, Op
+from hpc_dl.comm.elastic.communicator import stays_alone, with_one_size
+from hpc_dl.comm.protocol import Array
+from hpc_dl.errors import ReplicaDivergenceError
+from hpc_dl.former_names import renamed_keywords
+
+#: Steps after which replicas are compared; later, at multiples of the last.
+FIRST_CHECKS = (1, 2, 10, 100, 1000)
+#: Up to this many ranks, an all-gather of a few numbers is as fast as an all-reduce.
+GATHERED_RANKS = 16
+#: An error lists at most this many ranks.
+_LISTED_RANKS = 16
+
+NamedArrays = Iterable[tuple[str, Array]]
+
+
+class ReplicaGuard:
+    """Compares replicas after some steps, so that the cost stays far below that of training."""
+
+    @renamed_keywords(all_present="none_joined")
+    def __init__(
+        self,
+        comm: Communicator,
+        named: Callable[[], NamedArrays],
+        enabled: bool = True,
+        none_joined: Callable[[], bool] = lambda: True,
+        count: Callable[[], int] | None = None,
+    ):
+        """Begin to count steps.
+
+        Args:
+            named: yields the parameters as (name, host array).
+            none_joined: tells, alike on all ranks, whether none has joined (run out of
+                batches). The parameters of those that have may differ.
+            count: counts steps from 1, on all ranks alike; by default calls are counted.
+        """
+        self._count = count or functools.partial(next, itertools.count(1))
+        self._comm, self._named, self._none_joined = comm, named, none_joined
+        self._enabled = enabled and not stays_alone(comm)
+
+    def after_step(self) -> None:
+        """Count a step, and compare if it is due; all ranks call this after each step."""
+        step = self._count()
+        if self._enabled and is_due(step) and self._none_joined():
+            check_replicas(self._comm, self._named(), step)
+
+
+def is_due(step: int) -> bool:
+    """Tell whether replicas are compared after ``step`` steps."""
+    return step in FIRST_CHECKS or (step > 0 and step % FIRST_CHECKS[-1] == 0)
+
+
+def check_replicas(comm: Communicator, named: NamedArrays, when: int | str) -> None:
+    """Compare parameters over the ranks; all ranks call this.
+
+    Args:
+        when: the last step, or another time in words, for the error message.
+
+    Raises:
+        ReplicaDivergenceError: on all ranks; names the first parameter that differs.
+    """
+    names, hashes = hash_parameters(named)
+    whole = np.array([xxhash.xxh3_64_intdigest(hashes.tobytes())], np.uint64).view(np.int64)
+    if not differs_across_ranks(comm, whole).any():
+        return
+    differing = differs_across_ranks(comm, hashes)
+    first = int(differing.argmax())
+    column = comm.allgather_into_array(hashes[first : first + 1])[:, 0]
+    ranks = np.flatnonzero(column != column[0])
+    listed = ", ".join(map(str, ranks[:_LISTED_RANKS]))
+    if len(ranks) > _LISTED_RANKS:
+        listed += f" and {len(ranks) - _LISTED_RANKS} more"
+    time = when if isinstance(when, str) else f"step {when}"
+    raise ReplicaDivergenceError(
+        f"after {time} the replicas differ: {int(differing.sum())} of {len(names)} "
+        f"parameters, first {names[first]!r}, on rank(s) {listed} against "
+        "rank 0. Usual causes: no broadcast of the initial parameters, an optimizer that "
+        "is not wrapped, a random layer that changes weights, gradients that a rank has changed "
+        "for itself, or a rank-dependent step. "
+        "Where ranks are meant to differ pass guard=False"
+    )
+
+
+def prefers_allgather(comm: Communicator) -> bool:
+    """Return whether a few numbers per rank should be gathered rather than all-reduced."""
+    # Horovod matches all-reduces by name, and serves them for ranks that have joined.
+    return comm.size <= GATHERED_RANKS or comm.negotiates
+
+
+def differs_across_ranks(comm: Communicator, values: Array) -> Array:
+    """Return a mask of the int64 ``values`` that are not equal on all ranks. Collective."""
+
+    def compare() -> Array:
+        if prefers_allgather(comm):
+            table = comm.allgather_into_array(values)
+            return np.asarray((table != table[0]).any(axis=0))
+        both = np.concatenate([values, ~values])  # The maximum of ~x is ~ of the minimum of x.
+        largest, inverted = comm.allreduce(both, Op.MAX).reshape(2, -1)
+        return np.asarray(largest != ~inverted)
+
+    return with_one_size(comm, compare)
+
+
+def sum_over_ranks(comm: Communicator, row: Array) -> Array:
+    """Return the elementwise sum of a few numbers of every rank. Collective."""
+
+    def add() -> Array:
+        with np.errstate(invalid="ignore", over="ignore"):
+            if prefers_allgather(comm):
+                return np.asarray(comm.allgather_into_array(row).sum(axis=0))
+            return comm.allreduce(row.copy())
+
+    return with_one_size(comm, add)
+
+
+def hash_parameters(named: NamedArrays) -> tuple[list[str], Array]:
+    """Hash each parameter: the names, and an int64 array of their xxh3 hashes."""
+    names, hashes = [], []
+    for name, array in named:
+        data = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
+        names.append(name)
+        hashes.append(xxhash.xxh3_64_intdigest(data.data))
+    return names, np.array(hashes, np.uint64).view(np.int64)

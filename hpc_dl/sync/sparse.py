@@ -1,0 +1,44 @@
+"""Reduce sparse gradients: gather the rows that each rank has changed."""
+
+import numpy as np
+
+from hpc_dl.comm import Communicator, Op
+from hpc_dl.compress.rows import RowFormat, Rows, sum_rows
+from hpc_dl.errors import UnsupportedError
+from hpc_dl.sync.traffic import Traffic
+
+
+def reduce_rows(
+    comm: Communicator, rows: Rows, form: RowFormat, op: Op = Op.AVERAGE
+) -> tuple[Rows, Traffic]:
+    """Combine rows over the ranks; all call this alike, with any rows.
+
+    Args:
+        op: AVERAGE or SUM.
+
+    Returns:
+        The combined rows, the same bytes on all ranks, and the traffic.
+    """
+    payload = form.encode(rows)
+    parts = [form.decode(part) for part in comm.allgather(payload)]
+    numbers, values = zip(*parts, strict=True)
+    total = sum_rows(np.concatenate(numbers), np.concatenate(values))
+    combined = total.values / comm.size if op is Op.AVERAGE else total.values
+    others = comm.size - 1
+    traffic = Traffic(
+        0, others * len(payload), 0.0, others * len(rows.numbers) * form.plain_row_bytes
+    )
+    return Rows(total.numbers, combined.astype(form.dtype, copy=False)), traffic
+
+
+def check_sparse_op(op: Op, name: str) -> None:
+    """Refuse reductions that depend on absent rows.
+
+    Raises:
+        UnsupportedError: another op than AVERAGE and SUM.
+    """
+    if op not in (Op.AVERAGE, Op.SUM):
+        raise UnsupportedError(
+            f"sparse gradients ({name!r}) can be averaged or summed, not {op.value}; pass "
+            "sparse_as_dense=True"
+        )

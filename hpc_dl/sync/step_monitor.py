@@ -1,0 +1,290 @@
+"""Compare now and then where the time of the ranks' steps goes, and name a rank that is slow.
+
+About every ten seconds the ranks exchange the times of their steps. If all wait for one of them in
+several exchanges in a row, rank 0 says so in the log, and in the folder of the run.
+
+A large group first all-reduces a summary. It gathers every rank's times only if the summary shows a
+possible straggler, or if a link probe or a line of ``step-times.jsonl`` is due.
+"""
+
+import logging
+import math
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpc_dl.comm import Communicator, Op
+from hpc_dl.comm.elastic.communicator import last_admission
+from hpc_dl.core.launcher_env import EXCLUDE_SLOW, RUN_DIR, node_name
+from hpc_dl.core.step_clock import StepTimes, clock
+from hpc_dl.errors import OptionError
+from hpc_dl.observe import step_times as record
+from hpc_dl.observe.loader_timing import time_torch_loaders
+from hpc_dl.observe.stragglers import (
+    MIN_FACTOR,
+    MIN_REDUCTION,
+    NETWORK,
+    SlowRank,
+    SlowRankWatch,
+    Suspect,
+    find_late,
+    find_slow_link,
+    is_bound_by_links,
+    seconds_on_links,
+    separate_waiting,
+)
+from hpc_dl.sync.link_times import FEWEST_BYTES, ProbeSchedule, next_probe_bytes, time_links
+from hpc_dl.world import current, is_initialized
+from hpc_dl.world.calls import CallSignature, allgather_text
+from hpc_dl.world.group import GATHERED_RANKS, Group
+
+log = logging.getLogger("hpc_dl")
+
+#: Seconds between two exchanges; 0: never. All ranks have the same.
+SECONDS = "HPC_DL_STEP_TIMES_SECONDS"
+DEFAULT_SECONDS = 10.0
+#: Steps before the first exchange: the first ones compile, and allocate memory.
+FIRST_STEPS = 5
+#: Ranks whose times are written each second; more ranks are written less often.
+RANKS_PER_SECOND = 16
+
+
+def end_step(group: Group, began: float, device: Any = None) -> None:
+    """Report that the ranks of ``group`` have reduced their gradients; all call this alike.
+
+    Args:
+        began: when backward was over, of ``time.perf_counter``.
+        device: the accelerator that holds the gradients, whose links are then the ones probed.
+    """
+    clock.end_step(began)
+    monitor = monitor_of(group)
+    monitor.device = device
+    monitor.end_step()
+
+
+def monitor_of(group: Group) -> "StepMonitor":
+    """Return what compares the ranks of a group; the first time, all of them call this alike.
+
+    A rank may join before its first step. So an optimizer whose steps such a rank can take part in
+    calls this when it is made: else that rank would begin to count later than the others.
+    """
+    monitor: StepMonitor | None = group.cache.get(StepMonitor)
+    if monitor is None or monitor.admission != last_admission(group.comm):
+        monitor = group.cache[StepMonitor] = StepMonitor(group)
+    return monitor
+
+
+class Summary(NamedTuple):
+    """The mean steps of all ranks, reduced to a few numbers that are equal on every rank."""
+
+    size: int
+    longest: float
+    """Seconds of the longest step."""
+    on_links: float
+    """The shortest time after backward, which is that of the last rank to arrive."""
+    may_have_straggler: bool
+    """False only if ``find_late`` would find nothing."""
+    is_line_due: bool
+
+
+def summarize(comm: Communicator, mean: StepTimes, is_line_due: bool) -> Summary:
+    """Summarize the ranks' mean steps with two small all-reduces. Collective.
+
+    Args:
+        is_line_due: Whether this rank wants to record the times of all ranks.
+    """
+    own, after = mean.data + mean.compute + mean.checkpoint, mean.reduction + mean.waiting
+    row = np.array([mean.total, own, is_line_due, -mean.total, -after], np.float64)
+    longest, latest, is_due, *negated = comm.allreduce(row, Op.MAX).tolist()
+    shortest, on_links = (-value for value in negated)
+    # A straggler is this far behind the median of the others, and so behind half of them.
+    is_ahead = latest - own >= (1 - 1 / MIN_FACTOR) * shortest
+    size, ahead = comm.allreduce(np.array([1, is_ahead], np.int64)).tolist()
+    return Summary(size, longest, on_links, ahead >= size // 2, bool(is_due))
+
+
+class StepMonitor:
+    """Compares the ranks of one group."""
+
+    def __init__(self, group: Group):
+        """Begin to count steps; all ranks call this alike.
+
+        Raises:
+            OptionError: a variable has a wrong value.
+        """
+        time_torch_loaders()
+        self.admission = last_admission(group.comm)
+        """When ranks have joined the job last; they begin with a monitor of their own."""
+        self.device: Any = None
+        self._group, self._count = group, group.counter("step times")
+        self._interval = _number(SECONDS, DEFAULT_SECONDS)
+        _number(EXCLUDE_SLOW, 0.0)  # A wrong value is an error now, not when a rank is slow.
+        # Ranks that are threads share a clock.
+        watches = self._interval > 0 and group.comm.name != "threads"
+        self._due: float = FIRST_STEPS if watches else float("inf")
+        self._steps, self._before, self._time = -1, StepTimes(), 0.0
+        """Steps of this group since the last exchange, at first since the end of its first step;
+        what the clock showed then, and the time."""
+        self._hosts, self._numbers = tuple[str, ...](), list[int]()
+        """Of each rank: its host, and its number among all ranks of the job."""
+        self._leaders: list[int] = []
+        self._watch, self._probes = SlowRankWatch(()), ProbeSchedule()
+        self._next_line, self._probe_bytes = 0.0, FEWEST_BYTES
+
+    def end_step(self) -> None:
+        """Count a step, and compare the ranks if it is time."""
+        self._steps += 1
+        if self._steps == 0:
+            self._before, self._time = clock.times(), time.time()
+        step = self._count()
+        if step < self._due:
+            return
+        # Ranks that have joined have no steps. Until all are back, each step asks again.
+        if not self._group.none_joined():
+            return
+        # The clock also counts the steps of other groups, to which perhaps only some ranks belong.
+        times = clock.times()
+        mine = times.since(self._before)._replace(steps=self._steps)
+        self._steps, self._before = 0, times
+        since, self._time = self._time, time.time()
+        if len(self._hosts) > GATHERED_RANKS and not self._group.comm.negotiates:
+            summary = self._summarize(mine.per_step())
+            if not self._needs_details(summary):
+                self._schedule(step, summary.longest)
+                if self._watch.slow is None:
+                    self._watch.update(None, since)
+                return
+        table = self._gather(np.array(mine, np.float64))
+        means = table[:, 1:] / np.maximum(1, table[:, :1])
+        ranks = [StepTimes(1, *row) for row in means.tolist()]
+        self._schedule(step, float(means.sum(axis=1).max()))
+        if len(ranks) != len(self._hosts):
+            self._meet()  # The steps so far were the first, or those of other ranks.
+            self._write(step, mine.steps, ranks, changed=True)
+            return
+        ranks = separate_waiting(ranks)
+        suspect = find_late(ranks, self._hosts)
+        if suspect is None and len(self._leaders) > 2 and is_bound_by_links(ranks):
+            suspect = self._probe_links(ranks)
+        changed = self._watch.update(suspect, since)
+        if changed and self._group.comm.rank == 0:
+            slow = self._watch.slow
+            report_slow_rank(slow and slow._replace(rank=self._numbers[slow.rank]))
+        self._write(step, mine.steps, ranks, changed)
+
+    def _schedule(self, step: int, seconds: float) -> None:
+        """Set the step of the next comparison, given the seconds of a step."""
+        self._due = step + max(1, round(self._interval / max(seconds, 1e-6)))
+
+    def _summarize(self, mean: StepTimes) -> Summary:
+        comm = self._group.comm
+        is_line_due = self._folder(len(self._hosts)) is not None and time.time() >= self._next_line
+        call = CallSignature("step times", "summary")
+        summary: Summary = self._group.run(call, lambda: summarize(comm, mean, is_line_due))
+        return summary
+
+    def _needs_details(self, summary: Summary) -> bool:
+        """Return whether this comparison must gather every rank's times; equal on all ranks."""
+        if summary.size != len(self._hosts) or summary.is_line_due:
+            return True
+        if (slow := self._watch.slow) is not None:
+            # A straggler that has been reported is not identified again while the delay lasts.
+            return (
+                slow.cause == NETWORK or not summary.may_have_straggler or self._watch.is_in_doubt
+            )
+        if summary.may_have_straggler:
+            return True
+        is_bound = len(self._leaders) > 2 and summary.on_links > MIN_REDUCTION * summary.longest
+        return is_bound and self._probes.is_due(summary.on_links)
+
+    def _probe_links(self, ranks: list[StepTimes]) -> Suspect | None:
+        """Time the links if that is due, and return the rank with a slow one."""
+        on_links = seconds_on_links(ranks)
+        if not self._probes.is_due(on_links):
+            return None
+        with clock.measuring_links():
+            seconds = time_links(self._group, self._leaders, self._probe_bytes, self.device)
+            links = self._gather(np.array([seconds]))[:, 0].tolist()
+        if self._group.comm.rank == 0:
+            log.debug("%d bytes take %s s over the links", self._probe_bytes, links)
+        suspect = find_slow_link(ranks, links)
+        self._probes.record(links, on_links, healthy=suspect is None and self._watch.slow is None)
+        self._probe_bytes = next_probe_bytes(self._probe_bytes, links)
+        return suspect
+
+    def _gather(self, row: np.ndarray) -> np.ndarray:
+        """Return the rows of all ranks."""
+        comm = self._group.comm
+        call = CallSignature("step times", "step times", (len(row),))
+        table: np.ndarray = self._group.run(call, lambda: comm.allgather_into_array(row))
+        return table
+
+    def _meet(self) -> None:
+        """Learn which ranks these are, and on which hosts."""
+        comm = self._group.comm
+        number = current().comm.rank if is_initialized() else comm.rank
+        own = f"{number} {node_name()}"
+        call = CallSignature("step times", "hosts")
+        texts = self._group.run(call, lambda: allgather_text(comm, own))
+        self._numbers = [int(text.partition(" ")[0]) for text in texts]
+        self._hosts = tuple(text.partition(" ")[2] for text in texts)
+        leaders: dict[str, int] = {}
+        for rank, host in enumerate(self._hosts):
+            leaders.setdefault(host, rank)
+        self._leaders = list(leaders.values())
+        self._watch, self._probes = SlowRankWatch(self._hosts), ProbeSchedule()
+
+    def _folder(self, size: int) -> Path | None:
+        """Return the run directory if this rank records the times of ``size`` ranks in it."""
+        folder = record.run_folder
+        if self._group.comm.rank or folder is None or folder.size != size:
+            return None
+        return folder.path
+
+    def _write(self, step: int, steps: int, ranks: list[StepTimes], changed: bool) -> None:
+        """Add a line to the file of the run, unless the last one is recent."""
+        folder, now = self._folder(len(ranks)), time.time()
+        if folder is not None and (changed or now >= self._next_line):
+            self._next_line = now + len(ranks) / RANKS_PER_SECOND
+            hosts = self._hosts if changed else ()
+            line = record.Line(now, step, steps, tuple(ranks), self._watch.slow, hosts)
+            record.append(folder, line)
+
+
+def report_slow_rank(slow: SlowRank | None) -> None:
+    """Say in the log which rank is slow, or that none is; leave out its node if that is wanted."""
+    if slow is None:
+        log.warning("no rank is slow any more")
+        return
+    limit = _number(EXCLUDE_SLOW, 0.0)
+    excluded = 0 < limit <= slow.factor and _exclude(slow.host)
+    later = "; the next start of the job leaves this node out" if excluded else ""
+    log.warning("%s%s", slow.describe(), later)
+
+
+def _exclude(node: str) -> bool:
+    """Keep the next start of a job on Slurm off a node; return whether that is possible.
+
+    It is not among the nodes that have failed: an elastic job goes on without these at once.
+    """
+    folder = os.environ.get(RUN_DIR)
+    with suppress(OSError):
+        if folder and (path := Path(folder, "slurm")).is_dir():
+            with (path / "slow").open("a") as file:
+                file.write(f"{node}\n")
+            return True
+    return False
+
+
+def _number(variable: str, default: float) -> float:
+    text = os.environ.get(variable)
+    if not text:
+        return default
+    with suppress(ValueError):
+        if 0 <= (value := float(text)) < math.inf:
+            return value
+    raise OptionError(f"{variable}={text!r}; give a number, 0 or more (0: never)")

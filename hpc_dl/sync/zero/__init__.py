@@ -1,0 +1,1 @@
+"""Framework-independent parts of optimizer state and gradient sharding (ZeRO-1 and 2)."""

@@ -1,0 +1,263 @@
+"""How the ranks of a process group reach each other: shared memory, MPI between nodes, or gloo."""
+
+import logging
+import os
+import weakref
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+
+from hpc_dl.comm.factory import start_mpi
+from hpc_dl.comm.kernels import combine, reduce_in_place, scale_in_place
+from hpc_dl.comm.protocol import Array, Op
+from hpc_dl.comm.shm.collectives import NodeCollectives
+from hpc_dl.comm.shm.group import StoreGroup
+from hpc_dl.comm.shm.mapped_files import BufferFile
+from hpc_dl.comm.shm.memory import shared_memory_of_this_process
+from hpc_dl.comm.torch.store import Job, broadcast_options, dist, gather
+from hpc_dl.core.arrays import torch_view
+from hpc_dl.core.launcher_env import find_launcher
+from hpc_dl.errors import HpcDlError
+from hpc_dl.torch.backend.call_agreement import AgreeingBarrier, Agreement, AgreementBetweenNodes
+
+log = logging.getLogger("hpc_dl.comm")
+#: Stores that outlive their process group, because other ranks are forming the next one in them.
+_retained_stores: list[Any] = []
+
+
+class Collectives(Protocol):
+    """Collectives on flat arrays, of equal lengths and types on all ranks."""
+
+    description: str
+    reads_files: bool
+    """Whether an all-reduce is faster if it is told the file of the array."""
+
+    def allreduce(
+        self, flat: Array, op: Op, scale: float, file: BufferFile | None = None
+    ) -> None: ...
+    def broadcast(self, flat: Array, root: int) -> None: ...
+    def allgather(self, flat: Array, results: Sequence[Array]) -> None: ...
+    def reduce_scatter(
+        self, parts: Sequence[Array], result: Array, op: Op, scale: float
+    ) -> None: ...
+    def close(self) -> None: ...
+
+
+class Member(NamedTuple):
+    """This rank of a process group, and the node of each."""
+
+    store: Any
+    """Of this group alone."""
+    rank: int
+    size: int
+    timeout: timedelta
+    nodes: Sequence[int]
+    """By rank, the number of its node."""
+    loopback: bool
+    """Whether all ranks reach each other by the network inside one machine."""
+
+    @property
+    def one_node(self) -> bool:
+        """Whether all ranks share memory."""
+        return max(self.nodes) == 0
+
+    def ranks_on(self, node: int) -> list[int]:
+        """Return the ranks of a node."""
+        return [rank for rank, number in enumerate(self.nodes) if number == node]
+
+
+def join(store: Any, rank: int, size: int, timeout: timedelta, node_size: int = 0) -> Member:
+    """Learn which ranks share memory; all of them call this.
+
+    Args:
+        store: of the group alone.
+        rank: this one.
+        size: the number of ranks.
+        timeout: of a collective.
+        node_size: treat each run of so many ranks as a node of its own; 0: real nodes.
+    """
+    # A store may outlive a group, as that of torchrun does, and serve the next one with its name.
+    former = (store.add("joined", 1) - 1) // size
+    store = dist.PrefixStore(str(former), store)
+    job = Job(store, rank, size)
+    if node_size:
+        nodes = [other // node_size for other in range(size)]
+    else:
+        memories = gather(job, "memory", shared_memory_of_this_process())
+        numbers = {memory: number for number, memory in enumerate(dict.fromkeys(memories))}
+        nodes = [numbers[memory] for memory in memories]
+    # Containers may share memory, and have networks of their own.
+    networks = gather(job, "network", os.readlink("/proc/self/ns/net"))
+    loopback = max(nodes) == 0 and len(set(networks)) == 1
+    return Member(store, rank, size, timeout, nodes, loopback)
+
+
+def retain_store_for_next_group(group: object, store: Any, size: int) -> None:
+    """Keep rank 0's store running after the default group ends, if the next one already uses it.
+
+    A rank that calls ``init_process_group`` again while rank 0 is still in the first group
+    connects to the old store. The store is multi-tenant, so it can serve rank 0's next call too.
+    It is not kept otherwise, because a later Gloo group would find stale addresses in it.
+    """
+    _retained_stores.clear()
+    underlying = store
+    while isinstance(underlying, dist.PrefixStore):
+        underlying = underlying.underlying_store
+    if not isinstance(underlying, dist.TCPStore):
+        return
+    process = os.getpid()
+
+    def retain_if_used() -> None:
+        with suppress(RuntimeError):  # torchrun's store may be gone
+            if os.getpid() == process and store.add("joined", 0) % size:
+                _retained_stores.append(store)
+
+    weakref.finalize(group, retain_if_used).atexit = False
+
+
+def make_gloo(member: Member, label: str, ranks: Sequence[int] | None = None) -> Any:
+    """Make a group of gloo; its ranks call this.
+
+    Args:
+        member: this rank.
+        label: which no other group of the store has.
+        ranks: those of the group, where it is not all.
+    """
+    ranks = range(member.size) if ranks is None else ranks
+    given = dist.PrefixStore(label, member.store), ranks.index(member.rank), len(ranks)
+    if os.environ.get("GLOO_SOCKET_IFNAME") or not member.loopback:
+        return dist.ProcessGroupGloo(*given, member.timeout)
+    options = dist.ProcessGroupGloo._Options()
+    options._timeout = member.timeout
+    options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
+    return dist.ProcessGroupGloo(*given, options)
+
+
+def connect(member: Member, *, mpi: bool = True) -> Collectives:
+    """Choose how the ranks reach each other; all of them call this.
+
+    Args:
+        member: this rank.
+        mpi: use MPI between nodes, where it has started the ranks.
+    """
+    if not member.one_node and mpi and (connected := _ranks_in_mpi(member)):
+        return OverMpi(connected, member.timeout)
+    number = member.nodes[member.rank]
+    ranks = member.ranks_on(number)
+    node = StoreGroup(member.store, f"node{number}", ranks.index(member.rank), len(ranks))
+    collectives = (
+        NodeCollectives(node, timeout=member.timeout.total_seconds(), barrier=AgreeingBarrier(node))
+        if member.one_node
+        else OverGloo(member, node)
+    )
+    # At the latest when the program ends, as not every script destroys its process group.
+    weakref.finalize(collectives, collectives.barrier.leave)
+    return collectives
+
+
+def agreement_of(collectives: Collectives, size: int) -> Agreement:
+    """Return the check that all ranks call the same collective."""
+    barrier = getattr(collectives, "barrier", None)
+    if isinstance(barrier, AgreeingBarrier):
+        return barrier
+    return AgreementBetweenNodes(collectives, size)
+
+
+# --- MPI between nodes ----------------------------------------------------------------
+
+
+def _ranks_in_mpi(member: Member) -> list[int]:
+    """Return the numbers of the ranks in MPI's world; none if it does not connect them."""
+    own, launcher = -1, find_launcher()
+    if launcher is not None and launcher.mpi:
+        try:
+            MPI, _ = start_mpi()  # noqa: N806
+            if MPI.Query_thread() == MPI.THREAD_MULTIPLE:  # each group has a thread
+                own = MPI.COMM_WORLD.rank
+        except HpcDlError as error:
+            log.info("no MPI between nodes: %s", error)
+    ranks = [int(text) for text in gather(Job(*member[:3]), "mpi", str(own))]
+    return ranks if len({*ranks} - {-1}) == member.size else []
+
+
+class OverMpi:
+    """Collectives over the communicator ``mpi``."""
+
+    description = "shared memory, MPI between nodes"
+    reads_files = False
+
+    def __init__(self, ranks: Sequence[int], timeout: timedelta):
+        """Connect some ranks of MPI's world; all of them call this."""
+        from mpi4py import MPI
+
+        from hpc_dl.comm.mpi.communicator import MpiCommunicator
+
+        comm = MPI.COMM_WORLD.Create_group(MPI.COMM_WORLD.group.Incl(ranks))
+        self._comm = MpiCommunicator(comm)
+        self._comm.watchdog.abort_seconds = timeout.total_seconds()
+        comm.Free()
+
+    def allreduce(self, flat: Array, op: Op, scale: float, file: BufferFile | None = None) -> None:
+        self._comm.allreduce(flat, op, scale)
+
+    def broadcast(self, flat: Array, root: int) -> None:
+        self._comm.broadcast(flat, root)
+
+    def allgather(self, flat: Array, results: Sequence[Array]) -> None:
+        for result, array in zip(results, self._comm.allgather(flat), strict=True):
+            np.copyto(result, array)
+
+    def reduce_scatter(self, parts: Sequence[Array], result: Array, op: Op, scale: float) -> None:
+        np.copyto(result, combine(self._comm.alltoall(list(parts)), op, scale))
+
+    def close(self) -> None:
+        self._comm.close()
+
+
+# --- gloo between nodes ---------------------------------------------------------------
+
+
+class OverGloo(NodeCollectives):
+    """Collectives over gloo, where only the ranks' sum on a node leaves it."""
+
+    description = "shared memory, gloo between nodes"
+
+    def __init__(self, member: Member, node: StoreGroup):
+        """Connect the nodes; all ranks of all nodes call this."""
+        nodes = [member.nodes.count(number) for number in range(max(member.nodes) + 1)]
+        super().__init__(node, self._between_nodes, min(nodes), member.timeout.total_seconds())
+        self._all = make_gloo(member, "all")
+        # Each node cuts an array into the same shares, one for each of its first ranks.
+        if node.rank < min(nodes):
+            same = [member.ranks_on(number)[node.rank] for number in range(len(nodes))]
+            self._share = make_gloo(member, f"share{node.rank}", same)
+
+    def _between_nodes(self, views: list[Array], op: Op, scale: float) -> None:
+        own = views[0]
+        reduce_in_place(views, 0, len(own), op, 1.0, out=[own])
+        options = dist.AllreduceOptions()
+        options.reduceOp = getattr(dist.ReduceOp, op.name)
+        # Gloo has no int16. Its error would reach only the ranks that have a share.
+        sent = own.astype(np.int32) if own.dtype == np.int16 else own
+        self._share.allreduce([torch_view(sent)], options).wait()
+        if sent is not own:
+            own[:] = sent
+        scale_in_place(own, scale)
+        for view in views[1:]:
+            np.copyto(view, own)
+
+    def broadcast(self, flat: Array, root: int) -> None:
+        self._all.broadcast([torch_view(flat)], broadcast_options(root)).wait()
+
+    def allgather(self, flat: Array, results: Sequence[Array]) -> None:
+        self._all.allgather([[torch_view(x) for x in results]], [torch_view(flat)]).wait()
+
+    def reduce_scatter(self, parts: Sequence[Array], result: Array, op: Op, scale: float) -> None:
+        sent = np.concatenate([part.view(np.uint8) for part in parts])
+        landing = np.empty_like(sent)
+        self._all.alltoall_base(torch_view(landing), torch_view(sent), [], []).wait()
+        received = np.split(landing.view(result.dtype), len(parts))
+        np.copyto(result, combine(received, op, scale))

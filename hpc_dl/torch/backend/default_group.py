@@ -1,0 +1,46 @@
+"""The process group of all ranks, beside which alone torch makes smaller ones."""
+
+from functools import partial
+from typing import Any
+
+from hpc_dl.comm.torch.store import START_TIMEOUT, Job, dist, find_job, listen, meeting_address
+from hpc_dl.core.launcher_env import find_place
+from hpc_dl.torch_backend import NAME
+from hpc_dl.world import allgather_object, broadcast_object, current, is_initialized
+
+
+def make_default_group(device_type: str) -> None:
+    """Make torch's process group of all ranks, unless the script has; all ranks call this.
+
+    After ``hvd.init()`` it has the same ranks, and ends with the job.
+
+    Args:
+        device_type: of the tensors that most collectives are for.
+    """
+    if dist.is_initialized():
+        return
+    job = _meet() if is_initialized() else find_job()
+    backend = NAME if device_type == "cpu" else None
+    dist.init_process_group(backend, store=job.store, rank=job.rank, world_size=job.size)
+    if is_initialized():
+        current().unfinished["torch.distributed"] = partial(_end, dist.group.WORLD)
+
+
+def _meet() -> Job:
+    """Let all ranks meet at a free port of rank 0, which they learn from the communicator."""
+    comm = current().comm
+    one_node = len(set(allgather_object(find_place().node))) == 1
+    store, address = None, None
+    if comm.rank == 0:
+        host = "127.0.0.1" if one_node else meeting_address()
+        store = listen(host, 0, comm.size)
+        address = host, store.port
+    host, port = broadcast_object(address)
+    if store is None:
+        store = dist.TCPStore(host, port, comm.size, False, START_TIMEOUT, False)
+    return Job(store, comm.rank, comm.size)
+
+
+def _end(made: Any) -> None:
+    if dist.is_initialized() and dist.group.WORLD is made:  # else the script has ended it
+        dist.destroy_process_group()

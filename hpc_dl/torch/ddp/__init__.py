@@ -1,0 +1,1 @@
+"""Gradient compression for ``DistributedDataParallel`` and FSDP2, through communication hooks."""

@@ -1,0 +1,316 @@
+"""Compress gradients under torch's DistributedDataParallel, by a communication hook.
+
+model = torch.nn.parallel.DistributedDataParallel(model)
+model.register_comm_hook(*hvd.comm_hook(compression="powersgd:rank=4"))
+
+During backward, DDP calls the hook with each full bucket, in the same order on all ranks, and waits
+for the results at the end. On the CPU a background thread reduces the bucket. On an accelerator the
+hook enqueues the compression and its collectives in a side stream.
+"""
+
+import gc
+import itertools
+import logging
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from hpc_dl.comm import Op
+from hpc_dl.compress import Policy, compatibility
+from hpc_dl.core.arrays import Parameter, host_view, torch_view
+from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.sync import Saved, Traffic, state_of_rank
+from hpc_dl.sync.parameters import check_parameters
+from hpc_dl.torch.compression import parse_gradient_compression
+from hpc_dl.torch.ddp.reducer import DdpReduction, GradBucket, connect
+from hpc_dl.torch.ddp.shard_state import Shards, mark_state, states_of_copies
+from hpc_dl.torch.optimizer import traits_of
+from hpc_dl.torch.parameters import NamedParameters
+from hpc_dl.world import Group
+
+log = logging.getLogger("hpc_dl.compress")
+Result = torch.futures.Future[torch.Tensor]
+Hook = Callable[["CommHookState", GradBucket], Result]
+
+
+def comm_hook(compression: Any = "none", guard: bool = True) -> tuple["CommHookState", Hook]:
+    """Create a communication hook that compresses gradients under ``DistributedDataParallel``.
+
+    The hook reduces over the ranks of the model's process group and does not need ``hvd.init()``.
+    Create one per model, before the first backward pass.
+
+    Args:
+        compression: The gradient compression, specified as for ``DistributedOptimizer``. Rules
+            match the names in ``model.module.named_parameters()``.
+        guard: Whether to check that the replicas are equal, after the first steps and then
+            periodically.
+
+    Returns:
+        The hook's state, which belongs in checkpoints, and the hook itself. Pass both to
+        ``register_comm_hook``.
+
+    Raises:
+        OptionError: If the compression is unknown, or does not converge with any optimizer.
+
+    >>> state, hook = comm_hook(compression="powersgd:rank=4")
+    >>> # model.register_comm_hook(state, hook)
+    """
+    return CommHookState(compression, guard), reduce_bucket
+
+
+def reduce_bucket(state: "CommHookState", bucket: GradBucket) -> Result:
+    """Start to average a bucket of gradients over the ranks, in place."""
+    return state.reduction(bucket).start(bucket)
+
+
+class CommHookState:
+    """The state of a communication hook: residuals, momentum and the compressor's own state.
+
+    It differs between ranks. A ``Checkpointer`` saves it per rank:
+    ``checkpoint.track(model=model, hook=state)``.
+    """
+
+    def __init__(self, compression: Any, guard: bool = True, saved: Saved | None = None):
+        """Validate the options; the ranks connect when the first bucket is reduced.
+
+        Args:
+            compression: The gradient compression; see ``comm_hook``.
+            guard: Whether to check periodically that the replicas are equal.
+            saved: An initial state, as returned by ``rank_state``.
+        """
+        policy = parse_gradient_compression(compression)
+        if not isinstance(policy, Policy):
+            raise OptionError(
+                f"compression={compression!r}: a communication hook takes the names, rules and "
+                "objects of docs/slow-networks.md; classes with compress() and decompress() go "
+                "with hvd.DistributedOptimizer"
+            )
+        compatibility.check_error_feedback(policy)
+        self._policy, self._guard = policy, guard
+        self._saved: Saved = saved or {}
+        self._loss: float | None = None
+        self._reduction: DdpReduction | None = None
+        self._shards: Shards | None = None
+
+    def reduction(self, bucket: GradBucket) -> DdpReduction:
+        """Return the reduction of the model that a bucket belongs to.
+
+        Raises:
+            OptionError: If the compression is known not to converge with the model's optimizer.
+            UnsupportedError: If the bucket does not belong to a ``DistributedDataParallel``.
+        """
+        if self._reduction is None:
+            models, optimizers = _find_owners(bucket.parameters()[0])
+            model = self._own(models)
+            plain = getattr(model.module, "_orig_mod", model.module)  # without torch.compile
+            ignored = getattr(model, "parameters_to_ignore", ())
+            named = [(name, p) for name, p in plain.named_parameters() if name not in ignored]
+            self._reduction = self._begin(
+                optimizers,
+                named,
+                model.process_group,
+                self._guard,
+                model.find_unused_parameters,
+                partial(_excludes_joined, weakref.ref(model)),
+            )
+        return self._reduction
+
+    def register_fsdp(self, model: torch.nn.Module, process_group: dist.ProcessGroup) -> None:
+        """Average the gradients of an FSDP2 model over the ranks that hold the same shards.
+
+        Collective: every rank must call it. ``hvd.shard_in_node`` does so for you.
+
+        Args:
+            model: A model that ``fully_shard`` has sharded, for example within each node.
+            process_group: The ranks that replicate this rank's shards, for example one per node.
+
+        Raises:
+            OptionError: If the compression is ``"auto"``.
+            UnsupportedError: If the model is not sharded, or FSDP already averages its gradients
+                over these ranks.
+            MismatchError: On all ranks, if they hold different shards.
+        """
+        self.reject_auto()
+        from hpc_dl.torch.ddp.fsdp import describe_shards, hook_shards
+
+        def average(parameters: Sequence[Parameter], gradients: torch.Tensor) -> None:
+            if self._reduction is None:
+                optimizers = _find_owners(named[0][1]).optimizers
+                self._reduction = self._begin(optimizers, [*named], process_group, self._guard)
+            self._reduction.average(parameters, gradients)
+
+        named = hook_shards(model, dist.get_process_group_ranks(process_group), average)
+        digest = check_parameters(Group(connect(process_group)), describe_shards(model))
+        first = dist.get_rank() == int(named[0][1].device_mesh.mesh.min())
+        self._shards = Shards(digest, first, process_group.rank(), process_group.size())
+
+    def reject_auto(self) -> None:
+        """Raise an ``OptionError`` if the scheme is to be chosen during training."""
+        if self._policy.auto is not None:
+            raise OptionError(
+                "compression='auto' measures steps of DistributedDataParallel; for a sharded model "
+                "name a scheme, such as 'fp16' or 'powersgd'"
+            )
+
+    def _begin(
+        self,
+        optimizers: Sequence[torch.optim.Optimizer],
+        named: NamedParameters,
+        process_group: dist.ProcessGroup,
+        guard: bool = False,
+        may_lack: bool = False,
+        excludes_joined: Callable[[], bool] = lambda: False,
+    ) -> DdpReduction:
+        speaks = process_group.rank() == 0 and (self._shards is None or self._shards.first)
+        policy = _compatible(self._policy, optimizers, speaks)
+        reduction = DdpReduction(named, process_group, policy, guard, may_lack, excludes_joined)
+        reduction.load(self._saved)
+        if self._loss is not None:
+            reduction.report_loss(self._loss)
+        self._saved = {}
+        return reduction
+
+    def _own(self, models: Sequence[DistributedDataParallel]) -> DistributedDataParallel:
+        """Return the model that has this hook; a module may have been wrapped several times."""
+        if not models:
+            raise UnsupportedError(
+                "this communication hook was called for a model that is in no "
+                "DistributedDataParallel; pass it to the register_comm_hook() of one"
+            )
+        own = [m for m in models if any(s is self for _, s in getattr(m, "_comm_hooks", ()))]
+        return (own or models)[-1]
+
+    # --- state ----------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, dict[str, Any]]:
+        """Return this rank's state as CPU tensors, by parameter name. Save it on every rank."""
+        return {
+            name: {k: v.item() if v.dtype.kind == "U" else torch_view(v) for k, v in state.items()}
+            for name, state in self._state().items()
+        }
+
+    def load_state_dict(self, saved: Mapping[str, Mapping[str, Any]]) -> None:
+        """Load a state returned by ``state_dict``; ``{}`` clears all residuals.
+
+        If the state belongs to a different model, the next step raises ``OptionError`` on all
+        ranks.
+        """
+        self._load(
+            {
+                name: {k: np.array(v) if isinstance(v, str) else host_view(v) for k, v in s.items()}
+                for name, s in saved.items()
+            }
+        )
+
+    def _load(self, saved: Saved) -> None:
+        if self._reduction is None:
+            self._saved = saved
+        else:
+            self._reduction.load(saved)
+
+    def _state(self) -> Saved:
+        return self._saved if self._reduction is None else self._reduction.state()
+
+    def rank_state(self) -> Saved:
+        """Return the per-rank state that a ``Checkpointer`` saves."""
+        return mark_state(self._state(), self._shards)
+
+    def load_rank_states(self, states: Sequence[Saved], rank: int, size: int) -> None:
+        """Load per-rank state; the world size may have changed."""
+        copies = states_of_copies(states, self._shards)
+        if rank == 0 and any(states) and not copies:
+            log.warning(
+                "the model was divided over the ranks in another way when it was saved, so "
+                "compression begins anew, without the residuals of the last step"
+            )
+        if self._shards is not None:
+            rank, size = self._shards.copy, self._shards.copies
+        self._load(state_of_rank(copies, rank, size, Op.AVERAGE) if copies else {})
+
+    def state(self) -> dict[str, Any]:
+        """Return the replicated state for a ``Checkpointer``, which is empty."""
+        return {}
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Load the replicated state, which is empty."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let copies of the model have a state of their own."""
+        return type(self), (self._policy, self._guard, self._state())
+
+    # --- record ---------------------------------------------------------------------
+
+    def report_loss(self, loss: float) -> None:
+        """Report this rank's loss to the guard, which suspends compression if the loss spikes."""
+        self._loss = float(loss)
+        if self._reduction is not None:
+            self._reduction.report_loss(self._loss)
+
+    def traffic(self) -> Traffic:
+        """Return the number of steps, the bytes sent and the seconds waited on this rank so far."""
+        return Traffic(0, 0, 0.0) if self._reduction is None else self._reduction.traffic()
+
+
+def _excludes_joined(reference: Callable[[], Any]) -> bool:
+    """Return whether a DDP model uses ``join(divide_by_initial_world_size=False)``."""
+    model = reference()
+    if model is None or not model._join_config.enable:
+        return False
+    return not getattr(model, "_divide_by_initial_world_size", True)
+
+
+class Owners(NamedTuple):
+    """The objects that have a parameter."""
+
+    models: list[DistributedDataParallel]
+    optimizers: list[torch.optim.Optimizer]
+
+
+def _find_owners(p: torch.Tensor) -> Owners:
+    """Search all objects of the process, once: DDP tells its hooks neither model nor optimizer."""
+    gc.collect()
+    objects = gc.get_objects()
+    return Owners(
+        [m for m in _instances(DistributedDataParallel, objects) if _has(m.parameters(), p)],
+        [
+            optimizer
+            for optimizer in _instances(torch.optim.Optimizer, objects)
+            if any(_has(group["params"], p) for group in optimizer.param_groups)
+        ],
+    )
+
+
+def _instances(kind: type, objects: Sequence[Any]) -> Iterable[Any]:
+    """Select the instances of a class.
+
+    This is no closure: among ``objects`` would be what refers to them, so they would all stay until
+    the garbage collector runs.
+    """
+    types = list(map(type, objects))
+    kinds = {each for each in set(types) if issubclass(each, kind)}
+    return itertools.compress(objects, map(kinds.__contains__, types))
+
+
+def _has(parameters: Iterable[torch.Tensor], p: torch.Tensor) -> bool:
+    return any(other is p for other in parameters)
+
+
+def _compatible(
+    policy: Policy, optimizers: Iterable[torch.optim.Optimizer], speaks: bool
+) -> Policy:
+    """Return the compression adapted to a model's optimizers; warn if it may not converge.
+
+    Args:
+        speaks: whether this is the rank that warns.
+    """
+    for optimizer in optimizers:
+        policy, warnings = compatibility.check_optimizer(traits_of(optimizer), policy)
+        for text in warnings if speaks else ():
+            log.warning("%s", text)
+    return policy

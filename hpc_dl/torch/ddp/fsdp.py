@@ -1,0 +1,180 @@
+"""Hook the gradients of models that torch's ``fully_shard`` (FSDP2) has divided over some ranks.
+
+This is imported when it is needed: it loads much of torch.
+"""
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
+
+from hpc_dl.core.arrays import Parameter
+from hpc_dl.errors import UnsupportedError
+from hpc_dl.sync.parameters import ParameterSpec
+from hpc_dl.torch.sync.bucket_layout import described
+
+#: Averages the gradients of some shards, which lie one after the other in a flat tensor, in place.
+AverageShards = Callable[[Sequence[Parameter], torch.Tensor], None]
+
+
+class ShardGroup(NamedTuple):
+    """The parameters whose gradients FSDP reduces together."""
+
+    module: FSDPModule
+    fsdp: Any
+    """Torch's own description of them."""
+    names: tuple[str, ...]
+
+    @property
+    def shards(self) -> list[DTensor]:
+        """What this rank has of each parameter."""
+        return [p.sharded_param for p in self.fsdp.fsdp_params]
+
+    @property
+    def ranks(self) -> list[int]:
+        """The ranks over which they are divided, of the whole job."""
+        ranks: list[int] = self.fsdp.mesh_info.mesh.mesh.flatten().tolist()
+        return ranks
+
+    @property
+    def is_replicated(self) -> bool:
+        """Whether torch itself reduces the gradients between copies of the shards."""
+        return getattr(self.fsdp.mesh_info, "replicate_mesh_dim", None) is not None
+
+    def unused(self, used: Sequence[Any]) -> list[str]:
+        """Return the names of the trainable parameters that are not among FSDP's ``used`` ones."""
+        pairs = zip(self.names, self.fsdp.fsdp_params, strict=True)
+        ids = set(map(id, used))
+        return [name for name, p in pairs if p.sharded_param.requires_grad and id(p) not in ids]
+
+    def trained(self) -> list[Parameter]:
+        """Describe this rank's gradients of a step, with the padding that all ranks have."""
+        return [
+            described(name, p.sharded_param)._replace(shape=tuple(p.padded_sharded_param_size))
+            for name, p in zip(self.names, self.fsdp.fsdp_params, strict=True)
+            if p.sharded_param.requires_grad
+        ]
+
+
+def shard_groups(model: torch.nn.Module) -> list[ShardGroup]:
+    """Return the groups of a model's parameters that ``fully_shard`` has made.
+
+    Raises:
+        UnsupportedError: it has made none, or a module has several.
+    """
+    found: dict[int, ShardGroup] = {}
+    sharded = [module for module in model.modules() if isinstance(module, FSDPModule)]
+    for module in sharded:
+        module.reshard()  # else the model has whole parameters in the place of some shards
+    names = {id(p): name for name, p in model.named_parameters()}
+    for module in sharded:
+        groups = list(_groups_of_torch(module))
+        if len(groups) > 1:
+            raise UnsupportedError(
+                f"a {type(module).__name__} has parameters on {len(groups)} meshes (from "
+                "shard_placement_fn); call fully_shard() on the modules of each mesh by themselves"
+            )
+        for fsdp in groups:
+            own = tuple(names.get(id(p.sharded_param), "") for p in fsdp.fsdp_params)
+            found.setdefault(id(fsdp), ShardGroup(module, fsdp, own))
+    if not found:
+        raise UnsupportedError("this model has no shards; call fully_shard(model) first")
+    return list(found.values())
+
+
+def _groups_of_torch(module: FSDPModule) -> Iterator[Any]:
+    state: Any = module._get_fsdp_state()
+    several = getattr(state, "_fsdp_param_groups", None)  # one, before torch 2.11
+    # The one group is None if all parameters belong to submodules.
+    yield from filter(None, [state._fsdp_param_group]) if several is None else several
+
+
+def hook_shards(
+    model: torch.nn.Module, copies: Sequence[int], average: AverageShards
+) -> list[tuple[str, DTensor]]:
+    """Have ``average`` called with this rank's gradients of each module, during backward.
+
+    Args:
+        copies: the ranks of the whole job that have the same shards as this one.
+
+    Returns:
+        The shards of all these modules.
+
+    Raises:
+        UnsupportedError: the model is not sharded, or torch reduces its gradients among ``copies``.
+    """
+    if not hasattr(FSDPModule, "set_all_reduce_hook"):
+        raise UnsupportedError(
+            f"hybrid sharding needs PyTorch 2.7 or newer, and this is {torch.__version__}; upgrade "
+            "it, or use DistributedOptimizer(shard=...)"
+        )
+    groups = [group for group in shard_groups(model) if group.fsdp.fsdp_params]
+    for group in groups:
+        _check_copies(group, copies)
+        group.module.set_all_reduce_hook(_Hook(group, average))
+    return [
+        (name, p) for group in groups for name, p in zip(group.names, group.shards, strict=True)
+    ]
+
+
+def describe_shards(model: torch.nn.Module) -> list[ParameterSpec]:
+    """Describe what this rank has of a model, for a comparison with those that have a copy."""
+    return [
+        ParameterSpec(name, tuple(p.to_local().shape), f"{p.dtype}, {_place(p.device_mesh)}")
+        for group in shard_groups(model)
+        for name, p in zip(group.names, group.shards, strict=True)
+    ]
+
+
+def _place(mesh: DeviceMesh) -> str:
+    """Tell which part of a tensor this rank has."""
+    coordinates = mesh.get_coordinate() or ()
+    return " x ".join(f"part {at} of {n}" for at, n in zip(coordinates, mesh.shape, strict=True))
+
+
+def _check_copies(group: ShardGroup, copies: Sequence[int]) -> None:
+    both = sorted(set(group.ranks) & set(copies))
+    if len(both) > 1:
+        done = "copied to" if group.is_replicated else "sharded over"
+        raise UnsupportedError(
+            f"the parameters of {group.names[0]!r} are {done} ranks {group.ranks}, so torch "
+            f"reduces the gradients of ranks {both} already. Shard the model inside each node: "
+            'fully_shard(model, mesh=hvd.node_mesh()["shard"])'
+        )
+
+
+class _Hook:
+    """What FSDP calls with the gradients that it has reduced among the ranks of one mesh."""
+
+    def __init__(self, group: ShardGroup, average: AverageShards):
+        self._group, self._average = group, average
+        self._kept: torch.Tensor | None = None
+        """The sum of gradients that were not to be averaged yet."""
+
+    def __call__(self, gradients: torch.Tensor) -> None:
+        if not getattr(self._group.fsdp, "all_reduce_grads", True):
+            self._kept = gradients + (0 if self._kept is None else self._kept)
+            gradients.zero_()
+            return
+        if self._kept is not None:
+            gradients += self._kept
+            self._kept = None
+        shards = self._group.trained()
+        size = sum(shard.size for shard in shards)
+        if gradients.numel() != size:
+            # Only the caller, torch's foreach_reduce, still knows which parameters had gradients.
+            unused = self._group.unused(sys._getframe(1).f_locals.get("fsdp_params", ()))
+            which = ", ".join(map(repr, unused[:4])) + (", ..." if len(unused) > 4 else "")
+            if len(unused) == len(shards):
+                which = f"some of {which}"
+            raise UnsupportedError(
+                f"this step has left parameters without a gradient: {which}. Call "
+                "model.set_reduce_scatter_unused_params(True), which gives them zeros, or freeze "
+                "them with p.requires_grad_(False)"
+            )
+        dtype = described("", gradients).dtype
+        self._average([shard._replace(dtype=dtype) for shard in shards], gradients)

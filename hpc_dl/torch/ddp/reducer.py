@@ -1,0 +1,351 @@
+"""Reduce the buckets of a model in torch's DistributedDataParallel through a communicator."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from hpc_dl.comm import Communicator, Op, SerialCommunicator
+from hpc_dl.comm.streams import has_device_streams, submit_on_device
+from hpc_dl.compress import Policy
+from hpc_dl.core.arrays import Parameter, host_view, is_host_device
+from hpc_dl.core.arrays.device_timer import DeviceTimer
+from hpc_dl.errors import OptionError
+from hpc_dl.sync import Saved, Traffic
+from hpc_dl.sync.auto.selector import CHOICE_KEY
+from hpc_dl.sync.auto.step_meter import StepMeter
+from hpc_dl.sync.optimizer_compression import Compression
+from hpc_dl.sync.parameters import DeferredReplicaGuard
+from hpc_dl.sync.step_monitor import end_step
+from hpc_dl.sync.traffic import allreduce_bytes, sum_traffic
+from hpc_dl.torch.compression import CASTS
+from hpc_dl.torch.ddp.bucket import DdpBucket
+from hpc_dl.torch.parameters import NamedParameters
+from hpc_dl.torch.sync.bucket_layout import described
+from hpc_dl.torch.sync.unfused import allreduce_sparse
+from hpc_dl.world import Group
+
+if TYPE_CHECKING:
+    from torch._C._distributed_c10d import GradBucket as GradBucket
+else:  # A torch without torch.distributed trains over the other communicators.
+    GradBucket = getattr(dist, "GradBucket", None)
+
+#: Bytes at which DDP closes a bucket, unless it is told otherwise.
+BUCKET_BYTES = 25 << 20
+#: By process group. All models of a group share one: its threads and ports last as long as the job.
+#: So must the group: a model that is its last owner ends its threads, and has Python's lock
+#: meanwhile, for which a thread of gloo may wait.
+_communicators: dict[Any, Communicator] = {}
+Result = torch.futures.Future[torch.Tensor]
+
+
+def connect(process_group: dist.ProcessGroup) -> Communicator:
+    """Connect the ranks of a process group once more: DDP uses its own at the same time."""
+    if process_group not in _communicators:
+        if process_group.size() == 1:
+            _communicators[process_group] = SerialCommunicator()
+        else:
+            from hpc_dl.comm.torch.communicator import make_group
+
+            _communicators[process_group] = make_group(process_group)
+    return _communicators[process_group]
+
+
+class DdpReduction:
+    """Averages the gradients of one model, bucket by bucket.
+
+    After the first step DDP puts the gradients into other buckets, in the order in which they were
+    complete. The state of compression moves with them.
+    """
+
+    def __init__(
+        self,
+        named: NamedParameters,
+        process_group: dist.ProcessGroup,
+        policy: Policy,
+        guard: bool = True,
+        may_lack: bool = False,
+        excludes_joined: Callable[[], bool] = lambda: False,
+    ):
+        """Connect the ranks of the model; all of them call this in their first step.
+
+        Args:
+            guard: compare the parameters of the ranks now and then.
+            may_lack: a step may leave parameters without a gradient on all ranks.
+            excludes_joined: returns whether averages leave out the ranks that have run out of
+                batches, as in ``join(divide_by_initial_world_size=False)``.
+        """
+        self._named, self._names = named, {id(p): name for name, p in named}
+        self._group, self._process_group = Group(connect(process_group)), process_group
+        self._compression = Compression(self._group, policy)
+        self._guard = DeferredReplicaGuard(self._group, guard)
+        self._may_lack, self._excludes_joined = may_lack, excludes_joined
+        self._divisor = process_group.size()
+        """The number of ranks over which this step's gradients are averaged."""
+        self._reduces = process_group.size() > 1 or policy.takes_momentum
+        self._buckets: dict[str, DdpBucket] = {}
+        """By parameter, the bucket that has its gradient."""
+        self._averaged: set[str] = set()
+        """The first parameters of the modules that this step has averaged."""
+        self._steps, self._waited, self._cast = 0, 0.0, Traffic(0, 0, 0.0)
+        self._timer: DeviceTimer | None = None
+        """Times the wait for the gradients, where the host only enqueues their reduction."""
+        self._meter: StepMeter | None = None
+        """Times the steps there from which ``compression="auto"`` chooses."""
+        device = named[0][1].device
+        if not is_host_device(device) and has_device_streams(self._group.comm):
+            self._timer, self._meter = DeviceTimer(device), StepMeter(device)
+
+    def start(self, bucket: GradBucket) -> Result:
+        """Start to average a bucket in place.
+
+        Raises:
+            ReplicaDivergenceError: on all ranks, if their parameters differ.
+            MismatchError: on all ranks, if they have different models or compression.
+        """
+        began, gradients, parameters = time.perf_counter(), bucket.buffer(), bucket.parameters()
+        if bucket.index() == 0:
+            self._steps += 1
+            self._compare_replicas()
+            self._divisor = self._count_ranks()
+        names = [self._name(p) for p in parameters]
+        cast = None if gradients.is_sparse else self._compression.final_cast(names)
+        if not self._reduces:
+            return _completed(gradients)
+        if cast is not None:
+            self._assign(names, None)
+            return self._start_cast(gradients, CASTS[cast].wire_dtype)
+        if self._divisor != self._process_group.size():  # the reducers divide by all ranks
+            gradients.mul_(self._process_group.size() / self._divisor)
+        self._note_bucket(bucket.is_last())
+        if gradients.is_sparse:
+            reduce = partial(self._reduce_rows, names[0], parameters[0], gradients)
+        else:
+            dtype = described("", gradients).dtype
+            pairs = zip(names, parameters, strict=True)
+            specs = [Parameter(name, tuple(p.shape), dtype) for name, p in pairs]
+            found, first = self._find(specs, gradients.device), bucket.index() == 0
+            reduce = partial(self._reduce, found, gradients, first)
+        last = began if bucket.is_last() else None
+        return self._start(lambda: self._finish(reduce(), last), gradients.device)
+
+    def average(self, parameters: Sequence[Parameter], gradients: torch.Tensor) -> None:
+        """Average gradients in place, and wait for that.
+
+        Args:
+            parameters: those of one module; its next gradients begin the next step.
+            gradients: flat, one after the other.
+
+        Raises:
+            ReplicaDivergenceError: on all ranks, if their parameters differ.
+        """
+        if parameters[0].name in self._averaged or not self._steps:
+            self._averaged.clear()
+            self._steps += 1
+            if self._reduces and self._guard.due():
+                self._guard.compare(self._values())
+        self._averaged.add(parameters[0].name)
+        cast = self._compression.final_cast([p.name for p in parameters])
+        if cast is not None and self._reduces:
+            self._start_cast(gradients, CASTS[cast].wire_dtype).wait()
+        elif self._reduces:
+            bucket = self._find(parameters, gradients.device)
+            self._group.comm.run(lambda: self._reduce(bucket, gradients))
+
+    def _note_bucket(self, is_last: bool) -> None:
+        """Record, in backward's stream, that a bucket is full."""
+        selector = self._compression.selector
+        if self._timer is None or self._meter is None:
+            selector.note_gradient()
+            return
+        if selector.deciding:
+            self._meter.note_gradient()
+            if is_last:
+                self._meter.end_backward()
+        if is_last:
+            self._timer.start()
+
+    def _name(self, p: torch.Tensor) -> str:
+        name = self._names.get(id(p))
+        if name is None:
+            raise OptionError(
+                "this communication hook belongs to another model; call comm_hook() for each model"
+            )
+        return name
+
+    def _compare_replicas(self) -> None:
+        if self._reduces and self._guard.due() and not self._count_joined():
+            self._guard.compare(self._values())
+
+    def _count_ranks(self) -> int:
+        """Return the number of ranks by which this step's gradients are divided."""
+        size = self._process_group.size()
+        return max(1, size - self._count_joined()) if self._excludes_joined() else size
+
+    def _count_joined(self) -> int:
+        """Count the ranks that wait in DDP's ``join()``; they call hooks outside of backward."""
+        joined = np.array([torch._C._current_graph_task_id() == -1], np.int64)
+        return int(self._group.comm.allreduce(joined, Op.SUM)[0])
+
+    def _values(self) -> Iterator[tuple[str, Any]]:
+        """Yield what this rank has of each parameter."""
+        for name, p in self._named:
+            local = getattr(p, "to_local", p.detach)()  # a shard is a DTensor
+            yield name, host_view(local.detach().cpu())
+
+    # --- one bucket -----------------------------------------------------------------
+
+    def _start_cast(self, gradients: torch.Tensor, wire: torch.dtype | None) -> Result:
+        """Let the model's own process group reduce a bucket, cast to another type or not."""
+        size = self._process_group.size()
+        sent = gradients if wire is None else gradients.to(wire)
+        sent.div_(self._divisor)
+        nbytes, dense = allreduce_bytes(sent.nbytes, size), allreduce_bytes(gradients.nbytes, size)
+        self._cast = sum_traffic([self._cast, Traffic(0, nbytes, 0.0, dense)])
+        work = dist.all_reduce(sent, group=self._process_group, async_op=True)
+        result: Result = work.get_future().then(
+            lambda done: gradients if sent is gradients else gradients.copy_(done.value()[0])
+        )
+        return result
+
+    def _start(self, reduce: Callable[[], torch.Tensor], device: torch.device) -> Result:
+        """Start to reduce a bucket, after what this thread has enqueued.
+
+        On an accelerator this thread issues the collectives itself, so that they have the same
+        order on all ranks relative to those of other process groups, such as SyncBatchNorm's.
+        """
+        on_host = device.type == "cpu"
+        future: torch.futures.Future[Any] = torch.futures.Future(
+            devices=[] if on_host else [device]
+        )
+
+        def run() -> None:
+            try:
+                future.set_result(reduce())
+            except Exception as error:
+                future.set_result(error)
+
+        if on_host:
+            self._group.comm.submit(run)
+        else:  # The future records the side stream, for which DDP's stream will wait.
+            submit_on_device(self._group.comm, run, device)
+        return future.then(_value)
+
+    def _reduce(
+        self, bucket: DdpBucket, gradients: torch.Tensor, first: bool = False
+    ) -> torch.Tensor:
+        compression = self._compression
+        compression.attach_reducer(bucket.reducer)
+        if first:  # of this step: DDP itself keeps the buckets in one order on all ranks.
+            bucket.agree()
+        bucket.reduce(gradients, self._may_lack)
+        if compression.has_pending_residuals:
+            compression.flush_residuals(bucket.results(gradients), Op.AVERAGE, 1.0)
+        return gradients
+
+    def _reduce_rows(self, name: str, p: torch.Tensor, gradient: torch.Tensor) -> torch.Tensor:
+        """Average the sparse gradient of an embedding."""
+        policy, group = self._compression.policy, self._group
+        result, traffic = allreduce_sparse(p, gradient, Op.AVERAGE, policy, name, group)
+        self._cast = sum_traffic([self._cast, traffic])
+        return result
+
+    def _finish(self, result: torch.Tensor, last: float | None) -> torch.Tensor:
+        """End a step after its last bucket; ``compression="auto"`` may choose then.
+
+        Args:
+            last: when backward was over, in the last bucket.
+        """
+        if last is not None:
+            compression, waited = self._compression, time.perf_counter() - last
+            device = None if is_host_device(result.device) else result.device
+            if self._timer is None:
+                self._waited += waited
+            else:
+                self._timer.stop()
+                self._waited += sum(seconds for seconds, _ in self._timer.completed())
+            end_step(self._group, last, device)
+            if self._meter is not None and compression.selector.deciding:
+                first, last, waited = self._meter.end_reduction()
+                compression.selector.note_gradient(first)
+            dense = [p for bucket in self._different() for p in bucket.parameters]
+            if compression.selector.decide(last, waited, dense, BUCKET_BYTES, device):
+                compression.detach_reducers()
+                self._buckets.clear()
+        return result
+
+    # --- the buckets of DDP ---------------------------------------------------------
+
+    def _find(self, parameters: Sequence[Parameter], device: torch.device) -> DdpBucket:
+        """Return the reduction of these gradients; in their first step the ranks agree on it."""
+        found = self._buckets.get(parameters[0].name)
+        if found is None or found.parameters != tuple(parameters):
+            found = self._group.comm.run(partial(self._make, parameters, device))
+        return found
+
+    def _make(self, parameters: Sequence[Parameter], device: torch.device) -> DdpBucket:
+        made = DdpBucket(self._group, self._compression, parameters, device)
+        self._compression.attach_reducer(made.reducer)
+        self._assign([p.name for p in parameters], made)
+        return made
+
+    def _assign(self, names: Sequence[str], bucket: DdpBucket | None) -> None:
+        """Let a bucket have these gradients, or none, and free those that have none left."""
+        before = self._different()
+        for name in names:
+            if bucket is None:
+                self._buckets.pop(name, None)
+            else:
+                self._buckets[name] = bucket
+        for old in set(before) - set(self._different()):
+            self._compression.remove_reducer(old.name)
+
+    def _different(self) -> list[DdpBucket]:
+        return list(dict.fromkeys(self._buckets.values()))
+
+    # --- state and record -----------------------------------------------------------
+
+    def state(self) -> Saved:
+        """Return what compression keeps between steps on this rank, by parameter."""
+        return self._compression.state_dict()
+
+    def load(self, saved: Saved) -> None:
+        """Replace that by what ``state`` returned; that of another model fails in the next step."""
+        known = {name for name, _ in self._named} | {CHOICE_KEY}
+        other = next((name for name in saved if name not in known), None)
+        if other is not None:
+            self._compression.reject_state(
+                f"the state of compression is of a parameter {other!r}, which is none of the "
+                f"{len(self._named)} here (first: {self._named[0][0]!r}); load that of the same "
+                "model"
+            )
+        else:
+            self._compression.load_state_dict(saved)
+
+    def report_loss(self, loss: float) -> None:
+        """Report this rank's loss to the guard of compression."""
+        self._compression.report_loss(loss)
+
+    def traffic(self) -> Traffic:
+        """Return steps, bytes sent, and seconds between the end of backward and the results."""
+        total = sum_traffic([self._compression.traffic(), self._cast])
+        return total._replace(steps=self._steps, wait_seconds=self._waited)
+
+
+def _completed(gradients: torch.Tensor) -> Result:
+    future = Result()
+    future.set_result(gradients)
+    return future
+
+
+def _value(done: torch.futures.Future[Any]) -> torch.Tensor:
+    """Return the result of a reduction, or raise its error."""
+    result = done.value()
+    if isinstance(result, Exception):
+        raise result
+    tensor: torch.Tensor = result
+    return tensor

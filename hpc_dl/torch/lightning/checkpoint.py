@@ -1,0 +1,181 @@
+"""Save a Lightning run with a `Checkpointer`, and resume it at the next batch.
+
+A run can continue exactly only from a point between two batches or two epochs: after all hooks,
+validation and schedulers, and before the next batch is read. Lightning has no hook there, so the
+callback wraps a few methods of the Trainer's loops while ``fit`` runs.
+"""
+
+import logging
+import os
+from collections.abc import Callable
+from typing import Any
+
+import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.errors import CheckpointError, LaunchError, UnsupportedError
+from hpc_dl.torch.lightning.package import Callback, is_a
+from hpc_dl.torch.lightning.patches import Patches
+from hpc_dl.torch.lightning.state import TrainerPart
+
+log = logging.getLogger("hpc_dl")
+
+
+class CheckpointCallback(Callback):
+    """Saves checkpoints, and resumes from the latest one when the same command runs again.
+
+    On a stop signal, or shortly before the job's time limit, the Trainer saves after the current
+    step and exits with code 75. Lightning's own Slurm requeueing is disabled during training. The
+    callback also works with ``strategy="ddp"``.
+    """
+
+    def __init__(
+        self, directory: str | os.PathLike[str], *, replay_batches: bool = False, **options: Any
+    ):
+        """Configure the callback.
+
+        Args:
+            directory: The checkpoint directory of this run, visible to all ranks.
+            replay_batches: When resuming within an epoch, read its completed batches again instead
+                of skipping their indices. This is slower, but reproduces random augmentation in
+                loader workers.
+            options: Keyword arguments for `Checkpointer`, such as ``every_steps``.
+        """
+        self._directory, self._replay, self._options = directory, replay_batches, options
+        self._fit: _CheckpointedFit | None = None
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Open the directory, and read the newest checkpoint if there is one.
+
+        Raises:
+            UnsupportedError: The Trainer's strategy shards the model.
+            LaunchError: The Trainer does not use all ranks of the job.
+        """
+        # A `Tuner` calls `fit` for its trials, and exits before training.
+        if stage != "fit" or any(getattr(x, "_early_exit", False) for x in trainer.callbacks):
+            return
+        if is_a(trainer.strategy, "DeepSpeedStrategy", "FSDPStrategy", "ModelParallelStrategy"):
+            raise UnsupportedError(
+                f"CheckpointCallback saves whole models, but {type(trainer.strategy).__name__} "
+                "shards them; use Lightning's ModelCheckpoint, or strategy='hpc_dl' or 'ddp'"
+            )
+        hvd.init()
+        if trainer.world_size != hvd.size():
+            raise LaunchError(
+                f"the job has {hvd.size()} ranks, but the Trainer has a world size of "
+                f"{trainer.world_size}, so the ranks would train different models. Pass "
+                f"devices={hvd.local_size()}, num_nodes={hvd.cross_size()}, or strategy='hpc_dl'"
+            )
+        checkpoint = Checkpointer(self._directory, **self._options)
+        self._fit = _CheckpointedFit(trainer, self, checkpoint, self._replay)
+        self._fit.start()
+
+    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Release the checkpoint directory, also if there was nothing to train."""
+        fit, self._fit = self._fit, None
+        if fit is not None:
+            fit.close(None)
+
+    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        """Release the checkpoint directory without waiting for the other ranks."""
+        fit, self._fit = self._fit, None
+        if fit is not None:
+            fit.close(exception)
+
+    def __getstate__(self) -> dict[str, Any]:
+        # Callbacks among the hyperparameters are pickled with Lightning's own checkpoints.
+        return {**vars(self), "_fit": None}
+
+
+class _CheckpointedFit:
+    """Connects one call of ``Trainer.fit`` to a `Checkpointer`."""
+
+    def __init__(self, trainer: Any, callback: Any, checkpoint: Checkpointer, replay: bool):
+        self._trainer, self._checkpoint = trainer, checkpoint
+        self._part = TrainerPart(trainer, replay)
+        # The learning rate and batch size finders remove the callbacks during their trials.
+        self._patches = Patches(lambda: callback in trainer.callbacks)
+        self._step = 0
+        """The last step that the checkpointer knows of."""
+        self._has_trained = False
+
+    def start(self) -> None:
+        """Read the newest checkpoint, and wrap the Trainer's methods."""
+        trainer, part, wrap = self._trainer, self._part, self._patches.wrap
+        self._checkpoint.track(trainer=part, optimizers=part.optimizers)
+        with part.reading():
+            self._checkpoint.restore()
+        loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        # Lightning's handlers would requeue the job a second time.
+        wrap(trainer._signal_connector, "register_signal_handlers", lambda original: None)
+        if part.saved:  # It takes precedence over `ckpt_path`.
+            connector = trainer._checkpoint_connector
+            wrap(
+                connector, "_restore_modules_and_callbacks", lambda *_, **__: part.restore_modules()
+            )
+            wrap(part.metrics.results, "update_metrics", part.metrics.update)
+            wrap(loop, "on_advance_end", part.metrics.end_epoch)
+        wrap(loop, "setup_data", part.loaders.create)
+        wrap(loop, "_load_combined_loader_states", part.loaders.before_first_iter)
+        wrap(loop, "on_run_start", self._start_training)
+        wrap(loop, "on_advance_start", self._start_epoch)
+        wrap(epoch_loop, "on_run_start", self._start_batches)
+        wrap(epoch_loop, "advance", self._run_batch)
+        wrap(loop, "on_run_end", self._end_training)
+
+    def _start_training(self, original: Callable[[], None]) -> None:
+        self._part.start_training(original)
+        self._step = self._trainer.global_step
+
+    def _start_epoch(self, original: Callable[[], None]) -> None:
+        self._report_step(between_epochs=True)
+        if self._part.saved:
+            self._part.repeat_epoch_hooks(original)
+        else:
+            self._part.start_epoch()
+            original()
+
+    def _start_batches(self, original: Callable[[Any], None], fetcher: Any) -> None:
+        self._has_trained = True
+        if self._part.saved:
+            self._part.restore_epoch(original, fetcher)
+        else:
+            self._part.loaders.start_epoch(original, fetcher)
+        self._part.warn_of_lost_attributes()  # Only now: the epoch's hooks may set them.
+
+    def _run_batch(self, original: Callable[[Any], None], fetcher: Any) -> None:
+        self._report_step(between_epochs=False)
+        self._part.loaders.advance(original, fetcher)
+
+    def _report_step(self, between_epochs: bool) -> None:
+        """Let the checkpointer save or stop, if an optimizer step was taken since the last call."""
+        step, strategy = self._trainer.global_step, self._trainer.strategy
+        ranks_wait = getattr(strategy, "ranks_wait", True)
+        if step == self._step or not (ranks_wait or between_epochs):
+            return
+        if not ranks_wait:
+            strategy.finish()
+        self._step = step
+        try:
+            self._checkpoint.step(step, synchronised=not ranks_wait)
+        except CheckpointError as error:
+            if self._checkpoint.stopping:
+                raise
+            log.warning("training continues without this checkpoint: %s", error)
+
+    def _end_training(self, original: Callable[[], None]) -> None:
+        """Save before the ``on_train_end`` hooks, which run again if the command is repeated."""
+        if self._part.saved:  # The limit was lowered, so the interrupted epoch does not continue.
+            self._part.abandon_epoch()
+        if self._has_trained:
+            getattr(self._trainer.strategy, "finish", lambda: None)()
+            self._checkpoint.save(self._trainer.global_step)
+        self._checkpoint.close()
+        original()
+
+    def close(self, error: BaseException | None) -> None:
+        """Remove the wrappers, and release the checkpoint directory."""
+        self._patches.remove()
+        if error is None:
+            self._checkpoint.close()
+        else:
+            self._checkpoint.__exit__(type(error), error, error.__traceback__)

@@ -1,0 +1,1 @@
+"""Gradient hooks and fusion buckets behind ``DistributedOptimizer``."""

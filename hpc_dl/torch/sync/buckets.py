@@ -1,0 +1,460 @@
+"""Reduce a model's gradients in fusion buckets while backward runs.
+
+The buckets are planned in the first step, when it is known in which order gradients become
+complete and which of them are sparse; that first step is reduced after backward. From then on
+complete gradients move into their buckets during backward, and full buckets are sent.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator
+
+import numpy as np
+import torch
+
+from hpc_dl.comm.elastic.communicator import last_admission
+from hpc_dl.compress import Policy
+from hpc_dl.core.arrays import Parameter, host_view, is_device_tensor, is_host_device
+from hpc_dl.sync import Reducer, Saved, Traffic
+from hpc_dl.sync.auto.selector import CHOICE_KEY
+from hpc_dl.sync.auto.step_meter import StepMeter, StepPhases
+from hpc_dl.sync.auto.step_recorder import StepRecorder
+from hpc_dl.sync.bucket_compression import BucketCompression, Snapshot
+from hpc_dl.sync.optimizer_compression import Compression
+from hpc_dl.sync.parameters import ParameterSpec, check_parameters
+from hpc_dl.sync.reducers import BUCKET_BYTES, BUCKET_BYTES_NEGOTIATED, DEVICE_BUCKET_BYTES
+from hpc_dl.sync.residuals import compressed_names
+from hpc_dl.sync.traffic import sum_traffic
+from hpc_dl.torch.memory import to_dense
+from hpc_dl.torch.parameters import NamedParameters, check_devices
+from hpc_dl.torch.sync.bucket_layout import (
+    BucketOptions,
+    Buckets,
+    GradientSlot,
+    PresenceFlags,
+    described,
+)
+from hpc_dl.torch.sync.plan_agreement import from_rank_0, max_over_ranks
+from hpc_dl.torch.sync.unfused import UnfusedReduction
+from hpc_dl.world import CallSignature, Group
+
+
+class BucketReduction(UnfusedReduction):
+    """Reduces the gradients of one optimizer in fusion buckets."""
+
+    def __init__(self, named: NamedParameters, group: Group, options: BucketOptions):
+        """Compare the parameters over the ranks.
+
+        Args:
+            named: all parameters, in the same order on all ranks.
+
+        Raises:
+            MismatchError: on all ranks, if names, shapes or types differ.
+        """
+        self._options = options
+        self._compression = Compression(group, options.policy)
+        self._recorder = StepRecorder.make(group)
+        self._meter = StepMeter(named[0][1].device if named else None)
+        self._order: list[str] = []
+        """Names in the order in which gradients became complete in the first step."""
+        self._planned = False
+        self._moved: list[torch.Tensor] = []
+        """Parameters whose gradients of this step are in their buckets."""
+        self._in_place: set[torch.Tensor] = set()
+        """Parameters whose gradients are reduced in their own memory, instead of a bucket."""
+        self._copied: list[torch.Tensor] = []
+        """Parameters whose gradients are copied back from the buckets after the reduction."""
+        self._outdated = False
+        self._slots: dict[torch.Tensor, GradientSlot] = {}
+        self._batches: list[int] = []
+        self._sparse: list[torch.Tensor] = []
+        self._reducers: list[Reducer] = []
+        self._presence: PresenceFlags | None = None
+        self._tracks_incomplete: bool | None = None
+        """Whether any rank was incomplete in the first step; None before it."""
+        self._generation = self._admission = 0
+        self._stepped, self._loaded = False, False
+        super().__init__(named, group, options.op, sparse_as_dense=options.sparse_as_dense)
+
+    @property
+    def _row_policy(self) -> Policy:
+        return self._compression.policy
+
+    # --- during backward ------------------------------------------------------------
+
+    def complete(self, parameters: list[torch.Tensor]) -> None:
+        """Move complete gradients into their buckets, which are sent when they are full."""
+        self._follow_joined_ranks()
+        if self._is_measuring:
+            self._meter.note_gradient()
+        if self._planned:
+            self._move(parameters)
+        else:
+            self._order += [self._names[p] for p in parameters]
+
+    @property
+    def _is_measuring(self) -> bool:
+        """Whether ``compression="auto"`` or ``plan --from`` needs the times of this step."""
+        return self._recorder is not None or self._compression.selector.deciding
+
+    @property
+    def next_batch(self) -> int:
+        """The number of further gradients that fill a bucket, or are large enough to move."""
+        number = len(self._moved)
+        return self._batches[number] if number < len(self._batches) else 1
+
+    @torch.no_grad()
+    def _move(self, parameters: list[torch.Tensor]) -> None:
+        """Move gradients into their buckets; for one that is missing the bucket gets zeros.
+
+        Sparse gradients have no bucket. One call of torch copies all others of a type: for a small
+        one the call takes longer than the copy.
+        """
+        if not self._moved:
+            # Ranks may send buckets before or after the script has changed the learning rates.
+            self._compression.rates = self._options.rates()
+        filled: list[GradientSlot] = []
+        # By type: on GPUs older versions of torch mix several up (pytorch #173383).
+        views = defaultdict[torch.dtype, list[torch.Tensor]](list)
+        grads = defaultdict[torch.dtype, list[torch.Tensor]](list)
+        for p in parameters:
+            slot, grad = self._slots.get(p), p.grad
+            if slot is None:
+                continue
+            self._moved.append(p)
+            shared = slot.share(p)
+            if shared is None and slot.is_outdated(p):
+                self._outdated = True
+            if grad is None or not p.requires_grad:
+                slot.view.zero_()
+            elif slot.alone and grad.is_contiguous() and grad.dtype is slot.view.dtype:
+                self._reduce_in_place(p, slot, grad)
+                continue
+            elif grad is not shared:
+                dtype = slot.view.dtype
+                views[dtype].append(slot.view)
+                grads[dtype].append(to_dense(grad))
+                if shared is None or (grad.is_sparse and not self._sparse_as_dense):
+                    self._copied.append(p)
+                else:
+                    p.grad = shared
+            filled.append(slot)
+        for dtype in views:
+            torch._foreach_copy_(views[dtype], grads[dtype])
+        if filled and self._options.predivide != 1.0:
+            torch._foreach_mul_([slot.view for slot in filled], 1.0 / self._options.predivide)
+        for slot in filled:
+            slot.reducer.ready(slot.bucket)
+
+    def _reduce_in_place(self, p: torch.Tensor, slot: GradientSlot, grad: torch.Tensor) -> None:
+        """Reduce a gradient that is alone in its bucket in its own memory."""
+        if self._options.predivide != 1.0:
+            grad.mul_(1.0 / self._options.predivide)
+        self._in_place.add(p)
+        flat = grad.view(-1)
+        buffer = flat if is_device_tensor(flat) else host_view(flat)
+        slot.reducer.ready(slot.bucket, buffer)
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether gradients of this step may be on their way."""
+        return bool(self._moved)
+
+    # --- at the end of backward -----------------------------------------------------
+
+    def reduce(self, hooked: Collection[torch.Tensor], incomplete: bool) -> bool:
+        """Reduce what has not been reduced, wait, and leave the results in the gradients."""
+        self._follow_joined_ranks()
+        if not self._planned:
+            self._plan(hooked)
+        if measures := self._is_measuring:
+            self._meter.end_backward()
+        rest: list[torch.Tensor] = []
+        if len(self._moved) < len(self._slots):
+            moved = set(self._moved)
+            rest = [p for p in self._slots if p not in moved]
+        absent = {p for p in rest if p.grad is None or not p.requires_grad}
+        states = self._states_of(absent)
+        if rest:
+            self._move(rest)
+        self._write_presence(absent, incomplete)
+        for reducer in self._reducers:
+            reducer.finish()
+        times = self._meter.end_reduction() if measures else None
+        any_incomplete, unused = self._read_presence(absent, incomplete)
+        for compression, snapshot in states:
+            compression.restore(snapshot, {self._names[p] for p in unused})
+        changed = self._record(times)
+        if self._compression.has_pending_residuals:
+            self._flush_residuals(unused)
+        self._write_gradients(absent - unused)
+        for p in self._sparse:
+            result = self._combine_rows(p, p.grad)
+            if p.requires_grad:
+                p.grad = result if result._nnz() else None
+        thawed = self._reduce_thawed(hooked)
+        self._stepped, self._loaded = True, False
+        if (thawed or self._outdated) and self._group.none_joined():
+            self._check_parameters()
+            changed = True
+        if changed:
+            self._compression.detach_reducers()
+            self._lay_out([self._names[p] for p in (*self._slots, *thawed)])
+        self._forget_moved()
+        return any_incomplete
+
+    def _record(self, times: StepPhases | None) -> bool:
+        """Report a step to those that measure it; return whether ``auto`` needs new buckets."""
+        selector, (first, begin, waited) = self._compression.selector, times or (0.0, 0.0, 0.0)
+        selector.note_gradient(first)
+        changed = selector.decide(
+            begin, waited, self._dense_parameters(), self._capacity(), self._device()
+        )
+        if self._recorder is not None:
+            self._recorder.note_gradient(first)
+            if self._recorder.record_step(begin, waited, self._dense_parameters, self._device):
+                self._recorder = None
+        return changed
+
+    def _write_presence(self, absent: set[torch.Tensor], incomplete: bool) -> None:
+        """Write into the last bucket which gradients this rank has."""
+        if self._presence is not None:
+            numbers = [i for i, p in enumerate(self._slots) if p in absent] if absent else []
+            self._presence.write(numbers, incomplete)
+
+    def _read_presence(
+        self, absent: set[torch.Tensor], incomplete: bool
+    ) -> tuple[bool, set[torch.Tensor]]:
+        """Return whether any rank is incomplete, and which of the absent gradients no rank has."""
+        if self._presence is None:
+            return self.any_rank([incomplete])[0], set()
+        # Reading the flags of a device waits for the whole reduction. A rank that has all its
+        # gradients needs them only to learn that another may call backward() again, so it reads
+        # them only if the first step left some rank incomplete.
+        tracks = not self._presence.on_device or self._tracks_incomplete is not False
+        if not tracks and not any(p.requires_grad for p in absent):
+            return False, absent
+        if absent:
+            any_incomplete, numbers = self._presence.read()
+        else:
+            any_incomplete, numbers = self._presence.incomplete(), []
+        if self._tracks_incomplete is None:
+            self._tracks_incomplete = any_incomplete
+        parameters = list(self._slots) if numbers else []
+        return any_incomplete and tracks, {parameters[i] for i in numbers}
+
+    def stop_tracking_passes(self) -> None:
+        """Stop reading from the device whether a rank is incomplete."""
+        self._tracks_incomplete = False
+
+    def _states_of(self, absent: set[torch.Tensor]) -> list[tuple[BucketCompression, Snapshot]]:
+        """Return the compression state of gradients that perhaps no rank has."""
+        states = []
+        for reducer in self._reducers if absent else ():
+            names = {self._names[p] for p in absent}.intersection(compressed_names(reducer))
+            if names and reducer.compression is not None:
+                states.append((reducer.compression, reducer.compression.snapshot(names)))
+        return states
+
+    def _dense_parameters(self) -> Iterator[Parameter]:
+        for p in self._slots:
+            yield described(self._names[p], p)
+
+    def _device(self) -> torch.device | None:
+        """Return the GPU that has all gradients, if there is one."""
+        devices = {p.device for p in self._slots}
+        device = devices.pop() if len(devices) == 1 else None
+        return device if device is not None and not is_host_device(device) else None
+
+    def _capacity(self) -> int:
+        if self._group.comm.negotiates:
+            return BUCKET_BYTES_NEGOTIATED
+        return DEVICE_BUCKET_BYTES if is_device_tensor(self._named[0][1]) else BUCKET_BYTES
+
+    def _flush_residuals(self, unused: set[torch.Tensor]) -> None:
+        """Add the residuals of parameters that are not compressed any more."""
+        results = {
+            self._names[p]: p.grad if p in self._in_place else slot.view
+            for p, slot in self._slots.items()
+            if p not in unused
+        }
+        self._compression.flush_residuals(results, self._options.op, self._options.predivide)
+
+    def _write_gradients(self, from_others: set[torch.Tensor]) -> None:
+        """Write results into the gradients that do not share the memory of their bucket.
+
+        Args:
+            from_others: parameters whose gradients only other ranks had.
+        """
+        for p in self._copied:
+            view = self._slots[p].view
+            assert p.grad is not None
+            if p.grad.is_sparse and self._sparse_as_dense:
+                p.grad = torch.empty_like(p).copy_(view)
+            elif p.grad.is_sparse:
+                p.grad = view.to(p.device, p.dtype).to_sparse(p.grad.sparse_dim())
+            else:
+                p.grad.copy_(view)
+        for p in from_others:
+            if p.requires_grad:
+                slot = self._slots[p]
+                shared = slot.share(p)
+                p.grad = torch.empty_like(p).copy_(slot.view) if shared is None else shared
+
+    def _reduce_thawed(self, hooked: Collection[torch.Tensor]) -> list[torch.Tensor]:
+        """Reduce gradients that are not planned yet; return those that get a place in buckets."""
+        if len(hooked) == len(self._slots) + len(self._sparse):
+            return []
+        planned = {*self._slots, *self._sparse}
+        thawed = {p: p.grad for p in hooked if p not in planned}
+        results = self.combine(thawed)
+        for p in thawed:
+            p.grad = results.get(p)
+        dense = [p for p, result in results.items() if not result.is_sparse]
+        self._sparse += [p for p, result in results.items() if result.is_sparse]
+        return dense[::-1]  # Backward begins with the last ones.
+
+    def abandon(self) -> None:
+        """Wait for the buckets that have been sent in this step, and forget it."""
+        self._follow_joined_ranks()
+        if self._moved:
+            for reducer in self._reducers:
+                reducer.finish()
+        self._forget_moved()
+
+    def _forget_moved(self) -> None:
+        self._moved.clear()
+        self._in_place.clear()
+        self._copied.clear()
+
+    def _follow_joined_ranks(self) -> None:
+        """Plan again, as in a first step, if ranks have joined or begun again since the last."""
+        admission = last_admission(self._group.comm)
+        if admission == self._admission:
+            return
+        self._admission = admission
+        self._compression.detach_reducers()
+        self._planned, self._order, self._generation = False, [], 0
+        self._reducers, self._slots, self._batches, self._sparse = [], {}, [], []
+        self._presence, self._tracks_incomplete = None, None
+        self._forget_moved()
+
+    # --- the plan -------------------------------------------------------------------
+
+    def _check_parameters(self) -> None:
+        """Compare the parameters that need gradients over the ranks, and name their reduction.
+
+        Raises:
+            MismatchError: on all ranks, if names, shapes or types differ.
+        """
+        policy = self._compression.policy
+        learning = [
+            ParameterSpec(name, tuple(p.shape), policy.describe_type(p.dtype))
+            for name, p in self._named
+            if p.requires_grad
+        ]
+        digest = check_parameters(self._group, learning)
+        self._call = CallSignature("reduce", f"{self._label}.{digest}", op=self._op.value)
+
+    def _plan(self, hooked: Collection[torch.Tensor]) -> None:
+        """Agree with all ranks on the order of gradients in buckets, and on the sparse ones."""
+        by_name = {name: p for name, p in self._named if p in hooked}
+        names = list(by_name)
+        gathers = not self._options.sparse_as_dense
+        grads = [by_name[name].grad for name in names]
+        sparse = [gathers and grad is not None and grad.is_sparse for grad in grads]
+        seen = {name: number for number, name in enumerate(self._order)}
+        order = [seen.get(name, len(names)) for name in names]
+        self._group.agree(CallSignature("plan", self._call.name))
+        if self._options.policy.auto is not None:  # A loaded state may have chosen.
+            self._check_parameters()
+        check_devices(self._group.comm, list(by_name.items()))
+        comm = self._group.comm
+        row = np.array([*sparse, *from_rank_0(comm, np.array(order, np.int64))], np.int64)
+        is_sparse, positions = np.split(max_over_ranks(comm, row), 2)
+        rank_order = np.argsort(positions, kind="stable")
+        self._sparse = [by_name[names[i]] for i in range(len(names)) if is_sparse[i]]
+        self._lay_out([names[i] for i in rank_order if not is_sparse[i]])
+        self._planned = True
+
+    def _lay_out(self, dense: list[str]) -> None:
+        """Make the buckets of dense gradients, in this order."""
+        by_name = dict(self._named)
+        self._generation += 1
+        buckets = Buckets(
+            [(name, by_name[name]) for name in dense],
+            self._group,
+            self._options,
+            self._compression,
+            self._call._replace(name=f"{self._call.name}.{self._generation}"),
+            self._capacity(),
+        )
+        self._reducers, self._slots = buckets.reducers, buckets.slots
+        self._batches = buckets.batches
+        self._presence = buckets.presence
+        self._outdated = False
+
+    # --- state and record -----------------------------------------------------------
+
+    def traffic(self) -> Traffic:
+        """Return steps, bytes sent and seconds waited so far."""
+        return sum_traffic([self._compression.traffic(), self._unfused])
+
+    def compression_state(self) -> Saved:
+        """Return what compression keeps between steps, by parameter."""
+        return self._compression.state_dict()
+
+    def compression_snapshot(self) -> Callable[[], Saved]:
+        """Copy the compression state on its device, and return a function that reads the copy."""
+        return self._compression.snapshot()
+
+    def load_compression_state(self, saved: Saved) -> None:
+        """Replace that by what ``compression_state`` returned; see ``Compression.reject_state``."""
+        known = {name for name, _ in self._named}
+        other = next((name for name in saved if name not in known and name != CHOICE_KEY), None)
+        if other is not None:
+            self._compression.reject_state(
+                f"the state of compression is of a parameter {other!r}, which is none of the "
+                f"{len(known)} here that need gradients (first: {self._named[0][0]!r}); load that "
+                "of the same model, or leave out what does not learn any more"
+            )
+        else:
+            self.begin_from(saved)
+        self._stepped, self._loaded = False, bool(saved)
+
+    @property
+    def is_new(self) -> bool:
+        """Whether no step has been taken, and no state loaded."""
+        return not self._stepped and not self._loaded
+
+    def begin_from(self, saved: Saved) -> None:
+        """Begin with a state that follows from the optimizer's own."""
+        self._compression.load_state_dict(saved)
+        for reducer in self._reducers:
+            self._compression.attach_reducer(reducer)
+
+    def take_over(self, other: "BucketReduction") -> None:
+        """Continue another reduction, which had some of these parameters."""
+        self._compression.continue_from(other._compression, [name for name, _ in self._named])
+        self._unfused = other._unfused
+        self._stepped, self._loaded = other._stepped, other._loaded
+
+    def discard_residuals(self) -> bool:
+        """Discard the residuals of the steps taken since a state was loaded.
+
+        Returns:
+            Whether any was not zero.
+        """
+        if not self._stepped:
+            return False
+        dropped = any(
+            value.any()
+            for state in self.compression_state().values()
+            for key, value in state.items()
+            if key in ("residual", "server", "momentum")
+        )
+        self.load_compression_state({})
+        return dropped
+
+    def report_loss(self, loss: float) -> None:
+        """Report this rank's loss to the guard of compression."""
+        self._compression.report_loss(loss)

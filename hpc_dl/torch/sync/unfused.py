@@ -1,0 +1,219 @@
+"""Reduce gradients without fusion buckets, each by itself."""
+
+import math
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpc_dl.comm import Op
+from hpc_dl.comm.checks import warn_once
+from hpc_dl.compress import Policy
+from hpc_dl.compress.rows import Rows, row_format
+from hpc_dl.core.arrays import host_view, is_device_tensor, torch_view
+from hpc_dl.sync import Traffic
+from hpc_dl.sync.parameters import check_parameters
+from hpc_dl.sync.reducer import DENSE
+from hpc_dl.sync.sparse import check_sparse_op, reduce_rows
+from hpc_dl.sync.traffic import sum_traffic
+from hpc_dl.torch.compression import NoneCompressor
+from hpc_dl.torch.memory import buffer_of, to_dense
+from hpc_dl.torch.parameters import NamedParameters, describe
+from hpc_dl.world import CallSignature, Group
+
+Gradients = Mapping[torch.Tensor, torch.Tensor | None]
+
+
+class UnfusedReduction:
+    """Compresses, all-reduces and decompresses the gradients of one optimizer one by one.
+
+    This serves compressors with Horovod's interface: what they send need not have the gradient's
+    type or shape, so it does not fit into a bucket that is planned beforehand. ``BucketReduction``
+    derives from this class, for gradients that have no bucket.
+    """
+
+    def __init__(
+        self,
+        named: NamedParameters,
+        group: Group,
+        op: Op,
+        compressor: Any = NoneCompressor,
+        sparse_as_dense: bool = False,
+    ):
+        """Compare the parameters over the ranks.
+
+        Args:
+            named: all parameters, in the same order on all ranks; also those that need no
+                gradient yet.
+            sparse_as_dense: leave dense gradients in the place of sparse ones.
+
+        Raises:
+            MismatchError: on all ranks, if names, shapes or types differ.
+        """
+        self._named, self._group, self._op = list(named), group, op
+        self._names = {p: name for name, p in named}
+        self._label = group.name("gradients", None)
+        self._compressor, self._sparse_as_dense = compressor, sparse_as_dense
+        self._steps = 0
+        self._unfused = Traffic(0, 0, 0.0)
+        self._check_parameters()
+
+    def _check_parameters(self) -> None:
+        check_parameters(self._group, describe(self._named))
+
+    def complete(self, parameters: list[torch.Tensor]) -> None:
+        """Note during backward that gradients are complete; they are reduced after backward."""
+
+    @property
+    def next_batch(self) -> float:
+        """The number of further gradients that ``complete`` should take together."""
+        return math.inf
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether gradients of this step may be on their way."""
+        return False
+
+    def reduce(self, hooked: Collection[torch.Tensor], incomplete: bool) -> bool:
+        """Reduce all gradients of a step in place; all ranks must call this.
+
+        A gradient that no rank has stays None.
+
+        Args:
+            hooked: the parameters that have needed gradients so far.
+            incomplete: whether further backward passes may give this rank more.
+
+        Returns:
+            Whether any rank is incomplete.
+        """
+        learning = [p for p in hooked if p.requires_grad]
+        results = self.combine({p: p.grad for p in learning})
+        for p in learning:
+            p.grad = results.get(p)
+        self._steps += 1
+        return self.any_rank([incomplete])[0]
+
+    def add(self, results: Mapping[torch.Tensor, torch.Tensor]) -> None:
+        """Add gradients that are reduced already, of further passes, to those of the step."""
+        for p, result in results.items():
+            if p.grad is None:
+                p.grad = result
+            elif p.grad.is_sparse and not result.is_sparse:
+                p.grad = result + p.grad  # torch does not add them the other way round
+            else:
+                p.grad = p.grad + result
+
+    def stop_tracking_passes(self) -> None:
+        """Note that gradients are now reduced in ``step()``, so no rank can be incomplete."""
+
+    def begin_step(self) -> None:
+        """Forget the gradients of the step before."""
+
+    def abandon(self) -> None:
+        """Forget a step that has begun; all ranks must call this."""
+
+    def traffic(self) -> Traffic:
+        """Return steps and bytes so far; the time of waiting is not measured."""
+        return self._unfused._replace(steps=self._steps)
+
+    # --- one gradient -----------------------------------------------------------------
+
+    def combine(self, gradients: Gradients) -> dict[torch.Tensor, torch.Tensor]:
+        """Return the combined gradients, without those that no rank has.
+
+        Args:
+            gradients: of the same parameters on all ranks; None where this rank has none.
+        """
+        given = [(p, self._converted(grad)) for p, grad in gradients.items()]
+        present = [grad is not None for _, grad in given]
+        sparse = [grad is not None and grad.is_sparse for _, grad in given]
+        flags = self.any_rank([*present, *sparse])
+        present, sparse = flags[: len(given)], flags[len(given) :]
+        return {
+            p: self._combine_rows(p, grad) if is_sparse else self._combine_dense(p, grad)
+            for (p, grad), exists, is_sparse in zip(given, present, sparse, strict=True)
+            if exists
+        }
+
+    def _converted(self, grad: torch.Tensor | None) -> torch.Tensor | None:
+        """Return a gradient as dense if it is to be reduced so."""
+        return grad if grad is None or not self._sparse_as_dense else to_dense(grad)
+
+    def any_rank(self, flags: Iterable[bool]) -> list[bool]:
+        """Return for each flag whether it is set on any rank; all ranks call this."""
+        values = np.array([*flags], np.float32)
+        self._allreduce(values, tuple(values.shape), Op.MAX, "flags")
+        return [bool(value) for value in values.tolist()]
+
+    def _combine_dense(self, p: torch.Tensor, grad: torch.Tensor | None) -> torch.Tensor:
+        """Return the combined gradient; one that this rank lacks counts as zeros."""
+        name, size = self._names[p], self._group.comm.size
+        grad = torch.zeros_like(p) if grad is None else to_dense(grad)
+        sent, context = self._compressor.compress(grad)
+        buffer, dense = buffer_of(sent)
+        self._allreduce(buffer, tuple(dense.shape), self._op, name)
+        nbytes = 2 * (size - 1) * dense.nbytes // size
+        self._unfused = sum_traffic([self._unfused, Traffic(0, nbytes, 0.0, nbytes)])
+        return grad.copy_(self._compressor.decompress(dense, context))
+
+    def _allreduce(self, buffer: Any, shape: tuple[int, ...], op: Op, what: str) -> None:
+        name = f"{self._label}.{what}"
+        call = CallSignature("allreduce", name, shape, str(buffer.dtype), op.value)
+        self._group.run(call, lambda: self._group.comm.allreduce(buffer, op, name=name))
+
+    @property
+    def _row_policy(self) -> Policy:
+        """How the rows of sparse gradients are compressed."""
+        return DENSE
+
+    def _combine_rows(self, p: torch.Tensor, grad: torch.Tensor | None) -> torch.Tensor:
+        """Return the combined gradient of an embedding: the rows that any rank has used."""
+        policy = self._row_policy
+        result, sent = allreduce_sparse(p, grad, self._op, policy, self._names[p], self._group)
+        self._unfused = sum_traffic([self._unfused, sent])
+        return result
+
+
+def allreduce_sparse(
+    p: torch.Tensor, grad: torch.Tensor | None, op: Op, policy: Policy, name: str, group: Group
+) -> tuple[torch.Tensor, Traffic]:
+    """Combine a sparse COO gradient over the ranks by gathering the rows that each has used.
+
+    Args:
+        p: the parameter; it gives shape and type.
+        grad: sparse, dense, or None where this rank has none.
+        op: AVERAGE or SUM.
+        policy: how rows are compressed; see ``row_format``.
+
+    Returns:
+        The combined gradient, sparse and coalesced, and what this rank sent.
+
+    Raises:
+        UnsupportedError: another op.
+    """
+    check_sparse_op(op, name)
+    if is_device_tensor(p):
+        warn_once(
+            group.comm.rank,
+            f"sparse gradients on {p.device.type} are copied through the host; "
+            "sparse_as_dense=True keeps them on the device",
+        )
+    if grad is None:
+        grad = torch.zeros_like(p)
+    grad = (grad if grad.is_sparse else grad.to_sparse(1)).coalesce()
+    table, row = p.shape[: grad.sparse_dim()], p.shape[grad.sparse_dim() :]
+    values = host_view(grad.values().contiguous().cpu())
+    form = row_format(policy, name, p.shape, values.dtype, len(table))
+    numbers = np.ravel_multi_index(tuple(host_view(grad.indices().cpu())), table)
+    call = CallSignature("sparse_allreduce", name, (None, *row), form.describe(), op.value)
+    given = Rows(numbers, values.reshape(len(numbers), math.prod(row)))
+    (numbers, values), traffic = group.run(call, lambda: reduce_rows(group.comm, given, form, op))
+    whole = torch.sparse_coo_tensor(
+        torch_view(np.stack(np.unravel_index(numbers, table))),
+        torch_view(values).view(-1, *row),
+        p.shape,
+        check_invariants=False,
+        is_coalesced=True,
+    )
+    return whole.to(p.device), traffic

@@ -1,0 +1,299 @@
+"""Make the Trainer continue from one of its checkpoints as if it had not been interrupted.
+
+The Trainer restores the model, optimizer, scheduler and RNGs itself. It derives its position in the
+data from the step count, so each rank adds a small file to the checkpoint with the true position
+and the state that the epoch started from.
+"""
+
+import inspect
+import json
+import logging
+from collections import defaultdict
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from transformers import EarlyStoppingCallback
+from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import has_length
+
+import hpc_dl.torch as hvd
+from hpc_dl.checkpoint.files import write_durably
+from hpc_dl.errors import CheckpointError
+from hpc_dl.torch.transformers import data_order
+
+log = logging.getLogger("hpc_dl")
+
+#: The number of steps after each start in which the data loader's use of the RNGs is observed.
+_OBSERVED_STEPS = 4
+#: The arguments of ``Trainer._run_epoch`` that say where it starts; older versions lack it.
+_POSITION_ARGUMENTS = {"epoch", "epochs_trained", "steps_trained_in_current_epoch"}
+
+_RANDOM_DATA = (
+    "the dataset or the collator draws from a global RNG, so the rest of this epoch gets different "
+    "random numbers"
+)
+
+
+@dataclass
+class Position:
+    """Where a rank is in its data."""
+
+    epoch: int = 0
+    batches: int = 0
+    """The batches of this epoch that have been trained on."""
+    batching: list[int] = field(default_factory=list)
+    """The world size, batch size and gradient accumulation steps."""
+    rng: Any = None
+    """The state of the global RNGs at the start of the epoch."""
+    samplers: Any = None
+    """The state of the samplers at the start of the epoch."""
+    inexact: list[str] = field(default_factory=list)
+    """Reasons why a run that resumes here will differ from an uninterrupted one."""
+
+
+class Resumption:
+    """Follows one call of ``Trainer.train``, saving and restoring what the Trainer leaves out.
+
+    Args:
+        trainer: A Trainer that has loaded its checkpoint, if any, and is about to train.
+        checkpoint: The directory that it resumes from.
+    """
+
+    def __init__(self, trainer: Any, checkpoint: str | None):
+        self._trainer, self._args, self._state = trainer, trainer.args, trainer.state
+        self._loader = trainer.callback_handler.train_dataloader
+        self._length = len(self._loader) if has_length(self._loader) else None
+        accumulation = self._args.gradient_accumulation_steps
+        batching = [self._args.world_size, self._args.train_batch_size, accumulation]
+        self._position = Position(batching=batching)
+        self._saved: Position | None = None
+        """The loaded position, until the first epoch starts from it."""
+        self._first_step, self._has_begun = self._state.global_step, False
+        self._rng_after_step: Any = None
+        self._loader_uses_rng = self._is_finished = self._resumed_within_epoch = False
+        self._checkpoint, self._warned = checkpoint, set[str]()
+        self._initial_attributes = self._unsaved_attributes()
+        self.release()
+        if checkpoint is not None:
+            self._restore_callbacks()
+            self._resume(Path(checkpoint))
+
+    @property
+    def is_last_batch(self) -> bool:
+        """Whether the epoch is known to end with the step that has just been taken."""
+        return self._length is not None and self._position.batches >= self._length
+
+    def release(self) -> None:
+        """Give the Trainer its own epoch loop back."""
+        vars(self._trainer).pop("_run_epoch", None)
+
+    # --- following the training ------------------------------------------------------------
+
+    def begin_epoch(self) -> None:
+        """Record the state that the epoch starts from, or return to the saved one."""
+        saved, self._saved, self._has_begun = self._saved, None, True
+        if saved is None:
+            self._record_start()
+            return
+        self._position.rng, self._position.samplers = saved.rng, saved.samplers
+        if saved.samplers is not None:
+            data_order.set_sampler_states(self._loader, saved.samplers)
+        if saved.rng is not None:  # The Trainer loads the checkpoint's RNG state after skipping.
+            data_order.set_global_rng_state(saved.rng)
+        if saved.batches:  # The callbacks have now seen this epoch begin twice.
+            self._restore_callbacks()
+
+    def _record_start(self) -> None:
+        self._position.rng = data_order.global_rng_state()
+        try:
+            self._position.samplers = data_order.sampler_states(self._loader)
+        except CheckpointError as error:
+            self._position.inexact = [f"the sampler's state could not be saved: {error}"]
+
+    def end_batch(self) -> None:
+        """Count a batch."""
+        self._position.batches += 1
+
+    def end_epoch(self) -> None:
+        """Move to the start of the next epoch."""
+        self._position.epoch, self._position.batches = self._position.epoch + 1, 0
+        self._rng_after_step = None
+
+    def before_fetch(self) -> None:
+        """Note the RNG state before the next batches are fetched."""
+        if not self._has_begun and self._first_step:  # eval_on_start evaluates after every resume.
+            self._restore_callbacks()
+        elif (
+            self._position.batches and self._state.global_step <= self._first_step + _OBSERVED_STEPS
+        ):
+            self._rng_after_step = data_order.global_rng_state()
+
+    def after_fetch(self) -> None:
+        """Note whether fetching the batches has drawn random numbers."""
+        before, self._rng_after_step = self._rng_after_step, None
+        if before is not None and before != data_order.global_rng_state():
+            self._loader_uses_rng = True
+            if self._resumed_within_epoch:
+                self._warn([_RANDOM_DATA])
+
+    def _warn(self, causes: list[str]) -> None:
+        for cause in causes:
+            if cause not in self._warned and self._args.process_index == 0:
+                log.warning("the run does not resume exactly from %s: %s", self._checkpoint, cause)
+            self._warned.add(cause)
+
+    # --- saving ----------------------------------------------------------------------------
+
+    def save(self, checkpoint: Path) -> None:
+        """Add this rank's position to a checkpoint that the Trainer has just written."""
+        position, inexact = self._position, []
+        if self.is_last_batch:
+            position = replace(position, epoch=position.epoch + 1, batches=0)
+            inexact.append("the checkpoint was saved before its epoch's on_epoch_end hooks ran")
+        if not position.batches:
+            self._record_start()
+            position = replace(position, rng=self._position.rng, samplers=self._position.samplers)
+        elif self._loader_uses_rng:
+            inexact.append(_RANDOM_DATA)
+        now = self._unsaved_attributes()
+        inexact += [
+            f"{name} changes during training and is not saved; make the callback an ExportableState"
+            for name, value in self._initial_attributes.items()
+            if now.get(name) != value
+        ]
+        text = json.dumps(asdict(replace(position, inexact=position.inexact + inexact)))
+        try:
+            write_durably(self._file(checkpoint), [text.encode()])
+        except CheckpointError as error:  # The Trainer's own files suffice to continue.
+            log.warning("%s", error)
+
+    def _file(self, checkpoint: Path) -> Path:
+        return checkpoint / f"data_position_{self._args.process_index}.json"
+
+    def _unsaved_attributes(self) -> dict[str, str]:
+        """Return the numeric attributes of the user's callbacks that the Trainer does not save."""
+        return {
+            f"{type(callback).__name__}.{name}": repr(value)
+            for callback in self._trainer.callback_handler.callbacks
+            if not isinstance(callback, ExportableState)
+            and not type(callback).__module__.startswith(("transformers.", "hpc_dl."))
+            for name, value in vars(callback).items()
+            if isinstance(value, int | float)
+        }
+
+    # --- restoring -------------------------------------------------------------------------
+
+    def _restore_callbacks(self) -> None:
+        """Restore the callbacks' attributes in place.
+
+        ``restore_callback_states_from_checkpoint`` is off by default, and replaces the objects.
+        """
+        by_name = defaultdict[str, list[Any]](list)
+        for callback in self._trainer.callback_handler.callbacks:
+            if isinstance(callback, ExportableState):
+                by_name[type(callback).__name__].append(callback)
+        for name, callbacks in by_name.items():
+            # The Trainer's next save fails on a callback that the checkpoint does not have.
+            saved = self._state.stateful_callbacks.setdefault(name, {})
+            # With several callbacks of one class, every save appends to the list.
+            states = saved[-len(callbacks) :] if isinstance(saved, list) else [saved]
+            for callback, state in zip(callbacks, states, strict=False):
+                for attribute, value in json.loads(json.dumps(state.get("attributes", {}))).items():
+                    setattr(callback, attribute, value)
+
+    def _resume(self, checkpoint: Path) -> None:
+        position = self._position
+        position.epoch, position.batches = self._trainers_position()
+        if self._has_ended():
+            self._is_finished = True
+            causes = [] if self._wrap_epochs() else ["training had ended, but takes another step"]
+        elif self._args.ignore_data_skip:
+            position.batches = 0
+            causes = ["ignore_data_skip=True starts the epoch from its first batch"]
+        else:
+            causes = self._return_to(checkpoint)
+        self._resumed_within_epoch = position.batches > 0
+        self._warn(causes)
+
+    def _trainers_position(self) -> tuple[int, int]:
+        """Return the epoch and the batch that the Trainer derives from the step count."""
+        step, accumulation = self._state.global_step, self._args.gradient_accumulation_steps
+        if self._length is None:
+            return 0, step * accumulation
+        epoch, steps = divmod(step, max(1, -(-self._length // accumulation)))
+        return epoch, steps * accumulation
+
+    def _has_ended(self) -> bool:
+        return self._state.global_step >= self._state.max_steps or any(
+            isinstance(callback, EarlyStoppingCallback)
+            and callback.early_stopping_patience_counter >= callback.early_stopping_patience > 0
+            for callback in self._trainer.callback_handler.callbacks
+        )
+
+    def _return_to(self, checkpoint: Path) -> list[str]:
+        """Prepare to continue at the saved position; return why that may not be exact."""
+        position, file = self._position, self._file(checkpoint)
+        try:
+            saved = Position(**json.loads(file.read_text()))
+        except (OSError, ValueError, TypeError):
+            saved = None
+        # Ranks that skipped different numbers of batches would deadlock.
+        if not all(hvd.allgather_object(saved is not None and saved.batching == position.batching)):
+            if saved is not None and saved.batching != position.batching:
+                return [
+                    "the world size, batch size and gradient accumulation steps were "
+                    f"{saved.batching} and are now {position.batching}, so samples are repeated or "
+                    "skipped"
+                ]
+            return ["it does not record the order of the samples, which may therefore change"]
+        assert saved is not None
+        if (saved.epoch, saved.batches) != (position.epoch, position.batches):
+            if self._length is not None:
+                return [
+                    "epochs have ended early or changed length, so samples are skipped or repeated"
+                ]
+            if not self._wrap_epochs():
+                return [
+                    "this version of Transformers resumes an IterableDataset only in its first "
+                    "pass, so samples are skipped or repeated; upgrade it"
+                ]
+            position.epoch, position.batches = saved.epoch, saved.batches
+        self._saved = saved
+        return saved.inexact + self._loader_causes(saved)
+
+    def _loader_causes(self, saved: Position) -> list[str]:
+        causes = [
+            f"if the sampler {name} keeps state between epochs, that is lost; give it set_epoch() "
+            "or state_dict()"
+            for name in (data_order.opaque_samplers(self._loader) if saved.epoch else ())
+        ]
+        if getattr(self._loader, "persistent_workers", False):
+            causes.append("persistent data loader workers are seeded again, which shifts the RNG")
+        elif getattr(self._loader, "num_workers", 0) and saved.batches:
+            causes.append(
+                "if the data loader's workers draw random numbers, the rest of this epoch gets "
+                "different ones"
+            )
+        return causes
+
+    def _wrap_epochs(self) -> bool:
+        """Make the Trainer's epochs start at our position; return whether that is possible."""
+        run_epoch = getattr(self._trainer, "_run_epoch", None)
+        if run_epoch is None or not _POSITION_ARGUMENTS.issubset(
+            inspect.signature(run_epoch).parameters
+        ):
+            return False
+        start: dict[str, int] = {}
+
+        def run_from_position(**arguments: Any) -> None:
+            if self._is_finished:
+                self._trainer.control.should_training_stop = True
+                return
+            if not start:
+                start["epochs_trained"] = self._position.epoch
+                start["steps_trained_in_current_epoch"] = self._position.batches
+            run_epoch(**{**arguments, **start, "epoch": self._position.epoch})
+
+        self._trainer._run_epoch = run_from_position
+        return True

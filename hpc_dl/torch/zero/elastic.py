@@ -1,0 +1,217 @@
+"""The parameters of an optimizer whose state is on two ranks each, as any may be lost."""
+
+from collections.abc import Collection, Mapping, MutableMapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from hpc_dl.comm.protocol import Array
+from hpc_dl.core.arrays import host_view, is_host_device, torch_view
+from hpc_dl.errors import UnsupportedError
+from hpc_dl.sync.zero.partition import Rows
+from hpc_dl.sync.zero.replicas import Replicas
+from hpc_dl.sync.zero.resharding import Division, Segment
+from hpc_dl.sync.zero.scope import Scope
+from hpc_dl.torch.zero.parameters import (
+    Piece,
+    ShardedParameters,
+    cut,
+    loaded,
+    moved_to,
+    shared_entries,
+)
+from hpc_dl.world import Group
+
+State = dict[str, Any]
+#: The key under which entries that belong to no parameter travel with the state of each segment.
+_SHARED = "hpc_dl.shared"
+
+
+class ElasticParameters(ShardedParameters):
+    """Lets each rank update its rows, and those of which it has a copy; see ``Replicas``."""
+
+    is_replicated = True
+
+    def __init__(
+        self,
+        group: Group,
+        scope: Scope,
+        names: Mapping[torch.Tensor, str],
+        state: MutableMapping[torch.Tensor, State],
+    ):
+        """Begin with none; see ``ShardedParameters``.
+
+        Args:
+            state: the optimizer's.
+        """
+        super().__init__(group, scope, names)
+        self._state = state
+        self._batches: list[list[torch.Tensor]] = []
+        """Parameters that are divided together, as they were given."""
+        self._parameters: list[torch.Tensor] = []
+        self._held: dict[torch.Tensor, dict[int, Piece]] = {}
+        """All pieces that this rank updates, by the part that each belongs to."""
+        self._replicas = Replicas(group, self._label, self)
+        self.weights.senders = self._replicas.senders
+
+    def take(self, groups: Sequence[State], state: dict[torch.Tensor, Any]) -> None:
+        """Replace the parameters of further groups; see ``ShardedParameters``."""
+        self._batches.append([p for group in groups for p in group["params"]])
+        self._parameters += self._batches[-1]
+        super().take(groups, state)
+
+    def _divide_all(self, ranks: int) -> dict[torch.Tensor, tuple[Rows, ...]]:
+        divided = [self._divide(batch, ranks) for batch in self._batches]
+        return {p: rows for batch in divided for p, rows in batch.items()}
+
+    @property
+    def _ranks(self) -> int:
+        return self._replicas.ranks
+
+    def _cut(self, rows: Mapping[torch.Tensor, Sequence[Rows]]) -> None:
+        parts = self._replicas.parts
+        for p, everyone in rows.items():
+            self._held[p] = {part.rank: cut(p, part) for part in everyone if part.rank in parts}
+            if parts and parts[0] in self._held[p]:
+                self.pieces[p] = self._held[p][parts[0]]
+
+    def held(self, p: torch.Tensor) -> Sequence[Piece]:
+        """Return this rank's pieces of a parameter, also those that are copies."""
+        return list(self._held[p].values())
+
+    def count_update(self) -> None:
+        """Note that all ranks update the state, each what it has."""
+        self._replicas.count_update()
+
+    # --- changes of the ranks -------------------------------------------------------
+
+    def follow_ranks(self, leaving: Collection[int] = ()) -> None:
+        """Divide the state anew if others are there than before; see ``Replicas``."""
+        self._replicas.follow_ranks(leaving)
+
+    def forget_state(self) -> None:
+        """Prepare to load another state; all ranks call this."""
+        self._replicas.restart()
+        self._take_parts()
+
+    def _take_parts(self) -> None:
+        """Make the pieces for this rank's parts, without a state."""
+        self.weights.wait()
+        self.rows = self._divide_all(self._ranks)
+        self.pieces.clear()
+        self._held.clear()
+        self._state.clear()
+        self._cut(self.rows)
+        self.weights.divide(self.rows, self._ranks)
+
+    def divide(self, ranks: int) -> Division:
+        """Return the rows of all parameters for a number of ranks."""
+        return [*self._divide_all(ranks).values()]
+
+    def read(self, segment: Segment) -> Any:
+        """Return the state of some rows that this rank has."""
+        for piece in self.held(self._parameters[segment.number]):
+            if piece.rows.start <= segment.first < piece.rows.stop:
+                inside = slice(segment.first - piece.rows.start, segment.stop - piece.rows.start)
+                state = self._state.get(piece.values, {})
+                packed = {key: _packed(value, piece, inside) for key, value in state.items()}
+                shared = shared_entries(self._state)
+                return {**packed, _SHARED: shared} if shared else packed
+        raise AssertionError(segment)
+
+    def adopt(self, states: Mapping[Segment, Sequence[Any]]) -> None:
+        """Have other parts from now on, with this state."""
+        self._take_parts()
+        for number, p in self.numbered():
+            for piece in self.held(p):
+                found = states[Segment(number, piece.rows.start, piece.rows.stop)]
+                if found and found[0]:
+                    state = self._state[piece.values] = _joined(found, piece.values)
+                    self._state.update(loaded(state.pop(_SHARED, {})))
+
+    # --- for copies in memory, to which all ranks may return ------------------------
+
+    def state_here(self) -> State:
+        """Return the state that this rank has: the tensors themselves, not copies."""
+        states = {
+            (number, part): self._state[piece.values]
+            for number, p in self.numbered()
+            for part, piece in self._held[p].items()
+            if piece.values in self._state
+        }
+        replicas = self._replicas
+        return {
+            "placement": replicas.placement,
+            "updates": replicas.updates,
+            "states": states,
+            "shared": shared_entries(self._state),
+        }
+
+    def load_state_here(self, saved: State) -> None:
+        """Return to what ``state_here`` has returned on this rank."""
+        self._replicas.placement, self._replicas.updates = saved["placement"], saved["updates"]
+        self._take_parts()
+        self._state.update(saved["shared"])
+        for number, p in self.numbered():
+            for part, piece in self._held[p].items():
+                if (number, part) in saved["states"]:
+                    self._state[piece.values] = saved["states"][number, part]
+
+    # --- gradients ------------------------------------------------------------------
+
+    def set_gradients(self, gradients: Mapping[torch.Tensor, torch.Tensor | None]) -> None:
+        """Give the pieces their rows of whole gradients.
+
+        Raises:
+            UnsupportedError: one is sparse.
+        """
+        for p, gradient in gradients.items():
+            if gradient is not None and gradient.is_sparse:
+                raise UnsupportedError(
+                    f"the gradient of {self.names[p]!r} is sparse, which shard=... does not "
+                    "divide; give DistributedOptimizer sparse_as_dense=True, or the layer "
+                    "sparse=False"
+                )
+        super().set_gradients(gradients)
+
+
+class _Packed(NamedTuple):
+    """A tensor of a state, for another process."""
+
+    data: Array
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    is_cut: bool
+    """Whether it has the rows of the parameter."""
+    on_host: bool
+
+
+def _packed(value: Any, piece: Piece, rows: slice) -> Any:
+    """Return a value of a piece's state; of a tensor with the rows of the piece some of them."""
+    if type(value) is not torch.Tensor:  # Containers and subclasses belong to whole parameters.
+        return moved_to(value, "cpu")
+    is_cut = value.ndim > 0 and value.shape == piece.values.shape
+    part = (value[rows] if is_cut else value).detach().cpu().contiguous()
+    data = host_view(part.view(-1).view(torch.uint8))
+    return _Packed(data, part.dtype, tuple(part.shape), is_cut, is_host_device(value.device))
+
+
+def _joined(states: Sequence[State], values: torch.Tensor) -> State:
+    """Return the state of a piece with these values, from those of its rows."""
+    joined = dict(states[0])
+    for key, value in states[0].items():
+        if isinstance(value, _Packed):
+            device = torch.device("cpu") if value.on_host else values.device
+            joined[key] = _tensor(value).to(device, copy=True)
+            if value.is_cut:  # Fused optimizers need the strides of the parameter.
+                whole = torch.empty_like(values, dtype=value.dtype, device=device)
+                rows = [_tensor(state[key]) for state in states]
+                joined[key] = whole.detach().copy_(torch.cat(rows))
+        elif key != _SHARED:
+            joined[key] = moved_to(loaded(value), values.device)
+    return joined
+
+
+def _tensor(packed: _Packed) -> torch.Tensor:
+    flat: torch.Tensor = torch_view(packed.data)
+    return flat.view(packed.dtype).view(packed.shape)

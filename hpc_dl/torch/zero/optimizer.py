@@ -1,0 +1,516 @@
+"""The step and the state of an optimizer that is sharded across ranks."""
+
+import io
+import json
+import weakref
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+import torch
+
+from hpc_dl.comm.protocol import Array
+from hpc_dl.core.arrays import TensorShard, host_view, torch_view
+from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.sync.zero.scope import Scope
+from hpc_dl.torch.parameters import change_rates, rates_of
+from hpc_dl.torch.zero.chunks import CachedChunks
+from hpc_dl.torch.zero.forward import ForwardWaits
+from hpc_dl.torch.zero.parameters import (
+    Piece,
+    ShardedParameters,
+    loaded,
+    moved_to,
+    rows_of,
+    shared_entries,
+)
+from hpc_dl.torch.zero.scope import find_sharding
+from hpc_dl.world.collectives import gather_objects
+from hpc_dl.world.group import JoinedStep
+
+State = dict[str, Any]
+
+
+class GradientsOfOthers(Protocol):
+    """Gradients in whose reduction a rank takes part after ``join``."""
+
+    def begin_step(self) -> None:
+        """Prepare for those of the next step."""
+
+
+class ShardedOptimizer(torch.optim.Optimizer):
+    """The methods that ``DistributedOptimizer(..., shard=...)`` adds to an optimizer.
+
+    Each rank keeps the state of some parameters, or of some of their rows, and updates only these.
+    Outside the update, ``param_groups`` holds the whole parameters, and state dicts have the format
+    of an unsharded optimizer.
+    """
+
+    _sharded: ShardedParameters
+    _given: torch.optim.Optimizer
+    _joined: JoinedStep
+    _whole_state: State | None = None
+    """What ``consolidate_state_dict`` has collected."""
+    _forward: ForwardWaits | None = None
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Update this rank's shards, and all-gather the updated weights."""
+        self._sharded.weights.wait()
+        self._sharded.weights.check_places(self._sharded.names)
+        self._sharded.check_groups(self.param_groups)
+        self._whole_state = None
+        is_dropped = getattr(self, "found_inf", False)  # Then a fused optimizer changes nothing.
+        self._unscale()
+        # The hooks that follow a step must wait for the weights of other ranks.
+        with _without(self._optimizer_step_post_hooks) as hooks:
+            result, rates = self._update(closure)
+        send = self._sharded.for_joined.prepare()
+
+        def begin() -> None:
+            if self._sharded.group.first_present is not None:  # Reading it waits for the device.
+                self._sharded.group.tell_joined(bool(is_dropped))
+            send()
+
+        self._sharded.weights.gather(json.dumps(rates.tolist()), begin)
+        if self._forward is not None:
+            self._forward.begin()
+        for hook in hooks:
+            self.wait()
+            hook(self, (self, closure), {})
+        return result
+
+    def serve_joined(self, gradients: "GradientsOfOthers") -> None:
+        """Let this rank keep updating its shards in the other ranks' steps after ``join``."""
+        own, theirs = weakref.ref(self), weakref.ref(gradients)
+
+        def take_step(joined: JoinedStep) -> None:
+            optimizer, gradients = own(), theirs()
+            if optimizer is not None and gradients is not None:
+                is_dropped = optimizer._sharded.group.tell_joined()
+                optimizer._sharded.for_joined.receive()
+                if not joined.is_taken:
+                    rates = np.array(json.loads(joined.rates))
+                    optimizer._step_with_others(rates, is_dropped)
+                    gradients.begin_step()
+
+        self._joined = self._sharded.weights.register(take_step)
+
+    def _update(self, closure: Callable[[], Any] | None) -> tuple[Any, Array]:
+        """Take the own step; the hooks before it and a closure see whole parameters.
+
+        Returns:
+            Its result, and the rates as these hooks have left them.
+        """
+        sharded, chunks = self._sharded, CachedChunks(self, ShardedOptimizer)
+        rates: list[Array] = []
+
+        def shown() -> Any:
+            assert closure is not None
+            sharded.show_wholes()
+            result = closure()
+            sharded.follow_replaced()
+            sharded.show_pieces()
+            return result
+
+        def begin(*_: Any) -> None:
+            # Only agreements need the rates, and reading one that is a tensor waits for its device.
+            is_settled = closure is None and sharded.agreement.is_settled
+            rates.append(np.empty(0) if is_settled else rates_of(self))
+            if closure is None:
+                sharded.follow_replaced()
+            chunks.restore()  # Hooks run again where the step calls that of a base class.
+            sharded.show_pieces()
+            if closure is None and sharded.scope is Scope.ELEMENTS:
+                chunks.show()
+
+        sharded.count_update()
+        after_hooks = self.register_step_pre_hook(begin)
+        try:
+            return super().step(None if closure is None else shown), rates[0]
+        finally:
+            after_hooks.remove()
+            chunks.restore()
+            self._end_update()
+
+    def _end_update(self) -> None:
+        self._sharded.show_wholes()
+        if self._sharded.scope is Scope.TENSORS:
+            self._sharded.adopt_assigned()
+
+    def _unscale(self) -> None:
+        """Unscale gradients that a fused optimizer would unscale in its step: its own alone."""
+        scale = getattr(self, "grad_scale", None)
+        if scale is not None:
+            gradients = [p.grad for group in self.param_groups for p in group["params"]]
+            for gradient in (g for g in gradients if g is not None):
+                gradient.div_(scale.to(gradient.device))
+            self.grad_scale = None
+
+    def _step_with_others(self, rates: Array, is_dropped: bool) -> None:
+        change_rates(self, rates_of(self), rates)
+        self._sharded.count_update()
+        if not is_dropped:
+            self._sharded.show_pieces()
+            try:
+                # What these hooks do to gradients and rates has come from the other ranks.
+                with _without(self._optimizer_step_pre_hooks):
+                    super().step()
+            finally:
+                self._end_update()
+
+    # torch wraps `step` to run the hooks of the optimizer, and the own step is wrapped already.
+    step.hooked = True  # type: ignore[attr-defined]
+
+    def gather_during_forward(self, model: torch.nn.Module) -> None:
+        """Overlap the all-gather of updated weights with the next forward pass of ``model``.
+
+        Each module waits for its own weights when it is called, and ``model.state_dict()`` waits
+        for all of them. Call ``wait()`` before anything else reads or changes weights after a step.
+        """
+        if self._forward is None:
+            self._forward = ForwardWaits(self._sharded.weights)
+            self._sharded.weights.in_background = True
+        self._forward.add(model)
+
+    def wait(self) -> None:
+        """Wait for the weights of the last step; on an accelerator, the current stream waits."""
+        self._sharded.weights.wait()
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Set the gradients to None, regardless of ``set_to_none``."""
+        super().zero_grad()
+        for _, p in self._sharded.numbered():
+            self._sharded.drop_gradient(p)
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Add and shard a parameter group. Collective: every rank must add the same one.
+
+        Raises:
+            UnsupportedError: the optimizer cannot be sharded with the options of this group.
+        """
+        super().add_param_group(param_group)
+        if "_sharded" in self.__dict__:
+            group, kind = self.param_groups[-1], type(self._given)
+            try:
+                if find_sharding(self, kind, [group]).needs_parameters:
+                    self._sharded.check_every_rank_owns([group], kind)
+            except UnsupportedError:
+                self.param_groups.pop()
+                raise
+            number = len(self.param_groups) - 1
+            self._sharded.names.update(
+                {p: f"group{number}.{i}" for i, p in enumerate(group["params"])}
+            )
+            self._sharded.take([group], self.state)
+
+    # --- states of whole parameters -----------------------------------------------------
+
+    def state_dict(self) -> State:
+        """Return the state that ``consolidate_state_dict`` has gathered on this rank.
+
+        Raises:
+            UnsupportedError: the state has not been gathered on this rank since the last step.
+        """
+        if self._whole_state is None:
+            raise UnsupportedError(
+                "each rank has a part of this optimizer's state (shard=...). Save it by a "
+                "Checkpointer, or call optimizer.consolidate_state_dict() on all ranks before "
+                "state_dict() on rank 0"
+            )
+        return self._whole_state
+
+    def consolidate_state_dict(self, to: int = 0) -> None:
+        """Gather the whole optimizer state on one rank. Collective: every rank must call it.
+
+        Args:
+            to: the rank on which ``state_dict`` then returns the state.
+        """
+        self.follow_ranks()
+        group, own = self._sharded.group, self.sharded_state()
+        is_receiver = group.comm.rank == to
+        parts = {n: part for n, part in own["state"].items() if isinstance(n, int)}
+        shown = {n: {k: _description(v) for k, v in part.items()} for n, part in parts.items()}
+        described: dict[int, State] = {}
+        for theirs in gather_objects(group, shown):
+            for number, part in theirs.items():
+                described.setdefault(number, part)
+        whole: dict[Any, Any] = {}
+        # One value at a time, so that only the receiver needs memory for the whole state.
+        for number, part in sorted(described.items()):
+            whole[number] = dict(part)
+            for key, value in part.items():
+                mine = parts.get(number, {}).get(key)
+                if isinstance(value, _Description):
+                    rows = _bytes_of(mine.values if isinstance(mine, TensorShard) else mine)
+                    received = group.comm.allgather(rows)  # in the order of the rows
+                    whole[number][key] = value.assemble(received) if is_receiver else None
+                elif isinstance(value, _Pickled):
+                    received = group.comm.allgather(_pickle(mine))  # Only the owner sends any.
+                    whole[number][key] = _unpickle(received) if is_receiver else None
+        if is_receiver:
+            self._whole_state = {**own, "state": {**whole, **shared_entries(own["state"])}}
+
+    def sharded_state(self) -> State:
+        """Return this rank's shard of ``state_dict()``; rows of a tensor are a ``TensorShard``."""
+        sharded = self._sharded
+        numbers = {p: number for number, p in sharded.numbered()}
+        own = self._local_state_dict()
+        state = {
+            numbers[p]: {key: _shard(value, p, piece) for key, value in entry.items()}
+            for index, (p, piece) in enumerate(self._held())
+            if piece is sharded.pieces.get(p) and (entry := own["state"].get(index)) is not None
+        }
+        groups = [
+            {**_options_of(group), "params": [numbers[p] for p in wholes]}
+            for group, wholes in zip(own["param_groups"], sharded.wholes, strict=True)
+        ]
+        return {**own, "state": {**state, **shared_entries(own["state"])}, "param_groups": groups}
+
+    def _held(self) -> list[tuple[torch.Tensor, Piece]]:
+        """Return this rank's pieces with their parameters, in the order of the groups."""
+        return [(p, piece) for _, p in self._sharded.numbered() for piece in self._sharded.held(p)]
+
+    def _overrides(self, method: str) -> bool:
+        """Return whether the user's class has its own version of a method of ``Optimizer``."""
+        return getattr(type(self._given), method) is not getattr(torch.optim.Optimizer, method)
+
+    def _local_state_dict(self) -> State:
+        """Return the state dict of an optimizer that has only this rank's pieces."""
+        if self._overrides("state_dict"):
+            self._sharded.show_pieces()
+            try:
+                return super().state_dict()
+            finally:
+                self._sharded.show_wholes()
+        pieces = enumerate(piece.values for _, piece in self._held())
+        state = {index: self.state[values] for index, values in pieces if values in self.state}
+        return {
+            "state": {**state, **shared_entries(self.state)},
+            "param_groups": self.param_groups,
+        }
+
+    def group_options(self) -> list[dict[str, Any]]:
+        """Return the options of each group, without its parameters."""
+        return [_options_of(group) for group in self.param_groups]
+
+    def has_state(self) -> bool | None:
+        """Return whether this rank has optimizer state, or None if it updates no parameter."""
+        own = [piece.values for p, piece in self._sharded.pieces.items() if p.requires_grad]
+        return any(values in self.state for values in own) if own else None
+
+    def load_state_dict(self, state_dict: State) -> None:
+        """Load this rank's shard of a whole optimizer state. Collective: every rank must call it.
+
+        Args:
+            state_dict: the state dict of an unsharded optimizer, or one from a checkpoint, whose
+                tensors are read lazily. On a rank that enters an elastic job, its ``state`` is
+                None; the other ranks send the shards before the next update.
+
+        Raises:
+            OptionError: the state belongs to an optimizer with other parameter groups.
+        """
+        saved, own = state_dict["param_groups"], self._sharded.wholes
+        if [len(group["params"]) for group in saved] != [len(group) for group in own]:
+            raise OptionError(
+                f"the state is of groups with {[len(group['params']) for group in saved]} "
+                f"parameters; this optimizer has {[len(group) for group in own]}"
+            )
+        self._whole_state = None
+        state = state_dict["state"]
+        if state is not None:
+            self._sharded.forget_state()
+            self.state.clear()
+            self.state.update(loaded(shared_entries(state)))
+        self.load_group_options([loaded(_options_of(group)) for group in saved])
+        for group, options, wholes in zip(self.param_groups, saved, own, strict=True):
+            for number, p in zip(options["params"], wholes, strict=True):
+                entry: State = (state or {}).get(number, {})
+                for piece in self._sharded.held(p) if entry else ():
+                    steps_on_device = group.get("capturable") or group.get("fused")
+                    self.state[piece.values] = {
+                        key: _moved(
+                            rows_of(value, p, piece), piece, key != "step" or steps_on_device
+                        )
+                        for key, value in entry.items()
+                    }
+        if state is not None and self._overrides("load_state_dict"):
+            extras = {k: v for k, v in state_dict.items() if k not in ("state", "param_groups")}
+            self._load_locally(loaded(extras))
+
+    def _load_locally(self, extras: State) -> None:
+        """Pass this rank's shard of a loaded state through the user's ``load_state_dict``."""
+        state, groups = self.state, self.param_groups
+        exact = dict(state)
+        self._sharded.show_pieces()
+        try:
+            super().load_state_dict({**extras, **torch.optim.Optimizer.state_dict(self)})
+            results, options = dict(self.state), self.group_options()
+        finally:
+            # torch has replaced both; schedulers and the pieces refer to the old ones.
+            self.state, self.param_groups = state, groups
+            self._sharded.show_wholes()
+        self.load_group_options(options)
+        state.clear()
+        state.update(results)
+        for _, piece in self._held():
+            for key, value in exact.get(piece.values, {}).items():
+                # torch has cast every tensor to the type of its parameter.
+                cast = results[piece.values].get(key)
+                if type(cast) is not torch.Tensor or type(value) is not torch.Tensor:
+                    continue
+                if (cast.dtype, cast.shape) == (piece.values.dtype, value.shape):
+                    results[piece.values][key] = value.to(cast.device)
+
+    load_sharded_state = load_state_dict
+
+    def follow_ranks(self, leaving: Collection[int] = ()) -> None:
+        """Reshard the state if an elastic job's ranks have changed. Every rank must call it.
+
+        Args:
+            leaving: the member ids of ranks that are about to leave.
+
+        Raises:
+            HpcDlError: a shard and its replica were both lost. It is raised on every rank.
+        """
+        self._sharded.follow_ranks(leaving)
+
+    @property
+    def is_replicated(self) -> bool:
+        """Whether each part of the state is on two ranks, as in an elastic job."""
+        return self._sharded.is_replicated
+
+    def state_here(self) -> State:
+        """Return this rank's shards and replicas, to roll back to after a rank failure."""
+        return {"parts": self._sharded.state_here(), "param_groups": self.group_options()}
+
+    def load_state_here(self, state: State) -> None:
+        """Roll back to a state that ``state_here`` returned on this rank."""
+        self._whole_state = None
+        self._sharded.load_state_here(state["parts"])
+        self.load_group_options(state["param_groups"])
+
+    def load_group_options(self, options: Sequence[dict[str, Any]]) -> None:
+        """Replace the options of each group; those that are tensors are updated in place."""
+        written = set[int]()  # Groups share the tensors that are defaults.
+        for group, given in zip(self.param_groups, options, strict=True):
+            for key, value in given.items():
+                group[key] = _updated(group.get(key), value, written)
+
+    def owned_numbers(self) -> set[int] | None:
+        """Return the numbers of the parameters whose state this rank loads; None if any may be."""
+        if self.is_replicated:  # Loading divides the parameters among the present ranks.
+            return None
+        return {number for number, p in self._sharded.numbered() if p in self._sharded.pieces}
+
+    def whole_parameters(self) -> Sequence[Sequence[torch.Tensor]]:
+        """Return the unsharded parameters of each group."""
+        return self._sharded.wholes
+
+
+class WholeOptimizer:
+    """The methods of ``ShardedOptimizer`` for a single rank, where nothing is sharded."""
+
+    def consolidate_state_dict(self, to: int = 0) -> None:
+        """Do nothing: ``state_dict`` is of the whole optimizer."""
+
+    def gather_during_forward(self, model: torch.nn.Module) -> None:
+        """Do nothing: no other rank has weights."""
+
+    def wait(self) -> None:
+        """Do nothing, as nothing is received."""
+
+
+class _Description(NamedTuple):
+    """A tensor of the whole state without its values."""
+
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+
+    def assemble(self, parts: Sequence[Array]) -> torch.Tensor:
+        """Return the tensor whose rows the ranks have sent as bytes."""
+        flat: torch.Tensor = torch_view(np.concatenate(parts))
+        return flat.view(self.dtype).view(self.shape)
+
+
+class _Pickled:
+    """Stands for a value of the state that is neither a number nor a plain tensor."""
+
+
+@contextmanager
+def _without(hooks: dict[int, Any]) -> Iterator[list[Any]]:
+    """Take the hooks of an optimizer away for a while, and yield them."""
+    taken = dict(hooks)
+    hooks.clear()
+    try:
+        yield list(taken.values())
+    finally:
+        hooks.update(taken)
+
+
+def _options_of(group: State) -> State:
+    return {key: value for key, value in group.items() if key not in ("params", "param_names")}
+
+
+def _updated(old: Any, new: Any, written: set[int]) -> Any:
+    """Return the new value of an option, in the memory of the old one if that is a tensor."""
+    if type(old) is tuple and isinstance(new, tuple | list) and len(old) == len(new):
+        return tuple(_updated(*pair, written) for pair in zip(old, new, strict=True))
+    if not isinstance(old, torch.Tensor) or not isinstance(new, torch.Tensor | float | int):
+        return new
+    value = new if isinstance(new, torch.Tensor) else torch.full_like(old, new)
+    if (value.shape, value.dtype) != (old.shape, old.dtype):
+        return value.to(old.device)
+    if id(old) in written:
+        return old if torch.equal(old, value.to(old.device)) else value.to(old.device)
+    written.add(id(old))
+    old.detach().copy_(value)
+    return old
+
+
+def _description(value: Any) -> Any:
+    if isinstance(value, TensorShard):
+        return _Description(value.values.dtype, value.shape)
+    if type(value) is torch.Tensor and value.layout is torch.strided:
+        # Unpickling a device tensor, such as a fused step count, would open a context there.
+        is_large = value.numel() > 1
+        return _Description(value.dtype, tuple(value.shape)) if is_large else value.cpu()
+    return value if value is None or isinstance(value, int | float | str) else _Pickled()
+
+
+def _bytes_of(values: torch.Tensor | None) -> Array:
+    if values is None:
+        return np.empty(0, np.uint8)
+    return host_view(values.detach().cpu().contiguous().view(-1).view(torch.uint8))
+
+
+def _pickle(value: Any) -> Array:
+    file = io.BytesIO()
+    if value is not None:
+        torch.save(value, file)  # Plain pickle cannot load float8 tensors.
+    return np.frombuffer(file.getbuffer(), np.uint8)
+
+
+def _unpickle(parts: Sequence[Array]) -> Any:
+    """Return the value that another rank of this job has sent, on the CPU."""
+    return torch.load(io.BytesIO(np.concatenate(parts).tobytes()), "cpu", weights_only=False)
+
+
+def _shard(value: Any, p: torch.Tensor, piece: Piece) -> Any:
+    """Return a value of a piece's state as a part of the parameter's state."""
+    is_cut = piece.values.shape != p.shape
+    if is_cut and isinstance(value, torch.Tensor) and value.shape == piece.values.shape:
+        offsets = (piece.rows.start, *(0 for _ in p.shape[1:]))
+        return TensorShard(value, offsets, tuple(p.shape))
+    return value
+
+
+def _moved(value: Any, piece: Piece, moves: Any) -> Any:
+    """Return a loaded value on the device of its shard, and in the same memory format."""
+    if not moves:
+        return value
+    shard = piece.values.detach()
+    has_shape = type(value) is torch.Tensor and value.shape == shard.shape
+    if has_shape and value.stride() != shard.stride():  # Fused kernels need the same strides.
+        return torch.empty_like(shard, dtype=value.dtype).copy_(value)
+    return moved_to(value, shard.device)

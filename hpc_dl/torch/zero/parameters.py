@@ -1,0 +1,397 @@
+"""The parameters of an optimizer that has this rank's rows of them."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils._pytree import tree_map
+
+from hpc_dl.core.arrays import StoredTensor, is_host_device, torch_view
+from hpc_dl.errors import UnsupportedError
+from hpc_dl.sync.parameters import check_parameters
+from hpc_dl.sync.zero.partition import Rows, divide
+from hpc_dl.sync.zero.scope import Scope
+from hpc_dl.torch.parameters import check_devices, describe
+from hpc_dl.torch.zero.device_layout import divide_evenly
+from hpc_dl.torch.zero.joined import ChangedGradients, GradientsForJoined, WholeGradients
+from hpc_dl.torch.zero.scope import refusal
+from hpc_dl.torch.zero.weights import Weights
+from hpc_dl.world import Group
+
+
+class Piece(NamedTuple):
+    """This rank's rows of a parameter."""
+
+    rows: slice
+    values: torch.nn.Parameter
+    """A view of the parameter's memory, which the optimizer has instead of it."""
+
+
+class StateOfRows(dict[torch.Tensor, Any]):
+    """The state of an optimizer by piece, in which a parameter finds that of this rank's piece."""
+
+    sharded: "ShardedParameters"
+
+    def _key(self, p: Any) -> Any:
+        """Return this rank's piece of a parameter, or else a copy that it has of another's."""
+        held = self.sharded.held(p) if p in self.sharded.rows else ()
+        return self.sharded.pieces.get(p, held[0]).values if held else p
+
+    def __missing__(self, p: torch.Tensor) -> Any:
+        """Begin with an empty state, as torch does; none is kept for rows of other ranks."""
+        key = self._key(p)
+        return {} if key in self.sharded.rows else self.setdefault(key, {})
+
+    def __contains__(self, p: object) -> bool:
+        """Return whether this rank has a state for it."""
+        return super().__contains__(self._key(p))
+
+    def get(self, p: torch.Tensor, default: Any = None) -> Any:
+        """Return the state that this rank has for it."""
+        return super().get(self._key(p), default)
+
+    def __setitem__(self, p: torch.Tensor, state: Any) -> None:
+        """Replace a state; of that for a whole parameter this rank keeps its rows."""
+        if p not in self.sharded.rows:
+            super().__setitem__(p, state)
+            return
+        for piece in self.sharded.held(p):
+            super().__setitem__(piece.values, {k: rows_of(v, p, piece) for k, v in state.items()})
+
+    def pop(self, p: torch.Tensor, *default: Any) -> Any:
+        """Remove a state; a rank that has no rows of the parameter does nothing."""
+        if p not in self.sharded.rows:
+            return super().pop(p, *default)
+        found = self.get(p, default[0] if default else {})
+        for piece in self.sharded.held(p):
+            super().pop(piece.values, None)
+        return found
+
+    def __delitem__(self, p: torch.Tensor) -> None:
+        """Remove a state, as ``pop`` does."""
+        self.pop(p)
+
+
+class ShardedParameters:
+    """Cuts an optimizer's parameters into pieces, and keeps the weights equal.
+
+    The optimizer has the pieces only while it updates them. A script finds the whole parameters in
+    its groups, so that what it computes from any of them is the same on all ranks.
+    """
+
+    is_replicated = False
+    """Whether another rank has a copy of this one's state."""
+
+    def __init__(
+        self,
+        group: Group,
+        scope: Scope,
+        names: Mapping[torch.Tensor, str],
+        keeps_rows_only: bool = False,
+    ):
+        """Begin with none.
+
+        Args:
+            group: the ranks among which the parameters are divided.
+            scope: whether a parameter may be cut.
+            names: of all parameters.
+            keeps_rows_only: whether this rank keeps the gradients of its rows only, also between
+                the passes of a step.
+        """
+        self.keeps_rows_only = keeps_rows_only
+        self.group, self.scope, self.names = group, scope, dict(names)
+        self.wholes: list[list[torch.Tensor]] = []
+        """The parameters of each group of the optimizer."""
+        self._groups: list[dict[str, Any]] = []
+        self._group_names: list[list[str] | None] = []
+        """What the optimizer calls the parameters of each group."""
+        self.pieces: dict[torch.Tensor, Piece] = {}
+        """Those of this rank, by parameter."""
+        self.rows: dict[torch.Tensor, tuple[Rows, ...]] = {}
+        self.has_whole_gradients = False
+        self._label = group.name("sharded", None)
+        self.weights = Weights(group, self._label)
+        """The memory of all parameters."""
+        self.agreement = self.weights.agreement
+        self._gradients: dict[torch.Tensor, torch.Tensor] = {}
+        self.shared_gradients: dict[tuple[torch.Tensor, int], torch.Tensor] = {}
+        """By parameter and rank, the rows that lie in shared memory; see ``in_place``."""
+        self._places: dict[torch.Tensor, int] = {}
+        """Where the gradients lie of which the pieces have rows; 0: there is none."""
+        self.norms: dict[float, dict[torch.Tensor, torch.Tensor]] = {}
+        """Those of whole gradients, by their order, as long as no gradient may have changed."""
+        self.visible: list[object] = []
+        """What serves the gradients that a script has found, as long as the optimizer lives."""
+        self.changes = ChangedGradients(self)
+        self.for_joined: GradientsForJoined = self.changes
+
+    def take(self, groups: Sequence[dict[str, Any]], state: dict[torch.Tensor, Any]) -> None:
+        """Cut the parameters of further groups into pieces, and replace their state by its rows.
+
+        All ranks call this.
+
+        Raises:
+            MismatchError: on all ranks, if they have different parameters.
+        """
+        added = [p for group in groups for p in group["params"]]
+        self.weights.wait()
+        named = [(self.names[p], p) for p in added]
+        check_parameters(self.group, describe(named))
+        check_devices(self.group.comm, named)
+        rows = self._divide(added, self._ranks)
+        before = {p: state.pop(p) for p in added if p in state}
+        self.rows.update(rows)
+        self.weights.add(rows, self._ranks)
+        self._cut(rows)
+        for p, whole in before.items():
+            state[p] = whole  # of which it keeps this rank's rows
+        for group in groups:
+            self.wholes.append(list(group["params"]))
+            self._groups.append(group)
+            self._group_names.append(group.get("param_names"))
+
+    def check_every_rank_owns(self, groups: Sequence[dict[str, Any]], kind: type) -> None:
+        """Check that ``take`` would give every rank a parameter of each of these groups.
+
+        Raises:
+            UnsupportedError: it would not. It is raised on every rank.
+        """
+        rows = self._divide([p for group in groups for p in group["params"]], self._ranks)
+        for group in groups:
+            owners = {part.rank for p in group["params"] for part in rows[p]}
+            if 0 < len(owners) < self._ranks:
+                raise refusal(
+                    kind,
+                    f"it needs a parameter of each group on every rank, but a group of "
+                    f"{len(group['params'])} would be on only {len(owners)} of {self._ranks} ranks",
+                )
+
+    @property
+    def _ranks(self) -> int:
+        """The number of ranks among which parameters are divided."""
+        return self.group.comm.size
+
+    def _divide(
+        self, parameters: Sequence[torch.Tensor], ranks: int
+    ) -> dict[torch.Tensor, tuple[Rows, ...]]:
+        whole = range(len(parameters)) if self.scope is Scope.TENSORS else ()
+        on_host = any(is_host_device(p.device) for p in parameters)
+        shapes = [tuple(p.shape) for p in parameters]
+        divided = (divide if on_host else divide_evenly)(shapes, ranks, whole)
+        return dict(zip(parameters, divided, strict=True))
+
+    def _cut(self, rows: Mapping[torch.Tensor, Sequence[Rows]]) -> None:
+        """Make this rank's pieces."""
+        for p, parts in rows.items():
+            for part in parts:
+                if part.rank == self.group.comm.rank:
+                    self.pieces[p] = cut(p, part)
+
+    def held(self, p: torch.Tensor) -> Sequence[Piece]:
+        """Return the pieces of a parameter that this rank updates."""
+        return [self.pieces[p]] if p in self.pieces else []
+
+    def expect_whole_gradients(self) -> None:
+        """Note that this rank has those of all rows, of which the pieces have views."""
+        self.has_whole_gradients = True
+        self.for_joined = WholeGradients(self)
+
+    def check_groups(self, groups: Sequence[dict[str, Any]]) -> None:
+        """Check that an optimizer has the groups and parameters that are divided.
+
+        Raises:
+            UnsupportedError: the script has changed them.
+        """
+        found = [[id(group), *map(id, group["params"])] for group in groups]
+        known = zip(self._groups, self.wholes, strict=True)
+        if found != [[id(group), *map(id, wholes)] for group, wholes in known]:
+            raise UnsupportedError(
+                "optimizer.param_groups has other groups or parameters than the ranks have divided "
+                "(shard=...). Add parameters by add_param_group(), freeze them by "
+                "requires_grad_(False), and change the options of a group in place"
+            )
+
+    def show_pieces(self) -> None:
+        """Give them to the optimizer instead of its parameters."""
+        for group, wholes, names in zip(self._groups, self.wholes, self._group_names, strict=True):
+            group["params"] = [piece.values for p in wholes for piece in self.held(p)]
+            if names is not None:
+                named = zip(wholes, names, strict=True)
+                group["param_names"] = [name for p, name in named for _ in self.held(p)]
+
+    def show_wholes(self) -> None:
+        """Give the optimizer its parameters again."""
+        for group, wholes, names in zip(self._groups, self.wholes, self._group_names, strict=True):
+            group["params"] = list(wholes)
+            if names is not None:
+                group["param_names"] = names
+
+    def adopt_assigned(self) -> None:
+        """Copy weights that the optimizer has assigned (``p.data = ...``) into the parameters."""
+        for p in self.rows:
+            for piece in self.held(p):
+                if piece.values.data_ptr() != p.data_ptr():
+                    piece.values.data = p.detach().copy_(piece.values.detach())
+
+    def count_update(self) -> None:
+        """Note that all ranks update the state, each what it has."""
+
+    def follow_ranks(self, leaving: Collection[int] = ()) -> None:
+        """Divide the state anew if others are there than before; all ranks call this."""
+
+    def forget_state(self) -> None:
+        """Prepare to load another state; all ranks call this."""
+
+    def state_here(self) -> dict[str, Any]:
+        """Return the state that this rank has; only where it ``is_replicated``."""
+        raise NotImplementedError
+
+    def load_state_here(self, saved: dict[str, Any]) -> None:
+        """Return to what ``state_here`` has returned on this rank; only as that."""
+        raise NotImplementedError
+
+    # --- gradients ------------------------------------------------------------------
+
+    def set_gradients(self, gradients: Mapping[torch.Tensor, torch.Tensor | None]) -> None:
+        """Give the pieces their rows of whole gradients."""
+        for p, gradient in gradients.items():
+            self._places[p] = _address(gradient)
+            for piece in self.held(p):
+                piece.values.grad = None if gradient is None else take_rows(gradient, piece.rows)
+
+    def follow_replaced(self) -> None:
+        """Let the pieces have the gradients that the script has put in the place of reduced ones.
+
+        Raises:
+            UnsupportedError: this rank has no whole gradients, and one is a tensor of its own.
+        """
+        for p, place in list(self._places.items()):
+            gradient = p.grad
+            if self.has_whole_gradients:
+                if _address(gradient) != place:
+                    self.set_gradients({p: gradient})
+            elif gradient is None:
+                self.drop_gradient(p)
+            elif type(gradient) is torch.Tensor:
+                raise UnsupportedError(
+                    f"the gradient of {self.names[p]!r} was replaced, of which each rank has only "
+                    "a part (shard=...). Change it in place, by mul_() or clamp_(), or set it to "
+                    "None to leave the parameter as it is"
+                )
+
+    def drop_gradient(self, p: torch.Tensor) -> None:
+        """Leave a parameter out of the next step."""
+        for piece in self.held(p):
+            piece.values.grad = None
+
+    def gradient_rows(self, p: torch.Tensor, rows: Rows) -> torch.Tensor:
+        """Return the memory for the gradient of rows that this rank has."""
+        piece = self.pieces[p]
+        if p not in self._gradients:
+            self._gradients[p] = torch.empty_like(piece.values, requires_grad=False)
+        first = piece.rows.start
+        return take_rows(self._gradients[p], slice(rows.first - first, rows.stop - first))
+
+    def move_gradient(self, p: torch.Tensor, memory: torch.Tensor) -> None:
+        """Keep the gradient of this rank's rows in other memory from now on."""
+        if p in self._gradients:
+            memory.copy_(self._gradients[p])
+            if self.pieces[p].values.grad is not None:
+                self.pieces[p].values.grad = memory
+        self._gradients[p] = memory
+
+    def show_gradients(self, present: Collection[torch.Tensor]) -> None:
+        """Let the optimizer see what is in that memory."""
+        self._places = dict.fromkeys(present, 1)
+        for p, piece in self.pieces.items():
+            piece.values.grad = self._gradients.get(p) if p in present else None
+
+    def add_gradient(self, p: torch.Tensor, gradient: torch.Tensor, adds: bool) -> None:
+        """Add a whole gradient to what is in that memory, or replace it."""
+        if (piece := self.pieces.get(p)) is not None:
+            own = self.gradient_rows(p, Rows(0, piece.rows.start, piece.rows.stop))
+            rows = take_rows(gradient, piece.rows)
+            if adds:
+                own.add_(rows)
+            else:
+                own.copy_(rows)
+            piece.values.grad = self._gradients[p]
+
+    def change_gradient(
+        self, p: torch.Tensor, call: Any, args: Sequence[Any], options: Mapping[str, Any]
+    ) -> None:
+        """Change this rank's rows of a gradient in place, by an operator for the whole one."""
+        piece = self.pieces.get(p)
+        if piece is not None and (gradient := piece.values.grad) is not None:
+            own = [x[piece.rows] if _has_rows_of(x, p) else x for x in args]
+            call(gradient, *own, **options)
+
+    def gradients(self) -> dict[torch.Tensor, torch.Tensor | None]:
+        """Return the gradients that the optimizer sees, by parameter."""
+        return {p: piece.values.grad for p, piece in self.pieces.items()}
+
+    def numbered(self) -> Iterator[tuple[int, torch.Tensor]]:
+        """Yield all parameters with their numbers in ``state_dict()``."""
+        yield from enumerate(p for group in self.wholes for p in group)
+
+
+def cut(p: torch.Tensor, part: Rows) -> Piece:
+    """Return the piece of a parameter with these rows."""
+    rows = slice(part.first, part.stop)
+    values = torch.nn.Parameter(take_rows(p.detach(), rows), p.requires_grad)
+    values.__dict__ = p.__dict__  # Some optimizers read options from attributes of parameters.
+    return Piece(rows, values)
+
+
+def _has_rows_of(value: Any, p: torch.Tensor) -> bool:
+    return isinstance(value, torch.Tensor) and value.ndim == p.ndim > 0 and len(value) == len(p)
+
+
+def _address(gradient: torch.Tensor | None) -> int:
+    if gradient is None:
+        return 0
+    return (gradient._values() if gradient.is_sparse else gradient).data_ptr()
+
+
+def take_rows(tensor: torch.Tensor, rows: slice) -> torch.Tensor:
+    """Return a view of these rows; a tensor without dimensions has one."""
+    return tensor[rows] if tensor.ndim else tensor
+
+
+def rows_of(value: Any, p: torch.Tensor, piece: Piece) -> Any:
+    """Return a copy of a piece's part of a value in the state of ``p``.
+
+    Args:
+        value: a tensor, a ``StoredTensor`` or a plain value; if the piece is the whole parameter,
+            also containers of them.
+    """
+    if piece.values.shape == p.shape or tuple(getattr(value, "shape", ())) != p.shape:
+        return loaded(value)
+    if not isinstance(value, StoredTensor):
+        return loaded(value[piece.rows])
+    offsets = (piece.rows.start, *(0 for _ in p.shape[1:]))
+    return torch_view(value.read(offsets, tuple(piece.values.shape)))
+
+
+def shared_entries(state: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return the entries of a state that belong to no parameter, such as MADGRAD's step count."""
+    return {key: value for key, value in state.items() if not isinstance(key, int | torch.Tensor)}
+
+
+def moved_to(value: Any, device: torch.device | str) -> Any:
+    """Return a nested value with its tensors on a device."""
+    return tree_map(lambda x: x.to(device) if isinstance(x, torch.Tensor) else x, value)
+
+
+def loaded(value: Any) -> Any:
+    """Return a copy of a nested value, with the tensors of a checkpoint read."""
+
+    def load(leaf: Any) -> Any:
+        if isinstance(leaf, torch.Tensor):
+            # Quantized subclasses need not implement clone().
+            return leaf.clone() if type(leaf) is torch.Tensor else leaf
+        if isinstance(leaf, StoredTensor):
+            return leaf.restore() if hasattr(leaf, "restore") else torch_view(leaf.read())
+        return leaf
+
+    return tree_map(load, value)

@@ -1,0 +1,379 @@
+"""Reduce gradients during backward so that each rank gets the rows that it updates."""
+
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpc_dl.comm import Op, Work
+from hpc_dl.comm.queue import QueuedWork
+from hpc_dl.comm.streams import submit_on_device
+from hpc_dl.core.arrays import torch_view
+from hpc_dl.core.step_clock import clock
+from hpc_dl.errors import UnsupportedError
+from hpc_dl.sync import Traffic
+from hpc_dl.sync.parameters import check_parameters
+from hpc_dl.sync.reducer import OVERLAP_BYTES
+from hpc_dl.torch.memory import to_dense
+from hpc_dl.torch.parameters import NamedParameters, describe
+from hpc_dl.torch.sync.bucket_layout import BucketOptions, described
+from hpc_dl.torch.sync.plan_agreement import from_rank_0, max_over_ranks
+from hpc_dl.torch.sync.unfused import UnfusedReduction
+from hpc_dl.torch.zero.buckets import BucketExchange, PlannedBucket
+from hpc_dl.torch.zero.buffered import SLOTS, BufferedExchange
+from hpc_dl.torch.zero.device_exchange import DeviceExchange, can_scatter_on_device
+from hpc_dl.torch.zero.gradient import ShardedGradient, VisibleGradients
+from hpc_dl.torch.zero.in_place import InPlaceExchange, can_add_in_place
+from hpc_dl.torch.zero.parameters import ShardedParameters
+from hpc_dl.torch.zero.weights import step_call
+from hpc_dl.world import CallSignature, Group
+from hpc_dl.world.group import JoinedStep
+
+
+class ShardedReduction(UnfusedReduction):
+    """Reduces the gradients of one optimizer, and leaves to each rank those of its pieces.
+
+    Gradients are given back to torch bucket by bucket: no rank ever has all of them.
+    """
+
+    def __init__(
+        self,
+        named: NamedParameters,
+        group: Group,
+        options: BucketOptions,
+        sharded: ShardedParameters,
+    ):
+        """Compare the parameters over the ranks; all ranks call this alike."""
+        super().__init__(named, group, options.op)
+        self._options, self._sharded, self._agreement = options, sharded, sharded.agreement
+        self._order = [p for _, p in reversed(named) if p.numel()]
+        """In which gradients become complete, as far as known."""
+        self._buckets: Sequence[PlannedBucket] = ()
+        self._numbers: dict[torch.Tensor, list[int]] = {}
+        """The buckets of each parameter that needs a gradient."""
+        after = options.predivide / (group.comm.size if options.op is Op.AVERAGE else 1)
+        self._factors = 1.0 / options.predivide, after
+        """On the gradients of each rank, and on their sum."""
+        self.exchange: BucketExchange = BufferedExchange(sharded, *self._factors)
+        self._overlap = self._has_order = self._failed = False
+        self._plans, self._waited, self._rates = 0, 0.0, ""
+        self._visible = VisibleGradients(self._order, sharded, group, self._label)
+        """What scripts find as gradients."""
+        self._joined = [self._register("flags", lambda _: self._exchange_flags([]))]
+        """What a rank does in the steps of others after ``join``."""
+        self._added = set[torch.Tensor]()
+        """Parameters of which earlier passes of this step have given the pieces a gradient."""
+        group.register(f"{self._label}.pass", self)  # type: ignore[arg-type]
+        self._begin_pass()
+
+    def _begin_pass(self) -> None:
+        self._missing = [len(bucket.parameters) for bucket in self._buckets]
+        """For each bucket, how many of its gradients are not complete."""
+        self._next = 0
+        """The first bucket that was not sent."""
+        self._works: list[Work] = []
+        self._complete: dict[torch.Tensor, None] = {}
+        self._present = set[torch.Tensor]()
+        """Parameters of which this rank has sent a gradient."""
+
+    # --- the plan -------------------------------------------------------------------
+
+    def _plan_if_changed(self) -> None:
+        """Lay out the buckets if other parameters than before need gradients, on all ranks."""
+        learning = [p for p in self._order if p.requires_grad]
+        if self._plans and self._numbers.keys() == set(learning):
+            return
+        self._sharded.weights.check_places(self._sharded.names)
+        self._plans += 1
+        policy, sent = self._options.policy, {}
+        check_parameters(self._group, describe([x for x in self._named if x[1].requires_grad]))
+        for name, p in self._named:
+            wire = policy.wire_format(*described(name, p)).dtype
+            sent[p] = torch_view(np.empty(0, wire)).dtype
+        sent = {p: sent[p] for p in learning}
+        kind: Any = BufferedExchange
+        if can_add_in_place(self._sharded, sent):
+            kind = InPlaceExchange
+        elif can_scatter_on_device(self._sharded, sent):
+            kind = DeviceExchange
+        if not isinstance(self.exchange, kind):
+            self.exchange = kind(self._sharded, *self._factors)
+        self._buckets = self.exchange.plan(sent)
+        self._numbers = {p: [] for p in learning}
+        for number, bucket in enumerate(self._buckets):
+            for p in bucket.parameters:
+                self._numbers[p].append(number)
+        self._overlap = sum(p.nbytes for p in learning) >= OVERLAP_BYTES
+        del self._joined[1:]  # which refer to the buckets before
+        for number in range(len(self._buckets)):
+            take = partial(self._reduce_zeros, number)
+            self._joined.append(self._register(f"{self._plans}.{number}", take))
+        self._begin_pass()
+
+    def _register(self, name: str, take: Callable[[JoinedStep], object]) -> JoinedStep:
+        step = JoinedStep(take)
+        self._group.register(f"{self._label}.{name}", step)
+        return step
+
+    # --- during backward ------------------------------------------------------------
+
+    def complete(self, parameters: list[torch.Tensor]) -> None:
+        """Take complete gradients, and send the buckets that are full."""
+        if not self._complete:
+            self._begin()
+        for p in parameters:
+            if p in self._complete:
+                raise UnsupportedError(
+                    f"a further pass has computed the gradient of {self._names[p]!r} before the "
+                    "last one was reduced (shard='gradients'). Activation checkpoints do that with "
+                    "use_reentrant=True where parameters are unused; give them use_reentrant=False"
+                )
+            self._complete[p] = None
+            for number in self._numbers.get(p, ()):
+                self._missing[number] -= 1
+        while self._overlap and self._next < len(self._buckets) and not self._missing[self._next]:
+            self._count_waiting(self._send())
+
+    def _count_waiting(self, seconds: float) -> None:
+        """Count what backward has waited for other ranks, which else would look as slow as they."""
+        self._waited += seconds
+        clock.reduction += seconds
+
+    def _begin(self) -> None:
+        """Prepare for the first gradients of a pass."""
+        if self._added and self._sharded.changes and self._group.first_present is not None:
+            raise UnsupportedError(
+                "gradients were changed between two backward passes of a step, which ranks that "
+                "have called join() cannot follow with shard='gradients'. Clip or scale them after "
+                "the last pass, or use shard='optimizer'"
+            )
+        self._agreement.reset()
+        self._plan_if_changed()
+        self._visible.forget_norms()
+        self._sharded.changes.forget()
+        self._rates = self._options.rates()
+
+    @property
+    def next_batch(self) -> int:
+        """The number of further gradients that fill a bucket."""
+        return max(1, self._missing[self._next]) if self._next < len(self._missing) else 1
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether gradients of this step may be on their way."""
+        return bool(self._next)
+
+    @torch.no_grad()
+    def _send(self) -> float:
+        """Start to reduce the next bucket; return the seconds that this has waited for."""
+        number, begin = self._next, time.perf_counter()
+        if self._works and number >= SLOTS:
+            # In shared memory, other ranks read a buffer until they start on the next bucket.
+            is_private = isinstance(self.exchange, DeviceExchange)
+            with suppress(Exception):  # It is raised at the end of backward, on all ranks.
+                self._works[number - SLOTS + (0 if is_private else 1)].wait()
+        waited = time.perf_counter() - begin
+        self.exchange.load(number, self._take(self._buckets[number]))
+        self._next += 1
+        run, comm, begin = partial(self._reduce, number), self._group.comm, time.perf_counter()
+        if self._agreement.uses_streams:
+            self._works.append(submit_on_device(comm, run, self._agreement.device))
+        elif self._overlap and self.exchange.in_background:
+            self._works.append(comm.submit(run))
+        else:  # An error comes at the end, as from the background.
+            self._works.append(work := QueuedWork(partial(comm.run, run)))
+            work.run()
+        return waited + time.perf_counter() - begin
+
+    def _take(self, bucket: PlannedBucket) -> dict[torch.Tensor, torch.Tensor]:
+        """Return the gradients of a bucket, and remove those of which it has the last rows."""
+        gradients = {}
+        for p in bucket.parameters:
+            if p.grad is not None and p.requires_grad and not isinstance(p.grad, ShardedGradient):
+                if p.grad.is_sparse:  # once for all of its buckets
+                    p.grad = self._dense(p, p.grad)
+                gradients[p] = p.grad
+        self._present.update(gradients)
+        _record_stream(gradients.values())
+        for p in bucket.last:
+            p.grad = None  # Its memory serves the next gradients.
+        return gradients
+
+    def _dense(self, p: torch.Tensor, gradient: torch.Tensor) -> torch.Tensor:
+        if not self._options.sparse_as_dense:
+            raise UnsupportedError(
+                f"the gradient of {self._names[p]!r} is sparse, which shard=... does not divide; "
+                "give DistributedOptimizer sparse_as_dense=True, or the layer sparse=False"
+            )
+        return to_dense(gradient)
+
+    def _reduce(self, number: int) -> None:
+        """Reduce a bucket, unless an earlier one has failed, as on all ranks."""
+        if self._failed:
+            return
+        self._failed = True
+        name = f"{self._label}.{self._plans}.{number}"
+        what = step_call(self._group)
+        self._agreement.agree(CallSignature(what, name, op=self._op.value, rates=self._rates))
+        if number == 0:
+            self._agreement.settle()
+            self._group.tell_joined([name for name, p in self._named if p in self._added])
+        self.exchange.reduce(number, self._added)
+        self._failed = False
+
+    def _reduce_zeros(self, number: int, _: JoinedStep) -> None:
+        """Reduce a bucket of the others, and take what belongs to this rank."""
+        if number == 0:
+            # Either side may have dropped passes: a GradScaler does, and zero_grad() before join().
+            added = set(self._group.tell_joined())
+            self._added = {p for name, p in self._named if name in added}
+        self.exchange.load(number, {})
+        self.exchange.reduce(number, self._added)
+
+    # --- at the end of backward -----------------------------------------------------
+
+    def reduce(self, hooked: Collection[torch.Tensor], incomplete: bool) -> bool:
+        """Reduce what has not been reduced, wait, and give this rank's pieces their gradients."""
+        if not self._complete:
+            self._begin()
+        begin = time.perf_counter()
+        self._finish_buckets()
+        learning = list(self._numbers)
+        flags = [*(p in self._present for p in learning), incomplete]
+        any_incomplete = self._agree_on_flags(flags)
+        self._waited += time.perf_counter() - begin
+        self._visible.is_pending = False
+        for p in learning:
+            p.grad = self._visible[p] if p in self._added else None
+        self._steps += 1
+        self._adopt_order()
+        self._begin_pass()
+        return any_incomplete
+
+    def _agree_on_flags(self, own: Sequence[bool], joins: bool = False) -> bool:
+        call = CallSignature(step_call(self._group), f"{self._label}.flags", (len(own),))
+        return self._agreement.run(call, lambda: self._exchange_flags(own, joins))
+
+    def _exchange_flags(self, own: Sequence[bool], joins: bool = False) -> bool:
+        """Learn which gradients any rank has, and show them to the optimizer.
+
+        Args:
+            own: whether this rank has that of each parameter, and may have more; empty: none.
+            joins: whether this rank is about to join, so that the next calls need agreements.
+
+        Returns:
+            Whether any rank may have more.
+        """
+        flags = np.zeros(len(self._numbers) + 2, np.int64)
+        flags[: len(own)], flags[-1] = own, joins
+        self._group.comm.allreduce(flags, Op.MAX)
+        if flags[-1]:
+            self._agreement.reset()
+        self._added.update(p for p, exists in zip(self._numbers, flags, strict=False) if exists)
+        self._sharded.show_gradients(self._added)
+        return bool(flags[-2])
+
+    def finish_with_zeros(self) -> None:
+        """Before ``join``, complete a pass that an error has interrupted; see ``UnagreedStep``."""
+        if self._next and self._agreement.is_settled:
+            for p in self._numbers:
+                p.grad = None
+            self._finish_buckets()
+            flags = [p in self._present for p in self._numbers]
+            self._agree_on_flags([*flags, False], joins=True)
+            self._begin_pass()
+        self._agreement.reset()
+
+    def _finish_buckets(self) -> None:
+        """Send the remaining buckets, and wait for all."""
+        errors = []
+        try:
+            while self._next < len(self._buckets):
+                self._send()
+        except Exception as error:
+            errors.append(error)
+        for work in self._works:
+            try:
+                work.wait()
+            except Exception as error:
+                errors.append(error)
+        self._failed = False
+        if errors:
+            self._begin_pass()
+            raise errors[0]
+
+    def _adopt_order(self) -> None:
+        """Fill buckets from now on in the order in which rank 0 has got its first gradients."""
+        if not self._has_order:
+            self._has_order = True
+            seen = {p: number for number, p in enumerate(self._complete)}
+            order = np.array([seen.get(p, len(seen)) for p in self._order], np.int64)
+            call = CallSignature("gather", f"{self._label}.order")
+            comm = self._group.comm
+            agreed = self._group.run(call, lambda: max_over_ranks(comm, from_rank_0(comm, order)))
+            self._order = [self._order[i] for i in np.argsort(agreed, kind="stable")]
+            self._numbers = {}
+            self._plan_if_changed()
+
+    def show_pending(self, complete: Iterable[torch.Tensor]) -> None:
+        """Replace gradients that have been sent by proxies that raise until they are reduced.
+
+        Clipping would silently skip them if they stayed None.
+        """
+        self._visible.is_pending = True
+        for p in complete:
+            if p.grad is None and (p in self._present or p in self._added):
+                p.grad = self._visible[p]
+
+    def keep_only(self, kept: Collection[torch.Tensor]) -> None:
+        """Discard what earlier passes have accumulated for all other parameters."""
+        self._added.intersection_update(kept)
+
+    def begin_step(self) -> None:
+        """Discard what earlier passes have accumulated."""
+        self._added.clear()
+        self._visible.is_pending = False
+
+    def abandon(self) -> None:
+        """Wait for the buckets that have been sent in this step, and forget it."""
+        if self._next:
+            self._finish_buckets()
+            self._agreement.reset()
+            self.any_rank([False])  # Until then others may read this rank's buffers.
+        self._begin_pass()
+
+    def add(self, results: Mapping[torch.Tensor, torch.Tensor]) -> None:
+        """Add gradients that are reduced already."""
+        self._visible.forget_norms()
+        for p, result in results.items():
+            self._sharded.changes.note_added(p, result, p in self._added)
+            self._sharded.add_gradient(p, result, p in self._added)
+            self._added.add(p)
+        for p in self._added:
+            p.grad = self._visible[p]
+        self._sharded.show_gradients(self._added)
+
+    def traffic(self) -> Traffic:
+        """Return the steps, the bytes this rank sent, and the seconds it waited so far."""
+        size = self._group.comm.size
+        whole = sum(p.nbytes for p in self._numbers)
+        sent = sum(bucket.nbytes for bucket in self._buckets) + whole
+        bytes_of = self._steps * (size - 1) // size
+        return Traffic(self._steps, bytes_of * sent, self._waited, 2 * bytes_of * whole)
+
+
+def _record_stream(gradients: Iterable[torch.Tensor]) -> None:
+    """Keep the memory of gradients from being reused until the current stream has copied them.
+
+    They are freed right away, and a branch of the model may have allocated them in another stream.
+    """
+    stream = None
+    for gradient in gradients:
+        if not gradient.is_cpu:
+            if stream is None:
+                stream = torch.get_device_module(gradient.device).current_stream(gradient.device)
+            gradient.record_stream(stream)

@@ -1,0 +1,316 @@
+"""The PyTorch training loop of the jobs, for image classifiers and language models.
+
+On an accelerator the host never waits for the device in a step: batches are copied ahead, and
+metrics are summed on the device and read only when they are shown or saved.
+"""
+
+import hashlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+import hpc_dl.torch as hvd
+from hpc_dl.core import resources
+from hpc_dl.jobs.training.compute_torch import MixedPrecision
+from hpc_dl.jobs.training.device_batches import DeviceReader, TensorBatch
+from hpc_dl.jobs.training.plan import Outcome, Plan
+from hpc_dl.jobs.training.rank_state import Array, RankSums, SentBytes, StepStatistics
+from hpc_dl.jobs.training.schedule import Schedule
+from hpc_dl.jobs.training.session import Session
+from hpc_dl.observe import weights_digest
+
+#: Steps between two reports of the loss to the compression guard.
+REPORT_EVERY = 10
+
+
+class Learner(NamedTuple):
+    """A model with its optimizer, learning-rate schedule and loss."""
+
+    model: nn.Module
+    optimizer: Any
+    """An optimizer wrapped by ``hvd.DistributedOptimizer``."""
+    schedule: Schedule
+    """A factor on the optimizer's initial learning rate."""
+    loss: Callable[[Tensor, Tensor], Tensor]
+    """Maps (logits, labels) to the mean loss of the batch."""
+    largest_norm: float | None = None
+    """Clip the gradients of each step to this global norm."""
+    pipeline: Any = None
+    """The result of ``hvd.pipeline``, if the model is pipeline-parallel."""
+    precision: str = "fp32"
+    """``"fp32"``, ``"tf32"``, ``"bf16"`` or ``"fp16"``; a pipeline does not support fp16."""
+
+
+def own_device() -> torch.device:
+    """Return this rank's device, and limit torch's threads to the rank's share of the cores.
+
+    A rank that used all cores of a shared node would slow down the others.
+    """
+    cores = resources.cores() // hvd.local_size()
+    torch.set_num_threads(max(1, min(cores, torch.get_num_threads())))
+    return hvd.device()
+
+
+def fit(learner: Learner, plan: Plan, session: Session) -> Outcome:
+    """Train from the session's latest checkpoint, and evaluate after each epoch.
+
+    Collective: every rank must call it.
+
+    Args:
+        learner: the model on its device, with the same weights on all ranks.
+        plan: this rank's batches.
+        session: records metrics and saves checkpoints.
+    """
+    model, run, tested = learner.model, session.run, dict[str, float]()
+    loop, sent = _Loop(learner, plan), SentBytes(learner.optimizer)
+    statistics = StepStatistics(learner.optimizer)
+    options = _group_options(learner.optimizer)
+    session.begin(
+        plan,
+        model=model if learner.pipeline is None else learner.pipeline,
+        optimizer=learner.optimizer,
+        sums=_LoopState(loop.sums, loop.precision),
+        sent=sent,
+    )
+    for group, given in zip(learner.optimizer.param_groups, options, strict=True):
+        group.update(given)  # the options of this start, not those in the checkpoint
+    loop.precision.prepare(learner.optimizer)
+    _set_learning_rates(learner, plan)
+    while run.epoch < plan.epochs:
+        run.resume()
+        if plan.sampler.epoch != run.epoch:  # it has ended, but is not recorded yet
+            session.complete_epoch(plan, learner.optimizer.finish)
+        while plan.sampler.epoch == run.epoch:  # again for samples that lost ranks had left
+            loop.train(session, statistics)
+            part = session.reshard(plan)
+            for group in learner.optimizer.param_groups:
+                group["initial_lr"] *= part
+            _set_learning_rates(learner, plan)
+        session.check_parameters(plan)
+        trained = _means(hvd.allreduce(loop.sums, op=hvd.Sum, name="training"))
+        loop.sums.zero_()
+        run.pause()
+        tested = loop.test()
+        run.record(
+            {
+                **trained,
+                **{f"test_{name}": value for name, value in tested.items()},
+                "lr": learner.optimizer.param_groups[0]["lr"],
+            },
+            statistics.end_epoch(),
+        )
+    session.end(plan)
+    tested = tested or loop.test()
+    return Outcome(
+        tested.get("loss"),
+        tested.get("accuracy"),
+        sent.bytes_sent,
+        sent.bytes_dense,
+        _digest(learner),
+    )
+
+
+class _Loop:
+    """The training steps and the evaluation of one rank."""
+
+    def __init__(self, learner: Learner, plan: Plan):
+        self._learner, self._plan = learner, plan
+        self._device = next(learner.model.parameters()).device
+        self._read = DeviceReader(self._device)
+        self._losses = _LossReporter(learner.optimizer, self._device)
+        self.precision = MixedPrecision(learner.precision, self._device)
+        self.sums = self._zero_sums()
+        """[sum of losses, correct predictions, samples] of this rank in the current epoch."""
+
+    def train(self, session: Session, statistics: StepStatistics) -> None:
+        """Take the remaining steps of the epoch."""
+        learner, plan = self._learner, self._plan
+        learner.model.train()
+        for step, batch in enumerate(plan.counted_batches(self._read), plan.sampler.step):
+            learner.optimizer.zero_grad()
+            losses = self._accumulate(batch)
+            if step % REPORT_EVERY == 0:
+                self._losses.report(torch.stack(losses).mean())
+            self.precision.unscale(learner.optimizer)
+            if learner.largest_norm is not None:
+                _limit_norm(learner, learner.largest_norm)
+            self.precision.step(learner.optimizer)
+            _set_learning_rates(learner, plan)
+            statistics.step()
+            together = round(batch.labels.numel() * plan.size / plan.sampler.weight)
+            session.run.step(together, lambda: _means(self.sums), statistics.current)
+            if session.step(plan, learner.optimizer.finish):
+                _set_learning_rates(learner, plan)
+
+    def _accumulate(self, batch: TensorBatch) -> list[Tensor]:
+        """Compute the gradients of a step's batch; return the mean loss of each micro-batch."""
+        plan, samples, losses = self._plan, len(batch.labels), []
+        passes = plan.passes(samples)
+        if plan.accumulate > 1:
+            self._learner.optimizer.set_backward_passes_per_step(passes)
+        for images, labels in zip(*(x.tensor_split(passes) for x in batch), strict=True):
+            loss, right = self._learn(images, labels, len(labels) / samples)
+            self._add_batch(self.sums, loss, right, labels)
+            losses.append(loss)
+        return losses
+
+    def _learn(self, images: Tensor, labels: Tensor, share: float) -> tuple[Tensor, Tensor]:
+        """Add the gradients of a micro-batch; return its mean loss and correct predictions.
+
+        Args:
+            share: its fraction of this rank's samples in the step.
+        """
+        pipeline = self._learner.pipeline
+        if pipeline is not None:
+            return self._through(pipeline.step, images, labels, share)
+        loss, right = self._forward(images, labels)
+        # The sampler's weight is 1 unless ranks have batches of different sizes.
+        self.precision.backward(loss * (share * self._plan.sampler.weight))
+        return loss.detach(), right
+
+    def _forward(self, images: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+        with self.precision.autocast():
+            return self._score(self._learner.model(images), labels)
+
+    def _score(self, logits: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the mean loss and the correct predictions; a text counts as one sample."""
+        right = (logits.detach().argmax(-1) == labels).sum(dtype=torch.float64)
+        # Autocast would compute the log-softmax of a cross-entropy in 16 bits.
+        logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
+        return self._learner.loss(logits, labels), right * len(labels) / labels.numel()
+
+    def _through(
+        self, compute: Callable[..., Tensor], images: Tensor, labels: Tensor, share: float = 1.0
+    ) -> tuple[Tensor, Tensor]:
+        """Call a method of the pipeline; only its last rank has predictions to count."""
+        right = torch.zeros((), dtype=torch.float64, device=images.device)
+
+        def weighted_loss(logits: Tensor, labels: Tensor) -> Tensor:
+            loss, own = self._score(logits, labels)
+            right.add_(own)
+            return loss * share
+
+        with self.precision.autocast():
+            return compute(images, labels, weighted_loss) / share, right
+
+    def test(self) -> dict[str, float]:
+        """Return the loss and the accuracy on the test set, if there is one."""
+        if self._plan.test is None:
+            return {}
+        return _means(self._plan.test_all(self._test_sums, self._read))
+
+    def _test_sums(self, batches: Iterator[TensorBatch]) -> Tensor:
+        sums, pipeline = self._zero_sums(), self._learner.pipeline
+        with _evaluating(self._learner.model):
+            for images, labels in batches:
+                if pipeline is None:
+                    loss, right = self._forward(images, labels)
+                else:
+                    loss, right = self._through(pipeline.evaluate, images, labels)
+                self._add_batch(sums, loss, right, labels)
+        return hvd.allreduce(sums, op=hvd.Sum, name="test")
+
+    def _add_batch(self, sums: Tensor, loss: Tensor, right: Tensor, labels: Tensor) -> None:
+        # The ranks of a pipeline have the same batch, so each counts its share.
+        pipeline = self._learner.pipeline
+        samples = len(labels) / (pipeline.mesh.pipeline_size if pipeline else 1)
+        sums[0].add_(loss * samples)
+        sums[1].add_(right)
+        sums[2].add_(samples)
+
+    def _zero_sums(self) -> Tensor:
+        return torch.zeros(3, dtype=torch.float64, device=self._device)
+
+
+class _LoopState(RankSums):
+    """Saves each rank's metric sums, followed by the state of its loss scaler if it has one.
+
+    They are one entry so that a checkpoint has the same entries in every precision, and a run can
+    resume in another one.
+    """
+
+    def __init__(self, sums: Tensor, precision: MixedPrecision):
+        super().__init__(lambda: sums.cpu().numpy(), lambda new: sums.copy_(torch.from_numpy(new)))
+        self._count, self._precision = len(sums), precision
+
+    def rank_state(self) -> Array:
+        return np.append(super().rank_state(), self._precision.scaler_state())
+
+    def load_rank_states(self, states: Sequence[Array], rank: int, size: int) -> None:
+        super().load_rank_states([state[: self._count] for state in states], rank, size)
+        self._precision.load_scaler_state(states[rank % len(states)][self._count :].tolist())
+
+
+class _LossReporter:
+    """Reports losses to the compression guard; from an accelerator each arrives one report late."""
+
+    def __init__(self, optimizer: Any, device: torch.device):
+        self._optimizer = optimizer
+        self._module = None if device.type == "cpu" else getattr(torch, device.type)
+        self._host = torch.zeros((), device="cpu", pin_memory=self._module is not None)
+        self._copied: Any = None
+
+    def report(self, loss: Tensor) -> None:
+        if self._module is None:
+            self._optimizer.report_loss(loss.item())
+            return
+        if self._copied is not None:
+            if not self._copied.query():  # only if the host is several steps ahead of the device
+                self._copied.synchronize()
+            self._optimizer.report_loss(self._host.item())
+        self._host.copy_(loss, non_blocking=True)
+        self._copied = self._module.current_stream(loss.device).record_event()
+
+
+def _digest(learner: Learner) -> str:
+    """Return a digest of the weights; for a pipeline, of the weights of all its ranks."""
+    named = learner.model.named_parameters()
+    digest = weights_digest((name, p.detach().cpu().numpy()) for name, p in named)
+    if learner.pipeline is None:
+        return digest
+    every = hvd.allgather_object(digest, process_set=learner.pipeline.mesh.pipeline)
+    return hashlib.sha256("".join(every).encode()).hexdigest()
+
+
+def _limit_norm(learner: Learner, largest: float) -> None:
+    """Clip the gradients to a global norm."""
+    if learner.pipeline is None:
+        nn.utils.clip_grad_norm_(learner.model.parameters(), largest)
+    else:
+        learner.pipeline.clip_grad_norm_(largest)
+
+
+def _group_options(optimizer: Any) -> list[dict[str, Any]]:
+    """Return the options of each group, with the learning rate also as ``initial_lr``."""
+    return [
+        {**{k: v for k, v in group.items() if k != "params"}, "initial_lr": group["lr"]}
+        for group in optimizer.param_groups
+    ]
+
+
+def _set_learning_rates(learner: Learner, plan: Plan) -> None:
+    """Set the learning rates of the next step."""
+    factor = learner.schedule(plan.scheduled) * plan.rate_factor
+    for group in learner.optimizer.param_groups:
+        group["lr"] = group["initial_lr"] * factor
+
+
+@contextmanager
+def _evaluating(model: nn.Module) -> Iterator[None]:
+    """Evaluate with rank 0's buffers on all ranks, because its model is the one that is saved."""
+    buffers = dict(model.named_buffers())
+    if buffers:
+        hvd.broadcast_parameters(buffers, root_rank=0)
+    model.eval()
+    with torch.no_grad():
+        yield
+    model.train()
+
+
+def _means(sums: Tensor) -> dict[str, float]:
+    loss, right, count = sums.tolist()
+    return {"loss": loss / count, "accuracy": right / count}

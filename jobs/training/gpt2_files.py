@@ -1,0 +1,189 @@
+"""Load and save GPT-2 models as folders that other libraries can open, too.
+
+A folder has ``config.json``, ``model.safetensors`` and ``tokenizer.json``, as models on the
+Hugging Face Hub do.
+"""
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from hpc_dl.checkpoint.tensors import TensorFile, write_tensors
+from hpc_dl.core.arrays import StoredTensor
+from hpc_dl.core.files import replace_file
+from hpc_dl.data import Bytes, Tokenizer, TokenizerFile
+from hpc_dl.data.text.tokenizer_file import bytes_as_json
+from hpc_dl.errors import CheckpointError, DataError, MissingComponentError, OptionError
+from hpc_dl.jobs.models.gpt_torch import EPSILON, GPT, Sizes
+from hpc_dl.jobs.training.tensors_of_ranks import use_tensors
+from hpc_dl.world import Mesh
+
+CONFIG, WEIGHTS, TOKENIZER = "config.json", "model.safetensors", "tokenizer.json"
+#: In ``config.json``, what `GPT` does; files that lack an entry mean the same.
+FIXED = {
+    "model_type": "gpt2",
+    "activation_function": "gelu_new",
+    "layer_norm_epsilon": EPSILON,
+    "scale_attn_weights": True,
+    "scale_attn_by_inverse_layer_idx": False,
+    "add_cross_attention": False,
+}
+
+
+class Pretrained(NamedTuple):
+    """A model in a folder."""
+
+    folder: Path
+    sizes: Sizes
+    tokenizer: Tokenizer
+
+
+def open_pretrained(name: str) -> Pretrained:
+    """Find a model, and download it if necessary.
+
+    Args:
+        name: a folder; or a model on the Hugging Face Hub, such as ``distilbert/distilgpt2``.
+
+    Raises:
+        MissingComponentError: a package is not installed.
+        OptionError: there is no such model, or it is no GPT-2.
+    """
+    folder = Path(name) if Path(name).is_dir() else _download(name)
+    try:
+        config = json.loads((folder / CONFIG).read_text(encoding="utf-8"))
+        differing = {key: config[key] for key in FIXED if config.get(key, FIXED[key]) != FIXED[key]}
+        if differing:
+            raise OptionError(
+                f"{name} has {', '.join(f'{key}={value!r}' for key, value in differing.items())}; "
+                "give a model of the kind GPT-2, such as distilbert/distilgpt2, "
+                "openai-community/gpt2 or a folder `model` that this job has written"
+            )
+        sizes = Sizes(
+            config["vocab_size"],
+            config["n_positions"],
+            config["n_layer"],
+            config["n_embd"],
+            config["n_head"],
+            config.get("tie_word_embeddings", True),
+        )
+        end = config["eos_token_id"]
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        raise OptionError(f"{folder / CONFIG} does not describe a model ({error!r})") from error
+    if config.get("tokens") == Bytes.name:
+        return Pretrained(folder, sizes, Bytes())
+    return Pretrained(folder, sizes, TokenizerFile(folder / TOKENIZER, sizes.vocabulary, end))
+
+
+def load_model(pretrained: Pretrained) -> GPT:
+    """Return the model in a folder, in evaluation mode.
+
+    Raises:
+        OptionError: its weights are missing, or do not fit.
+    """
+    model = GPT(pretrained.sizes).eval()
+    load_weights(model, pretrained.folder)
+    return model
+
+
+def load_weights(model: GPT, folder: Path) -> None:
+    """Load the weights that a model has, all or those of some layers.
+
+    Raises:
+        OptionError: they are missing, or do not fit.
+    """
+    path = folder / WEIGHTS
+    if not path.exists():
+        raise OptionError(f"{folder} has no {WEIGHTS}; convert the weights with Transformers")
+    wanted = model.state_dict()
+    with TensorFile(path) as file, torch.no_grad():
+        # Some files name the whole model, others the part without the last layer.
+        names = {name.removeprefix("transformer."): name for name in file.locations}
+        if model.lm_head is not None and "lm_head.weight" not in names:
+            names["lm_head.weight"] = names.get("wte.weight", "")
+        missing = sorted(wanted.keys() - names.keys())
+        if missing:
+            raise OptionError(f"{path} lacks {missing[0]}, and {len(missing) - 1} more")
+        for name, own in wanted.items():
+            found = torch.from_numpy(file.read(names[name]))
+            if found.shape != own.shape:
+                raise OptionError(f"{path}: {name} has the shape {tuple(found.shape)}")
+            own.copy_(found)
+
+
+def save_pretrained(
+    folder: Path, model: GPT, tokenizer: Tokenizer, mesh: Mesh | None = None
+) -> None:
+    """Write a folder that `open_pretrained` and Transformers open.
+
+    Args:
+        folder: is made if there is none.
+        model: the whole model, or this rank's layers.
+        tokenizer: that of the model.
+        mesh: that of a pipeline, all ranks of which call this. The first one writes the weights of
+            all, and never holds more than a part of those of others.
+
+    Raises:
+        DataError: it cannot be written.
+    """
+    sizes = model.sizes
+    config = {
+        "architectures": ["GPT2LMHeadModel"],
+        **FIXED,
+        "vocab_size": sizes.vocabulary,
+        "n_positions": sizes.context,
+        "n_embd": sizes.width,
+        "n_layer": sizes.layers,
+        "n_head": sizes.heads,
+        "tie_word_embeddings": sizes.tied,
+        "bos_token_id": tokenizer.end,
+        "eos_token_id": tokenizer.end,
+    }
+    if isinstance(tokenizer, TokenizerFile):
+        words = tokenizer.to_json()
+    else:
+        config["tokens"], words = Bytes.name, bytes_as_json()
+
+    def write(weights: Mapping[str, Tensor | StoredTensor]) -> None:
+        named = {
+            name if name == "lm_head.weight" else f"transformer.{name}": x.cpu().numpy()
+            if isinstance(x, Tensor)
+            else x
+            for name, x in weights.items()
+        }
+        try:
+            folder.mkdir(exist_ok=True)
+            write_tensors(folder / WEIGHTS, named, {"format": "pt"})
+            for name, text in ((CONFIG, json.dumps(config, indent=2)), (TOKENIZER, words)):
+                replace_file(folder / name, [text.encode()])
+        except (OSError, CheckpointError) as error:
+            raise DataError(f"{folder}: the model cannot be written ({error})") from error
+
+    if mesh is None:
+        write(model.state_dict())
+    else:
+        use_tensors(model.state_dict(), mesh.pipeline, write)
+
+
+def _download(name: str) -> Path:
+    """Return the folder to which the files of a model were downloaded, now or earlier."""
+    try:
+        from huggingface_hub import hf_hub_download
+    except ImportError as error:
+        raise MissingComponentError(
+            f"{name} is no folder, and models are downloaded by the package huggingface_hub, which "
+            "is not installed; run `pip install 'hpc_dl[transformers]'`"
+        ) from error
+    try:
+        return Path(
+            [hf_hub_download(name, file) for file in (TOKENIZER, WEIGHTS, CONFIG)][-1]
+        ).parent
+    except Exception as error:  # many kinds, of the network and of names
+        reason = (str(error).strip() or repr(error)).splitlines()[0]
+        raise OptionError(
+            f"{name} is neither a folder nor a model that can be downloaded ({reason}). On nodes "
+            f"without internet, run `hf download {name}` on the login node first"
+        ) from error

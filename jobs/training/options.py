@@ -1,0 +1,359 @@
+"""Options and errors of training jobs, for scripts such as ``jobs/digits.py``."""
+
+import importlib
+import math
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from types import ModuleType
+from typing import Any, NamedTuple
+
+import click
+
+from hpc_dl.checkpoint.levels.redundancy import parse_scheme
+from hpc_dl.comm.abort import end_job
+from hpc_dl.compress import policy_of
+from hpc_dl.core.launcher_env import find_launcher, was_started_before
+from hpc_dl.data.sampling.balance import parse_balance
+from hpc_dl.errors import (
+    CheckpointError,
+    DataError,
+    LaunchError,
+    MissingComponentError,
+    OptionError,
+    TrainingDivergedError,
+    UnsupportedError,
+)
+from hpc_dl.jobs.training.session import Saving
+from hpc_dl.launch.protocol import ExitWithMessage
+from hpc_dl.strategies import Strategy, Travels, make
+from hpc_dl.strategies.allreduce import AllReduce
+
+#: Framework -> (module that it needs, extra of this package that installs it).
+FRAMEWORKS = {
+    "torch": ("torch", "torch"),
+    "keras": ("keras", "tensorflow"),
+}
+
+#: Errors that need no traceback, as their message explains them.
+_USER_ERRORS = (
+    *(OptionError, MissingComponentError, UnsupportedError),
+    *(DataError, CheckpointError, LaunchError, TrainingDivergedError),
+)
+
+
+class JobCommand(click.Command):
+    """The command of a job: a user's error is printed as one message, and ends all ranks."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the job."""
+        try:
+            return super().invoke(ctx)
+        except _USER_ERRORS as error:
+            code = 2 if isinstance(error, OptionError | DataError) else 1
+            launcher = find_launcher()
+            if launcher is not None and launcher.name == "hpc-dl launch":
+                # The launcher shows the message once, also if all ranks report it.
+                raise ExitWithMessage(f"Error: {error}", code) from error
+            click.secho(f"Error: {error}", fg="red", err=True)
+            if launcher is not None:
+                # The other ranks would wait for ever, if this one alone has failed.
+                end_job(code)
+            ctx.exit(code)
+
+
+class JobOptions(NamedTuple):
+    """The options that every job has."""
+
+    framework: str
+    epochs: int
+    batch_size: int
+    lr: float
+    seed: int
+    comm: str
+    compression: str
+    strategy: str
+    run_dir: Path | None
+    checkpoint_every: int | None
+    resume: str
+    checkpoint_local: Path | None
+    checkpoint_redundancy: str | None
+    keep_batch: bool = False
+    balance: str | None = None
+
+    @property
+    def saving(self) -> Saving:
+        """When to save, and from which checkpoint to continue.
+
+        A scheduler that restarts a job repeats its options. ``--resume`` then applied to the first
+        start, and the job continues from its newest checkpoint.
+        """
+        resume = "auto" if was_started_before() else self.resume
+        return Saving(
+            self.checkpoint_every,
+            resume,
+            self.checkpoint_local,
+            self.checkpoint_redundancy,
+            within_epochs=make(self.strategy).repeatable,
+        )
+
+    @property
+    def shares_gradients(self) -> bool:
+        """Whether a step uses the batches of all ranks, and not only this one's."""
+        return make(self.strategy).travels is Travels.GRADIENT
+
+    @property
+    def keeps_batch(self) -> bool:
+        """Whether a step has the same images when ranks are lost or join.
+
+        Raises:
+            OptionError: ranks do not share a step.
+        """
+        if self.keep_batch and make(self.strategy).name != "allreduce":
+            raise OptionError(
+                f"--keep-batch and --strategy {self.strategy}: only with allreduce do all ranks "
+                "share the batch of a step; leave one of them out"
+            )
+        return self.keep_batch
+
+    @property
+    def shares(self) -> str | None:
+        """How the ranks share a step, as ``balance`` of ``Plan``.
+
+        Raises:
+            OptionError: the strategy cannot weight gradients by samples.
+        """
+        if self.balance is not None and make(self.strategy).name != "allreduce":
+            raise OptionError(
+                f"--balance {self.balance} and --strategy {self.strategy}: only allreduce weights "
+                "gradients by samples, so that a step is that of equal shares; leave one of them "
+                "out"
+            )
+        return self.balance
+
+    @property
+    def counting_strategy(self) -> Strategy:
+        """The strategy for Keras, which weights gradients by counted samples if shares differ."""
+        strategy = make(self.strategy)
+        if self.shares is not None and isinstance(strategy, AllReduce):
+            return replace(strategy, weighted=True)
+        return strategy
+
+    def facts(self) -> dict[str, Any]:
+        """Return the options that the results depend on, as data for JSON."""
+        excluded = ("run_dir", "resume", "keep_batch", "balance")
+        return {
+            name: value
+            for name, value in self._asdict().items()
+            if name not in excluded and not name.startswith("checkpoint_")
+        }
+
+
+#: What ``--lr`` means where a step learns in proportion to its batch.
+SCALED_RATE = (
+    "Base learning rate for one rank. It is multiplied by the number of ranks whose gradients are "
+    "averaged in a step."
+)
+
+
+def job_options(
+    epochs: int,
+    batch_size: int,
+    lr: float,
+    *,
+    samples: str = "images",
+    frameworks: Sequence[str] = tuple(FRAMEWORKS),
+    lr_help: str = SCALED_RATE,
+) -> Callable[[Any], Any]:
+    """Return a decorator that adds the options of `JobOptions` to a click command.
+
+    Args:
+        epochs: the default of ``--epochs``.
+        batch_size: likewise.
+        lr: likewise.
+        samples: what the job trains on, in the plural.
+        frameworks: those that the job is written for; the first is the default.
+        lr_help: what ``--lr`` means.
+    """
+    options = (
+        click.option(
+            "--framework",
+            type=click.Choice(list(frameworks)),
+            default=frameworks[0],
+            show_default=True,
+            help="Training framework.",
+        ),
+        click.option(
+            "--epochs",
+            type=click.IntRange(min=1),
+            default=epochs,
+            show_default=True,
+            help=f"Number of passes over the training {samples}.",
+        ),
+        click.option(
+            "--batch-size",
+            type=click.IntRange(min=1),
+            default=batch_size,
+            show_default=True,
+            help=f"{samples.capitalize()} per step on each rank.",
+        ),
+        click.option(
+            "--keep-batch",
+            is_flag=True,
+            help="In an elastic job, keep the global batch size constant. By default, the "
+            "global batch size and the learning rate scale with the number of ranks.",
+        ),
+        click.option(
+            "--balance",
+            metavar="[speed|speed:multiple_of=8,largest=96]",
+            is_flag=False,
+            flag_value="speed",
+            callback=_check_balance,
+            help=f"Give faster ranks more {samples} per step. The global batch size is unchanged.",
+        ),
+        click.option(
+            "--lr",
+            type=float,
+            callback=_check_positive,
+            default=lr,
+            show_default=True,
+            help=lr_help,
+        ),
+        click.option(
+            "--seed",
+            type=click.IntRange(min=0, max=2**32 - 1),
+            default=1,
+            show_default=True,
+            help=f"Random seed for the initial weights and the order of the {samples}.",
+        ),
+        click.option(
+            "--comm",
+            default="auto",
+            show_default=True,
+            metavar="auto|mpi|torch|horovod|serial",
+            help="Communicator, optionally with options, as in mpi:cuda=stage.",
+        ),
+        click.option(
+            "--compression",
+            default="none",
+            show_default=True,
+            metavar="none|fp16|topk:ratio=0.01|auto|...",
+            help="Gradient compression. `hpc-dl compress list` shows the choices.",
+        ),
+        click.option(
+            "--strategy",
+            default="allreduce",
+            show_default=True,
+            metavar="allreduce|local_sgd:every=8|gossip|...",
+            help="Synchronization strategy. `hpc-dl strategies` shows the choices.",
+        ),
+        click.option(
+            "--run-dir",
+            type=click.Path(path_type=Path),
+            envvar="HPC_DL_RUN_DIR",
+            help="Output directory. Default: runs/JOB-DATE-TIME.",
+        ),
+        click.option(
+            "--checkpoint-every",
+            type=click.IntRange(min=0),
+            metavar="STEPS",
+            help="Save a checkpoint every STEPS steps; 0 disables saving. By default, the "
+            "interval is chosen to keep the overhead low.",
+        ),
+        click.option(
+            "--resume",
+            default="auto",
+            show_default=True,
+            metavar="auto|never|STEP",
+            callback=_check_resume,
+            help="auto: resume an unfinished run with the same options from its newest "
+            "checkpoint. never: start from scratch. STEP: resume from the checkpoint of "
+            "that step, every time the option is given. A job that Slurm restarts "
+            "always uses auto.",
+        ),
+        click.option(
+            "--checkpoint-local",
+            type=click.Path(path_type=Path),
+            metavar="DIR",
+            help="Save to this node-local directory first, such as /dev/shm, and then copy "
+            "to --run-dir.",
+        ),
+        click.option(
+            "--checkpoint-redundancy",
+            metavar="partner|xor:set=8|rs:k=2",
+            callback=_check_redundancy,
+            help="Store redundant data so that node-local checkpoints survive the loss of "
+            "one node (k nodes with rs).",
+        ),
+    )
+
+    def add(command: Any) -> Any:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return add
+
+
+def adapter(framework: str) -> ModuleType:
+    """Import ``hpc_dl.torch`` or ``hpc_dl.keras``.
+
+    Raises:
+        MissingComponentError: the framework is not installed, or cannot be imported.
+    """
+    # Else TensorFlow logs at each start how it was compiled, on each rank.
+    os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "1")
+    needed, extra = FRAMEWORKS[framework]
+    try:
+        importlib.import_module(needed)
+    except ImportError as error:
+        raise MissingComponentError(
+            f"--framework {framework} needs {needed}, which cannot be imported ({error}); run "
+            f"`pip install 'hpc_dl[{extra}]'`"
+        ) from error
+    return importlib.import_module(f"hpc_dl.{framework}")
+
+
+def optimizer_momentum(compression: str, momentum: float) -> float:
+    """Return the momentum for the optimizer: 0 if the compressor applies momentum itself."""
+    return 0.0 if policy_of(compression).takes_momentum else momentum
+
+
+def learning_rate(options: JobOptions, size: int) -> float:
+    """Return the learning rate for ``size`` ranks, proportional to the batch of a step.
+
+    If ranks exchange gradients, a step uses the batches of all ranks; else that of one.
+    """
+    return options.lr * (size if options.shares_gradients else 1)
+
+
+def _check_resume(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
+    if value not in ("auto", "never") and not value.isdigit():
+        raise click.BadParameter(f"{value!r} is not 'auto', 'never' or the number of a step.")
+    return value
+
+
+def _check_balance(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
+    try:
+        parse_balance(value)
+    except OptionError as error:
+        raise click.BadParameter(str(error)) from error
+    return value
+
+
+def _check_redundancy(
+    ctx: click.Context, parameter: click.Parameter, value: str | None
+) -> str | None:
+    try:
+        if value is not None:
+            parse_scheme(value)
+    except OptionError as error:
+        raise click.BadParameter(str(error)) from error
+    return value
+
+
+def _check_positive(ctx: click.Context, parameter: click.Parameter, value: float) -> float:
+    if not (math.isfinite(value) and value > 0):
+        raise click.BadParameter(f"{value} is not a finite number above 0.")
+    return value

@@ -1,0 +1,42 @@
+"""Aborting device collectives; tests/launch/test_elastic_devices.py runs them on an accelerator."""
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from hpc_dl.comm.mailbox import PeerFailedError
+from hpc_dl.comm.torch import recoverable_collectives
+from hpc_dl.comm.torch.recoverable_collectives import RecoverableCollectives
+from hpc_dl.errors import HpcDlError
+
+
+def test_a_call_that_blocks_the_host_is_left_behind() -> None:
+    """NCCL blocks while it connects, and waits there for a rank that is stopped or cut off."""
+    devices, ends = RecoverableCollectives(2, lambda error: error), threading.Event()
+
+    def connect() -> None:
+        devices.interrupt("a rank is lost")
+        ends.wait(60)
+
+    with pytest.raises(PeerFailedError, match="a rank is lost"):
+        devices.connect(connect)
+    devices.abandon()
+    ends.set()
+
+
+@pytest.mark.parametrize("method", ["abort", "_abort", "_shutdown"])
+def test_a_gpu_that_cannot_be_freed_is_an_error(
+    method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As with Intel's backend; the methods are those of different versions of torch."""
+    monkeypatch.setattr(recoverable_collectives, "_ABORT_TIMEOUT", 0.1)
+    ends = threading.Event()
+    devices = RecoverableCollectives(2, lambda error: error)
+    devices.connect(lambda: SimpleNamespace(**{method: ends.wait}))
+    devices.interrupt("a rank is lost")
+    with pytest.raises(PeerFailedError, match="a rank is lost"):
+        devices.connect(object)
+    with pytest.raises(HpcDlError, match=r"cannot abort its collectives.*--max-restarts"):
+        devices.abandon()
+    ends.set()

@@ -1,0 +1,144 @@
+"""The sampler under torch's DataLoader, which reads ahead."""
+
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from sampler_resumed import SAMPLES, Batches, check_resumed
+from torch.utils.data import DataLoader, Dataset
+
+from hpc_dl.data import ShardedSampler
+from hpc_dl.errors import OptionError
+
+
+def check(by_batches: bool, **options: Any) -> None:
+    def train(sampler: ShardedSampler, steps: int | None) -> Batches:
+        own = (
+            {"batch_sampler": sampler.batches}
+            if by_batches
+            else {"sampler": sampler, "batch_size": sampler.batch_size}
+        )
+        loader: DataLoader[int] = DataLoader(range(SAMPLES), **own, **options)  # type: ignore[arg-type]
+        trained: Batches = []
+        while sampler.epoch < 2:
+            for batch in sampler.count(loader):
+                trained.append(batch.tolist())
+                if len(trained) == steps:
+                    return trained
+        return trained
+
+    check_resumed(train)
+
+
+@pytest.mark.parametrize("by_batches", [True, False])
+def test_without_workers(by_batches: bool) -> None:
+    check(by_batches)
+
+
+def test_with_workers_that_read_ahead() -> None:
+    """In a process of its own: this one may have threads, which workers must not be forked from."""
+    code = """
+from unit.data.test_sampler_torch import check, check_in_order
+check_in_order()
+check(True, num_workers=2, prefetch_factor=4, persistent_workers=True)
+check(False, num_workers=1)
+"""
+    folder = Path(__file__).parents[2]
+    done = subprocess.run(
+        [
+            sys.executable,
+            "-c",
+            f"import sys; sys.path[:0] = {[str(folder)]}{code}",
+        ],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=200,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+
+
+def check_in_order() -> None:
+    """Check that a loader yields batches in order, although the first takes longest."""
+    sampler = ShardedSampler(SAMPLES, 0, 1, 6, shuffle=False)
+    loader: DataLoader[int] = DataLoader(
+        SlowAtFirst(), batch_sampler=sampler.batches, num_workers=2, in_order=False
+    )
+    assert torch.cat(list(sampler.count(loader))).tolist() == list(range(SAMPLES))
+
+
+class SlowAtFirst(Dataset[int]):
+    """Numbers, of which the first takes longest."""
+
+    def __getitem__(self, number: int) -> int:
+        time.sleep(0.5 * (number == 0))
+        return number
+
+
+def test_a_loader_with_another_batch_size_is_refused() -> None:
+    sampler = ShardedSampler(SAMPLES, 0, 1, 3)
+    loader: DataLoader[int] = DataLoader(range(SAMPLES), 6, sampler=sampler)  # type: ignore[arg-type]
+    with pytest.raises(OptionError, match="batch_size=6 and its sampler 3"):
+        next(sampler.count(loader))
+
+
+class Seen:
+    """Yields the batches of a loader, and begins its loop late, like ``tqdm``."""
+
+    def __init__(self, loader: Any):
+        self.loader = loader
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from self.loader
+
+
+@pytest.mark.parametrize("wrap", [lambda loader: loader, Seen])
+@pytest.mark.parametrize("by_batches", [True, False])
+def test_a_resumed_loop_does_not_change_random_numbers(by_batches: bool, wrap: Any) -> None:
+    """Those of dropout, and of augmentation in this process."""
+
+    def train(sampler: ShardedSampler, steps: int = 99) -> list[float]:
+        own = (
+            {"batch_sampler": sampler.batches}
+            if by_batches
+            else {"sampler": sampler, "batch_size": sampler.batch_size}
+        )
+        loader: DataLoader[Any] = DataLoader(Augmented(), **own)  # type: ignore[arg-type]
+        drawn = list[float]()
+        while sampler.epoch < 2:
+            for batch in sampler.count(wrap(loader)):
+                drawn += [*batch.tolist(), torch.rand(()).item()]
+                steps -= 1
+                if not steps:
+                    return drawn
+        return drawn
+
+    def sampler() -> ShardedSampler:
+        return ShardedSampler(SAMPLES, 0, 1, 5)
+
+    torch.manual_seed(3)
+    undisturbed = train(sampler())
+    for stop in (2, 9, 12):
+        torch.manual_seed(3)
+        before, after = sampler(), sampler()
+        first, generator = train(before, stop), torch.get_rng_state()
+        torch.rand(7)
+        after.load_state_dict(before.state_dict())
+        torch.set_rng_state(generator)
+        assert first + train(after) == undisturbed
+
+
+class Augmented(Dataset[float]):
+    """Samples that are random numbers."""
+
+    def __getitem__(self, number: int) -> float:
+        return torch.rand(()).item()
+
+    def __len__(self) -> int:
+        return SAMPLES

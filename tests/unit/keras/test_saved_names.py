@@ -1,0 +1,37 @@
+"""A state of compression finds its variables in a model that was loaded from a file."""
+
+import numpy as np
+import pytest
+
+pytest.importorskip("keras")
+
+from hpc_dl.errors import OptionError
+from hpc_dl.keras.gradients import rename_states
+from hpc_dl.sync.bucket_compression import rename_by_position
+
+STATE = {"net/a/kernel": {"residual": np.ones(2), "state.q.net/a/kernel": np.ones(3)}}
+
+
+@pytest.mark.parametrize("name", ["net/a/kernel", "a/kernel", "outer/net/a/kernel"])
+def test_names_may_gain_and_lose_folders(name):
+    (found,) = rename_states(STATE, ["net/b/kernel", name])
+    assert found == name
+    assert set(rename_states(STATE, [name])[name]) == {"residual", f"state.q.{name}"}
+
+
+@pytest.mark.parametrize("names", [["a/bias"], ["na/kernel"], ["x/net/a/kernel", "a/kernel"]])
+def test_a_variable_that_is_not_there_or_several_is_an_error(names):
+    with pytest.raises(OptionError, match="of the same model"):
+        rename_states(STATE, names)
+
+
+def test_layers_that_keras_has_numbered_on_are_found_by_their_place():
+    before, now = ["net/a/kernel", "net/a/bias"], ["net_1/a_1/kernel", "net_1/a_1/bias"]
+    found = rename_by_position(STATE, before, now)
+    assert set(found) == {"net_1/a_1/kernel"}
+    assert set(found["net_1/a_1/kernel"]) == {"residual", "state.q.net_1/a_1/kernel"}
+    assert rename_by_position(STATE, before, now[:1]) == STATE
+
+
+def test_an_empty_state_matches_all_variables():
+    assert rename_states({}, ["a"]) == {}

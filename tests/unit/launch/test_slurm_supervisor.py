@@ -1,0 +1,367 @@
+"""What becomes of a job: decisions alone, and job scripts beside a Slurm that is played."""
+
+import ast
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from fake_slurm import Job, ranks
+
+from hpc_dl.launch.slurm import supervisor
+from hpc_dl.launch.slurm.supervisor import CHECK_NODES, END, REQUEUE, RESTART, Restarts, decide
+
+STOPPED = "stopped before it had saved"
+#: Ranks that ignore the signal to save; the supervisor does not wait for them.
+IGNORES_SIGNALS = "trap '' USR1; kill -TERM $HPC_DL_SUPERVISOR; exec /bin/sleep 1"
+TIMED_OUT = "JobState=COMPLETING Reason=TimeLimit"
+
+
+@pytest.fixture
+def job(tmp_path: Path) -> Job:
+    return Job(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "outcome", "lost_nodes", "signalled", "reason"),
+    [
+        (0, "saved", None, True, "saved"),
+        (75, "", None, False, "saved"),
+        # Slurm has told the ranks, and not the supervisor.
+        (143, "", None, False, STOPPED),
+        # srun gives up a step that has not started yet, with the code of any error.
+        (1, "", None, True, STOPPED),
+        (1, "", ["n2"], False, "lost n2"),
+        (0, "", ["n1", "n2"], False, "lost n1, n2"),  # mpirun returns 0 then
+        (69, "unfit", [], False, "not every node is fit for training"),
+        (69, "unfit", ["n2"], False, "lost n2"),
+        (1, "requeue too few nodes are left", None, False, "too few nodes are left"),
+    ],
+)
+def test_an_interrupted_job_is_requeued(
+    exit_code: int, outcome: str, lost_nodes: list[str] | None, signalled: bool, reason: str
+) -> None:
+    decision = decide(exit_code, outcome, lost_nodes, signalled, Restarts())
+    assert decision == (REQUEUE, reason, 75)
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "outcome", "reason", "returned"),
+    [
+        (0, "finished", "finished", 0),
+        (3, "finished", "failed with exit code 3", 3),  # rank 0 has finished, and another failed
+        (3, "", "failed with exit code 3", 3),
+        (0, "", "the launcher reports success, but rank 0 did not finish the script", 1),
+        (1, "end cannot load the modules", "cannot load the modules", 1),
+    ],
+)
+def test_a_job_ends_with_its_script(
+    exit_code: int, outcome: str, reason: str, returned: int
+) -> None:
+    assert decide(exit_code, outcome, [], False, Restarts()) == (END, reason, returned)
+
+
+@pytest.mark.parametrize(
+    ("restarts", "action", "reason"),
+    [
+        (Restarts(unsaved=4), REQUEUE, "lost n2"),
+        (Restarts(unsaved=5), END, "lost n2; five starts in a row have saved nothing"),
+        (Restarts(used=2, allowed=3), REQUEUE, "lost n2"),
+        (Restarts(used=3, allowed=3), END, "lost n2; not started again, after 3 times"),
+        (Restarts(in_place=True), RESTART, "lost n2; continues on the others"),
+    ],
+)
+def test_restarts_have_limits(restarts: Restarts, action: str, reason: str) -> None:
+    assert decide(1, "", ["n2"], False, restarts) == (action, reason, 75)
+
+
+def test_nodes_are_checked_only_after_an_unexplained_end() -> None:
+    assert decide(1, "", None, False, Restarts()).action == CHECK_NODES
+    for outcome in ("finished", "saved"):
+        assert decide(0, outcome, None, False, Restarts()).action != CHECK_NODES
+
+
+def test_it_runs_on_old_systems() -> None:
+    """Their python3 is 3.6, without this package."""
+    tree = ast.parse(Path(supervisor.__file__).read_text(), feature_version=(3, 6))
+    imports = [node for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)]
+    names = {ast.unparse(node).split()[1].partition(".")[0] for node in imports}
+    assert names <= sys.stdlib_module_names
+
+
+def test_a_node_without_python_is_named(job: Job) -> None:
+    (job.bin / "python3").unlink()
+    for name in ("bash", "hostname", "sed"):
+        (job.bin / name).symlink_to(f"/bin/{name}")
+    script = job.render()
+    done = subprocess.run(
+        [job.bin / "bash", "-c", script], env={"PATH": str(job.bin)}, capture_output=True, text=True
+    )
+    assert done.returncode == 1
+    assert done.stdout.endswith(" has no python3\n")
+
+
+@pytest.mark.parametrize(
+    "given", [{"activate": "conda activate dl"}, {"setup": ("conda activate dl",)}]
+)
+def test_a_conda_environment_is_the_one_that_trains(job: Job, given: dict[str, object]) -> None:
+    """Though a job's shell does not know conda's function."""
+    job.add_program(
+        "conda", """echo 'conda() { export PATH="$BIN/$2:$PATH"; [ -d "$BIN/$2" ]; }'"""
+    )
+    job.add_program("dl/python3", 'echo >"$BIN/inside"; . "$BIN/ranks"')
+    assert job.start(ranks("finished"), **given).reason == "finished"
+    assert (job.bin / "inside").exists()
+    (job.bin / "dl").rename(job.bin / "gone")
+    (job.run / "slurm" / "outcome").unlink()
+    failed = job.start(ranks("finished"), **given)
+    assert failed[:2] == (1, "cannot activate the Python environment")
+
+
+@pytest.mark.parametrize(
+    ("container", "options"),
+    [
+        ("apptainer", "exec --bind=/spool/1:/spool/1 --nv --bind="),
+        ("singularity", "exec --bind=/spool/1:/spool/1 --nv --bind="),
+        ("podman-hpc", "run --volume=/spool/1:/spool/1 --rm --env-host --gpu --volume="),
+        ("shifter", "--image=train.sif --module=gpu python3"),
+    ],
+)
+def test_ranks_run_in_a_container_and_find_slurm(job: Job, container: str, options: str) -> None:
+    """By a folder that PMIx names to each rank, and that is not inside by itself."""
+    inside = f"""
+echo "{container} $*" >>"$BIN/calls"
+while [ "$1" != python3 ]; do shift; done
+exec "$@\""""
+    job.add_program(container, inside)
+    given = {"image": "train.sif", "container": container, "container_args": ("--nv",)}
+    ended = job.start(ranks("finished"), "container", **given)
+    assert ended.reason == "finished"
+    assert f"{container} {options}" in ended.calls
+
+
+def test_a_finished_run_does_not_run_again(job: Job) -> None:
+    assert job.start(ranks("finished", 3))[:2] == (3, "failed with exit code 3")
+    assert job.start(ranks("finished"))[:2] == (0, "finished")  # it may be tried again
+    nothing = "nothing to do: the run has finished; for another one take another folder"
+    assert job.start("exit 9")[:2] == (0, nothing)
+    (job.run / "slurm" / "nodes").write_text("n[1-3]")  # the supervisor did not come to its end
+    assert job.start("exit 9")[:2] == (9, "failed with exit code 9")
+
+
+def test_ranks_save_on_the_signal_and_the_job_is_requeued(job: Job) -> None:
+    saves = f"trap '{ranks('saved')}' USR1; kill -USR1 $HPC_DL_SUPERVISOR; while :; do :; done"
+    ended = job.start(saves)
+    assert ended[:2] == (75, "saved; requeued")
+    assert "scontrol requeue 7" in ended.calls
+    assert "ExcNodeList" not in ended.calls
+
+
+def test_a_signal_reaches_ranks_that_are_just_starting(job: Job) -> None:
+    """It comes when they run, and the shell has not noted their process id."""
+    signals = (
+        """set -T; trap '[[ $BASH_COMMAND != "step=\\$!" ]] || """
+        """{ trap - DEBUG; until [[ -e $BIN/ready ]]; do :; done; kill -USR1 $$; }' DEBUG"""
+    )
+    waits = "for _ in $(seq 600); do /bin/sleep 0.1; done; exit 1"
+    saves = f"trap '{ranks('saved')}' USR1; touch \"$BIN/ready\"; {waits}"
+    assert job.start(saves, setup=(signals,)).reason == "saved; requeued"
+
+
+def test_a_full_disk_does_not_end_the_supervisor(monkeypatch: pytest.MonkeyPatch) -> None:
+    write = os.write
+    with open("/dev/full", "wb") as full:
+        monkeypatch.setattr(os, "write", lambda _, text: write(full.fileno(), text))
+        supervisor.write("saved; requeued")
+
+
+def test_a_job_that_is_cancelled_is_not_requeued(job: Job) -> None:
+    job.answer("state", "JobState=COMPLETING Reason=None PreemptTime=None")
+    ended = job.start(ranks("saved"))
+    assert ended.reason == "saved; Slurm ends the job"
+    assert "requeue" not in ended.calls
+
+
+def test_a_job_that_could_not_save_in_time_is_requeued(job: Job) -> None:
+    """Also where its first rank has finished; not for ever, if it never saves."""
+    job.answer("state", TIMED_OUT)
+    for _ in range(4):
+        ended = job.start(f'printf finished >"$HPC_DL_OUTCOME"; {IGNORES_SIGNALS}')
+        assert ended.reason == "reached its time limit before it had saved; requeued"
+        assert "scontrol requeue 7" in ended.calls
+    assert "five starts in a row have saved nothing" in job.start(IGNORES_SIGNALS).reason
+
+
+@pytest.mark.parametrize("file", ["run/last.pt", "model/weights.h5"])
+def test_a_script_that_saves_by_itself_is_started_again(job: Job, file: str) -> None:
+    """As with torch.save, into the run directory or the current one."""
+    job.answer("state", TIMED_OUT)
+    saves = f"until [ {file} -nt run/slurm/nodes ]; do touch {file}; done; {IGNORES_SIGNALS}"
+    (job.folder / "model").mkdir()
+    for _ in range(6):
+        assert "; requeued" in job.start(saves).reason
+
+
+@pytest.mark.parametrize("file", ["job.log", "step-000000120.7/rank0", "metrics.jsonl"])
+def test_logs_and_unfinished_checkpoints_are_no_save(job: Job, file: str) -> None:
+    path = job.run / file
+    writes = f"mkdir -p {path.parent}; sleep 0.05; touch {path}; exit 3"
+    assert job.start(writes, after_errors=True).reason == "failed with exit code 3"
+
+
+def test_an_error_after_a_save_is_no_end_where_one_wants_it_so(job: Job) -> None:
+    # The clock of files moves on only every few milliseconds.
+    saves = (
+        'cd "$HPC_DL_RUN_DIR"; mkdir -p step-1.1; cd step-1.1; '
+        "until [ manifest.json -nt ../slurm/nodes ]; do touch manifest.json; done; exit 3"
+    )
+    assert job.start(saves)[:2] == (3, "failed with exit code 3")
+    again = job.start(saves, after_errors=True)
+    assert again.reason == "failed with exit code 3 after a save; requeued"
+
+
+#: A rank fails, and srun returns the code of the others, which it has ended for that.
+ONE_FAILS = 'ln -s 3 "$HPC_DL_RUN_DIR/slurm/failure"; exit 143'
+
+
+def test_the_error_of_one_rank_is_no_preemption(job: Job) -> None:
+    assert job.start(ONE_FAILS)[:2] == (3, "failed with exit code 3")
+    assert job.start("exit 143").reason == f"{STOPPED}; requeued"  # nothing of the last start
+
+
+def test_the_error_of_a_rank_may_come_from_a_preemption(job: Job) -> None:
+    """Slurm has ended its neighbours, or the processes that load its data."""
+    job.answer("state", "JobState=RUNNING Reason=None PreemptTime=2026-12-24T12:00:00")
+    assert job.start(ONE_FAILS).reason == f"{STOPPED}; requeued"
+
+
+def test_a_refused_requeue_is_reported(job: Job) -> None:
+    (job.bin / "refuses").touch()
+    code, reason, calls = job.start(ranks("saved"))
+    assert code == 75
+    assert "hpc-dl resume" in reason
+    assert calls.count("requeue") == 3
+
+
+@pytest.mark.parametrize(
+    ("version", "mode", "by_itself"),
+    [("24.05.1", "REQUEUE", False), ("24.05.1", "CANCEL", True), ("22.05.8", "REQUEUE", True)],
+)
+def test_a_preempted_job_is_requeued_once(
+    job: Job, version: str, mode: str, by_itself: bool
+) -> None:
+    """Newer Slurms requeue it themselves when it ends within its grace time."""
+    job.answer("state", "JobState=RUNNING Reason=None PreemptTime=2026-12-24T12:00:00")
+    job.answer("config", f"PreemptType = preempt/partition_prio\nSLURM_VERSION = {version}")
+    job.answer("partition", f"PartitionName=main PreemptMode={mode}")
+    ended = job.start(ranks("saved"))
+    assert ended[:2] == (75, "saved; requeued")
+    assert ("scontrol requeue 7" in ended.calls) == by_itself
+
+
+def test_a_job_without_a_grace_time_is_requeued_before_it_has_saved(job: Job) -> None:
+    """With PreemptMode=CANCEL, Slurm may kill it at any moment."""
+    job.answer("state", "JobState=COMPLETING Reason=None PreemptTime=2026-12-24T12:00:00")
+    waits = 'until grep -q requeue "$BIN/calls"; do :; done'
+    saves = (
+        f"trap '{waits}; {ranks('saved')}' USR1; kill -TERM $HPC_DL_SUPERVISOR; while :; do :; done"
+    )
+    ended = job.start(saves)
+    assert ended[:2] == (75, "saved; requeued")
+    assert ended.calls.count("requeue") == 1
+
+
+def test_a_silent_node_is_left_out(job: Job) -> None:
+    job.answer("silent", "n2")
+    slow = 'echo n4 >"$HPC_DL_RUN_DIR/slurm/slow"; '  # as hpc_dl/sync/step_monitor.py does
+    ended = job.start(f"{slow}exit 1", exclude="n9")
+    assert ended.reason == "lost n2; requeued"
+    assert "ExcNodeList=n9,n2,n4" in ended.calls
+    job.answer("silent", "n2 n3")  # if it is most of them, the network has failed
+    assert job.start("exit 1").reason == "failed with exit code 1"
+
+
+def test_a_chain_under_a_name_that_others_may_have_is_refused(job: Job) -> None:
+    """Its links end those that bear its name."""
+    job.name = "train"
+    code, reason, calls = job.start("exit 1", "chain")
+    assert code == 2
+    assert "leave out --job-name" in reason
+    assert "scancel" not in calls
+
+
+def test_a_chain_goes_on_with_its_next_job(job: Job) -> None:
+    job.answer("pending", "8\n9")
+    job.answer("silent", "n2")
+    ended = job.start("exit 1", "chain")
+    assert ended[:2] == (0, "lost n2; the next job of the chain continues")
+    assert "update JobId=8,9 ExcNodeList=n2" in ended.calls
+    job.answer("silent", "")
+    assert "scancel --state=PENDING --name=job" in job.start("exit 1", "chain").calls
+    (job.bin / "pending").write_text("")
+    ended = job.start(ranks("saved"), "chain")
+    assert ended.code == 75
+    assert "no job of the chain is left: hpc-dl resume" in ended.reason
+
+
+@pytest.mark.parametrize("template", ["elastic", "released"])
+def test_an_elastic_job_goes_on_without_a_node(job: Job, template: str) -> None:
+    """Also by the template of the first release, which chose the nodes in a loop."""
+    if template == "released":
+        template = str(Path(__file__).parents[2] / "golden" / "released" / "elastic.sbatch.j2")
+    job.answer("silent", "n2")
+    # The second time another node is there.
+    second = 'echo >>"$BIN/times"; [ "$(wc -l <"$BIN/times")" = 1 ] && exit 1; '
+    ended = job.start(second + ranks("finished"), template, nodes=2, spare_nodes=1)
+    assert ended[:2] == (0, "finished")
+    assert job.excluded == ["n2"]
+    assert "requeue" not in ended.calls
+    # The lost node stays silent, and is not to blame for an error of the script.
+    (job.run / "slurm" / "outcome").unlink()
+    failed = job.start("exit 1", template, nodes=2, spare_nodes=1)
+    assert failed[:2] == (1, "failed with exit code 1")
+    too_few = job.start("exit 1", template, nodes=3, spare_nodes=0)
+    assert too_few.reason == "too few of its nodes are left; requeued"
+
+
+def test_nodes_are_added_again_after_a_requeue(job: Job) -> None:
+    job.add_program("sbatch", 'echo "sbatch $*" >>"$BIN/calls"; echo 12')
+    (job.run / "slurm").mkdir(parents=True)
+    (job.run / "slurm" / "grow.sbatch").touch()
+    (job.run / "slurm" / "grow").write_text("9")
+    requeued = job.render().replace("\n", "\nexport SLURM_RESTART_COUNT=1\n", 1)
+    ended = job.start_script(requeued, ranks("finished"))
+    assert (ended.code, ended.reason) == (0, "finished")
+    calls = re.findall("^(scancel .*|sbatch)", ended.calls, re.MULTILINE)
+    assert calls == ["scancel 9", "sbatch", "scancel 12"]
+
+
+def test_a_directory_is_taken_over_from_a_job_that_is_gone_only(job: Job) -> None:
+    (job.run / "slurm").mkdir(parents=True)
+    owner = job.run / "slurm" / "owner"
+    owner.symlink_to("5")
+    job.answer("queue", "5 PD\n7 R")  # back in the queue, it still has the directory
+    code, reason, _ = job.start(ranks("finished"))
+    assert (code, reason.strip()) == (2, f"hpc-dl: job 5 uses {job.run}; wait for it or cancel it")
+    job.answer("queue", "55 R\n7 R")
+    assert job.start(ranks("finished")).code == 0
+    assert not owner.is_symlink()
+
+
+def test_ranks_learn_that_they_are_not_the_first(job: Job) -> None:
+    """Options that say where to begin hold for the first start."""
+    writes = 'echo "${HPC_DL_STARTED_BEFORE:-0}" >>"$BIN/before"; exit 1'
+    job.start(writes)
+    job.start(writes)
+    assert (job.bin / "before").read_text().split() == ["0", "1"]
+
+
+def test_a_job_that_has_diverged_is_not_requeued(job: Job) -> None:
+    diverges = 'echo {} >"$HPC_DL_RUN_DIR/diverged.json"; exit 1'
+    ended = job.start(diverges, after_errors=True)
+    assert ended[:2] == (1, "diverged: the parameters are no longer finite")
+    assert "requeue" not in ended.calls
+    os.utime(job.run / "diverged.json", (1, 1))  # The mark of an earlier start does not count.
+    assert job.start("exit 3")[:2] == (3, "failed with exit code 3")

@@ -1,0 +1,136 @@
+"""Which package may import which, and what importing a package loads."""
+
+import ast
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import hpc_dl
+
+PACKAGE = Path(hpc_dl.__file__).parent
+JOBS = PACKAGE.parent / "jobs"
+
+#: Lowest first: a package imports only from those before it.
+LAYERS = (
+    *("errors", "former_names", "core", "comm", "compress", "observe", "world", "sync"),
+    *("strategies", "data", "checkpoint", "torch_backend", "torch", "tensorflow", "keras"),
+    *("launch", "cli", "testing", "jobs"),
+    # Documented import paths, which only re-export names.
+    *("arrays", "tracing", "reduce", "lightning", "transformers", "common"),
+)
+#: Layers that a package must not import although they are lower.
+EXCLUDED = {
+    "compress": {"comm"},
+    "observe": {"comm", "compress"},
+    "data": {"compress", "sync", "strategies"},
+    "checkpoint": {"compress", "sync", "strategies", "data"},
+    "tensorflow": {"torch"},
+    "launch": {"compress", "world", "sync", "checkpoint", "torch", "tensorflow", "keras"},
+    "cli": {"torch", "tensorflow", "keras"},
+}
+#: Horovod calls its Keras adapter by two names; the second is this folder, and holds nothing.
+ALIASES = set((PACKAGE / "tensorflow" / "keras").glob("*.py"))
+
+FRAMEWORKS = ("torch", "tensorflow", "keras", "mpi4py", "horovod", "numba")
+
+
+def _files() -> Iterator[tuple[str, Path]]:
+    """Yield (package, file) for all of the package and the jobs."""
+    for path in sorted(PACKAGE.rglob("*.py")):
+        if path != PACKAGE / "__init__.py" and path not in ALIASES:
+            yield path.relative_to(PACKAGE).parts[0].removesuffix(".py"), path
+    for path in sorted(JOBS.rglob("*.py")):
+        yield "jobs", path
+
+
+def _imported(path: Path) -> Iterator[tuple[int, str]]:
+    """Yield (line, module below hpc_dl) for every import in a file, also within functions."""
+    for node in ast.walk(ast.parse(path.read_text())):
+        names: list[str] = []
+        if isinstance(node, ast.Import):
+            names = [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            assert node.level == 0, f"{path}:{node.lineno}: write the whole name of the module"
+            names = [f"{node.module}.{alias.name}" for alias in node.names]
+        for name in names:
+            package, _, module = name.partition(".")
+            if package == "hpc_dl" and not module.startswith("__"):
+                yield node.lineno, module
+
+
+def test_every_package_has_a_layer() -> None:
+    assert {package for package, _ in _files()} == set(LAYERS)
+
+
+@pytest.mark.parametrize("package", LAYERS)
+def test_a_package_imports_only_lower_layers(package: str) -> None:
+    allowed = set(LAYERS[: LAYERS.index(package) + 1]) - EXCLUDED.get(package, set())
+    assert [
+        f"{path}:{line}: hpc_dl.{module}"
+        for owner, path in _files()
+        if owner == package
+        for line, module in _imported(path)
+        if module.partition(".")[0] not in allowed
+    ] == []
+
+
+def _loaded(statement: str) -> set[str]:
+    """Run a statement in a fresh interpreter and return the frameworks that it loaded."""
+    code = f"{statement}\nimport json, sys\nprint(json.dumps(sorted(sys.modules)))"
+    run = subprocess.run(
+        [sys.executable, "-W", "error", "-c", code],
+        capture_output=True,
+        text=True,
+        timeout=240,
+        check=False,
+    )
+    assert run.returncode == 0, run.stderr
+    return {name.partition(".")[0] for name in json.loads(run.stdout.splitlines()[-1])}
+
+
+def test_importing_the_package_loads_no_framework_and_not_even_numpy() -> None:
+    assert not _loaded("import hpc_dl") & {*FRAMEWORKS, "numpy"}
+
+
+def test_importing_the_core_packages_loads_no_framework() -> None:
+    packages = ("arrays", "comm", "sync", "world", "launch", "cli", "data", "observe", "testing")
+    statement = "; ".join(f"import hpc_dl.{package}" for package in packages)
+    assert not _loaded(statement) & {*FRAMEWORKS, "ml_dtypes"}
+
+
+def test_an_adapter_without_its_framework_says_what_to_install() -> None:
+    _loaded("""
+import importlib, sys
+from hpc_dl.errors import MissingComponentError
+for name in ("torch", "tensorflow", "keras"):
+    sys.modules[name] = None
+    try:
+        importlib.import_module(f"hpc_dl.{name}")
+        raise SystemExit("it was imported")
+    except MissingComponentError as error:
+        assert "pip install" in str(error), error""")
+
+
+def test_training_in_float32_does_not_load_ml_dtypes_which_can_take_a_second() -> None:
+    step = """
+import os; os.environ["HPC_DL_COMM"] = "serial"
+import torch, hpc_dl.torch as hvd, hpc_dl.checkpoint
+hvd.init()
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
+hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+model(torch.ones(3, 2)).sum().backward()
+optimizer.step()
+hvd.allreduce(torch.ones(2))"""
+    assert "ml_dtypes" not in _loaded(step)
+
+
+def test_data_and_observe_do_not_need_the_communicators() -> None:
+    for package in ("data", "observe"):
+        code = f"import hpc_dl.{package}, sys; assert 'hpc_dl.comm' not in sys.modules"
+        assert "numpy" in _loaded(code)
