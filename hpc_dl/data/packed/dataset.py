@@ -1,28 +1,122 @@
 """A split of a packed data set, whose samples are read and decoded by their numbers."""
 
 import hashlib
+import io
+import json
 import operator
 import os
-from collections.abc import Callable, Collection, Hashable, Sequence
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
 
-from hpc_dl.data.image_decoding import require_pillow
+from hpc_dl.data.image_decoding import decode_image_bytes, decode_image_file, require_pillow
 from hpc_dl.data.images import Indices
-from hpc_dl.data.packed.decoding import DECODERS, collate, with_arrays
-from hpc_dl.data.packed.manifest import EMPTY, Column, read_manifest
+from hpc_dl.data.packed.manifest import EMPTY, Column, ColumnType, read_manifest
 from hpc_dl.data.packed.nodes import find_placement
-from hpc_dl.data.packed.read_ahead import read_ahead
 from hpc_dl.data.packed.reader import SplitReader
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.sampling.blocks import Blocks
 from hpc_dl.data.sampling.sampler import ShardedSampler
 from hpc_dl.errors import DataError, OptionError
+
+
+def _array(content: bytes) -> Any:
+    return np.lib.format.read_array(io.BytesIO(content), allow_pickle=False)
+
+
+#: Each raises ``ValueError`` for what is not of its type.
+DECODERS: Mapping[ColumnType, Callable[[bytes], Any]] = {
+    "image": decode_image_bytes,
+    "mask": lambda content: decode_image_file(io.BytesIO(content), rgb=False),
+    "class": int,
+    "integer": int,
+    "float": float,
+    "text": bytes.decode,
+    "json": json.loads,
+    "array": _array,
+    "tokens": lambda content: _array(content).astype(np.int64),  # which embeddings and losses take
+    "bytes": bytes,
+}
+
+
+def with_arrays(sample: Any) -> Any:
+    """Return a sample with arrays in place of Pillow's images, also in dicts and tuples."""
+    pillow = sys.modules.get("PIL.Image")
+    if pillow is not None and isinstance(sample, pillow.Image):
+        return np.array(sample)
+    if type(sample) is dict:
+        return {name: with_arrays(value) for name, value in sample.items()}
+    return tuple(map(with_arrays, sample)) if type(sample) is tuple else sample
+
+
+def collate(samples: Sequence[Any]) -> Any:
+    """Return a batch with the structure of each sample.
+
+    Numbers and arrays of one shape are stacked; Python's floats become float32. All else is a list.
+
+    >>> collate([{"label": 1, "text": "a"}, {"label": 0, "text": "b"}])
+    {'label': array([1, 0]), 'text': ['a', 'b']}
+    """
+    kinds = set(map(type, samples))
+    if kinds == {dict} and all(sample.keys() == samples[0].keys() for sample in samples):
+        return {name: collate([sample[name] for sample in samples]) for name in samples[0]}
+    if kinds == {tuple} and len(set(map(len, samples))) == 1:
+        return tuple(collate(values) for values in zip(*samples, strict=True))
+    if kinds and kinds <= {bool, int, float}:
+        return np.array(samples, np.float32 if float in kinds else None)
+    arrays = all(hasattr(kind, "__array__") for kind in kinds)
+    if arrays and len({tuple(sample.shape) for sample in samples}) == 1:
+        return np.stack(samples)
+    return list(samples)
+
+
+#: Batches that are looked at before a loader gets them, and reads that are under way at a time.
+BATCHES, THREADS = 8, 2
+
+
+def read_ahead(reader: SplitReader, block: int, batches: Iterator[Indices]) -> Iterator[Indices]:
+    """Yield batches of numbers, and load the blocks that later ones are the first to use.
+
+    This runs in the process of the sampler, which alone knows the order. The workers of a loader
+    then find their samples in the page cache, so that the disk sees no small reads.
+    """
+    loaded = bytearray(len(reader) // block + len(reader.starts))
+    waiting, due, ended = deque[Indices](), SimpleQueue[int](), threading.Event()
+
+    def load() -> None:
+        while (sample := due.get()) >= 0 and not ended.is_set():
+            reader.load_block(sample, block)
+
+    for _ in range(THREADS):  # Daemons: a job that is told to stop must not wait for a slow disk.
+        threading.Thread(target=load, name="read-ahead", daemon=True).start()
+    try:
+        for batch in batches:
+            # A block also ends where its shard does: the next shard may be another node's.
+            blocks = batch // block + reader.starts.searchsorted(batch, "right")
+            for block_number, sample in zip(blocks.tolist(), batch.tolist(), strict=True):
+                if not loaded[block_number]:
+                    loaded[block_number] = True
+                    due.put(sample)
+            waiting.append(batch)
+            if len(waiting) > BATCHES:
+                yield waiting.popleft()
+        yield from waiting
+    except GeneratorExit:  # Else the loader may still be working on the last batches.
+        ended.set()
+        raise
+    finally:
+        for _ in range(THREADS):
+            due.put(-1)
+
 
 #: Among ``columns``: the name of each sample, as WebDataset calls it.
 KEY = "__key__"
