@@ -1,18 +1,18 @@
-# What people type:
-#   make demo    from nothing to a trained model on two ranks: no compiler, a few minutes
-#   make test    everything: lint, types, unit tests, tests on real ranks
+# Main targets:
+#   make demo    install, and train a model on two ranks; needs no compiler, and takes a few minutes
+#   make test    lint, type checks, unit tests, and tests on real ranks
 # Variables:
-#   PYTHON3      the Python (3.11 or newer) that makes .venv
+#   PYTHON3      the Python (3.11 or newer) that creates .venv
 #   PIP_ARGS     more arguments for every `pip install`. Where the package index's torch is a
 #                CUDA build and this machine has no GPU, name PyTorch's CPU index here:
 #                    make demo PIP_ARGS='--extra-index-url <index of CPU wheels>'
 #   PYTEST_ARGS  more arguments for pytest, for example '-k adam -x'
 #   SIZES, COMM  ranks and communicators of test-parallel
 #   GPU_PYTHON   the Python of test-gpu, where .venv has no GPU build of the frameworks
-#   ALL          not empty: also the tests that are marked as slow, and all sizes over Horovod
+#   ALL          if set, also run the slow tests, and all world sizes over Horovod
 #
-# All paths are relative and programs run as `python -m`, so that the path of this folder may
-# hold spaces (a script in .venv/bin may not bear them).
+# All paths are relative and programs run as `python -m`, so that the path of this directory may
+# contain spaces, which break the scripts in .venv/bin.
 
 PYTHON3 ?= python3
 PIP_ARGS ?=
@@ -39,18 +39,24 @@ RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-quick test-near smoke test-all test-the-tests lint test-unit test-scale test-jobs test-parallel test-device simulator test-faults test-versions test-cluster test-gpu coverage docs bench-allreduce bench-adapter bench-between-nodes bench-checkpoint bench-compress bench-throttled bench-convergence bench-strategies bench-parameter-server bench-placement bench-step-times bench-slow-ranks bench-ddp bench-elastic bench-overlap bench-sharding bench-pipeline bench-memory-limit bench-sharded-nodes bench-prediction bench-balance bench-data bench-staging bench-scale \
-        venv horovod doctor clean distclean
+.PHONY: help help-bench demo venv horovod simulator doctor lint docs coverage clean distclean \
+        test test-quick test-near smoke test-all test-the-tests test-unit test-scale test-jobs \
+        test-parallel test-device test-faults test-versions test-cluster test-gpu \
+        bench-allreduce bench-between-nodes bench-adapter bench-ddp bench-overlap \
+        bench-scale bench-checkpoint bench-elastic bench-compress bench-throttled \
+        bench-convergence bench-strategies bench-parameter-server bench-placement bench-sharding \
+        bench-sharded-nodes bench-pipeline bench-memory-limit bench-prediction bench-step-times \
+        bench-slow-ranks bench-balance bench-data bench-staging
 
 help:
-	@echo 'make demo             train on two ranks, from nothing, without a compiler'
+	@echo 'make demo             install, and train on two ranks; needs no compiler'
 	@echo 'make test             lint, test-unit, test-scale, test-jobs, test-parallel, test-device, test-cluster'
 	@echo 'make test-quick       three minutes for a small change: lint, test-near and smoke'
 	@echo 'make test-near        the unit tests nearest to what has changed, or to FILES'
 	@echo 'make smoke            one epoch on two ranks'
 	@echo 'make test-all         test with the slow tests too, test-faults and test-versions: before a release'
 	@echo 'make test-versions    a smoke test with the oldest and newest supported torch and Keras'
-	@echo 'make test-the-tests   put faults into the code, one at a time, and see them found'
+	@echo 'make test-the-tests   mutation testing: plant bugs, and check that the tests find them'
 	@echo 'make lint             ruff and mypy'
 	@echo 'make test-unit        tests in one process (PYTEST_ARGS)'
 	@echo 'make test-scale       counts at up to 8,192 simulated ranks (PYTEST_ARGS)'
@@ -58,38 +64,41 @@ help:
 	@echo 'make test-parallel    tests on real ranks (SIZES, COMM, PYTEST_ARGS)'
 	@echo 'make test-device      tests on ranks with the simulated accelerator (PYTEST_ARGS)'
 	@echo 'make simulator        build the simulated accelerator, unless it is cached'
-	@echo 'make test-faults      kill saves, fail their disk at every moment, kill real jobs (long)'
+	@echo 'make test-faults      inject disk errors and kills into saves and jobs (long)'
 	@echo 'make test-cluster     tests on a Slurm cluster of their own (root on Debian installs it)'
 	@echo 'make test-gpu         the device tests on real GPUs, and step times beside DDP (GPU_PYTHON)'
-	@echo 'make coverage         which lines of the package the unit tests run'
+	@echo 'make coverage         line coverage of the unit tests'
 	@echo 'make docs             run the examples in the docstrings, and build the manual in build/site'
-	@echo 'make bench-allreduce  one table: all-reduce against Horovod, mpi4py and gloo'
-	@echo 'make bench-between-nodes  all-reduce between hosts on shaped links (root)'
-	@echo 'make bench-checkpoint  what a save costs the training'
-	@echo 'make bench-compress   GB/s of the compression kernels against a copy'
-	@echo 'make bench-throttled  step time on hosts with slow links, compressed and not (root)'
-	@echo 'make bench-convergence  accuracy with compression against the dense control'
-	@echo 'make bench-strategies  time to a loss, with and without a slow rank'
-	@echo 'make bench-parameter-server  GB/s of push and pull against messages by hand and a copy'
-	@echo 'make bench-placement  what moves when parameter servers come and go'
-	@echo 'make bench-step-times  what it costs to record where the time of a step goes'
-	@echo 'make bench-slow-ranks  slow down data, processor or link of a rank, and see it named (root)'
-	@echo 'make bench-balance    time to a loss where a rank is slow, with shares by speed; has targets'
-	@echo 'make bench-elastic    useful time of jobs that lose ranks, against restarts and Horovod'
-	@echo 'make bench-overlap    what Keras and weighted all-reduce gain by sending while they compute (root)'
-	@echo 'make bench-sharding   memory and steps with shard=..., against ZeroRedundancyOptimizer and FSDP2'
-	@echo 'make bench-sharded-nodes  what leaves a node in a step of a sharded model (root)'
-	@echo 'make bench-prediction  predicted steps against those of 2, 4 and 8 hosts (root)'
-	@echo 'make bench-pipeline   idle share of pipeline stages beside the theoretical one'
-	@echo 'make bench-memory-limit  a model too large for one process, trained by four'
-	@echo 'make bench-adapter    training steps through hpc_dl.torch, horovod.torch and DDP'
-	@echo 'make bench-ddp        steps under DDP over gloo, over hpc_dl, and through hpc_dl.torch'
-	@echo 'make bench-data       images/s of packed data against folders, WebDataset, Streaming, tf.data'
-	@echo 'make bench-scale      what each phase of a job costs at 64, 512 and 8,192 simulated ranks'
-	@echo 'make bench-staging    start and epochs of a job on Slurm, with and without staging (root)'
-	@echo 'make horovod          build Horovod, unless a wheel that fits is cached'
-	@echo 'make doctor           what is installed, what works, what to repair'
+	@echo 'make help-bench       list the benchmarks'
+	@echo 'make horovod          build Horovod, unless a matching wheel is cached'
+	@echo 'make doctor           check the installation, and suggest fixes'
 	@echo 'make clean            delete caches; distclean: .venv too'
+
+help-bench:
+	@echo 'make bench-allreduce         all-reduce within a node, against Horovod, mpi4py and gloo'
+	@echo 'make bench-between-nodes     all-reduce between hosts on shaped links (root)'
+	@echo 'make bench-adapter           step time of hpc_dl.torch, horovod.torch and DDP'
+	@echo 'make bench-ddp               step time of DDP over gloo and over the hpc_dl backend'
+	@echo 'make bench-overlap           gain from overlapping communication with backward in Keras (root)'
+	@echo 'make bench-scale             cost of each phase of a job at 64, 512 and 8,192 simulated ranks'
+	@echo 'make bench-checkpoint        training stall and write time of a checkpoint'
+	@echo 'make bench-elastic           goodput under rank failures, against restarts and Horovod'
+	@echo 'make bench-compress          throughput of the compression kernels'
+	@echo 'make bench-throttled         step time on slow links, with and without compression (root)'
+	@echo 'make bench-convergence       accuracy with compression, against uncompressed training'
+	@echo 'make bench-strategies        time to a target loss, with and without a straggler'
+	@echo 'make bench-parameter-server  push and pull throughput'
+	@echo 'make bench-placement         shards moved when parameter servers are added or removed'
+	@echo 'make bench-sharding          memory and step time of ZeRO, against ZeroRedundancyOptimizer and FSDP2'
+	@echo 'make bench-sharded-nodes     traffic between nodes under HSDP (root)'
+	@echo 'make bench-pipeline          pipeline bubble, against the theoretical one'
+	@echo 'make bench-memory-limit      train a model that is too large for one process'
+	@echo 'make bench-prediction        predicted against measured step times on 2, 4 and 8 hosts (root)'
+	@echo 'make bench-step-times        overhead of the step time breakdown'
+	@echo 'make bench-slow-ranks        straggler detection for slow data, CPUs and links (root)'
+	@echo 'make bench-balance           time to a target loss with dynamic batch sizes and a straggler'
+	@echo 'make bench-data              images/s of packed data, against directories, WebDataset, Streaming and tf.data'
+	@echo 'make bench-staging           start-up and epoch times on Slurm, with and without staging (root)'
 
 # --- the environment ---------------------------------------------------------------------------
 
@@ -98,7 +107,7 @@ help:
 	    echo 'Python 3.11 or newer is needed: make PYTHON3=/path/to/python3.11 ...' \
 	         '(apt: python3.11, dnf: python3.11, or a module of your site)' >&2; exit 1; }
 	@"$(PYTHON3)" -m venv .venv || { \
-	    echo 'This Python makes no virtual environments: apt: python3-venv, dnf: python3-pip;' \
+	    echo 'This Python cannot create virtual environments: apt: python3-venv, dnf: python3-pip;' \
 	         'or name another with PYTHON3=' >&2; exit 1; }
 	@touch $@
 
@@ -124,7 +133,7 @@ horovod: .venv/stamp-all
 simulator: .venv/stamp-all
 	$(PYTHON) tests/simulator/build.py
 
-# --- what people run ---------------------------------------------------------------------------
+# --- commands ----------------------------------------------------------------------------------
 
 demo: .venv/stamp-demo
 	$(HPC_DL) launch -n 2 jobs/digits.py

@@ -142,6 +142,6 @@ def test_the_gpu_tests_install_nothing_into_another_environment(folder: Path) ->
 def test_every_target_is_explained(folder: Path) -> None:
     text = (folder / "Makefile").read_text().replace("\\\n", " ")
     phony = next(line for line in text.splitlines() if line.startswith(".PHONY:"))
-    shown = make(folder, "help").stdout
+    shown = make(folder, "help", "help-bench").stdout
     for target in set(phony.split()[1:]) - {"help", "venv"}:
         assert target in shown, f"`make help` says nothing of {target}"
