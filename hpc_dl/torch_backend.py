@@ -1,7 +1,8 @@
-"""Register the backend ``hpc_dl`` of ``torch.distributed``, and let Accelerate train on CPUs.
+"""Register the ``torch.distributed`` backend ``hpc_dl``, and let Accelerate train on CPUs.
 
-``import torch`` loads this module, by an entry point, in every process of an environment that has
-this package. So it imports little, and torch is there already.
+``import torch`` loads this module through an entry point, in every process of an environment in
+which hpc_dl is installed. It therefore imports as little as possible, and its patches of
+``torch.distributed`` cannot live in ``hpc_dl.torch``.
 """
 
 import functools
@@ -14,26 +15,26 @@ from typing import Any
 
 from hpc_dl.errors import OptionError
 
-#: The name for ``torch.distributed.init_process_group``.
+#: The backend name to pass to ``torch.distributed.init_process_group``.
 NAME = "hpc_dl"
-#: Set to ``hpc_dl``, scripts use this backend where they name gloo, or none.
+#: If this variable is ``hpc_dl``, scripts that request gloo, or no backend, get this one.
 DDP_BACKEND = "HPC_DL_DDP_BACKEND"
 
 
 def check_autoload() -> None:
-    """Refuse to replace gloo where ``import torch`` does not load this module.
+    """Check that ``import torch`` loads this module, which replacing gloo requires.
 
     Raises:
-        OptionError: the message says why, and what helps.
+        OptionError: It does not; the message gives the reason and the remedy.
     """
     try:
         version = metadata.version("torch")
     except metadata.PackageNotFoundError:
-        return  # the script will say so
+        return  # The script reports the missing package itself.
     if tuple(map(int, re.findall(r"\d+", version)[:2])) < (2, 5):
-        reason = f"torch {version} loads no backends; 2.5 and later do"
+        reason = f"torch {version} does not autoload backends; 2.5 and later do"
     elif os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
-        reason = "TORCH_DEVICE_BACKEND_AUTOLOAD=0 forbids that torch loads it; unset it"
+        reason = "TORCH_DEVICE_BACKEND_AUTOLOAD=0 prevents torch from loading it; unset it"
     elif not metadata.entry_points(group="torch.backends", name=NAME):
         reason = "hpc_dl was installed by an earlier version; run the same `pip install` again"
     else:
@@ -45,7 +46,7 @@ def check_autoload() -> None:
 
 
 def register() -> None:
-    """Let ``init_process_group("hpc_dl")`` find the backend; again, this does nothing."""
+    """Register the backend for ``init_process_group("hpc_dl")``. Repeated calls do nothing."""
     import torch.distributed as dist
 
     use_cpus_in_accelerate(os.environ)
@@ -59,10 +60,11 @@ def register() -> None:
 
 
 class _Plugins(dict[str, Any]):
-    """The backends by name; lists only those of others.
+    """The registry of third-party backends, which hides ours from ``keys()``.
 
-    Where there are any, torch forgets to make gloo the default backend of a process group for
-    ``cpu:gloo`` or ``cpu:gloo,xpu:xccl``. Scripts that do not use this one should not notice it.
+    If any plugin is listed, torch does not make gloo the default backend of a process group created
+    with ``cpu:gloo`` or ``cpu:gloo,xpu:xccl``. Scripts that do not use our backend must not be
+    affected.
     """
 
     def keys(self) -> Any:
@@ -70,25 +72,25 @@ class _Plugins(dict[str, Any]):
 
 
 def use_cpus_in_accelerate(environ: MutableMapping[str, str]) -> None:
-    """Tell Accelerate to use the CPUs if ranks of this package's launchers see no other device.
+    """Configure Accelerate for CPU training in launched ranks that see no accelerator.
 
-    Otherwise each of its ranks trains alone, and says nothing. The same holds for Transformers.
+    Otherwise each rank of an Accelerate or Transformers script silently trains alone.
     """
     if "HPC_DL_LAUNCH_VARIABLES" not in environ or environ.get("WORLD_SIZE", "1") == "1":
         return
     import torch
 
-    # In torch 2.6 and 2.7 torch.accelerator starts the GPU to count, and no process that this one
-    # forks could use it.
+    # In torch 2.6 and 2.7, torch.accelerator initializes the GPU to count devices, after which
+    # forked processes cannot use it.
     modules = [getattr(torch, kind) for kind in ("cuda", "xpu") if hasattr(torch, kind)]
-    # Other packages may bring their devices only after this.
+    # Other packages may register their devices only after this call.
     has_gpu = any(module.device_count() for module in modules)
     if not has_gpu and len(metadata.entry_points(group="torch.backends")) <= 1:
         environ.setdefault("ACCELERATE_USE_CPU", "true")
 
 
 def _create(options: Any, given: Any) -> Any:
-    # By its name, as `hpc_dl.torch` imports this module.
+    # Imported by name, because `hpc_dl.torch` imports this module.
     return import_module("hpc_dl.torch.backend.process_group").create(options, given)
 
 
@@ -113,7 +115,7 @@ def _allow_monitored_barrier(dist: Any) -> None:
 
 
 def _replace_gloo(dist: Any) -> None:
-    """Let process groups of scripts that name gloo, or no backend, be of this one."""
+    """Use this backend for process groups that request gloo or no backend."""
     dist.Backend.default_device_backend_map["cpu"] = NAME
     init = dist.init_process_group
 

@@ -1,1 +1,1 @@
-"""Modules from which scripts import parts of Horovod that no framework owns."""
+"""Counterpart of ``horovod.common``: the framework-independent names that scripts import."""

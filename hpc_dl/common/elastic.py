@@ -1,4 +1,4 @@
-"""The base classes of states that scripts define themselves."""
+"""Base classes for user-defined elastic state, as in ``horovod.common.elastic``."""
 
 from hpc_dl.world.elastic import ObjectState, State
 

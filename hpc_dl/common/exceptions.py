@@ -1,4 +1,4 @@
-"""The errors that elastic scripts import by name."""
+"""Exceptions that elastic scripts catch, as in ``horovod.common.exceptions``."""
 
 from hpc_dl.errors import HpcDlError as HorovodInternalError
 from hpc_dl.world.elastic import HostsUpdatedInterrupt
