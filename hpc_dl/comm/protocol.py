@@ -11,6 +11,10 @@ from hpc_dl.errors import OptionError
 
 Array = NDArray[Any]
 
+#: Up to this many ranks, flat algorithms in which a rank hears from all others have the lowest
+#: latency. Larger groups use all-reduces and trees, whose cost per rank is logarithmic.
+FEW_RANKS = 16
+
 
 class Op(StrEnum):
     """Reduction operation of an all-reduce or reduce-scatter."""

@@ -2,10 +2,35 @@
 
 import math
 import os
+import resource
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 _ROOT = Path("/")
+#: Hard limits can be in the billions, and some programs loop over every possible descriptor.
+MAX_OPEN_FILES = 1 << 17
+
+
+def raise_open_file_limit(needed: int = 0) -> float:
+    """Raise the soft limit on open files. Slurm propagates the login node's, often 1,024.
+
+    The limit is never lowered. It is raised to ``MAX_OPEN_FILES`` or ``needed``, whichever is
+    larger, as far as the hard limit allows.
+
+    Returns:
+        The soft limit now in effect, which is infinite if there is none.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY:
+        return math.inf
+    wanted = max(needed, MAX_OPEN_FILES)
+    if hard != resource.RLIM_INFINITY:
+        wanted = min(wanted, hard)
+    if soft < wanted:
+        with suppress(OSError, ValueError):  # The kernel may allow less than the hard limit.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 def memory(root: Path = _ROOT) -> float | None:

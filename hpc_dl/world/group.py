@@ -19,9 +19,10 @@ import numpy as np
 
 from hpc_dl.comm import Communicator, Op, Work
 from hpc_dl.comm.base import BaseCommunicator
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator, last_admission
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
-from hpc_dl.comm.protocol import Array, with_current_names
+from hpc_dl.comm.protocol import FEW_RANKS, Array, with_current_names
+from hpc_dl.comm.small_collectives import differs_across_ranks, prefers_allgather
 from hpc_dl.comm.stall import REMEDY
 from hpc_dl.comm.streams import has_device_streams, submit_on_device
 from hpc_dl.core.step_clock import clock
@@ -41,8 +42,15 @@ from hpc_dl.world.calls import (
 )
 
 T = TypeVar("T")
-#: Up to this many ranks, gathering all hashes is as fast as comparing them with an all-reduce.
-GATHERED_RANKS = 16
+GATHERED_RANKS = FEW_RANKS
+
+
+def as_elastic(comm: Communicator | None) -> ElasticCommunicator | None:
+    """Return ``comm`` if it belongs to an elastic job, and otherwise None.
+
+    Code that has a ``Group`` uses ``group.is_elastic`` or ``group.elastic`` instead.
+    """
+    return comm if isinstance(comm, ElasticCommunicator) else None
 
 
 class JoinParticipant(Protocol):
@@ -84,9 +92,10 @@ class Group:
     def __init__(self, comm: Communicator):
         self.comm = with_current_names(comm)
         self._watchdog = comm.watchdog if isinstance(comm, BaseCommunicator) else None
-        self._elastic = comm if isinstance(comm, ElasticCommunicator) else None
+        self.elastic = as_elastic(comm)
+        """The recovery protocol (votes, attempts, members), or None in a job of fixed size."""
         self._counts: dict[str, int] = {}
-        self._admission = 0
+        self._generation = 0
         """When ranks have joined the job last, which begin to count then."""
         # Optimizers own their reducers; the buckets of a deleted one must be freed.
         self._reducers: weakref.WeakValueDictionary[str, JoinParticipant] = (
@@ -113,6 +122,21 @@ class Group:
             weakref.WeakValueDictionary()
         )
 
+    @property
+    def is_elastic(self) -> bool:
+        """Whether ranks may be lost or admitted while the job runs."""
+        return self.elastic is not None
+
+    @property
+    def generation(self) -> int:
+        """A number that changes whenever new ranks are admitted; 0 in a job of fixed size."""
+        return 0 if self.elastic is None else self.elastic.admission
+
+    @property
+    def is_new(self) -> bool:
+        """Whether this rank was started later than the others and has not been admitted yet."""
+        return self.elastic is not None and self.elastic.is_joining
+
     def name(self, what: str, given: str | None) -> str:
         """Return the caller's name for a call, or one that counts calls of that kind.
 
@@ -130,8 +154,8 @@ class Group:
         return f"{what}.noname.{self._count(what)}"
 
     def _count(self, what: str) -> int:
-        if self._elastic is not None and self._elastic.admission != self._admission:
-            self._admission = self._elastic.admission
+        if self.generation != self._generation:
+            self._generation = self.generation
             self._counts.clear()
         self._counts[what] = self._counts.get(what, 0) + 1
         return self._counts[what]
@@ -182,15 +206,15 @@ class Group:
 
         They are given names, as some ranks may make more of them twice than others.
         """
-        return calls() if self._elastic is None else self._elastic.complete(calls)
+        return calls() if self.elastic is None else self.elastic.complete(calls)
 
     def confirm(self, succeeded: bool) -> bool:
         """Tell whether all ranks have the result of a training step; the same answer on all.
 
         Only where ranks may be lost.
         """
-        assert self._elastic is not None
-        if self._elastic.is_joining:
+        assert self.elastic is not None
+        if self.elastic.is_joining:
             if self.steps_alone:
                 self.steps_alone -= 1
                 return True
@@ -202,12 +226,12 @@ class Group:
             )
         if succeeded:
             try:
-                self._elastic.attempt(lambda: self.agree(CallSignature("confirm", "confirm")))
+                self.elastic.attempt(lambda: self.agree(CallSignature("confirm", "confirm")))
             except PeerFailedError:
                 succeeded = False
-        confirmed = self._elastic.vote(succeeded)
+        confirmed = self.elastic.vote(succeeded)
         if confirmed:
-            self._elastic.confirm_step()
+            self.elastic.confirm_step()
         return confirmed
 
     def agree(self, call: CallSignature) -> bool:
@@ -221,9 +245,9 @@ class Group:
             RanksJoinedError: on all ranks: those that have joined cannot take part in the call.
         """
         self.calls += 1
-        if self._elastic is None:
+        if self.elastic is None:
             return self._agree(call)
-        return self._elastic.complete(lambda: self._agree(call))
+        return self.elastic.complete(lambda: self._agree(call))
 
     def skip_agreement(self, label: str) -> bool:
         """Return whether the next device collective of an agreed step needs no agreement.
@@ -244,8 +268,8 @@ class Group:
 
     def _call_order(self) -> CallOrder:
         """Return the order of calls; a lost rank interrupts the others at different places."""
-        if self._elastic is not None and self._elastic.met_view != self._view:
-            self._view, self._order = self._elastic.met_view, CallOrder()
+        if self.elastic is not None and self.elastic.met_view != self._view:
+            self._view, self._order = self.elastic.met_view, CallOrder()
         return self._order
 
     def _agree(self, call: CallSignature) -> bool:
@@ -286,12 +310,8 @@ class Group:
 
     def _differing_rows(self, row: Array) -> Array | None:
         """Return None if all ranks pass the same ``row``, and else the rows of all ranks."""
-        # Horovod would match an all-reduce by name, and serve it for ranks that have joined.
-        if self.comm.size > GATHERED_RANKS and not self.comm.negotiates:
-            both = np.concatenate([row, ~row])  # The maximum of ~x is ~ of the minimum of x.
-            largest, inverted = self.comm.allreduce(both, Op.MAX).reshape(2, -1)
-            if (largest == ~inverted).all():
-                return None
+        if not prefers_allgather(self.comm) and not differs_across_ranks(self.comm, row).any():
+            return None
         rows = self.comm.allgather_into_array(row)
         # This is quicker than NumPy's comparison of a few numbers.
         return None if rows.tobytes() == row.tobytes() * len(rows) else rows
@@ -357,11 +377,11 @@ class Group:
 
         It begins again when ranks have joined a running job.
         """
-        label, admission = self.name(f"counter.{what}", None), last_admission(self.comm)
+        label, generation = self.name(f"counter.{what}", None), self.generation
 
         def count() -> int:
-            nonlocal label, admission
-            if admission != (admission := last_admission(self.comm)):
+            nonlocal label, generation
+            if generation != (generation := self.generation):
                 label = self.name(f"counter.{what}", None)
             return self._count(label)
 
@@ -395,7 +415,7 @@ class Group:
             self.agree(call)
             return make()
 
-        return run() if self._elastic is None else self._elastic.complete(run, changed)
+        return run() if self.elastic is None else self.elastic.complete(run, changed)
 
     def _note_joined(self, rows: Array) -> tuple[Array, Array]:
         """Note which ranks have joined; return what each does, and the hashes of the calls."""
@@ -438,7 +458,7 @@ class Group:
     def _join(self) -> int:
         last: int | None = None
         while last is None:
-            repeats = self._elastic is not None and self._elastic.repeats
+            repeats = self.elastic is not None and self.elastic.repeats
             last = self._join_repeatable_call() if repeats else self._join_call()
             step = self._joined_step
             if step is not None and (then := step.then) is not None:
@@ -448,7 +468,7 @@ class Group:
 
     def _join_repeatable_call(self) -> int | None:
         """Like ``_join_call``, and vote as the others do after each call."""
-        elastic, succeeded, last = self._elastic, True, None
+        elastic, succeeded, last = self.elastic, True, None
         assert elastic is not None
         self._joined_call = ""
         try:
