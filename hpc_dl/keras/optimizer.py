@@ -13,7 +13,7 @@ from hpc_dl.keras.accumulation import BackwardPasses
 from hpc_dl.keras.backend import adapter, parse_compression
 from hpc_dl.keras.distribution import Distribution, is_distributed
 from hpc_dl.keras.onebit import SharedMomentum
-from hpc_dl.keras.trainer import leave_reduction_to_optimizers, overlap_with_backward
+from hpc_dl.keras.patches import leave_reduction_to_optimizers, overlap_with_backward
 from hpc_dl.keras.zero import shard_optimizer
 from hpc_dl.strategies import Travels, make
 from hpc_dl.strategies.allreduce import AllReduce
