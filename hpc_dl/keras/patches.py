@@ -1,37 +1,43 @@
-"""Change the trainer of Keras on torch, for models that have a distributed optimizer."""
+"""Process-wide patches of Keras internals, tested on Keras 3.7 to 3.16.
+
+These are the first places to check after a Keras upgrade. Each patch is installed once, when the
+feature that needs it is first used, and leaves models without a distributed optimizer unchanged.
+"""
 
 import functools
+import inspect
+from collections.abc import Callable
 from typing import Any
 
 import keras
 
 from hpc_dl.keras import backend
-from hpc_dl.keras.distribution import is_distributed
 
 
 @functools.cache
 def leave_reduction_to_optimizers() -> None:
-    """Keep Keras from reducing what a distributed optimizer reduces.
+    """Stop Keras from reducing the gradients and metrics of models with a distributed optimizer.
 
-    Where a script has made a process group of ``torch.distributed``, later versions wrap each model
-    in ``DistributedDataParallel`` and add its metrics up over the ranks.
+    If a script has created a ``torch.distributed`` process group, recent versions of Keras wrap
+    every model in ``DistributedDataParallel`` and sum its metrics over the ranks.
     """
-    kinds = (kind for kind in keras.Model.__mro__ if "_initialize_ddp" in vars(kind))
-    trainer: Any = next(kinds, None)
+    classes = (cls for cls in keras.Model.__mro__ if "_initialize_ddp" in vars(cls))
+    trainer: Any = next(classes, None)
     if trainer is None:
         return
     initialize_ddp, get_metrics_result = trainer._initialize_ddp, trainer.get_metrics_result
 
     @functools.wraps(initialize_ddp)
     def initialize_unless_distributed(model: Any) -> None:
-        if _is_distributed(model):
-            object.__setattr__(model, "ddp_model", None)  # of a plain optimizer before
+        if _has_distributed_optimizer(model):
+            # An earlier, plain optimizer may have left a wrapper behind.
+            object.__setattr__(model, "ddp_model", None)
         else:
             initialize_ddp(model)
 
     @functools.wraps(get_metrics_result)
     def get_own_metrics_result(model: Any) -> Any:
-        if _is_distributed(model):
+        if _has_distributed_optimizer(model):
             return super(trainer, model).get_metrics_result()
         return get_metrics_result(model)
 
@@ -41,16 +47,16 @@ def leave_reduction_to_optimizers() -> None:
 
 @functools.cache
 def overlap_with_backward() -> None:
-    """Have the optimizer watch the backward pass of ``train_step``, which ``apply`` follows."""
+    """Patch ``train_step`` on the torch backend to reduce gradients during the backward pass."""
     if backend.NAME != "torch":
         return
-    trainer: Any = next(kind for kind in keras.Model.__mro__ if "train_step" in vars(kind))
+    trainer: Any = next(cls for cls in keras.Model.__mro__ if "train_step" in vars(cls))
     train_step = trainer.train_step
 
     @functools.wraps(train_step)
     def watched_step(model: Any, data: Any) -> Any:
-        is_compiled = model.jit_compile and not model.run_eagerly  # Then no hooks run.
-        if is_compiled or not is_distributed(model.optimizer):
+        is_compiled = model.jit_compile and not model.run_eagerly  # Compiled steps run no hooks.
+        if is_compiled or not _is_distributed(model.optimizer):
             return train_step(model, data)
         with model.optimizer.distribution.watching(model.trainable_weights):
             return train_step(model, data)
@@ -58,6 +64,69 @@ def overlap_with_backward() -> None:
     trainer.train_step = watched_step
 
 
-def _is_distributed(model: Any) -> bool:
+def _is_distributed(optimizer: Any) -> bool:
+    # No isinstance check: the module that defines the class depends on this one.
+    return hasattr(getattr(optimizer, "distribution", None), "watching")
+
+
+def _has_distributed_optimizer(model: Any) -> bool:
     optimizer = getattr(model, "optimizer", None)
-    return is_distributed(optimizer) or is_distributed(getattr(optimizer, "inner_optimizer", None))
+    inner = getattr(optimizer, "inner_optimizer", None)
+    return _is_distributed(optimizer) or _is_distributed(inner)
+
+
+@functools.cache
+def call_before_running_models(hook: Callable[[Any, bool], None]) -> None:
+    """Call ``hook(model, is_training)`` before any model trains, evaluates or predicts.
+
+    This patches ``make_train_function`` and its siblings, which Keras calls each time.
+    """
+
+    def with_hook(make_function: Callable[..., Any], is_training: bool) -> Callable[..., Any]:
+        @functools.wraps(make_function)
+        def call_hook_first(model: Any, *args: Any, **kwargs: Any) -> Any:
+            hook(model, is_training)
+            return make_function(model, *args, **kwargs)
+
+        return call_hook_first
+
+    for mode in ("train", "test", "predict"):
+        name = f"make_{mode}_function"
+        setattr(keras.Model, name, with_hook(getattr(keras.Model, name), mode == "train"))
+
+
+@functools.cache
+def check_before_saving() -> None:
+    """Patch the functions that write Keras files to call ``optimizer.check_saving`` first.
+
+    They open the file, which truncates an existing one, before a sharded optimizer could raise an
+    error.
+    """
+    from keras.src.legacy.saving import legacy_h5_format
+    from keras.src.saving import saving_lib
+
+    for module, name in (
+        (saving_lib, "save_model"),
+        (saving_lib, "save_weights_only"),
+        (legacy_h5_format, "save_model_to_hdf5"),
+    ):
+        setattr(module, name, _with_saving_check(getattr(module, name)))
+
+
+def _with_saving_check(write: Callable[..., Any]) -> Callable[..., Any]:
+    signature = inspect.signature(write)
+    # The legacy HDF5 format stores the variables of `model.optimizer` as they are on this rank.
+    is_legacy = "include_optimizer" in signature.parameters
+
+    @functools.wraps(write)
+    def check_and_write(*args: Any, **kwargs: Any) -> Any:
+        given = signature.bind(*args, **kwargs).arguments
+        model, skipped = given["model"], given.get("objects_to_skip") or ()
+        saved = [getattr(model, "optimizer", None)] if is_legacy else list(vars(model).values())
+        for value in saved if given.get("include_optimizer", True) else ():
+            check = getattr(value, "check_saving", None)
+            if check is not None and not any(value is other for other in skipped):
+                check(as_it_is=is_legacy)
+        return write(*args, **kwargs)
+
+    return check_and_write
