@@ -6,10 +6,18 @@ from collections.abc import Sequence
 
 import click
 
-from hpc_dl.cli import sweep_results
 from hpc_dl.cli.output import console
 from hpc_dl.cli.submit import JobRequest, ScriptCommand, job_settings, submit_job
-from hpc_dl.cli.sweep_results import Result
+from hpc_dl.cli.sweep_results import (
+    COMPLETE,
+    Result,
+    choose_metric,
+    lower_is_better,
+    make_table,
+    rank,
+    read_result,
+    write_csv,
+)
 from hpc_dl.cli.watch import find_run
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.slurm import record
@@ -116,21 +124,20 @@ def report(run: str | None, metric: str | None, lowest: bool | None) -> None:
             "`hpc-dl sweep SCRIPT --grid ...`"
         )
     results: list[Result] = [
-        sweep_results.read_result(folder / str(number), task) for number, task in enumerate(tasks)
+        read_result(folder / str(number), task) for number, task in enumerate(tasks)
     ]
     if not any(result.epochs for result in results):
         raise OptionError(f"no run of {folder} has recorded metrics yet; see `hpc-dl status`")
-    metric = sweep_results.choose_metric(results, metric)
-    lowest = sweep_results.lower_is_better(metric) if lowest is None else lowest
-    results = sweep_results.rank(results, metric, lowest)
-    console().print(sweep_results.make_table(results, metric))
+    metric = choose_metric(results, metric)
+    lowest = lower_is_better(metric) if lowest is None else lowest
+    results = rank(results, metric, lowest)
+    console().print(make_table(results, metric))
     click.echo(f"ranked by {metric}, {'lowest' if lowest else 'highest'} first")
     lines = [
-        (r.label if r.state == sweep_results.COMPLETE else f"{r.label} ({r.state})", r.epochs)
-        for r in results
+        (r.label if r.state == COMPLETE else f"{r.label} ({r.state})", r.epochs) for r in results
     ]
     try:
-        sweep_results.write_csv(results, folder / "sweep.csv", metric)
+        write_csv(results, folder / "sweep.csv", metric)
         comparison(lines, folder / "sweep.png", metric)
     except OSError as error:
         raise DataError(f"cannot write {error.filename or folder}: {error.strerror}") from error
