@@ -70,11 +70,11 @@ def digits(spec: str, seed: int, epochs: int) -> list[tuple[int, float]]:
     import hpc_dl.torch as hvd
     from hpc_dl.data import digits as load
     from hpc_dl.jobs.models.digits_torch import digits_cnn
-    from hpc_dl.jobs.training import Plan
+    from hpc_dl.jobs.training import TrainingPlan
 
     torch.manual_seed(seed)
     model, data = digits_cnn(), load()
-    plan = Plan(data.train, data.test, hvd.rank(), hvd.size(), epochs, DIGITS_BATCH, seed)
+    plan = TrainingPlan(data.train, data.test, hvd.rank(), hvd.size(), epochs, DIGITS_BATCH, seed)
     optimizer, schedule = wrapped(model, spec, DIGITS_RATE, plan.epochs * plan.steps)
     curve = []
     for epoch in range(plan.epochs):

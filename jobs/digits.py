@@ -7,12 +7,13 @@ import click
 
 from hpc_dl import world
 from hpc_dl.data import digits
-from hpc_dl.jobs.training import Outcome, Plan, Session, facts, session
-from hpc_dl.jobs.training.compute_options import ComputeOptions, compute_options
+from hpc_dl.jobs.training import Outcome, Session, TrainingPlan, facts, session
 from hpc_dl.jobs.training.options import (
+    ComputeOptions,
     JobCommand,
     JobOptions,
     adapter,
+    compute_options,
     job_options,
     learning_rate,
     optimizer_momentum,
@@ -23,7 +24,7 @@ MOMENTUM = 0.9
 
 
 def train_torch(
-    options: JobOptions, compute: ComputeOptions, plan: Plan, running: Session
+    options: JobOptions, compute: ComputeOptions, plan: TrainingPlan, running: Session
 ) -> Outcome:
     """Train in PyTorch."""
     import torch
@@ -31,8 +32,8 @@ def train_torch(
 
     import hpc_dl.torch as hvd
     from hpc_dl.jobs.models.digits_torch import digits_cnn
-    from hpc_dl.jobs.training.classify_torch import Learner, fit, own_device
     from hpc_dl.jobs.training.compute_torch import compile_blocks, fused_options, place_convnet
+    from hpc_dl.jobs.training.torch_loop import Learner, fit, own_device
 
     device = own_device()
     torch.backends.cudnn.deterministic = True
@@ -62,19 +63,14 @@ def train_torch(
 
 
 def train_keras(
-    options: JobOptions, compute: ComputeOptions, plan: Plan, running: Session
+    options: JobOptions, compute: ComputeOptions, plan: TrainingPlan, running: Session
 ) -> Outcome:
     """Train in Keras."""
     import keras
 
     import hpc_dl.keras as hvd
     from hpc_dl.jobs.models.digits_keras import digits_cnn
-    from hpc_dl.jobs.training.classify_keras import (
-        fit,
-        own_device,
-        set_precision,
-        with_loss_scaling,
-    )
+    from hpc_dl.jobs.training.keras_loop import fit, own_device, set_precision, with_loss_scaling
 
     own_device()
     set_precision(compute.precision)
@@ -128,7 +124,7 @@ def main(**given: object) -> None:
     adapter(options.framework).init(comm=options.comm)
     defaults = compute.defaults()
     data = digits()
-    plan = Plan(
+    plan = TrainingPlan(
         data.train,
         data.test,
         world.rank(),

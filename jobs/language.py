@@ -13,18 +13,19 @@ from click.core import ParameterSource
 
 from hpc_dl import world
 from hpc_dl.errors import OptionError
-from hpc_dl.jobs.training import Outcome, Plan, Session, facts, session
-from hpc_dl.jobs.training.compute_options import ComputeOptions, compute_options
+from hpc_dl.jobs.training import Outcome, Session, TrainingPlan, facts, session
 from hpc_dl.jobs.training.options import (
+    ComputeOptions,
     JobCommand,
     JobOptions,
     adapter,
+    as_submitted,
+    compute_options,
     job_options,
     optimizer_momentum,
 )
 from hpc_dl.jobs.training.schedule import Cosine
-from hpc_dl.jobs.training.staged_data import as_submitted
-from hpc_dl.observe.folder import SUMMARY
+from hpc_dl.observe.run_directory import SUMMARY
 
 if TYPE_CHECKING:
     from hpc_dl.jobs.models.gpt_torch import GPT, Sizes
@@ -68,7 +69,7 @@ def train(
     common: JobOptions,
     own: Options,
     compute: ComputeOptions,
-    plan: Plan,
+    plan: TrainingPlan,
     running: Session,
     model: "GPT",
     pipeline: Any,
@@ -78,8 +79,8 @@ def train(
     from torch.nn.functional import cross_entropy
 
     import hpc_dl.torch as hvd
-    from hpc_dl.jobs.training.classify_torch import Learner, fit
     from hpc_dl.jobs.training.compute_torch import compile_blocks, fused_options
+    from hpc_dl.jobs.training.torch_loop import Learner, fit
 
     if compute.compile:
         compile_blocks(model.h, plan.has_static_shapes)
@@ -313,14 +314,13 @@ def main(generate: str | None, generate_tokens: int, **given: object) -> None:
     import torch
 
     from hpc_dl.jobs.models.gpt_torch import GPT, Sizes
-    from hpc_dl.jobs.training.classify_torch import own_device
     from hpc_dl.jobs.training.gpt2_files import (
         load_model,
         load_weights,
         open_pretrained,
         save_pretrained,
     )
-    from hpc_dl.jobs.training.gpt_on_ranks import GPTOnRanks, divide
+    from hpc_dl.jobs.training.gpt_pipeline import GPTOnRanks, divide
     from hpc_dl.jobs.training.texts import (
         fit_to_data,
         load_corpus,
@@ -328,6 +328,7 @@ def main(generate: str | None, generate_tokens: int, **given: object) -> None:
         unseen_text,
         write_sample,
     )
+    from hpc_dl.jobs.training.torch_loop import own_device
 
     def continue_text(folder: Path) -> None:
         found = open_pretrained(str(folder / MODEL))
@@ -359,7 +360,7 @@ def main(generate: str | None, generate_tokens: int, **given: object) -> None:
     own = own._replace(context=context)
     most_tested = None if own.steps is None else own.steps * common.batch_size
     corpus = load_corpus(texts, own.encoding, tokenizer, own.context, common.seed, most_tested)
-    plan = Plan(
+    plan = TrainingPlan(
         corpus.train,
         corpus.test if len(corpus.test) else None,
         world.rank() if mesh is None else mesh.data_rank,

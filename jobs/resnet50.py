@@ -9,20 +9,21 @@ import click
 
 from hpc_dl import world
 from hpc_dl.data import synthetic_images
-from hpc_dl.jobs.training import Outcome, Plan, Session, facts, session
-from hpc_dl.jobs.training.compute_options import ComputeOptions, compute_options
-from hpc_dl.jobs.training.elastic import planned_size
-from hpc_dl.jobs.training.labelled_images import LabelledImages, default_workers, open_images
+from hpc_dl.jobs.training import Outcome, Session, TrainingPlan, facts, session
+from hpc_dl.jobs.training.labeled_images import LabelledImages, default_workers, open_images
+from hpc_dl.jobs.training.membership import planned_size
 from hpc_dl.jobs.training.options import (
+    ComputeOptions,
     JobCommand,
     JobOptions,
     adapter,
+    as_submitted,
+    compute_options,
     job_options,
     learning_rate,
     optimizer_momentum,
 )
 from hpc_dl.jobs.training.schedule import WarmupSteps
-from hpc_dl.jobs.training.staged_data import as_submitted
 
 MOMENTUM = 0.9
 
@@ -54,7 +55,7 @@ def load(common: JobOptions, own: Options, accumulate: int = 1) -> LabelledImage
     )
 
 
-def peak_rate(common: JobOptions, plan: Plan) -> float:
+def peak_rate(common: JobOptions, plan: TrainingPlan) -> float:
     """Return the learning rate after the warm-up, which is proportional to the global batch."""
     return learning_rate(common, plan.planned_size) * plan.accumulate
 
@@ -63,7 +64,7 @@ def train_torch(
     common: JobOptions,
     own: Options,
     compute: ComputeOptions,
-    plan: Plan,
+    plan: TrainingPlan,
     schedule: WarmupSteps,
     running: Session,
 ) -> Outcome:
@@ -72,8 +73,8 @@ def train_torch(
 
     import hpc_dl.torch as hvd
     from hpc_dl.jobs.models.resnet50_torch import Bottleneck, resnet50
-    from hpc_dl.jobs.training.classify_torch import Learner, fit, own_device
     from hpc_dl.jobs.training.compute_torch import compile_blocks, fused_options, place_convnet
+    from hpc_dl.jobs.training.torch_loop import Learner, fit, own_device
 
     device = own_device()
     torch.manual_seed(common.seed)
@@ -115,7 +116,7 @@ def train_keras(
     common: JobOptions,
     own: Options,
     compute: ComputeOptions,
-    plan: Plan,
+    plan: TrainingPlan,
     schedule: WarmupSteps,
     running: Session,
 ) -> Outcome:
@@ -124,7 +125,7 @@ def train_keras(
 
     import hpc_dl.keras as hvd
     from hpc_dl.jobs.models.resnet50_keras import resnet50
-    from hpc_dl.jobs.training.classify_keras import (
+    from hpc_dl.jobs.training.keras_loop import (
         SgdWithL2,
         SmoothedCrossentropy,
         fit,
@@ -224,7 +225,7 @@ def main(**given: object) -> None:
     if given["workers"] is None:
         own = own._replace(workers=default_workers(compute.has_accelerator))
     images = load(common, own, compute.accumulate)
-    plan = Plan(
+    plan = TrainingPlan(
         images.train,
         images.test,
         world.rank(),

@@ -2,7 +2,7 @@
 
 import click
 
-from hpc_dl.cli.watch import jobs_of
+from hpc_dl.cli.run_status import jobs_of
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm import jobs
 

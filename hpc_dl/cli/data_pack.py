@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from hpc_dl.cli.data_output import column_text, counted, notes, progress, size_text
-from hpc_dl.cli.quantities import parse_size
+from hpc_dl.cli.options import parse_size
 from hpc_dl.core.resources import cores
 from hpc_dl.data.packed.manifest import MANIFEST, Manifest
 from hpc_dl.data.packing.destination import LEFT_OUT

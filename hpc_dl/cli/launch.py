@@ -6,8 +6,7 @@ from pathlib import Path
 
 import click
 
-from hpc_dl.cli.host_options import host_options, read_host_options
-from hpc_dl.cli.quantities import parse_time
+from hpc_dl.cli.options import host_options, parse_time, read_host_options
 from hpc_dl.core.launcher_env import DEADLINE, NEW_RUN_DIR, RUN_DIR, TIMELINE
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.elastic.slots import choose_start, parse_limits
@@ -35,7 +34,7 @@ def _run_variables(given: Path | None, script: str) -> dict[str, str]:
         script: its name, for a folder that the first report makes.
     """
     if given is not None:
-        from hpc_dl.observe.folder import make_run_folder  # It takes NumPy along.
+        from hpc_dl.observe.run_directory import make_run_folder  # It takes NumPy along.
 
         return {RUN_DIR: str(make_run_folder(given.absolute(), script, goes_on=True))}
     return {NEW_RUN_DIR: str(new_run_name(script).absolute())}

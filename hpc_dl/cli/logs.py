@@ -9,7 +9,7 @@ from typing import BinaryIO
 
 import click
 
-from hpc_dl.cli.watch import MIN_INTERVAL, find_run, job_statuses, poll_intervals
+from hpc_dl.cli.run_status import MIN_INTERVAL, find_run, job_statuses, poll_intervals
 from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.launch.slurm.record import LOG
 

@@ -11,6 +11,7 @@ from typing import Any
 import click
 import numpy as np
 
+from hpc_dl.cli.options import parse_bandwidth, parse_count, parse_duration
 from hpc_dl.cli.plan_layouts import ASSUMED, LayoutOptions, layout_options, render, to_json
 from hpc_dl.cli.plan_measured import adapt, outlooks, read_run, refuse_model_options
 from hpc_dl.cli.plan_measured import render as render_ranks
@@ -19,7 +20,6 @@ from hpc_dl.cli.planning.choose import compare
 from hpc_dl.cli.planning.cluster import Cluster
 from hpc_dl.cli.planning.layout import BUCKET_BYTES
 from hpc_dl.cli.planning.step import PredictReduction, Scenario
-from hpc_dl.cli.quantities import parse_bandwidth, parse_count, parse_duration
 from hpc_dl.compress import make, policy_of
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import OptionError

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from hpc_dl.cli.given import given_options
+from hpc_dl.cli.options import given_options
 from hpc_dl.cli.plan_layouts import kept_bytes
 from hpc_dl.cli.planning.choose import MOST_RANKS
 from hpc_dl.cli.planning.measured import Outlook, predict_ranks

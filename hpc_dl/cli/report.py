@@ -1,16 +1,467 @@
 """``hpc-dl report``: a run as one page."""
 
+import json
 import os
+import re
+import shlex
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import click
 from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup
 
 from hpc_dl import __version__
-from hpc_dl.cli.launched import find_any_run
-from hpc_dl.cli.run_page import read_page
-from hpc_dl.errors import OptionError
+from hpc_dl.checkpoint.store import Store
+from hpc_dl.cli.output import plural
+from hpc_dl.cli.run_status import find_any_run, is_running, last_error, progress
+from hpc_dl.cli.sweep import COMPLETE, DIVERGED, STATES, task_state
+from hpc_dl.core.step_clock import PARTS
+from hpc_dl.errors import CheckpointError, DataError, OptionError
+from hpc_dl.launch.elastic.size_changes import read_size_changes
+from hpc_dl.launch.slurm import record
+from hpc_dl.launch.slurm.jobs import duration
 from hpc_dl.launch.slurm.record import write_private
+from hpc_dl.launch.slurm.settings import Settings
+from hpc_dl.observe import step_times
+from hpc_dl.observe.divergence import describe_divergence
+from hpc_dl.observe.heartbeat import Heartbeat, read_heartbeats
+from hpc_dl.observe.metrics import is_number, read_metrics
+from hpc_dl.observe.provenance import Start, read_starts
+from hpc_dl.observe.run_directory import METRICS, SUMMARY
+from hpc_dl.observe.step_times import Line
+from hpc_dl.observe.svg_charts import (
+    MOST_CHARTS,
+    Chart,
+    draw_charts,
+    last_values,
+    readable,
+    shorten,
+    stacked_bar,
+)
+
+HIDDEN = "(hidden)"
+_SECRET = re.compile(r"secret|passw|credential|(api|private|access).?key", re.IGNORECASE)
+_TOKEN = re.compile(r"token(?!iz)", re.IGNORECASE)
+_SPECIAL_TOKEN = re.compile(r"(?<![a-z])(bos|eos|pad|unk|sep|cls|mask).?token", re.IGNORECASE)
+#: A count such as 512, 1e9 or 10B, or a flag.
+_HARMLESS = re.compile(r"-?[\d_.,]{1,16}(e\+?\d{1,2}|[kmbgt])?|true|false|none", re.IGNORECASE)
+_URL_PASSWORD = re.compile(r"(?<=://)[^/@\s]+(?=@)")
+
+
+def is_secret(name: str, value: str) -> bool:
+    """Guess whether a setting is a secret. A token of a language model is not.
+
+    >>> is_secret("--hf-token", "hf_abc"), is_secret("--max-tokens", "512")
+    (True, False)
+    """
+    if _SECRET.search(name):
+        return True
+    if not _TOKEN.search(_SPECIAL_TOKEN.sub("", name)):
+        return False
+    return name.lower().endswith("token") or not _HARMLESS.fullmatch(value)
+
+
+def redact(name: str, value: str) -> str:
+    """Return the value of a setting without secrets."""
+    return HIDDEN if is_secret(name, value) else _URL_PASSWORD.sub(HIDDEN, value)
+
+
+def redact_command(command: Sequence[str]) -> str:
+    """Return a command line without secrets.
+
+    >>> redact_command(["train.py", "--token", "abc", "--env=API_KEY=abc"])
+    'train.py --token (hidden) --env=API_KEY=(hidden)'
+    """
+    shown, option = [], ""
+    for word in map(str, command):
+        # A word may hold several assignments, as in --env=API_KEY=abc.
+        ends = [match.end() for match in re.finditer("=", word)]
+        secret = next((end for end in ends if is_secret(word[: end - 1], word[end:])), None)
+        if not word.startswith("--") and is_secret(option, word):
+            shown.append(HIDDEN)
+        elif secret is not None:
+            shown.append(word[:secret] + HIDDEN)
+        else:
+            shown.append(_URL_PASSWORD.sub(HIDDEN, shlex.quote(word)))
+        option = word if word.startswith("-") and "=" not in word else ""
+    return " ".join(shown)
+
+
+#: The most rows: those of the ranks that others wait for.
+MOST_RANKS = 64
+#: What each part of a step means.
+_MEANINGS = {
+    "data": "waiting for the next batch",
+    "compute": "forward, backward and optimizer",
+    "reduction": "exchanging gradients",
+    "waiting": "idle until other ranks arrive",
+    "checkpoint": "saving",
+    "working": "everything but waiting",
+}
+
+
+class Rank(NamedTuple):
+    """A row of the table."""
+
+    cells: Sequence[str]
+    bar: Markup
+
+
+class RankTable(NamedTuple):
+    """The table; without any rows if nothing is known."""
+
+    columns: Sequence[str]
+    rows: Sequence[Rank]
+    parts: Sequence[tuple[str, str]]
+    """The name and the meaning of each part of the bars."""
+    note: str = ""
+
+
+def rank_table(lines: Sequence[Line], beats: Sequence[Heartbeat], now: float) -> RankTable:
+    """Return the table of a run.
+
+    Args:
+        lines: where the time of its steps went.
+        beats: the last heartbeats of the ranks, if they are training.
+        now: the present time, in seconds since 1970.
+    """
+    times, hosts = _mean_steps(lines), lines[-1].hosts if lines else ()
+    known = {beat.rank: beat for beat in beats}
+    if not times:
+        times = {
+            beat.rank: {"working": 1 - beat.waiting, "waiting": beat.waiting}
+            for beat in beats
+            if beat.waiting is not None
+        }
+    ranks = sorted(known.keys() | times.keys(), key=lambda rank: (_alone(times.get(rank)), rank))
+    shown = sorted(ranks[-MOST_RANKS:])
+    longest = max((sum(parts.values()) for parts in times.values()), default=0.0)
+    columns = ["rank", "host"]
+    columns += ["step", f"{beats[0].counted}/s", "last heartbeat"] if beats else []
+    columns += ["ms/step"] if lines else []
+    names = [*next(iter(times.values()), {})]
+    columns += names
+    rows = []
+    for rank in shown:
+        beat, parts = known.get(rank), times.get(rank, {})
+        cells = [str(rank), beat.host if beat else hosts[rank] if rank < len(hosts) else ""]
+        if beat:
+            speed, age = shorten(round(beat.images_per_second, 1)), duration(now - beat.time)
+            cells += [str(beat.steps), speed, f"{age} ago"]
+        elif beats:
+            cells += ["", "", ""]
+        cells += [shorten(round(1000 * sum(parts.values()), 2))] if lines else []
+        total = sum(parts.values())
+        cells += [f"{parts[name] / total:.0%}" if total else "" for name in names]
+        rows.append(Rank(cells, stacked_bar(parts, longest)))
+    note = ""
+    if len(ranks) > len(shown):
+        note = f"Showing the {len(shown)} slowest of {len(ranks)} ranks."
+    return RankTable(columns, rows, [(name, _MEANINGS[name]) for name in names], note)
+
+
+def _alone(parts: Mapping[str, float] | None) -> float:
+    """Return the time in which a rank did not wait: for the one with the most, others wait."""
+    return sum(value for part, value in (parts or {}).items() if part != "waiting")
+
+
+def _mean_steps(lines: Sequence[Line]) -> dict[int, dict[str, float]]:
+    """Return the parts of a mean step by rank, in seconds, with the last number of ranks."""
+    used = [line for line in lines if len(line.ranks) == len(lines[-1].ranks)]
+    steps = sum(line.steps for line in used)
+    if not steps:
+        return {}
+
+    def mean(part: str, rank: int) -> float:
+        return float(sum(getattr(line.ranks[rank], part) * line.steps for line in used) / steps)
+
+    return {n: {part: mean(part, n) for part in PARTS} for n in range(len(lines[-1].ranks))}
+
+
+#: The maximum number of events, and of checkpoints, that are listed.
+MOST_EVENTS, MOST_CHECKPOINTS = 100, 10
+#: Slurm settings that are shown even if they have their default value.
+_ALWAYS = ("nodes", "tasks_per_node", "cpus_per_task", "time", "launcher")
+#: The metrics at the top of the page.
+_RESULT = re.compile(
+    r"((test|val|valid|validation|eval)[_/.](acc|accuracy|loss|perplexity))"
+    r"|((train|training)[_/.])?loss"
+)
+_MEMORY = {"peak_device_memory": "peak GPU memory", "peak_host_memory": "peak host memory"}
+TableRows = list[tuple[str, str]]
+
+
+class Page(NamedTuple):
+    """What the template shows."""
+
+    title: str
+    folder: str
+    state: str
+    state_class: str
+    detail: str
+    facts: TableRows
+    error: str
+    notes: list[str]
+    charts: list[Chart]
+    ranks: RankTable
+    events: TableRows
+    tables: list[tuple[str, TableRows]]
+    environment: str
+    written: str
+
+
+def read_page(run: Path) -> Page:
+    """Return the content of the page; files that are missing or damaged leave a gap."""
+    notes: list[str] = []
+    summary = _read_json(run / SUMMARY, notes)
+    records = _read_records(run / METRICS, notes)
+    submitted = _read_submission(run, notes)
+    beats, starts, lines = read_heartbeats(run), read_starts(run), step_times.read(run)
+    runs_now = is_running(run)
+    state, state_class, detail = _state(run, summary, runs_now)
+    tasks = _task_states(run, submitted)
+    if tasks:
+        state, state_class, detail = _array_state(tasks)
+        compare = f"hpc-dl sweep report {shlex.quote(str(run))}"
+        notes += [f"To compare the tasks, run: {compare}"] if submitted and submitted.tasks else []
+        first = shlex.quote(str(run / next(iter(tasks))))
+        notes.append(f"For the charts of one task, run: hpc-dl report {first}")
+    options = _read_json(run / "options.json", notes)
+    charts = [_explain(chart, options) for chart in draw_charts(records)]
+    charted = {name for chart in charts for name in chart.metrics}
+    others = [(name, text) for name, text in last_values(records).items() if name not in charted]
+    if others and len(charts) >= MOST_CHARTS:
+        notes.append(f"Charts after the first {MOST_CHARTS} are left out; see Other metrics.")
+    tables = {
+        "Tasks": _task_rows(tasks, submitted),
+        "Checkpoints": _checkpoints(run),
+        "Other metrics (last value)": others,
+        "Settings": _rows(_settings(options, summary, submitted, starts)),
+        "Environment": _rows(_environment(summary, starts)),
+    }
+    job = summary.get("job")  # Earlier releases let a metric of this name overwrite it.
+    return Page(
+        title=job if job and isinstance(job, str) else run.absolute().name,
+        folder=str(run.absolute()),
+        state=state,
+        state_class=state_class,
+        detail=detail,
+        facts=_facts(summary, records, beats, starts),
+        error="" if summary or runs_now else last_error(run / record.LOG),
+        notes=notes,
+        charts=charts,
+        ranks=rank_table(lines, beats, time.time()),
+        events=_events(run, starts, lines),
+        tables=[(title, rows) for title, rows in tables.items() if rows],
+        environment=_read_text(run / record.ENVIRONMENT),
+        written=datetime.now().strftime("%Y-%m-%d %H:%M"),
+    )
+
+
+def _read_text(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""
+
+
+def _read_json(path: Path, notes: list[str]) -> dict[str, Any]:
+    text = _read_text(path)
+    try:
+        found = json.loads(text or "{}")
+    except (ValueError, RecursionError) as error:
+        found = str(error)
+    if isinstance(found, dict):
+        return found
+    notes.append(f"{path.name} is corrupt and was skipped.")
+    return {}
+
+
+def _read_records(path: Path, notes: list[str]) -> list[dict[str, Any]]:
+    try:
+        return read_metrics(path) if path.exists() else []
+    except DataError as error:
+        notes.append(f"The metrics could not be read: {error}.")
+        return []
+
+
+def _read_submission(run: Path, notes: list[str]) -> record.Record | None:
+    try:
+        return record.read(run)
+    except OptionError:  # It was not submitted.
+        return None
+    except DataError as error:
+        notes.append(f"The settings could not be read: {error}.")
+        return None
+
+
+def _state(run: Path, summary: Mapping[str, Any], runs_now: bool) -> tuple[str, str, str]:
+    """Return the state, the CSS class of its color, and a detail."""
+    if reason := describe_divergence(run):
+        return "diverged, still running" if runs_now and not summary else "diverged", "bad", reason
+    if summary:
+        return "complete", "good", ""
+    done, outcome = progress(run, runs_now), record.outcome(run)
+    if runs_now:
+        return "running", "", done
+    if outcome == "finished":
+        return "complete", "good", done
+    if outcome == "saved":
+        return "checkpointed, waiting to resume", "", done
+    return "stopped before completion", "bad", done
+
+
+def _task_states(run: Path, submitted: record.Record | None) -> dict[str, str]:
+    """Return the state of each task of a job array by its directory's name; else nothing."""
+    if submitted is None or submitted.template != "array":
+        return {}
+    started = {int(path.name) for path in run.iterdir() if path.name.isdecimal()}
+    numbers = sorted(started.union(range(len(submitted.tasks))))
+    return {str(number): task_state(run / str(number)) for number in numbers}
+
+
+def _array_state(tasks: Mapping[str, str]) -> tuple[str, str, str]:
+    counts = Counter(tasks.values())
+    detail = ", ".join(f"{counts[state]} {state}" for state in STATES if counts[state])
+    color = "bad" if counts[DIVERGED] else "good" if counts[COMPLETE] == len(tasks) else ""
+    return f"job array of {plural(len(tasks), 'task')}", color, detail
+
+
+def _task_rows(tasks: Mapping[str, str], submitted: record.Record | None) -> TableRows:
+    grid = dict(enumerate(submitted.tasks)) if submitted else {}
+    rows = []
+    for number, state in tasks.items():
+        options = redact_command([f"--{k}={v}" for k, v in grid.get(int(number), {}).items()])
+        rows.append((f"{number}: {state}", options))
+    return rows
+
+
+def _explain(chart: Chart, options: Mapping[str, Any]) -> Chart:
+    """Add a note to the chart of a learning rate that differs from the setting of that name."""
+    if chart.metrics != ("lr",) or not is_number(options.get("lr")):
+        return chart
+    note = (
+        f"The optimizer's actual rate: the lr setting ({options['lr']:g}) after warm-up, decay and "
+        "any scaling by the number of ranks."
+    )
+    return chart._replace(note=note)
+
+
+def _checkpoints(run: Path) -> TableRows:
+    """Return the newest checkpoints in the run directory."""
+    entries = []
+    with suppress(CheckpointError, OSError):
+        entries = Store(run / "checkpoints").contents().complete
+    rows = []
+    for entry in entries[:MOST_CHECKPOINTS]:
+        size = _format_bytes(sum(file.bytes for file in entry.manifest.files))
+        ranks = plural(entry.manifest.size, "rank")
+        saved = entry.manifest.created
+        with suppress(ValueError):  # In local time, like the events.
+            saved = f"{datetime.fromisoformat(saved).astimezone():%Y-%m-%d %H:%M}"
+        mark = "" if entry.manifest.divergence is None else " (diverged)"
+        rows.append((f"step {entry.step}{mark}", f"{size}, {ranks}, {saved}"))
+    if older := len(entries) - len(rows):
+        rows.append(("", f"and {plural(older, 'older checkpoint')}"))
+    return rows
+
+
+def _format_bytes(count: float) -> str:
+    return f"{count / 1e9:,.1f} GB" if count >= 1e9 else f"{count / 1e6:.1f} MB"
+
+
+def _facts(
+    summary: Mapping[str, Any],
+    records: Sequence[Mapping[str, Any]],
+    beats: Sequence[Heartbeat],
+    starts: Sequence[Start],
+) -> TableRows:
+    """Return the figures at the top of the page."""
+    latest = {name: value for one in records for name, value in one.items() if value is not None}
+    latest |= summary
+    results = {name: shorten(value) for name, value in summary.items() if is_number(value)}
+    results = last_values(records) | results
+    rows = [(readable(name), text) for name, text in results.items() if _RESULT.fullmatch(name)]
+    for name in ("images", "tokens", "steps"):
+        if is_number(latest.get(f"{name}_per_second")):
+            rows.append(
+                ("throughput", f"{shorten(round(latest[f'{name}_per_second'], 1))} {name}/s")
+            )
+            break
+    ranks = latest.get("world_size") or len(beats) or (starts[-1].ranks if starts else None)
+    rows += [("ranks", str(ranks))] if ranks else []
+    if is_number(latest.get("seconds")):
+        rows.append(("training time", duration(latest["seconds"])))
+    for name, label in _MEMORY.items():
+        if is_number(summary.get(name)):
+            rows.append((f"{label}, rank 0", _format_bytes(summary[name])))
+    return rows
+
+
+def _events(run: Path, starts: Sequence[Start], lines: Sequence[step_times.Line]) -> TableRows:
+    """Return what has happened to the job, in the order of time."""
+    found = [(event.time, f"job {event.job}: {event.words}") for event in record.history(run)]
+    found += [(change.time, str(change)) for change in read_size_changes(run)]
+    for number, start in enumerate(starts, 1):
+        ranks = plural(start.ranks, "rank")
+        found.append((start.time, f"start {number}: {ranks}, rank 0 on {start.host}"))
+    slow = {(line.slow.rank, line.slow.since): line.slow for line in lines if line.slow}
+    found += [(rank.since, rank.describe()) for rank in slow.values()]
+    found.sort(key=lambda event: event[0])
+    rows = [(f"{datetime.fromtimestamp(at):%Y-%m-%d %H:%M:%S}", what) for at, what in found]
+    if len(rows) > MOST_EVENTS:
+        return [("", f"{len(rows) - MOST_EVENTS} earlier events omitted"), *rows[-MOST_EVENTS:]]
+    return rows
+
+
+def _settings(
+    options: Mapping[str, Any],
+    summary: Mapping[str, Any],
+    submitted: record.Record | None,
+    starts: Sequence[Start],
+) -> dict[str, Any]:
+    """Return the command line, the job's options and the Slurm settings."""
+    latest = starts[-1] if starts else None
+    command = submitted.command if submitted else latest.command if latest else ()
+    settings: dict[str, Any] = {"command": command} if command else {}
+    settings |= options
+    if settings.get("comm") == "auto" and isinstance(summary.get("comm"), str):
+        settings["comm"] = f"{summary['comm']} (chosen by auto)"
+    if submitted:
+        settings |= {"site": submitted.site, "template": submitted.template}
+        # Defaults would mislead: they name a container and servers, also where there are none.
+        usual = {k: v for k, v in vars(Settings()).items() if k not in _ALWAYS}
+        given = submitted.settings.items()
+        settings |= {k: v for k, v in given if v not in (None, "", [], {}, usual.get(k))}
+    return settings
+
+
+def _environment(summary: Mapping[str, Any], starts: Sequence[Start]) -> dict[str, Any]:
+    """Return the library versions and the git commit."""
+    latest = starts[-1] if starts else None
+    versions = summary.get("versions") or (latest.versions if latest else {})
+    environment = dict(versions) if isinstance(versions, Mapping) else {}
+    commit = summary.get("git_commit") or (latest.commit if latest else None)
+    return environment | ({"git commit": commit} if commit else {})
+
+
+def _rows(values: Mapping[str, Any], prefix: str = "") -> TableRows:
+    """Return settings as text, without secrets."""
+    rows = []
+    for key, value in values.items():
+        name = f"{prefix}{key}"
+        if isinstance(value, Mapping):
+            rows += _rows(value, f"{name}.")
+        else:
+            text = redact_command(value) if isinstance(value, list | tuple) else str(value)
+            rows.append((name, redact(name, text)))
+    return rows
 
 
 @click.command("report")

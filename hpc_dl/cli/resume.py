@@ -4,7 +4,7 @@ import sys
 
 import click
 
-from hpc_dl.cli.watch import find_run, wait_for
+from hpc_dl.cli.run_status import find_run, wait_for
 from hpc_dl.launch.slurm.jobs import ids
 from hpc_dl.launch.slurm.submission import resume
 

@@ -1,26 +1,342 @@
 """``hpc-dl scaling``: the same job on several numbers of ranks, and how well it scales."""
 
+import csv
+import io
+import itertools
 import json
+import math
 import shlex
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import redirect_stderr, redirect_stdout
 from functools import partial
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import click
+from rich.markup import escape
+from rich.table import Table
 
-from hpc_dl.cli.given import given_options
-from hpc_dl.cli.host_options import host_options, read_host_options
-from hpc_dl.cli.scaling_results import FORMATS, Size, read_size, show
-from hpc_dl.cli.scaling_runs import Batch, first_hosts, launch_size, run_folder, submit_size
-from hpc_dl.cli.submit import JobRequest, ScriptCommand, job_settings
-from hpc_dl.cli.watch import wait_for
-from hpc_dl.errors import OptionError
-from hpc_dl.launch.hostfile import assign_ranks
-from hpc_dl.launch.slurm.settings import merge
+from hpc_dl.cli.options import given_options, host_options, read_host_options
+from hpc_dl.cli.output import console
+from hpc_dl.cli.run_status import job_statuses, wait_for
+from hpc_dl.cli.submit import JobRequest, ScriptCommand, job_settings, submit_job
+from hpc_dl.core.launcher_env import RUN_DIR
+from hpc_dl.errors import DataError, OptionError
+from hpc_dl.launch.hostfile import assign_ranks, read_host_list
+from hpc_dl.launch.job_result import TIMED_OUT
+from hpc_dl.launch.request import Request, launch
+from hpc_dl.launch.slurm import record
+from hpc_dl.launch.slurm.record import write_private
+from hpc_dl.launch.slurm.settings import Settings, merge
 from hpc_dl.launch.slurm.site import load
 from hpc_dl.launch.slurm.submission import label
-from hpc_dl.observe.curve import check_matplotlib
+from hpc_dl.observe import make_run_folder
+from hpc_dl.observe.heartbeat import read_run_position
+from hpc_dl.observe.metrics import read_metrics, steps_over_epochs, training_steps
+from hpc_dl.observe.plots import check_matplotlib, scaling_chart
+from hpc_dl.observe.run_directory import METRICS
+from hpc_dl.observe.step_times import read_last
+from hpc_dl.sync.auto.step_recorder import VARIABLE
+
+#: What is compared, in the run directory; and how a run ended that was launched here.
+KEY, END = "scaling.json", "end.json"
+LOG = "job.log"
+
+
+class Batch(NamedTuple):
+    """The samples of a step."""
+
+    whole: int | None
+    """Over all ranks; None: each has those of the script."""
+    option: str
+    """Of the script, for the samples of a rank."""
+
+    def arguments(self, ranks: int) -> tuple[str, ...]:
+        """Return the arguments of the script for so many ranks.
+
+        Raises:
+            OptionError: they cannot have equally many samples.
+        """
+        if self.whole is None:
+            return ()
+        if self.whole % ranks:
+            raise OptionError(
+                f"--global-batch {self.whole} does not divide among {ranks} ranks; give a multiple "
+                "of each number of ranks"
+            )
+        return (f"--{self.option.lstrip('-')}={self.whole // ranks}",)
+
+
+def run_folder(given: Path | None, key: Mapping[str, Any], create: bool = True) -> Path:
+    """Return the directory of all runs: that of the same command before, or a new one.
+
+    Args:
+        given: by the user.
+        key: what is compared.
+        create: make it, if it is new.
+
+    Raises:
+        OptionError: the given one holds other runs.
+    """
+    if given is None:
+        known = sorted(Path("runs").glob(f"*/{KEY}"), key=lambda path: path.stat().st_mtime)
+        before = next((path.parent for path in reversed(known) if _read(path) == key), None)
+        if before is not None:
+            return before
+    if not create:
+        return given or Path("runs", f"{label(key['command'])}-scaling")
+    folder = make_run_folder(given, f"{label(key['command'])}-scaling", goes_on=True)
+    path = folder / KEY
+    if path.exists() and _read(path) != key:
+        raise OptionError(f"{folder} holds the runs of another command; give another --run-dir")
+    write_private(path, json.dumps(key, indent=2) + "\n")
+    return folder
+
+
+def _read(path: Path) -> Any:
+    try:
+        return json.loads(path.read_text())
+    except (OSError, ValueError) as error:
+        raise DataError(f"{path} cannot be read: {error}") from error
+
+
+def launch_size(
+    words: Sequence[str], ranks: int, hosts: str | None, minutes: float, place: Path
+) -> None:
+    """Run the script on so many ranks of this machine, or of the first hosts, and wait.
+
+    Args:
+        words: the script, or ``-m`` and a module, and its arguments.
+        place: the directory of this run.
+    """
+    module = words[0] == "-m"
+    script, *arguments = words[module:]
+    _make_anew(place)
+    request = Request(
+        script=script,
+        arguments=arguments,
+        module=module,
+        ranks=ranks,
+        hosts=first_hosts(hosts, ranks),
+        timeout=60 * minutes,
+        environment={RUN_DIR: str(place.absolute()), VARIABLE: "1"},
+    )
+    log = place / LOG
+    click.echo(f"{ranks} rank(s), for up to {minutes:g} min; output in {log}", err=True)
+    with log.open("wb") as output:
+        result = launch(request, output, output)
+    if result.interrupted and result.code >= 128:  # The user ends the other sizes, too.
+        raise SystemExit(result.code)
+    end = {"code": result.code, "message": result.message.partition("\n")[0]}
+    (place / END).write_text(json.dumps(end) + "\n")
+
+
+def first_hosts(hosts: str | None, ranks: int) -> list[str]:
+    """Fill the hosts in order with ``ranks`` ranks, and return those that are used.
+
+    Raises:
+        OptionError: The hosts have too few slots.
+
+    >>> first_hosts("a:2,b:4", 3)
+    ['a:2', 'b:1']
+    """
+    return assign_ranks(read_host_list(hosts), ranks) if hosts else []
+
+
+def submit_size(job: JobRequest, requested: Mapping[str, Any], minutes: float, place: Path) -> None:
+    """Submit a job that runs once, for so many minutes, in the directory ``place``."""
+    job = job._replace(run_dir=place, wait=False)  # The others are to be in the queue, too.
+    warned = int(requested.get("warn_seconds", Settings.warn_seconds))
+    seconds = math.ceil(60 * minutes) + warned
+    time = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
+    environment = {**requested.get("environment", {}), VARIABLE: "1"}
+    settings = {**requested, "time": time, "restarts": 0, "environment": environment}
+    if job.dry_run:
+        submit_job(job, settings, "train")
+        return
+    _make_anew(place)
+    said = io.StringIO()
+    try:
+        with redirect_stdout(said), redirect_stderr(said):  # standard output is for the results
+            submit_job(job, settings, "train")
+    finally:  # This command has no --time.
+        click.echo(said.getvalue().replace("more --time", "more --minutes"), nl=False, err=True)
+
+
+def _make_anew(place: Path) -> None:
+    """Make the directory of a run, and keep that of one that has failed under another name."""
+    if place.exists():
+        names = (place.with_name(f"{place.name}-failed-{n}") for n in itertools.count(1))
+        place.rename(next(name for name in names if not name.exists()))
+    place.mkdir()
+
+
+FORMATS = ("text", "csv", "json")
+#: Exit codes of runs that have ended well: at their end, after a save, or when their time was over.
+_ENDED = (0, 75, TIMED_OUT)
+_NO_SPEED = (
+    "reported no speed: call hvd.report(step=step) after each step, and let it run for more steps "
+    "or --minutes"
+)
+
+
+class Size(NamedTuple):
+    """A run on some ranks."""
+
+    number: int
+    """Of ranks or nodes, as the user has given it."""
+    ranks: int
+    state: str
+    """In words; empty for one with a result."""
+    is_due: bool = False
+    """Whether to start it, perhaps again."""
+    speed: float | None = None
+    """Steps a second."""
+    samples: float | None = None
+    """Of a step, over all ranks."""
+    counted: str = "batches"
+    waiting: float | None = None
+    """The part of the time in which ranks wait for the reduction and for each other."""
+
+
+def read_size(place: Path, number: int, ranks: int) -> Size:
+    """Return the state and the result of a run from its directory."""
+    empty = Size(number, ranks, "not run yet", is_due=True)
+    if not place.exists():
+        return empty
+    if (place / record.SUBMIT).exists():
+        status = job_statuses(place)[0]
+        if status.code is None:
+            state = ", ".join(filter(None, (status.state, status.message)))
+            return empty._replace(state=state, is_due=False)
+        failure = f"{status.state}: {status.message}" if status.code not in _ENDED else ""
+        # Slurm may have ended it in time, whatever the script makes of that.
+        found = _measured(place, empty)
+        return found if found.speed else empty._replace(state=failure or _NO_SPEED)
+    try:
+        end = json.loads((place / END).read_text())
+    except (OSError, ValueError):
+        return empty._replace(state="interrupted")
+    if end["code"] not in _ENDED:
+        return empty._replace(state=f"failed: {end['message']}")
+    return _measured(place, empty)
+
+
+def _measured(place: Path, empty: Size) -> Size:
+    """Return the speed of a run that has ended."""
+    position = read_run_position(place)
+    if position is not None and position.speed:
+        counted = position.counted if position.samples else "batches"
+        waiting = _waiting(place)
+        waiting = position.waiting if waiting is None else waiting
+        measured = position.speed, position.samples, counted, waiting
+        return Size(empty.number, empty.ranks, "", False, *measured)
+    if speed := _reported_speed(place / METRICS):
+        return Size(empty.number, empty.ranks, "", False, speed, waiting=_waiting(place))
+    return empty._replace(state=_NO_SPEED)
+
+
+def _waiting(place: Path) -> float | None:
+    """Return the part of the time in which ranks wait, in the mean over all; None: not known."""
+    line = read_last(place)
+    if line is None or not (total := sum(rank.total for rank in line.ranks)):
+        return None
+    return sum(rank.reduction + rank.waiting for rank in line.ranks) / total
+
+
+def _reported_speed(path: Path) -> float | None:
+    """Return the steps a second in the later half of what a script has reported."""
+    records = read_metrics(path) if path.exists() else []
+    known = [record for record in records if "seconds" in record and "step" in record]
+    steps = steps_over_epochs(training_steps(known))
+    points = [(record["seconds"], step) for record, step in zip(known, steps, strict=True)]
+    if len(points) < 2:
+        return None
+    (begin, _), (end, last) = points[0], points[-1]
+    since, first = next(point for point in points if point[0] >= (begin + end) / 2)
+    if since == end:
+        since, first = points[0]
+    return (last - first) / (end - since) if end > since and last > first else None
+
+
+def rows(sizes: Sequence[Size], unit: str, strong: bool) -> list[dict[str, Any]]:
+    """Return a row for each size: throughput, and efficiency compared with the smallest one.
+
+    Args:
+        unit: what the user has given numbers of.
+        strong: whether the batch of a step is the same for all sizes.
+    """
+    found: list[dict[str, Any]] = []
+    base: tuple[float, int] | None = None
+    for size in sizes:
+        row: dict[str, Any] = {unit: size.number, "ranks": size.ranks}
+        throughput = efficiency = None
+        if size.speed is not None:
+            throughput = size.speed * (size.samples or (1 if strong else size.ranks))
+            base = base or (throughput, size.ranks)
+            efficiency = throughput / base[0] * base[1] / size.ranks
+        row |= {
+            f"{size.counted if size.samples else 'batches'}_per_second": throughput,
+            "efficiency": efficiency,
+            "waiting": size.waiting,
+            "step_ms": 1e3 / size.speed if size.speed else None,
+            "state": size.state or "done",
+        }
+        found.append(row)
+    return _same_columns(found)
+
+
+def _same_columns(found: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Give all rows the column of throughput that those with a result have."""
+    known = {k for row in found for k, v in row.items() if k.endswith("_per_second") and v}
+    name = next(iter(known), "batches_per_second")
+    return [
+        {(name if key.endswith("_per_second") else key): value for key, value in row.items()}
+        for row in found
+    ]
+
+
+def show(sizes: Sequence[Size], folder: Path, kind: str, unit: str, strong: bool) -> None:
+    """Print the results, and write scaling.csv and scaling.png."""
+    found = rows(sizes, unit, strong)
+    text = _csv(found)
+    (folder / "scaling.csv").write_text(text)
+    scaling_chart(found, folder / "scaling.png", "strong scaling" if strong else "weak scaling")
+    if kind == "csv":
+        click.echo(text, nl=False)
+    elif kind == "json":
+        click.echo(json.dumps(found, indent=2))
+    else:
+        console().print(_table(found))
+        click.echo(f"written to {folder / 'scaling.csv'} and {folder / 'scaling.png'}")
+
+
+def _csv(found: Sequence[dict[str, Any]]) -> str:
+    file = io.StringIO()
+    writer = csv.DictWriter(file, list(found[0]), lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(found)
+    return file.getvalue()
+
+
+def _table(found: Sequence[dict[str, Any]]) -> Table:
+    table = Table(show_edge=False)
+    for name in found[0]:
+        justify: Any = "left" if name == "state" else "right"
+        table.add_column(name.replace("_per_second", "/s").replace("_", " "), justify=justify)
+    for row in found:
+        table.add_row(*(escape(_cell(name, value)) for name, value in row.items()))
+    return table
+
+
+def _cell(name: str, value: Any) -> str:
+    if value is None:
+        return ""
+    if name in ("efficiency", "waiting"):
+        return f"{value:.0%}"
+    return f"{value:,.1f}" if isinstance(value, float) else str(value)
+
 
 #: Parameters that only jobs on Slurm have, besides their settings.
 _SLURM = ("site", "after", "pairs", "sbatch_arg", "dry_run", "wait")

@@ -7,9 +7,15 @@ import click
 from rich.markup import escape
 from rich.table import Table
 
-from hpc_dl.cli.launched import is_launched, launched_runs, launched_status
 from hpc_dl.cli.output import console
-from hpc_dl.cli.watch import JobStatus, find_run, job_statuses
+from hpc_dl.cli.run_status import (
+    JobStatus,
+    find_run,
+    is_launched,
+    job_statuses,
+    launched_runs,
+    launched_status,
+)
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.slurm import record
 

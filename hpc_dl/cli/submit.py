@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from hpc_dl.cli.watch import jobs_of, wait_for
+from hpc_dl.cli.run_status import jobs_of, wait_for
 from hpc_dl.core.launcher_env import EXCLUDE_SLOW
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch.slurm import jobs, programs, record

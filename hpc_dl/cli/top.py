@@ -13,10 +13,11 @@ from rich.live import Live
 from rich.markup import escape
 from rich.table import Table
 
-from hpc_dl.cli.launched import find_any_run
+from hpc_dl.cli.run_status import find_any_run
 from hpc_dl.errors import DataError
 from hpc_dl.launch.elastic.size_changes import SizeChange, read_size_changes
 from hpc_dl.observe import step_times as record
+from hpc_dl.observe.divergence import describe_divergence
 from hpc_dl.observe.heartbeat import (
     ENDED_INTERVALS,
     INTERVAL,
@@ -24,7 +25,6 @@ from hpc_dl.observe.heartbeat import (
     HeartbeatReader,
     missed_heartbeats,
 )
-from hpc_dl.observe.non_finite import describe_divergence
 
 #: A rank is shown in red once it has missed this many heartbeats.
 LATE_INTERVALS = 10

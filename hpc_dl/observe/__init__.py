@@ -1,12 +1,12 @@
 """Metrics, progress and summary of a run, in its folder and on the terminal."""
 
-from hpc_dl.observe.curve import curve
-from hpc_dl.observe.folder import make_run_folder
 from hpc_dl.observe.heartbeat import HeartbeatWriter
 from hpc_dl.observe.metrics import MetricsWriter, read_metrics, write_summary
+from hpc_dl.observe.plots import curve
 from hpc_dl.observe.progress import Progress
 from hpc_dl.observe.provenance import git_commit, versions, weights_digest
 from hpc_dl.observe.run import Run
+from hpc_dl.observe.run_directory import make_run_folder
 
 __all__ = [
     "HeartbeatWriter",

@@ -2,9 +2,16 @@
 
 import json
 import logging
+import math
+import os
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from hpc_dl.observe.metrics import to_json
+from hpc_dl.observe.run_directory import METRICS
 
 log = logging.getLogger("hpc_dl")
 
@@ -51,3 +58,113 @@ def read_divergence(run: Path) -> Divergence | None:
             read = json.loads((folder / DIVERGED).read_text())
             return Divergence(int(read["step"]), int(read["earliest"]), str(read["parameter"]))
     return None
+
+
+#: JSON has no NaN, so such a metric is null. This key of its record tells it from a missing one.
+NON_FINITE = "non_finite"
+#: The end of ``metrics.jsonl`` that is read first.
+_TAIL_BYTES = 1 << 16
+_TRAINING = {"loss", "train", "training", "total", "step", "batch", "epoch"}
+_EVALUATION = {"val", "valid", "validation", "eval", "test", "dev"}
+#: Words of metrics that are not a loss, or that start at infinity.
+_OTHER = {"scale", "weight", "best", "min", "lowest"}
+Record = Mapping[str, Any]
+
+
+def non_finite(record: Record) -> dict[str, str]:
+    """Return the metrics of a record that are not finite, as ``nan``, ``inf`` or ``-inf``.
+
+    >>> non_finite({"loss": float("nan"), "lr": 0.1, "accuracy": None})
+    {'loss': 'nan'}
+    """
+    marked = record.get(NON_FINITE)
+    found = {name: str(text) for name, text in marked.items()} if isinstance(marked, dict) else {}
+    for name, value in record.items():
+        # Scalars of NumPy and tensors are not floats.
+        if isinstance(value, float) or (hasattr(value, "item") and to_json(value, name) is None):
+            number = value if isinstance(value, float) else value.item()
+            if not math.isfinite(number):
+                found[name] = str(float(number))
+    return found
+
+
+def mark_non_finite(record: Record) -> dict[str, Any]:
+    """Return a record that names its non-finite metrics, if it has any, under `NON_FINITE`."""
+    found = non_finite(record)
+    return {**record, NON_FINITE: found} if found else dict(record)
+
+
+def main_losses(names: Iterable[str], evaluation: bool = True) -> list[str]:
+    """Return the metrics that show whether training has diverged.
+
+    These are the training loss; without one, its terms; without those, the evaluation losses. A
+    single term or an evaluation can be NaN in a healthy run, for example on an empty batch.
+
+    Args:
+        names: The names of all metrics.
+        evaluation: Whether to fall back to the evaluation losses.
+
+    >>> main_losses(["train/loss", "box_loss", "val_loss", "loss_scale"])
+    ['train/loss']
+    """
+    levels: tuple[list[str], ...] = ([], [], [])
+    for name in names:
+        words = set(re.findall(r"[a-z]+", name.lower()))
+        if "loss" in words and not words & _OTHER:
+            levels[0 if words <= _TRAINING else 2 if words & _EVALUATION else 1].append(name)
+    return next(filter(None, levels if evaluation else levels[:2]), [])
+
+
+def describe_divergence(run: Path) -> str:
+    """Return why the run in a directory has diverged, or an empty string if it has not.
+
+    A run has diverged if its parameters, or the last value of its loss, are not finite. Usually
+    only the end of the metrics file is read.
+    """
+    if (divergence := read_divergence(run)) is not None:
+        return str(divergence)
+    for records, is_whole in _tails(run / METRICS):
+        found = _first_of_last_non_finite(records)
+        if found is None:
+            break
+        name, record, follows_finite = found
+        if follows_finite or is_whole:
+            where = ", ".join(f"{key} {record[key]}" for key in ("epoch", "step") if key in record)
+            return f"{name} became {non_finite(record)[name]}" + (f" at {where}" if where else "")
+    return ""
+
+
+def _first_of_last_non_finite(records: Sequence[Record]) -> tuple[str, Record, bool] | None:
+    """Find a loss whose last value is not finite.
+
+    Returns:
+        Its name, the record from which on it is not finite, and whether a finite value precedes it.
+    """
+    for name in main_losses(dict.fromkeys(name for record in records for name in record)):
+        first, follows_finite = None, False
+        for record in reversed(records):
+            if name in non_finite(record):
+                first = record
+            elif record.get(name) is not None:
+                follows_finite = True
+                break
+        if first is not None:
+            return name, first, follows_finite
+    return None
+
+
+def _tails(path: Path) -> Iterator[tuple[list[Record], bool]]:
+    """Yield the records of ever longer tails of a file, and whether the tail is the whole file."""
+    with suppress(OSError), path.open("rb") as file:
+        size, length = file.seek(0, os.SEEK_END), _TAIL_BYTES
+        while True:
+            start = file.seek(max(0, size - length))
+            records: list[Record] = []
+            for line in file.read(size - start).splitlines()[start > 0 :]:
+                with suppress(ValueError, RecursionError):
+                    if isinstance(record := json.loads(line), dict):
+                        records.append(record)
+            yield records, start == 0
+            if start == 0:
+                return
+            length *= 8

@@ -1,14 +1,318 @@
 """Record what a script reports of its training by ``hvd.report``."""
 
+import json
+import logging
 import operator
+import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from hpc_dl.errors import OptionError
-from hpc_dl.observe.heartbeat import HeartbeatWriter
-from hpc_dl.observe.report_recorder import ReportRecorder
+from hpc_dl.core.files import replace_file
+from hpc_dl.errors import DataError, OptionError
+from hpc_dl.observe.divergence import NON_FINITE, describe_divergence, mark_non_finite, non_finite
+from hpc_dl.observe.heartbeat import HeartbeatWriter, RunPositionWriter
+from hpc_dl.observe.metrics import (
+    MetricsWriter,
+    read_metrics,
+    steps_over_epochs,
+    to_json,
+    training_steps,
+    write_summary,
+)
+from hpc_dl.observe.progress import StepProgress, make_console
+from hpc_dl.observe.provenance import record_start, versions
+from hpc_dl.observe.recorder import peak_memory
+from hpc_dl.observe.run_directory import METRICS, SUMMARY, make_run_folder
+from hpc_dl.observe.trackers import Trackers
+
+log = logging.getLogger("hpc_dl")
+#: So many reports of the same metrics are all recorded, later ones after a pause in seconds.
+ALL_RECORDED, PAUSE = 1000, 1.0
+#: Keys of a record that the recorder sets. A metric of such a name gets the prefix `RENAMED`.
+_RESERVED = ("seconds", "steps_per_second", NON_FINITE)
+RENAMED = "reported_"
+Record = Mapping[str, Any]
+
+
+class ReportRecorder:
+    """Writes what rank 0 reports.
+
+    What an earlier start has recorded for later steps is dropped when this one comes to them.
+    """
+
+    def __init__(self, folder: Path | None, begin: float, is_start: bool = True):
+        """Make the folder of the run, unless it is there.
+
+        Args:
+            folder: None: a new one, named after the script.
+            begin: when the script began, by ``time.monotonic``.
+            is_start: False: the run has another rank 0 from now on.
+
+        Raises:
+            OptionError: nothing can be written there.
+        """
+        script = Path(sys.argv[0] if sys.argv else "").stem or "run"
+        self.folder = make_run_folder(folder, script, goes_on=True)
+        self._script, self._is_start = script, is_start
+        self.ranks = 1
+        self.trackers = Trackers(self.folder)
+        self._progress = StepProgress(make_console())
+        self._begin = begin
+        self._metrics: MetricsWriter | None = None
+        self._position: RunPositionWriter | None = None
+        self._step, self._stride = 0, 1
+        """The last step, and how many there were between the last two reports."""
+        self._steps: int | None = None
+        self._epoch: int | None = None
+        self._epoch_begin = 0
+        """The first step that was reported in this epoch."""
+        self._earlier = 0
+        """The steps of earlier epochs, if the script counts anew in each."""
+        self._first = (0, 0.0)
+        """Step and time from which the speed is measured."""
+        self._before: tuple[int, float] | None = None
+        """Those of the last record."""
+        self._written: dict[tuple[str, ...], tuple[int, float]] = {}
+        """By the names of the metrics, how many records there are, and when the next is due."""
+        self._last: dict[tuple[str, ...], int] = {}
+        """By the names of the metrics, the last step in this epoch with which they came."""
+        self._latest: dict[str, Any] = {}
+        self._unwritten: Record | None = None
+        """The last report, if there are too many to record each."""
+
+    def record(
+        self,
+        given: Mapping[str, Any] | None,
+        step: int | None,
+        steps: int | None,
+        epoch: int | None,
+        show: bool = True,
+    ) -> None:
+        """Record metrics after a step; the arguments are those of ``Reporter.report``."""
+        values = given or {}
+        # Without the graph that has made a tensor, which would hold memory.
+        values = {k: v.detach() if hasattr(v, "detach") else v for k, v in values.items()}
+        values = _rename(values, _RESERVED)
+        names = tuple(values)
+        if self._metrics is None:
+            _numbers(values)  # They may be refused.
+            step = self._resume(names, step, epoch)
+        step = self._step + 1 if step is None else step
+        if step < self._step and epoch is None and step > self._last.get(names, -1):
+            # Not a step back, but metrics with a count of their own, such as one for each epoch.
+            self._last[names] = step
+            self._latest.update(values)
+            self._write(names, values, at_once=True, own_step=step)
+            return
+        steps = self._steps if steps is None else steps
+        if step < self._step:
+            if (epoch or 0) > (self._epoch or 0):
+                self._begin_epoch(step)
+            else:
+                self._go_back(names, step, epoch)
+        epoch = self._epoch if epoch is None else epoch
+        if step != self._step:
+            self._stride = max(1, step - self._step)
+        if self._position is None or steps != self._steps or step < self._step:
+            self._first = (step, time.monotonic())
+            self._position = RunPositionWriter(self.folder, 1, steps) if steps else None
+        if step < self._step:
+            self._last.clear()
+        self._last[names] = step
+        self._step, self._steps, self._epoch = step, steps, epoch
+        self._latest.update(values)
+        if given is not None:
+            self._write(names, values, at_once=step == steps)
+        if self._position is not None:
+            self._position.step(0, step)
+        if show:
+            title = "" if epoch is None else f"epoch {epoch}  "
+            title += f"step {step}" if steps is None else f"step {step}/{steps}"
+            self._progress.show(title, step, steps, self._left(), lambda: _numbers(values))
+
+    def _speed(self) -> float | None:
+        """Return the steps a second, without the first one; None: there is no other yet."""
+        first, begin = self._first
+        return (self._step - first) / (time.monotonic() - begin) if self._step > first else None
+
+    def _left(self) -> float | None:
+        speed = self._speed()
+        return None if self._steps is None or not speed else (self._steps - self._step) / speed
+
+    def _write(
+        self, names: tuple[str, ...], values: Record, at_once: bool, own_step: int | None = None
+    ) -> None:
+        """Write a record, unless there are very many of these metrics.
+
+        Args:
+            own_step: that of metrics with a count of their own.
+        """
+        now = time.monotonic()
+        count, due = self._written.get(names, (0, 0.0))
+        if count >= ALL_RECORDED and now < due and not at_once:
+            self._unwritten = values
+            return
+        self._unwritten = None
+        self._written[names] = count + 1, now + PAUSE
+        record: dict[str, Any] = {} if self._epoch is None else {"epoch": self._epoch}
+        record |= {"step": self._step if own_step is None else own_step, **_numbers(values)}
+        if own_step is None and self._before is not None and self._step > self._before[0]:
+            step, since = self._before
+            record["steps_per_second"] = (self._step - step) / max(now - since, 1e-9)
+        if self._before is None or self._step != self._before[0]:
+            self._before = self._step, now
+        record["seconds"] = now - self._begin
+        record = mark_non_finite(record)
+        assert self._metrics is not None
+        try:
+            self._metrics.write(record)
+        except OSError as error:
+            log.warning("%s: a record is lost (%s)", self._metrics.path, error)
+        # Weights & Biases ignores steps that go back.
+        self.trackers.write(record | {"step": self._earlier + self._step})
+
+    # --- earlier starts, and steps back -----------------------------------------------------
+
+    def _resume(self, names: Sequence[str], step: int | None, epoch: int | None) -> int:
+        """Open the metrics, which earlier starts may have written; return the present step."""
+        path = self.folder / METRICS
+        records = read_metrics(path) if path.exists() else []
+        last = records[-1] if records else {}
+        if step is None:
+            step = training_steps(records)[-1] + 1 if records else 1
+        if epoch is None:
+            self._epoch = last.get("epoch")
+        kept = _keep_before(records, names, step, self._epoch if epoch is None else epoch)
+        if (self.folder / SUMMARY).exists():
+            if not kept:
+                raise OptionError(
+                    f"{self.folder} holds a run that is complete, and this one starts from the "
+                    "beginning; pass a different --run-dir"
+                )
+            (self.folder / SUMMARY).unlink()
+        self._drop(records, kept, step)
+        if kept:  # A rank that replaces a lost one has been there for some of that time.
+            since = self._begin if self._is_start else time.monotonic()
+            self._begin = since - kept[-1].get("seconds", 0.0)
+        self._epoch_begin = step
+        if self._is_start:
+            record_start(self.folder, self.ranks)
+        return step
+
+    def _go_back(self, names: Sequence[str], step: int, epoch: int | None) -> None:
+        """Take a smaller step than before for that of a new epoch, or for one to be repeated."""
+        at_end = self._steps is None or self._step + self._stride >= self._steps
+        if epoch is None and at_end and step <= self._epoch_begin:
+            if self._epoch is None:
+                log.info(
+                    "report(step=%d) after step %d: taken for the next epoch. Count steps over all "
+                    "epochs to see the time that is left of them; one that resumes must do so, "
+                    "or give epoch=",
+                    *(step, self._step),
+                )
+            self._epoch, self._epoch_begin, self._before = (self._epoch or 1) + 1, step, None
+            self._begin_epoch(step)
+            return
+        assert self._metrics is not None
+        self._metrics.close()
+        records = read_metrics(self._metrics.path)
+        kept = _keep_before(records, names, step, self._epoch if epoch is None else epoch)
+        self._drop(records, kept, step)
+        self._before = None
+
+    def _begin_epoch(self, step: int) -> None:
+        """Take the steps so far for those of earlier epochs; ``step`` is the first of this one."""
+        self._earlier = steps_over_epochs([self._earlier + self._step, step])[-1] - step
+
+    def _drop(self, records: Sequence[Record], kept: Sequence[Record], step: int) -> None:
+        """Open the metrics with those records only that are kept before ``step``."""
+        self._earlier = steps_over_epochs([*training_steps(kept), step])[-1] - step
+        path = self.folder / METRICS
+        if len(kept) < len(records):
+            log.info("%d records of steps that are repeated are dropped", len(records) - len(kept))
+            replace_file(path, [json.dumps(record).encode() + b"\n" for record in kept])
+        self._metrics = MetricsWriter(path)
+
+    # --- the end ----------------------------------------------------------------------------
+
+    def close(self, complete: bool) -> None:
+        """Close the files; write the summary of a run that is complete."""
+        self._progress.close()
+        if self._metrics is None:
+            return
+        if self._unwritten is not None:
+            self._write(tuple(self._unwritten), self._unwritten, at_once=True)
+        self.trackers.close()
+        self._metrics.close()
+        self._metrics = None
+        if complete:
+            if reason := describe_divergence(self.folder):
+                log.warning("the run has diverged: %s", reason)
+            facts = {
+                "job": self._script,
+                "steps": self._earlier + self._step,
+                "world_size": self.ranks,
+                "versions": versions(),
+                "seconds": time.monotonic() - self._begin,
+                "steps_per_second": self._speed(),
+                **peak_memory(),
+                "finished": datetime.now(UTC).isoformat(timespec="seconds"),
+            }
+            summary = facts | _rename(_numbers(self._latest), facts)
+            try:
+                write_summary(self.folder / SUMMARY, summary)
+            except DataError as error:
+                log.warning("%s", error)
+
+
+def _rename(values: Mapping[str, Any], reserved: Collection[str]) -> dict[str, Any]:
+    """Rename the metrics that would overwrite, or be overwritten by, one of our own keys."""
+    return {RENAMED + name if name in reserved else name: value for name, value in values.items()}
+
+
+def _numbers(values: Mapping[str, Any]) -> dict[str, float | None]:
+    """Convert metrics to Python numbers, keeping NaN and infinities.
+
+    Raises:
+        OptionError: A value is not a number.
+    """
+    found = {}
+    for name, value in values.items():
+        number = to_json(value, f"{name} of report()")
+        if number is None and value is not None:
+            number = float(non_finite({name: value}).get(name, "nan"))
+        if number is not None and not isinstance(number, int | float):
+            raise OptionError(f"report({name}={value!r}): give a number, or a tensor with one")
+        found[name] = number
+    return found
+
+
+def _keep_before(
+    records: Sequence[dict[str, Any]], names: Sequence[str], step: int, epoch: int | None
+) -> list[dict[str, Any]]:
+    """Return the records that are older than a step, or of that step with other metrics.
+
+    Args:
+        records: the oldest first.
+        names: of the metrics after the step.
+        step, epoch: the new position.
+    """
+    same_step, steps = [], training_steps(records)
+    for number in range(len(records), 0, -1):
+        record = records[number - 1]
+        known = record.get("epoch", 1)
+        if epoch is not None and known != epoch:
+            is_older = known < epoch
+        else:
+            is_older = steps[number - 1] < step
+            if steps[number - 1] == step and not set(names) <= record.keys():
+                same_step.append(record)
+        if is_older:
+            return [*records[:number], *same_step[::-1]]
+    return same_step[::-1]
 
 
 class Reporter:

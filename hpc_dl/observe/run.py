@@ -12,13 +12,13 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from hpc_dl.observe.curve import check_matplotlib, curve
-from hpc_dl.observe.folder import CURVE, METRICS, SUMMARY
+from hpc_dl.observe.divergence import describe_divergence, mark_non_finite
 from hpc_dl.observe.heartbeat import HeartbeatWriter, RunPositionWriter
-from hpc_dl.observe.memory import peak_memory
 from hpc_dl.observe.metrics import MetricsWriter, to_json, write_summary
-from hpc_dl.observe.non_finite import describe_divergence, mark_non_finite
+from hpc_dl.observe.plots import check_matplotlib, curve
 from hpc_dl.observe.progress import Progress, Values, make_console
+from hpc_dl.observe.recorder import peak_memory
+from hpc_dl.observe.run_directory import CURVE, METRICS, SUMMARY
 from hpc_dl.observe.trackers import Trackers
 
 log = logging.getLogger("hpc_dl")

@@ -16,7 +16,7 @@ from hpc_dl.data.batches import read_batches, split_indices
 from hpc_dl.data.images import Indices
 from hpc_dl.data.sampling.balance import Balance, parse_balance
 from hpc_dl.errors import OptionError, ReplicaDivergenceError
-from hpc_dl.jobs.training import elastic
+from hpc_dl.jobs.training import membership as elastic
 from hpc_dl.observe import git_commit, versions
 
 log = logging.getLogger("hpc_dl")
@@ -39,7 +39,7 @@ class Outcome(NamedTuple):
 
 
 @dataclass(eq=False)
-class Plan:
+class TrainingPlan:
     """The batches of one rank; all ranks have equally many, of equal sizes.
 
     Args:
@@ -252,7 +252,7 @@ class Plan:
 class _RestOfEpoch:
     """This rank's batches that are left of the present epoch, whenever it is iterated."""
 
-    def __init__(self, plan: Plan, read: Reader):
+    def __init__(self, plan: TrainingPlan, read: Reader):
         self._plan, self._read = plan, read
 
     def __iter__(self) -> Iterator[Any]:

@@ -1,28 +1,168 @@
 """Run a training job: find its folder, record its progress, save, and resume."""
 
+import json
 import logging
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from hpc_dl import world
-from hpc_dl.checkpoint import Checkpointer, CheckpointError
+from hpc_dl.checkpoint import Checkpointer, CheckpointError, Store
 from hpc_dl.checkpoint.coordination import job_group
 from hpc_dl.checkpoint.divergence import DivergenceMonitor, diverged_error
+from hpc_dl.checkpoint.files import remove_file
+from hpc_dl.checkpoint.lock import Lock
 from hpc_dl.checkpoint.model_metadata import write_classes
 from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.comm.protocol import FaultTolerant
+from hpc_dl.core.launcher_env import scheduled_job
 from hpc_dl.errors import OptionError
-from hpc_dl.jobs.training import elastic
-from hpc_dl.jobs.training.plan import Plan
+from hpc_dl.jobs.training import membership as elastic
+from hpc_dl.jobs.training.plan import TrainingPlan
 from hpc_dl.jobs.training.rank_state import SamplerPositions
-from hpc_dl.jobs.training.run_folder import CHECKPOINTS, NO_OPTIONS, find_run_folder
-from hpc_dl.observe import HeartbeatWriter, Run
+from hpc_dl.observe import HeartbeatWriter, Run, make_run_folder, write_summary
 from hpc_dl.observe.divergence import Divergence
-from hpc_dl.observe.starts import record_start
+from hpc_dl.observe.provenance import record_start
+from hpc_dl.observe.run_directory import SUMMARY
 from hpc_dl.world.membership import name_run_folder
+
+#: Names in the run folder: the options of the run, and the folder of its checkpoints.
+OPTIONS, CHECKPOINTS = "options.json", "checkpoints"
+#: How runs have trained that began before these options existed.
+FORMER_VALUES = {"precision": "fp32", "accumulate": 1, "compile": False}
+#: Options that affect only the speed: a run is the same run with other values of them.
+SPEED_ONLY = frozenset({"workers"})
+NO_OPTIONS: Mapping[str, Any] = MappingProxyType({})
+
+
+class RunFolder(NamedTuple):
+    """The folder of a run."""
+
+    folder: Path
+    complete: bool
+    """It holds the same run, from its begin to its end."""
+    options: Mapping[str, Any] = NO_OPTIONS
+    """The options of the run, with the defaults filled in."""
+
+
+def find_run_folder(
+    job: str,
+    options: Mapping[str, Any],
+    given: Path | None,
+    resume: str = "auto",
+    defaults: Mapping[str, Any] = NO_OPTIONS,
+) -> RunFolder:
+    """Find the folder of the run to resume, or create a new one.
+
+    One rank calls this and broadcasts the result.
+
+    Args:
+        job: the name of the job.
+        options: the options that determine the result, as JSON.
+        given: the folder; None: that of the newest run under ``runs`` with the same options that
+            has not ended, else a new one.
+        resume: see ``Saving``. ``never`` refuses a folder that holds a run, the number of a step
+            one without that checkpoint.
+        defaults: values for options that are None, in a new run. An existing run keeps its own.
+
+    Raises:
+        OptionError: it cannot be written, holds another run, or has no such checkpoint.
+        CheckpointError: another job uses it.
+    """
+    existing = given or (None if resume == "never" else _find_unfinished(job, options, defaults))
+    if resume.isdigit():
+        _check_step(existing, int(resume))
+    folder = make_run_folder(existing, job, goes_on=resume != "never")
+    before = _read_options(folder, options)
+    options = _with_defaults(options, defaults, before)
+    changed = _differences(options, before) if before else ""
+    complete = (folder / SUMMARY).exists()
+    if complete and resume == "auto":
+        if changed:
+            raise OptionError(
+                f"the run folder {folder} holds a complete run, and this one has "
+                f"{changed}; give --run-dir another folder, or resume from one of "
+                "its checkpoints with --resume STEP"
+            )
+        return RunFolder(folder, complete=True, options=options)
+    if complete or options != before:
+        _write_options(folder, options)
+    if changed:
+        log.warning("%s resumes with %s", folder, changed)
+    return RunFolder(folder, complete=False, options=options)
+
+
+def _with_defaults(
+    options: Mapping[str, Any], defaults: Mapping[str, Any], before: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Fill in options that were left open: from the run that is resumed, else from the defaults."""
+    unset = {name: before.get(name, x) for name, x in defaults.items() if options.get(name) is None}
+    return {**options, **unset}
+
+
+def _write_options(folder: Path, options: Mapping[str, Any]) -> None:
+    """Write the options of the run that uses a folder from now on, unless another job uses it."""
+    checkpoints = folder / CHECKPOINTS
+    with ExitStack() as held:
+        if checkpoints.exists():
+            held.enter_context(Lock(checkpoints, *scheduled_job()))
+        remove_file(folder / SUMMARY)
+        write_summary(folder / OPTIONS, options)
+
+
+def _find_unfinished(
+    job: str, options: Mapping[str, Any], defaults: Mapping[str, Any]
+) -> Path | None:
+    """Return the newest run with the same options and a checkpoint that no job uses.
+
+    If a job on another host has used it, this may wait for the lease of its lock.
+    """
+    for folder in sorted(Path("runs").glob(f"{job}-*"), reverse=True):
+        checkpoints = folder / CHECKPOINTS
+        before = _read_options(folder, options)
+        wanted = _with_defaults(options, defaults, before)
+        is_same = wanted.keys() == before.keys() and not _differences(wanted, before)
+        if (folder / SUMMARY).exists() or not is_same:
+            continue
+        if not Store(checkpoints).entries():
+            continue
+        try:
+            Lock(checkpoints, *scheduled_job()).release()
+        except CheckpointError as error:
+            log.warning("not resuming %s: %s", folder, error)
+        else:
+            return folder
+    return None
+
+
+def _check_step(folder: Path | None, step: int) -> None:
+    steps = {entry.step for entry in Store(folder / CHECKPOINTS).entries()} if folder else set()
+    if step not in steps:
+        where = folder or "an unfinished run under runs/ with the same options"
+        raise OptionError(
+            f"--resume {step}: there is no such checkpoint in {where}; there are: "
+            f"{', '.join(map(str, sorted(steps))) or 'none'}"
+        )
+
+
+def _read_options(folder: Path, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the recorded options of a run, and those among ``options`` that it predates."""
+    try:
+        read = json.loads((folder / OPTIONS).read_text())
+    except (OSError, ValueError):
+        return {}
+    if not read or not isinstance(read, dict):
+        return {}
+    return {**{name: x for name, x in FORMER_VALUES.items() if name in options}, **read}
+
+
+def _differences(options: Mapping[str, Any], others: Mapping[str, Any]) -> str:
+    differing = (k for k in options if k not in SPEED_ONLY and options[k] != others.get(k))
+    return ", ".join(f"{k}={options[k]} instead of {others.get(k)}" for k in differing)
+
 
 log = logging.getLogger("hpc_dl")
 #: The type of an optimizer's ``finish``: the lost ranks, and the steps that each took.
@@ -49,7 +189,7 @@ class Saving(NamedTuple):
 def session(
     job: str,
     options: Mapping[str, Any],
-    plan: Plan,
+    plan: TrainingPlan,
     folder: Path | None,
     saving: Saving,
     when_complete: Callable[[Path], object] | None = None,
@@ -162,7 +302,7 @@ class Session:
         self.lost: Mapping[int, int] = {}
         """Ranks that were lost in the last epoch, and the steps that each took in it."""
 
-    def begin(self, plan: Plan, **things: object) -> None:
+    def begin(self, plan: TrainingPlan, **things: object) -> None:
         """Resume the run if it has a checkpoint; all ranks call this before the first step.
 
         Args:
@@ -198,7 +338,7 @@ class Session:
             if done is not None and wanted is not None:
                 self._checkpoint.save(done)  # now it is the newest, also for the next start
 
-    def step(self, plan: Plan, finish: Finish) -> bool:
+    def step(self, plan: TrainingPlan, finish: Finish) -> bool:
         """Report that a step is complete; this may save, and end the program.
 
         If a save fails, for example on a disk that is full for a while, training continues.
@@ -240,10 +380,10 @@ class Session:
         self._end_if_diverged(checkpoint.divergence)
         return self._follow_ranks(plan)
 
-    def _done(self, plan: Plan) -> int:
+    def _done(self, plan: TrainingPlan) -> int:
         return plan.done if self._elastic is None else self.steps
 
-    def check_parameters(self, plan: Plan) -> None:
+    def check_parameters(self, plan: TrainingPlan) -> None:
         """End the run if its parameters are not finite. Collective: every rank must call it.
 
         It waits for the device, so it is meant for the end of an epoch.
@@ -270,7 +410,7 @@ class Session:
             divergence, self.folder / CHECKPOINTS if self.folder and saves else None
         )
 
-    def _follow_ranks(self, plan: Plan) -> bool:
+    def _follow_ranks(self, plan: TrainingPlan) -> bool:
         """Let the first of the ranks record; return whether there are others than before."""
         before, self._members = self._members, plan.members
         if self.folder is None or before == self._members:
@@ -278,7 +418,7 @@ class Session:
         self.run.follow_ranks(plan.rank, plan.size, self.folder)
         return True
 
-    def reshard(self, plan: Plan) -> float:
+    def reshard(self, plan: TrainingPlan) -> float:
         """Continue without the ranks that were lost, if there are any; all ranks call this.
 
         The other ranks get the samples that these had left, which continues the epoch.
@@ -296,7 +436,7 @@ class Session:
                 self.run.start_recording(self.folder)
         return plan.size / before
 
-    def complete_epoch(self, plan: Plan, finish: Finish) -> None:
+    def complete_epoch(self, plan: TrainingPlan, finish: Finish) -> None:
         """Synchronise at the end of an epoch that had ended for this rank when it was saved.
 
         Where ranks do not wait for each other, others may have stopped in the middle of it.
@@ -307,7 +447,7 @@ class Session:
     #: The former names, which training loops may call.
     share_anew, rejoin = reshard, complete_epoch
 
-    def end(self, plan: Plan) -> None:
+    def end(self, plan: TrainingPlan) -> None:
         """Save the result of the training.
 
         Raises:

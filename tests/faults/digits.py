@@ -11,7 +11,7 @@ from pathlib import Path
 from hpc_dl import world
 from hpc_dl.compress import unchecked
 from hpc_dl.data import digits
-from hpc_dl.jobs.training import Outcome, Plan, Session, facts, session
+from hpc_dl.jobs.training import Outcome, Session, TrainingPlan, facts, session
 from hpc_dl.jobs.training.options import adapter
 from hpc_dl.jobs.training.schedule import Cosine
 from hpc_dl.jobs.training.session import Saving
@@ -19,13 +19,13 @@ from hpc_dl.jobs.training.session import Saving
 COMPRESSION = unchecked("topk:ratio=0.05")
 
 
-def train_torch(name: str, plan: Plan, running: Session) -> Outcome:
+def train_torch(name: str, plan: TrainingPlan, running: Session) -> Outcome:
     """Train in PyTorch."""
     import torch
 
     import hpc_dl.torch as hvd
     from hpc_dl.jobs.models.digits_torch import digits_cnn
-    from hpc_dl.jobs.training.classify_torch import Learner, fit, own_device
+    from hpc_dl.jobs.training.torch_loop import Learner, fit, own_device
 
     own_device()
     torch.manual_seed(1)
@@ -40,13 +40,13 @@ def train_torch(name: str, plan: Plan, running: Session) -> Outcome:
     return fit(Learner(model, optimizer, cosine, loss), plan, running)
 
 
-def train_keras(name: str, plan: Plan, running: Session) -> Outcome:
+def train_keras(name: str, plan: TrainingPlan, running: Session) -> Outcome:
     """Train in Keras."""
     import keras
 
     import hpc_dl.keras as hvd
     from hpc_dl.jobs.models.digits_keras import digits_cnn
-    from hpc_dl.jobs.training.classify_keras import fit, own_device
+    from hpc_dl.jobs.training.keras_loop import fit, own_device
 
     own_device()
     keras.utils.set_random_seed(1)
@@ -67,7 +67,7 @@ def main(framework: str, optimizer: str, folder: str) -> None:
     """Train, from where the run in the folder has ended."""
     adapter(framework).init(comm="mpi")
     data = digits()
-    plan = Plan(data.train, data.test, world.rank(), world.size(), 3, 16, seed=1)
+    plan = TrainingPlan(data.train, data.test, world.rank(), world.size(), 3, 16, seed=1)
     options = {"framework": framework, "optimizer": optimizer}
     with session("digits", options, plan, Path(folder), Saving(every=4)) as running:
         train = {"torch": train_torch, "keras": train_keras}[framework]

@@ -17,11 +17,11 @@ import hpc_dl.torch as hvd
 from hpc_dl import world
 from hpc_dl.data import Batch, Images, digits
 from hpc_dl.jobs.models.digits_torch import digits_cnn
-from hpc_dl.jobs.training import Plan, Session, facts, session
-from hpc_dl.jobs.training.classify_torch import Learner, fit, own_device
-from hpc_dl.jobs.training.elastic import communicator
+from hpc_dl.jobs.training import Session, TrainingPlan, facts, session
+from hpc_dl.jobs.training.membership import communicator
 from hpc_dl.jobs.training.schedule import Cosine
 from hpc_dl.jobs.training.session import Saving
+from hpc_dl.jobs.training.torch_loop import Learner, fit, own_device
 
 
 class Recorder:
@@ -59,7 +59,7 @@ def main(folder: Path, epochs: int, seconds: float) -> None:
     torch.manual_seed(1)
     data = digits()
     images = Recorder(data.train, folder)
-    plan = Plan(images, data.test, world.rank(), world.size(), epochs, 16, seed=1)
+    plan = TrainingPlan(images, data.test, world.rank(), world.size(), epochs, 16, seed=1)
     model = digits_cnn()
     plain = torch.optim.SGD(model.parameters(), 0.03 * plan.planned_size, momentum=0.9)
     plain.register_step_post_hook(images.complete)

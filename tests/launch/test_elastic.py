@@ -97,7 +97,7 @@ from pathlib import Path
 import torch
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.jobs.training.elastic import members
+from hpc_dl.jobs.training.membership import members
 
 def train(model, optimizer, step):
     optimizer.zero_grad()

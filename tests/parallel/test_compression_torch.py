@@ -13,8 +13,8 @@ import hpc_dl.torch as hvd
 from hpc_dl.compress import Auto, Limits, error_feedback, make, only, policy_of, unchecked
 from hpc_dl.data import digits
 from hpc_dl.errors import MismatchError, OptionError
-from hpc_dl.jobs.training import Plan, Session
-from hpc_dl.jobs.training.classify_torch import Learner, fit
+from hpc_dl.jobs.training import Session, TrainingPlan
+from hpc_dl.jobs.training.torch_loop import Learner, fit
 from hpc_dl.observe import Run
 from hpc_dl.reduce import reshard
 from hpc_dl.testing.same import assert_same_bytes
@@ -501,7 +501,7 @@ def test_compression_may_be_an_object_or_a_mapping():
 
 def test_the_loop_of_jobs_reports_the_loss_to_the_guard():
     data = digits()
-    plan = Plan(data.train, None, hvd.rank(), hvd.size(), 2, 8, seed=0, most_steps=11)
+    plan = TrainingPlan(data.train, None, hvd.rank(), hvd.size(), 2, 8, seed=0, most_steps=11)
     torch.manual_seed(0)
     net = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.LazyLinear(10))
     net(torch.from_numpy(next(plan.training_batches(0)).images))

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpc_dl.cli import logs
-from hpc_dl.cli.launched import is_running
+from hpc_dl.cli.run_status import is_running
 from hpc_dl.cli.top import LATE_INTERVALS, OUTLIERS, make_table
 from hpc_dl.compress import Limits
 from hpc_dl.data.sampling.balance import Balance

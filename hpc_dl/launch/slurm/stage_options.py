@@ -6,9 +6,8 @@ from collections.abc import Collection
 from pathlib import Path
 
 from hpc_dl.errors import OptionError
-from hpc_dl.launch.slurm.render import JobSpec
+from hpc_dl.launch.slurm.render import JobSpec, activates
 from hpc_dl.launch.slurm.settings import Settings
-from hpc_dl.launch.slurm.shell import activates
 from hpc_dl.launch.staging.archive import why_not
 from hpc_dl.launch.staging.wrapper import original, spellings
 

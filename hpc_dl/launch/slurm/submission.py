@@ -18,9 +18,8 @@ from hpc_dl.launch.mpirun import start_environment
 from hpc_dl.launch.slurm import jobs, record, supervisor
 from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.record import Record
-from hpc_dl.launch.slurm.render import JobSpec, home, render
+from hpc_dl.launch.slurm.render import JobSpec, home, log_name, render
 from hpc_dl.launch.slurm.settings import Settings, merge, read
-from hpc_dl.launch.slurm.shell import log_name
 from hpc_dl.launch.slurm.site import Site
 from hpc_dl.launch.slurm.stage_options import check_staging
 

@@ -22,7 +22,7 @@ from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.comm.tcp.roster import Roster
 from hpc_dl.data import ArrayImages, ShardedSampler
-from hpc_dl.jobs.training import Plan, session
+from hpc_dl.jobs.training import TrainingPlan, session
 from hpc_dl.jobs.training.session import Saving
 from hpc_dl.observe import read_metrics
 from hpc_dl.testing.members import MemberKilled
@@ -473,7 +473,7 @@ def test_the_next_rank_records_if_the_first_is_lost_before_the_run_has_a_folder(
 
     def main(training: Training) -> None:
         comm = training.comm
-        plan = Plan(images, None, comm.rank, comm.size, epochs=1, batch_size=2, seed=1)
+        plan = TrainingPlan(images, None, comm.rank, comm.size, epochs=1, batch_size=2, seed=1)
         comm.barrier()
         if training.number == 0:
             training.die()

@@ -13,7 +13,7 @@ from hpc_dl.checkpoint import Store
 from hpc_dl.checkpoint import files as checkpoint_files
 from hpc_dl.core import files
 from hpc_dl.data import ArrayImages
-from hpc_dl.jobs.training import Plan, session
+from hpc_dl.jobs.training import TrainingPlan, session
 from hpc_dl.jobs.training.session import Saving
 from unit.checkpoint.test_elastic import Job, Training
 
@@ -56,7 +56,7 @@ def test_training_goes_on_while_the_disk_is_full(
 
     def main(training: Training) -> None:
         comm, seen = training.comm, training.model["seen"]
-        plan = Plan(images, None, comm.rank, comm.size, epochs=1, batch_size=2, seed=1)
+        plan = TrainingPlan(images, None, comm.rank, comm.size, epochs=1, batch_size=2, seed=1)
         with session("test", {}, plan, tmp_path, Saving(every=2)) as running:
             running.begin(plan, model=training)
             checkpoint = running._checkpoint

@@ -13,8 +13,9 @@ import pytest
 from click.testing import CliRunner
 
 from hpc_dl import __version__
-from hpc_dl.cli import doctor, main, quantities
+from hpc_dl.cli import doctor, main
 from hpc_dl.cli import horovod as horovod_command
+from hpc_dl.cli import options as quantities
 from hpc_dl.cli.horovod_build.installed import FrameworkState, Status
 from hpc_dl.errors import BuildError
 from hpc_dl.launch.job_result import JobObservations, determine_result

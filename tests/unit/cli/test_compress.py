@@ -15,7 +15,8 @@ from click.testing import CliRunner, Result
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpc_dl.cli import main, quantities
+from hpc_dl.cli import main
+from hpc_dl.cli import options as quantities
 from hpc_dl.cli import plan as plan_command
 from hpc_dl.comm import Communicator
 from hpc_dl.compress import Auto, Scheme, names

@@ -12,10 +12,9 @@ import pytest
 from click.testing import CliRunner
 
 from hpc_dl.cli import main
-from hpc_dl.cli.redact import redact_command
+from hpc_dl.cli.report import redact_command
 from hpc_dl.observe.reporter import Reporter
-from hpc_dl.observe.run_charts import draw_charts
-from hpc_dl.observe.svg import Line, line_chart
+from hpc_dl.observe.svg_charts import Line, draw_charts, line_chart
 
 ODD = "<script>alert(1)</script> & \"' \ud800"
 

@@ -8,8 +8,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from hpc_dl.cli import main
-from hpc_dl.cli.sweep import grid
-from hpc_dl.cli.sweep_results import lower_is_better
+from hpc_dl.cli.sweep import grid, lower_is_better
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm.record import Record
 from hpc_dl.observe.reporter import Reporter

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpc_dl.cli.quantities import parse_time
+from hpc_dl.cli.options import parse_time
 from hpc_dl.core.launcher_env import find_deadline, seconds_left
 from hpc_dl.errors import OptionError
 

@@ -36,7 +36,7 @@ assert synced(np.zeros((2, 32, 32, 3), "float32")).shape == (2, 1000)
 
 L2 = """
 import keras, numpy as np
-from hpc_dl.jobs.training.classify_keras import SgdWithL2
+from hpc_dl.jobs.training.keras_loop import SgdWithL2
 
 matrix, vector = (keras.Variable(np.ones(n), dtype="float32") for n in ((2, 2), 2))
 optimizer = SgdWithL2(0.1, momentum=0.9, l2=0.5)
@@ -53,7 +53,7 @@ assert SgdWithL2.from_config(optimizer.get_config()).l2 == 0.5
 
 LOSS = """
 import keras, numpy as np
-from hpc_dl.jobs.training.classify_keras import SmoothedCrossentropy
+from hpc_dl.jobs.training.keras_loop import SmoothedCrossentropy
 
 generator = np.random.default_rng(0)
 logits = generator.normal(size=(6, 5)).astype("float32")

@@ -7,7 +7,7 @@ import pytest
 
 from hpc_dl.data import Bytes, find_texts, load_tokens
 from hpc_dl.data.text import tokens
-from hpc_dl.jobs.training.staged_data import as_submitted
+from hpc_dl.jobs.training.options import as_submitted
 from hpc_dl.launch.slurm.record import Record
 
 

@@ -15,10 +15,10 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.data import ArrayImages, image_folder
 from hpc_dl.data.image_folder import DEVIATION, MEAN
 from hpc_dl.jobs import digits, language
-from hpc_dl.jobs.training import Plan, compute_torch
-from hpc_dl.jobs.training.classify_torch import _LoopState
+from hpc_dl.jobs.training import TrainingPlan, compute_torch
 from hpc_dl.jobs.training.compute_torch import MixedPrecision
-from hpc_dl.jobs.training.run_folder import CHECKPOINTS, OPTIONS, find_run_folder
+from hpc_dl.jobs.training.session import CHECKPOINTS, OPTIONS, find_run_folder
+from hpc_dl.jobs.training.torch_loop import _LoopState
 from hpc_dl.observe import read_metrics
 
 CPU = torch.device("cpu")
@@ -67,7 +67,7 @@ def test_accumulation_trains_like_a_larger_batch() -> None:
 def test_no_micro_batch_is_too_small_for_batch_normalization(last: int, passes: int) -> None:
     count = 12 + last
     data = ArrayImages(np.zeros((count, 1, 1, 1), np.float32), np.zeros(count, np.int64), 1)
-    plan = Plan(data, data, 0, 1, 1, batch_size=4, seed=0, smallest_batch=2, accumulate=3)
+    plan = TrainingPlan(data, data, 0, 1, 1, batch_size=4, seed=0, smallest_batch=2, accumulate=3)
     found = [(len(b.labels), plan.passes(len(b.labels))) for b in plan.counted_batches()]
     assert found == [(12, 3), (last, passes)]
     assert len(next(plan.test_batches()).labels) == 4

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from hpc_dl.data import ArrayImages, Blocks
 from hpc_dl.errors import OptionError
-from hpc_dl.jobs.training import Plan, elastic
+from hpc_dl.jobs.training import TrainingPlan
+from hpc_dl.jobs.training import membership as elastic
 from hpc_dl.jobs.training.schedule import WarmupSteps
 
 
@@ -19,9 +20,9 @@ def images(n: int) -> ArrayImages:
     return ArrayImages(np.zeros((n, 1, 1, 1), np.float32), np.arange(n), max(n, 1))
 
 
-def plans(n: int, size: int, batch_size: int, most_steps: int | None = None) -> list[Plan]:
+def plans(n: int, size: int, batch_size: int, most_steps: int | None = None) -> list[TrainingPlan]:
     return [
-        Plan(images(n), images(n), rank, size, 2, batch_size, seed=5, most_steps=most_steps)
+        TrainingPlan(images(n), images(n), rank, size, 2, batch_size, seed=5, most_steps=most_steps)
         for rank in range(size)
     ]
 
@@ -60,7 +61,7 @@ def test_a_step_has_the_same_images_for_any_number_of_ranks() -> None:
     assert len(steps[1]) == 8
 
 
-def trained_on(plans: list[Plan], steps: int | None = None) -> list[int]:
+def trained_on(plans: list[TrainingPlan], steps: int | None = None) -> list[int]:
     """Return the images of the next steps, or of all that are left, in their global order."""
     streams = [islice(plan.all_training_batches(), steps) for plan in plans]
     return [
@@ -71,7 +72,7 @@ def trained_on(plans: list[Plan], steps: int | None = None) -> list[int]:
     ]
 
 
-def stopped_after(steps: int, plans: list[Plan]) -> dict[str, Any]:
+def stopped_after(steps: int, plans: list[TrainingPlan]) -> dict[str, Any]:
     for plan in plans:
         for _ in range(steps):
             plan.sampler.advance()
@@ -109,7 +110,7 @@ def test_a_last_batch_of_one_image_is_left_out_where_batches_are_normalised(
     n: int, sizes: list[int]
 ) -> None:
     for smallest, expected in ((1, sizes), (2, sizes[:1])):
-        plan = Plan(images(n), None, 0, 2, 1, 4, 0, smallest_batch=smallest)
+        plan = TrainingPlan(images(n), None, 0, 2, 1, 4, 0, smallest_batch=smallest)
         assert [len(batch.labels) for batch in plan.training_batches(0)] == expected
 
 
@@ -127,7 +128,7 @@ def test_each_image_is_tested_once(n: int, size: int) -> None:
 
 
 def test_no_test_images_give_no_test_batches() -> None:
-    assert list(Plan(images(3), None, 0, 1, 1, 1, 0).test_batches()) == []
+    assert list(TrainingPlan(images(3), None, 0, 1, 1, 1, 0).test_batches()) == []
 
 
 def test_more_ranks_than_images_are_refused() -> None:
@@ -158,7 +159,9 @@ def test_an_invalid_warmup_is_refused(warmup: int, start: float) -> None:
 def test_ranks_that_join_plan_as_the_first_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else their learning rates would differ; these follow the number of ranks."""
     monkeypatch.setattr(elastic, "planned_size", lambda size: 4)
-    first, joined = (Plan(images(50), None, 0, size, 2, 4, seed=1, most_steps=3) for size in (4, 3))
+    first, joined = (
+        TrainingPlan(images(50), None, 0, size, 2, 4, seed=1, most_steps=3) for size in (4, 3)
+    )
     assert (first.whole, first.planned_steps) == (joined.whole, joined.planned_steps) == (6, 3)
     for plan, number in ((first, 0), (joined, 7)):
         plan.follow_members((0, 5, 7), number)
@@ -167,7 +170,7 @@ def test_ranks_that_join_plan_as_the_first_ones(monkeypatch: pytest.MonkeyPatch)
 
 def test_the_batch_of_a_step_and_the_learning_rate_stay_when_a_rank_is_lost() -> None:
     members, left = (0, 1, 2, 3), (0, 1, 3)
-    job = [Plan(images(60), None, r, 4, 2, 4, seed=1, keeps_batch=True) for r in members]
+    job = [TrainingPlan(images(60), None, r, 4, 2, 4, seed=1, keeps_batch=True) for r in members]
     loops = [plan.counted_batches() for plan in job]
     for plan, number in zip(job, members, strict=True):
         plan.follow_members(members, number)
@@ -190,7 +193,7 @@ def test_images_of_a_rank_that_is_lost_in_a_test_are_tested_by_the_others(
     monkeypatch.setattr(elastic, "communicator", lambda: True)
     monkeypatch.setattr(elastic, "planned_size", lambda size: size)
     monkeypatch.setattr(elastic, "present", lambda rank, size: next(places))
-    plan = Plan(images(10), images(10), 0, 2, 1, 4, seed=1)
+    plan = TrainingPlan(images(10), images(10), 0, 2, 1, 4, seed=1)
     counted = plan.test_all(lambda batches: [sum(len(batch.labels) for batch in batches)])
     assert counted == [10]
     assert next(places, None) is None
@@ -202,10 +205,10 @@ def test_a_packed_set_is_resumed_with_balance_on_several_nodes(
 ) -> None:
     monkeypatch.setattr("hpc_dl.data.sampling.sampler.check_world", lambda *_: None)
 
-    def ranks(nodes: list[int], balance: str | None) -> list[Plan]:
+    def ranks(nodes: list[int], balance: str | None) -> list[TrainingPlan]:
         blocks = Blocks([20, 20], 5, 2, nodes)
         return [
-            Plan(images(40), None, rank, 2, 1, 4, 5, balance=balance, blocks=blocks)
+            TrainingPlan(images(40), None, rank, 2, 1, 4, 5, balance=balance, blocks=blocks)
             for rank in range(2)
         ]
 

@@ -19,7 +19,9 @@ import hpc_dl.torch
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.data import ArrayImages
 from hpc_dl.errors import TrainingDivergedError
-from hpc_dl.jobs.training import Outcome, Plan, Session, classify_keras, classify_torch
+from hpc_dl.jobs.training import Outcome, Session, TrainingPlan
+from hpc_dl.jobs.training import keras_loop as classify_keras
+from hpc_dl.jobs.training import torch_loop as classify_torch
 from hpc_dl.jobs.training.schedule import Cosine
 from hpc_dl.observe import Run
 from hpc_dl.observe.divergence import read_divergence
@@ -36,14 +38,14 @@ class KilledError(Exception):
 class Trainee(NamedTuple):
     """A network, always the same."""
 
-    fit: Callable[[Plan, Session], Outcome]
+    fit: Callable[[TrainingPlan, Session], Outcome]
     rate: Callable[[], float]
 
 
 class KilledRun(Run):
     """Records images and learning rates, and raises an error after some steps."""
 
-    def __init__(self, plan: Plan, rate: Callable[[], float], most: int):
+    def __init__(self, plan: TrainingPlan, rate: Callable[[], float], most: int):
         super().__init__(None, plan.epochs, plan.steps)
         self.images: list[int] = []
         self.rates: list[float] = []
@@ -57,10 +59,12 @@ class KilledRun(Run):
             raise KilledError
 
 
-def plan(epochs: int = EPOCHS, batch_size: int = 4) -> Plan:
+def plan(epochs: int = EPOCHS, batch_size: int = 4) -> TrainingPlan:
     generator = np.random.default_rng(0)
     images = generator.normal(size=(18, 1, 2, 2)).astype(np.float32)
-    return Plan(ArrayImages(images, np.arange(18) % 3, 3), None, 0, 1, epochs, batch_size, seed=1)
+    return TrainingPlan(
+        ArrayImages(images, np.arange(18) % 3, 3), None, 0, 1, epochs, batch_size, seed=1
+    )
 
 
 def in_torch(rate: float, steps: int) -> Trainee:
@@ -97,7 +101,7 @@ Make = Callable[[float, int], Trainee]
 
 
 def train(
-    make: Make, folder: Path, plan: Plan, most: int = 99, rate: float = RATE
+    make: Make, folder: Path, plan: TrainingPlan, most: int = 99, rate: float = RATE
 ) -> tuple[KilledRun, Outcome | None]:
     """Resume the run in the folder, and train until killed in a step or to the end."""
     trainee = make(rate, plan.epochs * plan.steps)

@@ -14,9 +14,9 @@ from hpc_dl.checkpoint.stop import Reason
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.data import ArrayImages
 from hpc_dl.errors import Interrupted
-from hpc_dl.jobs.training import Outcome, Plan, Session
-from hpc_dl.jobs.training.classify_torch import Learner, fit
+from hpc_dl.jobs.training import Outcome, Session, TrainingPlan
 from hpc_dl.jobs.training.schedule import Cosine
+from hpc_dl.jobs.training.torch_loop import Learner, fit
 from hpc_dl.observe import Run
 
 SIZE, EPOCHS = 3, 2
@@ -25,7 +25,7 @@ SIZE, EPOCHS = 3, 2
 class SignalledRun(Run):
     """Counts its steps, and gets a signal to stop in one of them."""
 
-    def __init__(self, plan: Plan, told_in: int | None):
+    def __init__(self, plan: TrainingPlan, told_in: int | None):
         super().__init__(None, plan.epochs, plan.steps)
         self.taken, self.told_in = 0, told_in
         self.checkpoint: Any = None
@@ -45,7 +45,7 @@ def train(
     try:
         images = np.random.default_rng(0).normal(size=(72, 1, 2, 2)).astype(np.float32)
         data = ArrayImages(images, np.arange(72) % 3, 3)
-        plan = Plan(data, None, comm.rank, comm.size, EPOCHS, 4, seed=1)
+        plan = TrainingPlan(data, None, comm.rank, comm.size, EPOCHS, 4, seed=1)
         model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(4, 3))
         optimizer = hvd.DistributedOptimizer(
             torch.optim.SGD(model.parameters(), 0.1), strategy=strategy

@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from hpc_dl.cli import main
-from hpc_dl.observe import Run, non_finite, read_metrics
-from hpc_dl.observe.divergence import Divergence, record_divergence
-from hpc_dl.observe.non_finite import describe_divergence
+from hpc_dl.observe import Run, read_metrics
+from hpc_dl.observe import divergence as non_finite
+from hpc_dl.observe.divergence import Divergence, describe_divergence, record_divergence
 from hpc_dl.observe.reporter import Reporter
 from unit.cli.test_report_page import page_of
 from unit.launch.test_slurm_submission import here, hpc_dl, write_history  # noqa: F401

@@ -10,7 +10,8 @@ import pytest
 from hpc_dl.core.framework_variables import LAUNCH_HOSTS, framework_variables
 from hpc_dl.core.launcher_env import START_TIMEOUT, find_place, start_timeout
 from hpc_dl.errors import OptionError
-from hpc_dl.launch import node_setup, worker
+from hpc_dl.launch import worker
+from hpc_dl.launch import worker as node_setup
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from hpc_dl.cli import preflight
-from hpc_dl.launch.slurm.preflight import (
+from hpc_dl.cli.preflight import (
     Gpu,
     RankReport,
     check_clocks,
@@ -108,7 +108,7 @@ def test_no_gpus_differ_from_gpus_that_cannot_be_listed(
     assert find_gpus("no-such-program", tmp_path, tmp_path) == (None, [])
     (tmp_path / "nvidia0").touch()
     for driver, expected in (("libc.so.6", None), ("libnone.so", [])):
-        monkeypatch.setattr("hpc_dl.launch.slurm.preflight._DRIVER", driver)
+        monkeypatch.setattr("hpc_dl.cli.preflight._DRIVER", driver)
         assert find_gpus("no-such-program", tmp_path, tmp_path) == (expected, [])
 
 
@@ -196,7 +196,7 @@ def test_slow_links_are_timed_by_a_part_of_the_all_reduce(
         passed.append(next(seconds))
 
     clock = mock.Mock(perf_counter=lambda: sum(passed))
-    monkeypatch.setattr("hpc_dl.launch.slurm.preflight.time", clock)
+    monkeypatch.setattr("hpc_dl.cli.preflight.time", clock)
     comm = mock.Mock(rank=0, size=2)
     comm.Split.return_value.Allreduce = allreduce
     assert time_links(comm, 1 << 16) == pytest.approx(expected)

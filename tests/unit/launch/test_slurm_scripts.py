@@ -12,9 +12,8 @@ from slurm_scripts import GOLDEN, kept, names
 from slurm_scripts import script as script_for
 
 from hpc_dl.errors import OptionError
-from hpc_dl.launch.slurm.render import JobSpec, render, templates
+from hpc_dl.launch.slurm.render import JobSpec, expanded, option, prepared, render, templates, words
 from hpc_dl.launch.slurm.settings import Settings, merge, read
-from hpc_dl.launch.slurm.shell import expanded, option, prepared, words
 from hpc_dl.launch.slurm.submission import apply_sbatch_arguments
 
 EACH = pytest.mark.parametrize(("template", "site"), names())

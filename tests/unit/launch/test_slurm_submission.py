@@ -11,7 +11,8 @@ from shutil import copytree
 import pytest
 from click.testing import CliRunner, Result
 
-from hpc_dl.cli import main, watch
+from hpc_dl.cli import main
+from hpc_dl.cli import run_status as watch
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.submission import submit_environment
 from hpc_dl.observe.heartbeat import RunPosition
@@ -116,7 +117,7 @@ def test_each_run_has_a_directory_of_its_own(here: Path, monkeypatch: pytest.Mon
     """Also where two are submitted in one second."""
     now = datetime(2026, 12, 18, 15)
     clock = type("Clock", (datetime,), {"now": staticmethod(lambda: now)})
-    monkeypatch.setattr("hpc_dl.observe.folder.datetime", clock)
+    monkeypatch.setattr("hpc_dl.observe.run_directory.datetime", clock)
     for arguments in (("--lr", "1"), ("--lr", "2")):
         assert hpc_dl("submit", "train.py", "--", *arguments).exit_code == 0
     runs = sorted((here / "runs").iterdir())

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from hpc_dl.observe import heartbeat
-from hpc_dl.observe.curve import comparison
 from hpc_dl.observe.heartbeat import RunPosition, RunPositionWriter, read_run_position
+from hpc_dl.observe.plots import comparison
 
 
 def test_a_position_estimates_the_time_left(

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from hpc_dl.observe.svg import Line, line_chart
+from hpc_dl.observe.svg_charts import Line, line_chart
 
 
 @pytest.mark.parametrize("epochs", [1, 2, 3, 12, 25, 120])

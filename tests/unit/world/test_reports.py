@@ -13,9 +13,12 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from hpc_dl.cli import launched, main
+from hpc_dl.cli import main
+from hpc_dl.cli import run_status as launched
 from hpc_dl.errors import OptionError
-from hpc_dl.observe import heartbeat, read_metrics, report_recorder, step_progress
+from hpc_dl.observe import heartbeat, read_metrics
+from hpc_dl.observe import progress as step_progress
+from hpc_dl.observe import reporter as report_recorder
 from hpc_dl.observe.heartbeat import read_heartbeats, read_run_position
 from hpc_dl.observe.reporter import Reporter
 from hpc_dl.observe.trackers import Trackers, WeightsAndBiases

@@ -4,8 +4,52 @@ import re
 import time
 from collections.abc import Mapping
 from datetime import datetime
+from pathlib import Path
+from typing import Any
 
 import click
+from click.core import ParameterSource
+
+from hpc_dl.errors import OptionError
+from hpc_dl.launch.hostfile import read_host_list, read_hostfile
+
+
+def host_options(command: Any) -> Any:
+    """Add the parameters ``hosts`` and ``hostfile`` under the names that mpirun gives them."""
+    hosts = click.option(
+        *("-H", "--hosts", "--host", "hosts"),
+        metavar="A:2,B:2",
+        help="Hosts to run on over ssh, with the number of slots on each. They are filled in "
+        "order. Slurm ranges such as node[01-04]:8 are expanded.",
+    )
+    hostfile = click.option(
+        *("-hostfile", "--hostfile", "--machinefile", "hostfile"),
+        type=click.Path(path_type=Path),
+        metavar="FILE",
+        help="Read the hosts from a file with lines such as `node1 slots=4` or `node1:4`.",
+    )
+    return hosts(hostfile(command))
+
+
+def read_host_options(hosts: str | None, hostfile: Path | None) -> dict[str, int]:
+    """Return the number of slots of each host; empty if neither option is given.
+
+    Raises:
+        OptionError: Both options are given, or the hosts are invalid.
+    """
+    if hostfile is None:
+        return read_host_list(hosts) if hosts else {}
+    if hosts:
+        raise OptionError("--hosts and --hostfile both list the hosts; pass only one of them")
+    return read_hostfile(hostfile)
+
+
+def given_options() -> set[str]:
+    """Return the names of those that do not have their default."""
+    context = click.get_current_context()
+    sources = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
+    return {name for name in context.params if context.get_parameter_source(name) in sources}
+
 
 _PREFIXES = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 _BINARY = {f"{prefix}i": 1024.0**n for n, prefix in enumerate("kmgt", 1)}

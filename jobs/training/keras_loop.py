@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 import hpc_dl.keras as hvd
 from hpc_dl.core import resources
 from hpc_dl.data import Batch, ShardedSampler
-from hpc_dl.jobs.training.plan import Outcome, Plan
+from hpc_dl.jobs.training.plan import Outcome, TrainingPlan
 from hpc_dl.jobs.training.rank_state import RankSums, SentBytes, StepStatistics
 from hpc_dl.jobs.training.schedule import Schedule
 from hpc_dl.jobs.training.session import Session
@@ -72,7 +72,7 @@ def own_device() -> None:
     Call it before Keras computes anything, as TensorFlow cannot change this later.
     """
     if keras.backend.backend() == "torch":
-        from hpc_dl.jobs.training import classify_torch
+        from hpc_dl.jobs.training import torch_loop as classify_torch
 
         classify_torch.own_device()
         return
@@ -83,7 +83,7 @@ def own_device() -> None:
     tf.config.threading.set_intra_op_parallelism_threads(max(1, min(cores, wanted)))
 
 
-def fit(model: keras.Model, plan: Plan, session: Session, schedule: Schedule) -> Outcome:
+def fit(model: keras.Model, plan: TrainingPlan, session: Session, schedule: Schedule) -> Outcome:
     """Train as planned, from where the session resumes, and test after each epoch.
 
     All ranks call this.
@@ -166,7 +166,11 @@ class _EpochRecorder(keras.callbacks.Callback):
     """Tests after each epoch and records it."""
 
     def __init__(
-        self, plan: Plan, session: Session, counter: _StepCounter, statistics: StepStatistics
+        self,
+        plan: TrainingPlan,
+        session: Session,
+        counter: _StepCounter,
+        statistics: StepStatistics,
     ):
         super().__init__()
         self._statistics = statistics
@@ -231,7 +235,7 @@ class _EpochRecorder(keras.callbacks.Callback):
 class _LearningRate(keras.callbacks.Callback):
     """Sets the learning rate of the next step."""
 
-    def __init__(self, plan: Plan, schedule: Schedule, base: float):
+    def __init__(self, plan: TrainingPlan, schedule: Schedule, base: float):
         super().__init__()
         self.base = base
         self._plan, self._schedule = plan, schedule
@@ -285,7 +289,7 @@ class SmoothedCrossentropy(keras.losses.Loss):
         return -(1 - self.smoothing) * right - self.smoothing * everywhere
 
 
-def _test(model: keras.Model, plan: Plan) -> Logs:
+def _test(model: keras.Model, plan: TrainingPlan) -> Logs:
     if plan.test is None:
         return {}
     # Moving means differ between ranks; the model of rank 0 is the one that is kept.

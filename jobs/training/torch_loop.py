@@ -17,7 +17,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.core import resources
 from hpc_dl.jobs.training.compute_torch import MixedPrecision
 from hpc_dl.jobs.training.device_batches import DeviceReader, TensorBatch
-from hpc_dl.jobs.training.plan import Outcome, Plan
+from hpc_dl.jobs.training.plan import Outcome, TrainingPlan
 from hpc_dl.jobs.training.rank_state import Array, RankSums, SentBytes, StepStatistics
 from hpc_dl.jobs.training.schedule import Schedule
 from hpc_dl.jobs.training.session import Session
@@ -55,7 +55,7 @@ def own_device() -> torch.device:
     return hvd.device()
 
 
-def fit(learner: Learner, plan: Plan, session: Session) -> Outcome:
+def fit(learner: Learner, plan: TrainingPlan, session: Session) -> Outcome:
     """Train from the session's latest checkpoint, and evaluate after each epoch.
 
     Collective: every rank must call it.
@@ -117,7 +117,7 @@ def fit(learner: Learner, plan: Plan, session: Session) -> Outcome:
 class _Loop:
     """The training steps and the evaluation of one rank."""
 
-    def __init__(self, learner: Learner, plan: Plan):
+    def __init__(self, learner: Learner, plan: TrainingPlan):
         self._learner, self._plan = learner, plan
         self._device = next(learner.model.parameters()).device
         self._read = DeviceReader(self._device)
@@ -292,7 +292,7 @@ def _group_options(optimizer: Any) -> list[dict[str, Any]]:
     ]
 
 
-def _set_learning_rates(learner: Learner, plan: Plan) -> None:
+def _set_learning_rates(learner: Learner, plan: TrainingPlan) -> None:
     """Set the learning rates of the next step."""
     factor = learner.schedule(plan.scheduled) * plan.rate_factor
     for group in learner.optimizer.param_groups:
