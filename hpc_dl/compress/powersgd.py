@@ -105,7 +105,7 @@ class PowerSgd(AllReduced):
                 state[f"q.{matrix.segment.name}"] = q.copy()
         return Factors(layout, ps, q_all, dense)
 
-    def _orthonormal(self, ops: MatrixOps, layout: "_Layout", p_all: Any) -> list[Any]:
+    def _orthonormal(self, ops: MatrixOps, layout: "_FactorLayout", p_all: Any) -> list[Any]:
         """Return each P with orthonormal columns, transposed.
 
         One kernel on the host does this, so ranks that have averaged the same P continue with the
@@ -120,7 +120,7 @@ class PowerSgd(AllReduced):
             low_rank.orthonormalise(row, key_of("powersgd", matrix.segment.name))
         return layout.transposed_ps(ops.from_host(rows))
 
-    def initial_q(self, layout: "_Layout", state: State, step: Step) -> Floats:
+    def initial_q(self, layout: "_FactorLayout", state: State, step: Step) -> Floats:
         """Return the Q of all matrices with which a step begins."""
         q_all = np.empty(layout.q_size, np.float32)
         for matrix, out in zip(layout.matrices, layout.qs(q_all), strict=True):
@@ -143,7 +143,7 @@ class PowerSgd(AllReduced):
 class Factors(NamedTuple):
     """The average over the ranks: P and Q of each matrix, and the other parameters."""
 
-    layout: "_Layout"
+    layout: "_FactorLayout"
     ps: list[Any]
     q_all: Any
     dense: Any
@@ -173,7 +173,7 @@ class _Matrix(NamedTuple):
         return flat[self.segment.offset : self.segment.stop].reshape(self.height, self.width)
 
 
-class _Layout(NamedTuple):
+class _FactorLayout(NamedTuple):
     """The matrices of a unit, and where their P and Q are in flat buffers."""
 
     rank: int
@@ -224,7 +224,7 @@ def _views(flat: Any, shapes: list[tuple[int, int]]) -> list[Any]:
 
 
 @functools.lru_cache(maxsize=1024)
-def layout_of(unit: Unit, rank: int) -> _Layout:
+def layout_of(unit: Unit, rank: int) -> _FactorLayout:
     """Decide which parameters of a unit are factorized, and lay out their P and Q."""
     matrices, dense, end = [], [], 0
     for segment in unit.segments:
@@ -238,7 +238,7 @@ def layout_of(unit: Unit, rank: int) -> _Layout:
         end = segment.stop
     dense.append((end, unit.size))
     ranges = tuple((start, stop) for start, stop in dense if start < stop)
-    return _Layout(rank, tuple(matrices), ranges)
+    return _FactorLayout(rank, tuple(matrices), ranges)
 
 
 def _matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:

@@ -20,7 +20,7 @@ from hpc_dl.core.compiled import Kernel
 _FLOAT32, _INT8 = np.dtype(np.float32), np.dtype(np.int8)
 
 
-class Rows(NamedTuple):
+class SparseRows(NamedTuple):
     """Some rows of a table."""
 
     numbers: NDArray[np.int64]
@@ -29,7 +29,7 @@ class Rows(NamedTuple):
     """Of shape (rows, width)."""
 
 
-def sum_rows(numbers: Array, values: Array) -> Rows:
+def sum_rows(numbers: Array, values: Array) -> SparseRows:
     """Add up rows of the same number; 16-bit values are added in float32.
 
     Args:
@@ -38,7 +38,7 @@ def sum_rows(numbers: Array, values: Array) -> Rows:
     unique, places = np.unique(numbers, return_inverse=True)
     out = np.zeros((len(unique), values.shape[1]), _wide(values.dtype))
     add_rows(places.reshape(-1), np.ascontiguousarray(values, out.dtype), out)
-    return Rows(unique.astype(np.int64, copy=False), out)
+    return SparseRows(unique.astype(np.int64, copy=False), out)
 
 
 class RowFormat(NamedTuple):
@@ -67,7 +67,7 @@ class RowFormat(NamedTuple):
         """Return the types in words; ranks compare them."""
         return f"{self.dtype.name} as {self.wire.name} by {self.number.name}"
 
-    def encode(self, rows: Rows) -> Bytes:
+    def encode(self, rows: SparseRows) -> Bytes:
         """Encode rows; with int8, a row with a value that is not finite becomes NaN."""
         payload = np.empty(len(rows.numbers) * self.row_bytes, np.uint8)
         numbers, scales, values = self._cut(payload)
@@ -90,7 +90,7 @@ class RowFormat(NamedTuple):
                 values[:] = rows.values.reshape(-1)
         return payload
 
-    def decode(self, payload: Bytes) -> Rows:
+    def decode(self, payload: Bytes) -> SparseRows:
         """Return the rows; 16-bit values and int8 as float32."""
         numbers, scales, values = self._cut(payload)
         if self.wire.itemsize > 2:
@@ -104,7 +104,7 @@ class RowFormat(NamedTuple):
                 )
             else:
                 widen(values, out)
-        return Rows(numbers.astype(np.int64), out.reshape(-1, self.width))
+        return SparseRows(numbers.astype(np.int64), out.reshape(-1, self.width))
 
     def _cut(self, payload: Bytes) -> tuple[Array, Array, Array]:
         """Return views of the row numbers, the scales and the values."""

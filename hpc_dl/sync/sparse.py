@@ -3,14 +3,14 @@
 import numpy as np
 
 from hpc_dl.comm import Communicator, Op
-from hpc_dl.compress.rows import RowFormat, Rows, sum_rows
+from hpc_dl.compress.rows import RowFormat, SparseRows, sum_rows
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.traffic import Traffic
 
 
 def reduce_rows(
-    comm: Communicator, rows: Rows, form: RowFormat, op: Op = Op.AVERAGE
-) -> tuple[Rows, Traffic]:
+    comm: Communicator, rows: SparseRows, form: RowFormat, op: Op = Op.AVERAGE
+) -> tuple[SparseRows, Traffic]:
     """Combine rows over the ranks; all call this alike, with any rows.
 
     Args:
@@ -28,7 +28,7 @@ def reduce_rows(
     traffic = Traffic(
         0, others * len(payload), 0.0, others * len(rows.numbers) * form.plain_row_bytes
     )
-    return Rows(total.numbers, combined.astype(form.dtype, copy=False)), traffic
+    return SparseRows(total.numbers, combined.astype(form.dtype, copy=False)), traffic
 
 
 def check_sparse_op(op: Op, name: str) -> None:

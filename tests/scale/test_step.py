@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hpc_dl.comm.horovod.communicator import HorovodCommunicator
-from hpc_dl.sync.zero.partition import Rows, lay_out, ranges_of
+from hpc_dl.sync.zero.partition import RowShard, lay_out, ranges_of
 from hpc_dl.testing import run_threads
 from hpc_dl.torch.sync import plan_agreement
 from scale.harness import SIZES, MirrorCommunicator, measured
@@ -27,7 +27,7 @@ def test_a_step_costs_the_same_at_any_size(mode):
 
 @pytest.mark.parametrize("size", SIZES)
 def test_shards_are_laid_out_in_linear_time(size):
-    rows = {name: [Rows(rank, rank, rank + 1) for rank in range(size)] for name in "ab"}
+    rows = {name: [RowShard(rank, rank, rank + 1) for rank in range(size)] for name in "ab"}
     with measured(lines=True) as used:
         layout = lay_out(dict.fromkeys(rows, (1024 * size, size)), rows, size)
     assert used.lines < 20 * size

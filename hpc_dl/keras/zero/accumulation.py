@@ -8,7 +8,7 @@ import numpy as np
 from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array
 from hpc_dl.keras.accumulation import Accumulation, AccumulationState, Accumulator, BackwardPasses
-from hpc_dl.keras.zero.parts import Part
+from hpc_dl.keras.zero.parts import VariableShard
 from hpc_dl.keras.zero.updates import ShardedUpdates
 
 
@@ -21,7 +21,7 @@ class RowAccumulation(Accumulation):
     def __init__(self, passes: BackwardPasses, op: Op, sharded: ShardedUpdates, ranks: int):
         """Begin with no pass."""
         super().__init__(passes, op)
-        self._sharded, self._parts = sharded, list[Part]()
+        self._sharded, self._parts = sharded, list[VariableShard]()
         self._share = ranks if op is Op.AVERAGE else 1
         """The factor on this rank's rows which the reduction of all states would undo."""
         self._totals: Sequence[Array] = ()
@@ -48,7 +48,7 @@ class RowAccumulation(Accumulation):
         pairs = zip(self._parts, state.sums, strict=False)
         return state._replace(sums=tuple(self._whole(part, rows) for part, rows in pairs))
 
-    def _whole(self, part: Part, rows: Array) -> Array:
+    def _whole(self, part: VariableShard, rows: Array) -> Array:
         """Return a whole sum that has zeros for the rows of other ranks."""
         if not part.rows:
             return rows

@@ -9,12 +9,12 @@ import numpy as np
 
 from hpc_dl.keras import backend
 from hpc_dl.keras.server_optimizer import apply_arrays
-from hpc_dl.keras.zero.parts import Part
+from hpc_dl.keras.zero.parts import VariableShard
 from hpc_dl.keras.zero.updates import ShardedUpdates
 from hpc_dl.sync.options import GradientOptions
 from hpc_dl.sync.zero.placement import Placement
 from hpc_dl.sync.zero.replicas import Replicas
-from hpc_dl.sync.zero.resharding import Division, Segment
+from hpc_dl.sync.zero.resharding import Division, RowRange
 
 
 class ElasticUpdates(ShardedUpdates):
@@ -75,7 +75,7 @@ class ElasticUpdates(ShardedUpdates):
             copy.apply(grads, variables)
         super().apply(grads, variables)
 
-    def _updated_parts(self) -> list[Part]:
+    def _updated_parts(self) -> list[VariableShard]:
         copied = [part for copy in self._copies for part in copy._all_parts() if part.rows]
         return [*self._all_parts(), *copied]
 
@@ -106,7 +106,7 @@ class ElasticUpdates(ShardedUpdates):
         """Return the rows of all variables for a number of ranks."""
         return self._divide(ranks)
 
-    def read(self, segment: Segment) -> Any:
+    def read(self, segment: RowRange) -> Any:
         """Return the slots of some rows that this rank has."""
         for updates in (self, *self._copies):
             part = updates._all_parts()[segment.number]
@@ -117,7 +117,7 @@ class ElasticUpdates(ShardedUpdates):
                 return [x[first:stop] if _has_rows(x, part) else x for x in arrays]
         raise AssertionError(segment)
 
-    def adopt(self, states: Mapping[Segment, Sequence[Any]]) -> None:
+    def adopt(self, states: Mapping[RowRange, Sequence[Any]]) -> None:
         """Have other parts from now on, with these slots."""
         self._build_again()
         for updates in (self, *self._copies):
@@ -125,7 +125,7 @@ class ElasticUpdates(ShardedUpdates):
             for number, part in enumerate(updates._all_parts()):
                 if part.mine is None:
                     continue
-                found = states[Segment(number, part.mine.first, part.mine.stop)]
+                found = states[RowRange(number, part.mine.first, part.mine.stop)]
                 for place, slot in enumerate(slots.get(id(part), [])):
                     arrays = [arrays[place] for arrays in found]
                     slot.assign(np.concatenate(arrays) if _has_rows(slot, part) else arrays[0])
@@ -220,7 +220,7 @@ class _OnlyCut:
     follow = divide = prepare = keep_reductions = gather = check_received = wait = _do_nothing
 
 
-def _has_rows(slot: Any, part: Part) -> bool:
+def _has_rows(slot: Any, part: VariableShard) -> bool:
     """Return whether a slot has the rows of its variable, and not something for the whole."""
     shape = tuple(slot.shape)
     return len(shape) > 0 and shape == tuple(part.own.shape)

@@ -9,17 +9,17 @@ import keras
 
 from hpc_dl.errors import OptionError
 from hpc_dl.keras import backend
-from hpc_dl.keras.zero.parts import Weights
+from hpc_dl.keras.zero.parts import ShardedWeights
 
 Method = Callable[..., Any]
 #: On TensorFlow, the model whose training step receives each of the weights.
-_trained_by = weakref.WeakKeyDictionary[Weights, Callable[[], Any]]()
+_trained_by = weakref.WeakKeyDictionary[ShardedWeights, Callable[[], Any]]()
 
 
 class AwaitedVariable(keras.Variable):
     """A variable that is read or assigned only when the weights of the last step are there."""
 
-    _weights: Weights
+    _weights: ShardedWeights
 
     @property
     def value(self) -> Any:
@@ -33,7 +33,7 @@ class AwaitedVariable(keras.Variable):
         return super().assign(value)
 
 
-def gather_during_forward(model: Any, variables: Sequence[Any], weights: Weights) -> None:
+def gather_during_forward(model: Any, variables: Sequence[Any], weights: ShardedWeights) -> None:
     """Have a step only begin to exchange weights, and what uses them wait.
 
     Args:
@@ -89,7 +89,7 @@ def _wait_before_other_graphs() -> None:
         setattr(keras.Model, name, waiting(getattr(keras.Model, name), kind == "train"))
 
 
-def _wait_for(weights: Weights, variables: Sequence[Any], *_: Any) -> None:
+def _wait_for(weights: ShardedWeights, variables: Sequence[Any], *_: Any) -> None:
     for variable in variables:
         weights.wait(variable)
 

@@ -19,10 +19,10 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.sharded_buffers import Buffer, GatheredBuffers, HostShards, PrivateHostBuffers
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError
-from hpc_dl.keras.zero.parts import ROWS, Part
+from hpc_dl.keras.zero.parts import ROWS, VariableShard
 from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.sync.zero.partition import (
-    Rows,
+    RowShard,
     Senders,
     by_buffer,
     lay_out,
@@ -37,7 +37,9 @@ from hpc_dl.world import CallSignature, Group
 class _WeightBuffer:
     """The copy of some variables on the host; they are known by their ``id``."""
 
-    def __init__(self, variables: Sequence[Any], rows: Mapping[int, Sequence[Rows]], ranks: int):
+    def __init__(
+        self, variables: Sequence[Any], rows: Mapping[int, Sequence[RowShard]], ranks: int
+    ):
         self.variables = list(variables)
         sizes = {id(v): (_nbytes(v), int([*v.shape, 1][0])) for v in variables}
         self.places, self.nbytes, self.ranges = lay_out(sizes, rows, ranks)
@@ -96,7 +98,7 @@ class _WeightBuffer:
 
 
 class HostWeights:
-    """Implements ``hpc_dl.keras.zero.parts.Weights``."""
+    """Implements ``hpc_dl.keras.zero.parts.ShardedWeights``."""
 
     def __init__(self, group: Group, label: str):
         """Begin without buffers; ``label`` names the optimizer."""
@@ -113,7 +115,7 @@ class HostWeights:
         """Let those ranks send rows that have them, where some may be lost."""
         self._senders = replicas.senders
 
-    def divide(self, parts: Sequence[Part], ranks: int) -> None:
+    def divide(self, parts: Sequence[VariableShard], ranks: int) -> None:
         """Let these ranks update the rows from now on."""
         natives = [unwrap_variable(part.whole) for part in parts if part.rows]
         rows = {id(unwrap_variable(part.whole)): part.rows for part in parts}
@@ -129,7 +131,7 @@ class HostWeights:
         values = values[first:stop] if values.shape.rank else values[tf.newaxis][:0]
         return keras.Variable(values, dtype=whole.dtype, trainable=False, name=ROWS)
 
-    def prepare(self, parts: Sequence[Part]) -> None:
+    def prepare(self, parts: Sequence[VariableShard]) -> None:
         """Copy the rows: the script may have set the variable."""
         if tf.executing_eagerly():
             self.wait()
@@ -143,7 +145,7 @@ class HostWeights:
             dense = [g for g in gradients if isinstance(g, tf.Tensor)]
             host.call(lambda *_: [], [tf.reshape(g, [-1])[:1] for g in dense], [], [])
 
-    def gather(self, parts: Sequence[Part]) -> None:
+    def gather(self, parts: Sequence[VariableShard]) -> None:
         """Exchange the rows, buffer by buffer."""
         held = [part for part in parts if part.mine is not None]
         for number, buffer in enumerate(self._buffers):
@@ -157,7 +159,7 @@ class HostWeights:
             self._stepping.add(_outermost_graph())
 
     def _send(
-        self, number: int, parts: Sequence[Part], in_background: bool, *arrays: Array
+        self, number: int, parts: Sequence[VariableShard], in_background: bool, *arrays: Array
     ) -> list[Array]:
         """Write the rows that this rank has updated, and start to exchange them."""
         buffer, comm = self._buffers[number], self._group.comm

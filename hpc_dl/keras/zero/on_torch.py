@@ -6,7 +6,7 @@ from typing import Any
 import keras
 import torch
 
-from hpc_dl.keras.zero.parts import ROWS, Part
+from hpc_dl.keras.zero.parts import ROWS, VariableShard
 from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.sync.zero.replicas import Replicas
 from hpc_dl.torch.zero.weights import Weights
@@ -14,7 +14,7 @@ from hpc_dl.world import CallSignature, Group
 
 
 class TorchWeights:
-    """Implements ``hpc_dl.keras.zero.parts.Weights``."""
+    """Implements ``hpc_dl.keras.zero.parts.ShardedWeights``."""
 
     def __init__(self, group: Group, label: str):
         """Begin without buffers; ``label`` names the optimizer."""
@@ -28,7 +28,7 @@ class TorchWeights:
         """Let those ranks send rows that have them, where some may be lost."""
         self._weights.senders = replicas.senders
 
-    def divide(self, parts: Sequence[Part], ranks: int) -> None:
+    def divide(self, parts: Sequence[VariableShard], ranks: int) -> None:
         """Let these ranks update the rows from now on."""
         self._ranks = ranks
         self._weights.divide({_native(part.whole): part.rows for part in parts if part.rows}, ranks)
@@ -39,7 +39,7 @@ class TorchWeights:
         _show(made, _rows(_native(whole), first, stop))
         return made
 
-    def prepare(self, parts: Sequence[Part]) -> None:
+    def prepare(self, parts: Sequence[VariableShard]) -> None:
         """Move the variables into buffers that the ranks share, in the first step.
 
         Raises:
@@ -58,7 +58,7 @@ class TorchWeights:
     def keep_reductions(self, gradients: Sequence[Any]) -> None:
         """Do nothing: they are reduced already."""
 
-    def gather(self, parts: Sequence[Part]) -> None:
+    def gather(self, parts: Sequence[VariableShard]) -> None:
         """Receive the rows in their places."""
         if self.in_background:
             self._weights.start_gathering()

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple, Protocol
 import keras
 
 from hpc_dl.keras import backend
-from hpc_dl.sync.zero.partition import Rows, divide
+from hpc_dl.sync.zero.partition import RowShard, divide
 from hpc_dl.sync.zero.replicas import Replicas
 
 #: The first name of a variable with some rows, until it gets that of the whole. Keras numbers
@@ -14,16 +14,16 @@ from hpc_dl.sync.zero.replicas import Replicas
 ROWS = "rows"
 
 
-class Part(NamedTuple):
+class VariableShard(NamedTuple):
     """This rank's rows of a variable."""
 
     whole: Any
     """The variable of the model."""
     own: Any
     """What the optimizer has instead: the same if the rank has all rows, or one of these rows."""
-    rows: tuple[Rows, ...]
+    rows: tuple[RowShard, ...]
     """Those that the ranks update; none: each rank updates all of it."""
-    mine: Rows | None
+    mine: RowShard | None
     """This rank's."""
 
     @property
@@ -46,7 +46,7 @@ class Part(NamedTuple):
         return tensor[first:stop]
 
 
-class Weights(Protocol):
+class ShardedWeights(Protocol):
     """Keeps the variables of the ranks equal, of which each rank updates some rows."""
 
     in_background: bool
@@ -55,19 +55,19 @@ class Weights(Protocol):
     def follow(self, replicas: Replicas) -> None:
         """Let those ranks send rows that have them, where some may be lost."""
 
-    def divide(self, parts: Sequence[Part], ranks: int) -> None:
+    def divide(self, parts: Sequence[VariableShard], ranks: int) -> None:
         """Let so many ranks update the rows of these parts from now on."""
 
     def cut(self, whole: Any, first: int, stop: int) -> Any:
         """Return a variable with some rows of another one; for one without dimensions none."""
 
-    def prepare(self, parts: Sequence[Part]) -> None:
+    def prepare(self, parts: Sequence[VariableShard]) -> None:
         """Give the parts what the variables have now, before a step; all ranks call this."""
 
     def keep_reductions(self, gradients: Sequence[Any]) -> None:
         """Let this rank take part in reducing these gradients, of which it uses only some."""
 
-    def gather(self, parts: Sequence[Part]) -> None:
+    def gather(self, parts: Sequence[VariableShard]) -> None:
         """Send the rows of these parts, and receive all others; all ranks call this."""
 
     def check_received(self) -> None:
@@ -79,7 +79,7 @@ class Weights(Protocol):
 
 def divide_variables(
     variables: Sequence[Any], replicated: Collection[int], uncut: Collection[int], ranks: int
-) -> list[tuple[Rows, ...]]:
+) -> list[tuple[RowShard, ...]]:
     """Return the rows of each variable that the ranks update.
 
     Args:
@@ -95,8 +95,11 @@ def divide_variables(
 
 
 def make_parts(
-    variables: Sequence[Any], rows: Sequence[tuple[Rows, ...]], weights: Weights, rank: int
-) -> list[Part]:
+    variables: Sequence[Any],
+    rows: Sequence[tuple[RowShard, ...]],
+    weights: ShardedWeights,
+    rank: int,
+) -> list[VariableShard]:
     """Return the part of each variable that one rank has.
 
     Args:
@@ -112,7 +115,7 @@ def make_parts(
             with backend.outside_graph():
                 own = weights.cut(variable, *((0, 0) if mine is None else mine[1:]))
             _name_alike(own, variable)
-        parts.append(Part(variable, own, known, mine))
+        parts.append(VariableShard(variable, own, known, mine))
     return parts
 
 

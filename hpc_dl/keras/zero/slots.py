@@ -10,7 +10,7 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import StoredTensor, TensorShard, read_box
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.keras import backend
-from hpc_dl.keras.zero.parts import Part
+from hpc_dl.keras.zero.parts import VariableShard
 from hpc_dl.world import Group
 from hpc_dl.world.collectives import gather_objects
 
@@ -19,7 +19,7 @@ class Slot(NamedTuple):
     """A variable of an optimizer, seen as a whole; a ``SlotOfRanks`` for checkpoints."""
 
     variable: Any
-    part: Part | None
+    part: VariableShard | None
     """What it is for; None: it is for the whole optimizer, such as the number of steps."""
     copies: "tuple[Slot, ...]" = ()
     """The same variable of the optimizers that have copies of other ranks' parts."""
@@ -91,7 +91,7 @@ class Slots:
     def __init__(self, optimizer: Any, group: Group, label: str):
         """Begin before the optimizer is built."""
         self._optimizer, self._group, self._label = optimizer, group, label
-        self._owners: dict[int, Part] = {}
+        self._owners: dict[int, VariableShard] = {}
         self._variables: list[Any] = []
         """Those of the optimizer, once it is built."""
         self._places: dict[int, int] = {}
@@ -101,7 +101,7 @@ class Slots:
         self._collected: dict[int, Array] = {}
         """Whole values by variable, which ``consolidate`` has collected."""
 
-    def assign_owners(self, parts: Sequence[Part]) -> None:
+    def assign_owners(self, parts: Sequence[VariableShard]) -> None:
         """Find out which variable each slot is for.
 
         Keras' optimizers keep slots in lists, in the order of the variables.

@@ -16,12 +16,12 @@ from hpc_dl.keras import backend
 from hpc_dl.keras.gradients import variable_names
 from hpc_dl.keras.zero.forward import gather_during_forward
 from hpc_dl.keras.zero.norms import clip_by_global_norm, finite_on_all_ranks
-from hpc_dl.keras.zero.parts import Part, Weights, divide_variables, make_parts
+from hpc_dl.keras.zero.parts import ShardedWeights, VariableShard, divide_variables, make_parts
 from hpc_dl.keras.zero.slots import Slots, WholeState
 from hpc_dl.sync.options import GradientOptions, is_overwritten_by_gradient
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters, unwrap_variable
 from hpc_dl.sync.replica_guard import check_replicas
-from hpc_dl.sync.zero.partition import Rows
+from hpc_dl.sync.zero.partition import RowShard
 from hpc_dl.sync.zero.reduce_scatter import FindRows, OwnRows
 from hpc_dl.world import Group
 
@@ -58,14 +58,14 @@ class ShardedUpdates:
         self._group: Group = options.process_set.group()
         self._compares = options.guard
         self._elementwise, self._is_local, self._label = elementwise, is_local, label
-        self._weights: Weights = backend.make_sharded_weights(self._group, label)
-        self._divide: Callable[[int], list[tuple[Rows, ...]]] = lambda ranks: []
+        self._weights: ShardedWeights = backend.make_sharded_weights(self._group, label)
+        self._divide: Callable[[int], list[tuple[RowShard, ...]]] = lambda ranks: []
         """Returns the rows of each variable for a number of ranks."""
-        self._parts: dict[int, Part] = {}
+        self._parts: dict[int, VariableShard] = {}
         """By the variable, in the order in which the optimizer was built."""
         self.gets_rows = False
         """Whether dense gradients come as this rank's rows."""
-        self._gradients: list[tuple[Any, Part]] = []
+        self._gradients: list[tuple[Any, VariableShard]] = []
         """Those of the present step, for clipping by the norm of all."""
         self._own_build = optimizer.build
         self._own_apply = optimizer.apply
@@ -157,7 +157,7 @@ class ShardedUpdates:
     def follow_ranks(self, leaving: Collection[int] = ()) -> None:
         """Divide the state anew if others are there than before; all ranks call this."""
 
-    def _exclude_from_decay(self, parts: Sequence[Part]) -> None:
+    def _exclude_from_decay(self, parts: Sequence[VariableShard]) -> None:
         """Exclude the parts of variables that the script has excluded from weight decay."""
         optimizer = self._optimizer
         excluded = getattr(optimizer, "_exclude_from_weight_decay", None) or set()
@@ -264,7 +264,7 @@ class ShardedUpdates:
             self._rows_of(g, self.part_of(v)) for g, v in zip(gradients, variables, strict=True)
         ]
 
-    def _rows_of(self, gradient: Any, part: Part) -> Any:
+    def _rows_of(self, gradient: Any, part: VariableShard) -> Any:
         """Return this rank's rows of a gradient."""
         are_whole = not self.gets_rows or not part.rows or backend.is_sparse(gradient)
         return part.of(_sliceable(gradient, part)) if are_whole else gradient
@@ -286,7 +286,7 @@ class ShardedUpdates:
         check_parameters(self._group, specs)
         self._group.comm.run(lambda: check_replicas(self._group.comm, named, "the start"))
 
-    def part_of(self, variable: Any) -> Part:
+    def part_of(self, variable: Any) -> VariableShard:
         """Return this rank's part of a variable.
 
         Raises:
@@ -300,10 +300,10 @@ class ShardedUpdates:
                 "optimizer for others, or build it for all: optimizer.build(variables)"
             ) from None
 
-    def _all_parts(self) -> list[Part]:
+    def _all_parts(self) -> list[VariableShard]:
         return list(self._parts.values())
 
-    def _updated_parts(self) -> list[Part]:
+    def _updated_parts(self) -> list[VariableShard]:
         """Return all of which this rank has new weights after a step."""
         return self._all_parts()
 
@@ -364,7 +364,7 @@ def can_scatter(options: GradientOptions) -> bool:
     return is_cast and options.op in (Op.AVERAGE, Op.SUM)
 
 
-def _sliceable(gradient: Any, part: Part) -> Any:
+def _sliceable(gradient: Any, part: VariableShard) -> Any:
     """Return a gradient from which rows can be taken: one of an embedding has some rows only."""
     if gradient is None or part.own is part.whole:
         return gradient

@@ -27,8 +27,8 @@ BUFFER_BYTES = 32 << 20
 Senders = Callable[[], Sequence[Sequence[int]] | None]
 
 
-class Rows(NamedTuple):
-    """Rows of a parameter that one rank updates; one without dimensions has one row."""
+class RowShard(NamedTuple):
+    """RowShard of a parameter that one rank updates; one without dimensions has one row."""
 
     rank: int
     first: int
@@ -37,7 +37,7 @@ class Rows(NamedTuple):
 
 def divide(
     shapes: Sequence[tuple[int, ...]], ranks: int, whole: Collection[int] = ()
-) -> list[tuple[Rows, ...]]:
+) -> list[tuple[RowShard, ...]]:
     """Divide parameters among ranks, so that all get nearly as many elements.
 
     Args:
@@ -49,7 +49,7 @@ def divide(
         The rows of each parameter, in their order; those of an empty one are none.
     """
     loads = [0] * ranks
-    found: list[tuple[Rows, ...]] = [()] * len(shapes)
+    found: list[tuple[RowShard, ...]] = [()] * len(shapes)
     uncut = []
     for number, shape in enumerate(shapes):
         size, length = math.prod(shape), shape[0] if shape else 1
@@ -61,18 +61,18 @@ def divide(
             continue
         align = 1 if uneven else align
         bounds = [share_bounds(length, rank, ranks, align) for rank in range(ranks)]
-        found[number] = tuple(Rows(r, lo, hi) for r, (lo, hi) in enumerate(bounds) if hi > lo)
+        found[number] = tuple(RowShard(r, lo, hi) for r, (lo, hi) in enumerate(bounds) if hi > lo)
         for rows in found[number]:
             loads[rows.rank] += (rows.stop - rows.first) * width
     for size, number, length in sorted(uncut, key=lambda entry: (-entry[0], entry[1])):
         if size:
             rank = loads.index(min(loads))
-            found[number] = (Rows(rank, 0, length),)
+            found[number] = (RowShard(rank, 0, length),)
             loads[rank] += size
     return found
 
 
-class Place(NamedTuple):
+class WeightOffset(NamedTuple):
     """Where a parameter lies in its buffer, in bytes."""
 
     start: int
@@ -80,10 +80,10 @@ class Place(NamedTuple):
     """The length of a row."""
 
 
-class Layout(NamedTuple, Generic[K]):
+class WeightLayout(NamedTuple, Generic[K]):
     """Parameters in a flat buffer."""
 
-    places: dict[K, Place]
+    places: dict[K, WeightOffset]
     nbytes: int
     """Of the buffer."""
     ranges: list[Ranges]
@@ -96,8 +96,8 @@ def by_buffer(parameters: Iterable[K], nbytes: Callable[[K], int]) -> Iterator[l
 
 
 def lay_out(
-    sizes: Mapping[K, tuple[int, int]], rows: Mapping[K, Sequence[Rows]], ranks: int
-) -> Layout[K]:
+    sizes: Mapping[K, tuple[int, int]], rows: Mapping[K, Sequence[RowShard]], ranks: int
+) -> WeightLayout[K]:
     """Give each parameter a place in a buffer.
 
     Args:
@@ -107,16 +107,16 @@ def lay_out(
     """
     # What a rank has as a whole lies together, to be copied in one go.
     ordered = sorted(sizes, key=lambda key: rows[key][0].rank if len(rows[key]) == 1 else -1)
-    places, end = dict[K, Place](), 0
+    places, end = dict[K, WeightOffset](), 0
     for key in ordered:
         nbytes, length = sizes[key]
-        places[key] = Place(end, nbytes // max(length, 1))
+        places[key] = WeightOffset(end, nbytes // max(length, 1))
         end += -(-nbytes // BUFFER_ALIGNMENT) * BUFFER_ALIGNMENT
-    return Layout(places, end, ranges_by_rank(places, rows, ranks))
+    return WeightLayout(places, end, ranges_by_rank(places, rows, ranks))
 
 
 def ranges_by_rank(
-    places: Mapping[K, Place], rows: Mapping[K, Sequence[Rows]], ranks: int
+    places: Mapping[K, WeightOffset], rows: Mapping[K, Sequence[RowShard]], ranks: int
 ) -> list[Ranges]:
     """Return ``ranges_of`` for every rank, in one pass over the shards."""
     found: list[list[tuple[int, int]]] = [[] for _ in range(ranks)]
@@ -127,7 +127,9 @@ def ranges_by_rank(
     return list(found)
 
 
-def ranges_of(places: Mapping[K, Place], rows: Mapping[K, Sequence[Rows]], rank: int) -> Ranges:
+def ranges_of(
+    places: Mapping[K, WeightOffset], rows: Mapping[K, Sequence[RowShard]], rank: int
+) -> Ranges:
     """Return the bytes that a rank updates; those that are next to each other as one range."""
     found: list[tuple[int, int]] = []
     for key, place in places.items():
@@ -137,7 +139,7 @@ def ranges_of(places: Mapping[K, Place], rows: Mapping[K, Sequence[Rows]], rank:
     return found
 
 
-def _add_range(ranges: list[tuple[int, int]], place: Place, part: Rows) -> None:
+def _add_range(ranges: list[tuple[int, int]], place: WeightOffset, part: RowShard) -> None:
     first, stop = place.start + part.first * place.row, place.start + part.stop * place.row
     if ranges and first - ranges[-1][1] < BUFFER_ALIGNMENT:  # only padding between
         ranges[-1] = ranges[-1][0], stop

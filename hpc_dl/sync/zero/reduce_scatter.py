@@ -20,7 +20,7 @@ from hpc_dl.sync import Traffic
 from hpc_dl.sync.chunks import ChunkedReduction, Chunks
 from hpc_dl.sync.step_monitor import end_step
 from hpc_dl.sync.traffic import allreduce_bytes
-from hpc_dl.sync.zero.partition import Rows
+from hpc_dl.sync.zero.partition import RowShard
 from hpc_dl.world import CallSignature, Group
 
 #: Bytes that are reduced at a time: what one rank has written, another reads from the cache.
@@ -32,7 +32,7 @@ IN_FLIGHT = 2
 class OwnRows(NamedTuple):
     """Which ranks update a variable, and what this rank gets of its gradient."""
 
-    rows: tuple[Rows, ...]
+    rows: tuple[RowShard, ...]
     """Those that each rank updates."""
     shape: tuple[int, ...]
     """Of this rank's; it may have none."""
@@ -158,7 +158,7 @@ class RowReduction:
             )
 
     def _plan(
-        self, parameters: tuple[Parameter, ...], rows: list[tuple[Rows, ...]], dtype: Any
+        self, parameters: tuple[Parameter, ...], rows: list[tuple[RowShard, ...]], dtype: Any
     ) -> _Plan:
         """Divide gradients into buckets of which each has an equal share of each rank's rows."""
         key = (parameters, tuple(rows))

@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.sync.zero.placement import Placement
-from hpc_dl.sync.zero.resharding import Division, Holding, Segment, exchange_rows
+from hpc_dl.sync.zero.resharding import Division, Holding, RowRange, exchange_rows
 from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.group import Group
 
@@ -19,10 +19,10 @@ class DividedState(Protocol):
     def divide(self, ranks: int) -> Division:
         """Return the rows of all parameters for a number of ranks."""
 
-    def read(self, segment: Segment) -> Any:
+    def read(self, segment: RowRange) -> Any:
         """Return the state of rows that this rank has, which lie in one part; it has to pickle."""
 
-    def adopt(self, states: Mapping[Segment, Sequence[Any]]) -> None:
+    def adopt(self, states: Mapping[RowRange, Sequence[Any]]) -> None:
         """Have other parts from now on, with this state: for each piece that of its rows."""
 
 
@@ -84,7 +84,7 @@ class Replicas:
         if members <= before and not leaving and not self._group.none_joined():
             return
 
-        def exchange() -> tuple[Placement, int, dict[Segment, list[Any]]]:
+        def exchange() -> tuple[Placement, int, dict[RowRange, list[Any]]]:
             self._group.agree(CallSignature("gather", f"{self._label}.state"))
             placement = Placement.of(comm, [n for n in comm.members if n not in leaving])
             wanted = _segments(
@@ -108,9 +108,9 @@ def warn_of_whole_gradients(shard: str, group: Group) -> None:
         )
 
 
-def _segments(division: Division, parts: Collection[int]) -> list[Segment]:
+def _segments(division: Division, parts: Collection[int]) -> list[RowRange]:
     return [
-        Segment(number, part.first, part.stop)
+        RowRange(number, part.first, part.stop)
         for number, rows in enumerate(division)
         for part in rows
         if part.rank in parts

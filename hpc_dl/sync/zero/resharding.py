@@ -12,12 +12,12 @@ import numpy as np
 
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
-from hpc_dl.sync.zero.partition import Rows
+from hpc_dl.sync.zero.partition import RowShard
 from hpc_dl.sync.zero.placement import lost_state
 from hpc_dl.world.calls import allgather_text
 
 #: The rows of each parameter, by its number.
-Division = Sequence[Sequence[Rows]]
+Division = Sequence[Sequence[RowShard]]
 
 
 class Holding(NamedTuple):
@@ -33,8 +33,8 @@ class Holding(NamedTuple):
     """All ranks that had a part."""
 
 
-class Segment(NamedTuple):
-    """Rows of a parameter."""
+class RowRange(NamedTuple):
+    """RowShard of a parameter."""
 
     number: int
     """Of the parameter."""
@@ -46,9 +46,9 @@ def exchange_rows(
     comm: ElasticCommunicator,
     own: Holding,
     divide: Callable[[int], Division],
-    wanted: Sequence[Segment],
-    read: Callable[[Segment], Any],
-) -> tuple[int, dict[Segment, list[Any]]]:
+    wanted: Sequence[RowRange],
+    read: Callable[[RowRange], Any],
+) -> tuple[int, dict[RowRange, list[Any]]]:
     """Get the state of some rows from the ranks that have it; all ranks call this.
 
     Args:
@@ -72,8 +72,8 @@ def exchange_rows(
     divisions: Mapping[int, Division] = {
         ranks: divide(ranks) for ranks in {everyone[rank].ranks for rank in sources}
     }
-    requests: list[list[Segment]] = [[] for _ in everyone]
-    found: dict[Segment, list[tuple[int, Segment]]] = {segment: [] for segment in wanted}
+    requests: list[list[RowRange]] = [[] for _ in everyone]
+    found: dict[RowRange, list[tuple[int, RowRange]]] = {segment: [] for segment in wanted}
     is_complete = True
     for segment in wanted:
         known = [
@@ -90,7 +90,7 @@ def exchange_rows(
             if rows is None:
                 is_complete = False
                 break
-            part = Segment(segment.number, first, min(segment.stop, rows.stop))
+            part = RowRange(segment.number, first, min(segment.stop, rows.stop))
             requests[rank].append(part)
             found[segment].append((rank, part))
             first = part.stop
@@ -103,12 +103,12 @@ def exchange_rows(
 
 
 def _answer(
-    comm: Communicator, requests: list[list[Segment]], read: Callable[[Segment], Any]
-) -> list[dict[Segment, Any]]:
+    comm: Communicator, requests: list[list[RowRange]], read: Callable[[RowRange], Any]
+) -> list[dict[RowRange, Any]]:
     """Send each rank what it asks for; return what this one has asked for, by rank."""
     own, requests[comm.rank] = requests[comm.rank], []
     asked = _alltoall(comm, requests)
-    replies = _alltoall(comm, [{part: read(Segment(*part)) for part in each} for each in asked])
+    replies = _alltoall(comm, [{part: read(RowRange(*part)) for part in each} for each in asked])
     replies[comm.rank] = {part: read(part) for part in own}  # without a copy
     return replies
 

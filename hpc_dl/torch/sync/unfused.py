@@ -10,7 +10,7 @@ import torch
 from hpc_dl.comm import Op
 from hpc_dl.comm.checks import warn_once
 from hpc_dl.compress import Policy
-from hpc_dl.compress.rows import Rows, row_format
+from hpc_dl.compress.rows import SparseRows, row_format
 from hpc_dl.core.arrays import host_view, is_device_tensor, torch_view
 from hpc_dl.sync import Traffic
 from hpc_dl.sync.parameters import check_parameters
@@ -207,7 +207,7 @@ def allreduce_sparse(
     form = row_format(policy, name, p.shape, values.dtype, len(table))
     numbers = np.ravel_multi_index(tuple(host_view(grad.indices().cpu())), table)
     call = CallSignature("sparse_allreduce", name, (None, *row), form.describe(), op.value)
-    given = Rows(numbers, values.reshape(len(numbers), math.prod(row)))
+    given = SparseRows(numbers, values.reshape(len(numbers), math.prod(row)))
     (numbers, values), traffic = group.run(call, lambda: reduce_rows(group.comm, given, form, op))
     whole = torch.sparse_coo_tensor(
         torch_view(np.stack(np.unravel_index(numbers, table))),

@@ -7,14 +7,14 @@ from typing import NamedTuple, Protocol
 
 import torch
 
-from hpc_dl.sync.zero.partition import Rows
+from hpc_dl.sync.zero.partition import RowShard
 
 
 class Segment(NamedTuple):
-    """Rows of a parameter that are in one bucket, and belong to one rank."""
+    """RowShard of a parameter that are in one bucket, and belong to one rank."""
 
     parameter: torch.Tensor
-    rows: Rows
+    rows: RowShard
 
     @property
     def size(self) -> int:
@@ -96,7 +96,7 @@ class BucketExchange(Protocol):
 
 def plan_buckets(
     parameters: Sequence[torch.Tensor],
-    rows: Mapping[torch.Tensor, Sequence[Rows]],
+    rows: Mapping[torch.Tensor, Sequence[RowShard]],
     sent: Mapping[torch.Tensor, torch.dtype],
     ranks: int,
     capacity: int,
@@ -148,11 +148,11 @@ def plan_buckets(
     return buckets
 
 
-def _chunks(rows: Sequence[Rows], count: int) -> Iterator[list[Rows]]:
+def _chunks(rows: Sequence[RowShard], count: int) -> Iterator[list[RowShard]]:
     """Divide the rows of each rank into so many chunks; yield those of all ranks together."""
     for number in range(count):
         chunk = [
-            Rows(
+            RowShard(
                 part.rank,
                 part.first + (part.stop - part.first) * number // count,
                 part.first + (part.stop - part.first) * (number + 1) // count,

@@ -8,7 +8,7 @@ import torch
 from hpc_dl.comm import Op
 from hpc_dl.core.arrays import is_host_device
 from hpc_dl.sync.reducers import DEVICE_BUCKET_BYTES
-from hpc_dl.sync.zero.partition import Rows
+from hpc_dl.sync.zero.partition import RowShard
 from hpc_dl.torch.zero.buffered import SLOTS
 from hpc_dl.torch.zero.device_layout import Block, ChunkLayout, copy_all
 from hpc_dl.torch.zero.parameters import ShardedParameters
@@ -92,7 +92,7 @@ class DeviceExchange:
         layout = ChunkLayout({p: self._sharded.rows[p] for p in parameters}, self._comm.size, dtype)
         if not layout.is_wasteful:
             return DeviceBucket(tuple(parameters), dtype, layout, is_scattered=True)
-        whole = {p: [Rows(0, 0, len(p) if p.ndim else 1)] for p in parameters}
+        whole = {p: [RowShard(0, 0, len(p) if p.ndim else 1)] for p in parameters}
         layout = ChunkLayout(whole, 1, dtype)
         return DeviceBucket(tuple(parameters), dtype, layout, is_scattered=False)
 
@@ -109,7 +109,7 @@ class DeviceExchange:
                 if block.parameter in pieces
             ]
         results = [
-            self._sharded.gradient_rows(b.parameter, Rows(0, b.first, b.first + b.rows))
+            self._sharded.gradient_rows(b.parameter, RowShard(0, b.first, b.first + b.rows))
             for b in own
         ]
         return _Buffers(flat, views, own, results)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hpc_dl.sync.zero.partition import ALIGNMENT, SMALL, Rows
+from hpc_dl.sync.zero.partition import ALIGNMENT, SMALL, RowShard
 
 #: A parameter is sharded once padding it for every rank would take this many elements.
 _PADDED_ELEMENTS = 1 << 19
@@ -25,7 +25,7 @@ _OFFSET_ALIGNMENT = 16
 
 def divide_evenly(
     shapes: Sequence[tuple[int, ...]], ranks: int, whole: Collection[int] = ()
-) -> list[tuple[Rows, ...]]:
+) -> list[tuple[RowShard, ...]]:
     """Shard parameters by rows as ``torch.chunk`` does: only the last shard may be shorter.
 
     The arguments and the result are those of ``hpc_dl.sync.zero.partition.divide``.
@@ -35,7 +35,7 @@ def divide_evenly(
     """
     smallest = max(_TINY, min(SMALL, _PADDED_ELEMENTS // ranks))
     loads, start = [0] * ranks, 0
-    found: list[tuple[Rows, ...]] = [()] * len(shapes)
+    found: list[tuple[RowShard, ...]] = [()] * len(shapes)
     unsharded = []
     for number, shape in enumerate(shapes):
         size, length = math.prod(shape), shape[0] if shape else 1
@@ -50,7 +50,8 @@ def divide_evenly(
         # Parameters with fewer rows than ranks take turns, instead of all starting at rank 0.
         start = start if start + len(firsts) <= ranks else 0
         found[number] = tuple(
-            Rows(rank, first, min(first + step, length)) for rank, first in enumerate(firsts, start)
+            RowShard(rank, first, min(first + step, length))
+            for rank, first in enumerate(firsts, start)
         )
         start += len(firsts)
         for rows in found[number]:
@@ -58,7 +59,7 @@ def divide_evenly(
     for negative_size, number, length in sorted(unsharded):
         if negative_size:
             rank = loads.index(min(loads))
-            found[number] = (Rows(rank, 0, length),)
+            found[number] = (RowShard(rank, 0, length),)
             loads[rank] -= negative_size
     return found
 
@@ -90,7 +91,7 @@ class Block(NamedTuple):
     def within(self, flat: torch.Tensor, chunk: int) -> torch.Tensor:
         """View the place of ``of(x)`` in a buffer that has ``chunk`` elements per rank."""
         p = self.parameter
-        # Rows keep the memory format of the parameter, such as channels-last.
+        # RowShard keep the memory format of the parameter, such as channels-last.
         shape = (self.rows, *p.shape[1:]) if p.ndim else ()
         strides = (self.width, *p.stride()[1:]) if p.ndim else ()
         if len(self.ranks) > 1:
@@ -108,7 +109,7 @@ class ChunkLayout:
     """The places of all ranks' shards of some parameters, in a buffer of one chunk per rank."""
 
     def __init__(
-        self, rows: Mapping[torch.Tensor, Sequence[Rows]], ranks: int, dtype: torch.dtype
+        self, rows: Mapping[torch.Tensor, Sequence[RowShard]], ranks: int, dtype: torch.dtype
     ) -> None:
         """Plan the layout.
 
@@ -141,7 +142,7 @@ class ChunkLayout:
         return [block.only(rank) for block in self.blocks if rank in block.ranks]
 
 
-def _blocks(p: torch.Tensor, shards: Sequence[Rows]) -> Iterator[Block]:
+def _blocks(p: torch.Tensor, shards: Sequence[RowShard]) -> Iterator[Block]:
     """Merge the shards of a parameter into as few blocks as possible."""
     block: Block | None = None
     for rank, first, stop in shards:

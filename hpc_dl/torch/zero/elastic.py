@@ -8,12 +8,12 @@ import torch
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import host_view, is_host_device, torch_view
 from hpc_dl.errors import UnsupportedError
-from hpc_dl.sync.zero.partition import Rows
+from hpc_dl.sync.zero.partition import RowShard
 from hpc_dl.sync.zero.replicas import Replicas
-from hpc_dl.sync.zero.resharding import Division, Segment
+from hpc_dl.sync.zero.resharding import Division, RowRange
 from hpc_dl.sync.zero.scope import Scope
 from hpc_dl.torch.zero.parameters import (
-    Piece,
+    ParameterShard,
     ShardedParameters,
     cut,
     loaded,
@@ -49,7 +49,7 @@ class ElasticParameters(ShardedParameters):
         self._batches: list[list[torch.Tensor]] = []
         """Parameters that are divided together, as they were given."""
         self._parameters: list[torch.Tensor] = []
-        self._held: dict[torch.Tensor, dict[int, Piece]] = {}
+        self._held: dict[torch.Tensor, dict[int, ParameterShard]] = {}
         """All pieces that this rank updates, by the part that each belongs to."""
         self._replicas = Replicas(group, self._label, self)
         self.weights.senders = self._replicas.senders
@@ -60,7 +60,7 @@ class ElasticParameters(ShardedParameters):
         self._parameters += self._batches[-1]
         super().take(groups, state)
 
-    def _divide_all(self, ranks: int) -> dict[torch.Tensor, tuple[Rows, ...]]:
+    def _divide_all(self, ranks: int) -> dict[torch.Tensor, tuple[RowShard, ...]]:
         divided = [self._divide(batch, ranks) for batch in self._batches]
         return {p: rows for batch in divided for p, rows in batch.items()}
 
@@ -68,14 +68,14 @@ class ElasticParameters(ShardedParameters):
     def _ranks(self) -> int:
         return self._replicas.ranks
 
-    def _cut(self, rows: Mapping[torch.Tensor, Sequence[Rows]]) -> None:
+    def _cut(self, rows: Mapping[torch.Tensor, Sequence[RowShard]]) -> None:
         parts = self._replicas.parts
         for p, everyone in rows.items():
             self._held[p] = {part.rank: cut(p, part) for part in everyone if part.rank in parts}
             if parts and parts[0] in self._held[p]:
                 self.pieces[p] = self._held[p][parts[0]]
 
-    def held(self, p: torch.Tensor) -> Sequence[Piece]:
+    def held(self, p: torch.Tensor) -> Sequence[ParameterShard]:
         """Return this rank's pieces of a parameter, also those that are copies."""
         return list(self._held[p].values())
 
@@ -108,7 +108,7 @@ class ElasticParameters(ShardedParameters):
         """Return the rows of all parameters for a number of ranks."""
         return [*self._divide_all(ranks).values()]
 
-    def read(self, segment: Segment) -> Any:
+    def read(self, segment: RowRange) -> Any:
         """Return the state of some rows that this rank has."""
         for piece in self.held(self._parameters[segment.number]):
             if piece.rows.start <= segment.first < piece.rows.stop:
@@ -119,14 +119,14 @@ class ElasticParameters(ShardedParameters):
                 return {**packed, _SHARED: shared} if shared else packed
         raise AssertionError(segment)
 
-    def adopt(self, states: Mapping[Segment, Sequence[Any]]) -> None:
+    def adopt(self, states: Mapping[RowRange, Sequence[Any]]) -> None:
         """Have other parts from now on, with this state."""
         self._take_parts()
         for number, p in self.numbered():
             for piece in self.held(p):
-                found = states[Segment(number, piece.rows.start, piece.rows.stop)]
+                found = states[RowRange(number, piece.rows.start, piece.rows.stop)]
                 if found and found[0]:
-                    state = self._state[piece.values] = _joined(found, piece.values)
+                    state = self._state[piece.values] = _assembled(found, piece.values)
                     self._state.update(loaded(state.pop(_SHARED, {})))
 
     # --- for copies in memory, to which all ranks may return ------------------------
@@ -186,7 +186,7 @@ class _Packed(NamedTuple):
     on_host: bool
 
 
-def _packed(value: Any, piece: Piece, rows: slice) -> Any:
+def _packed(value: Any, piece: ParameterShard, rows: slice) -> Any:
     """Return a value of a piece's state; of a tensor with the rows of the piece some of them."""
     if type(value) is not torch.Tensor:  # Containers and subclasses belong to whole parameters.
         return moved_to(value, "cpu")
@@ -196,7 +196,7 @@ def _packed(value: Any, piece: Piece, rows: slice) -> Any:
     return _Packed(data, part.dtype, tuple(part.shape), is_cut, is_host_device(value.device))
 
 
-def _joined(states: Sequence[State], values: torch.Tensor) -> State:
+def _assembled(states: Sequence[State], values: torch.Tensor) -> State:
     """Return the state of a piece with these values, from those of its rows."""
     joined = dict(states[0])
     for key, value in states[0].items():

@@ -14,7 +14,7 @@ import torch
 
 from hpc_dl.comm.sharded_buffers import HostShards
 from hpc_dl.sync.chunks import filled
-from hpc_dl.sync.zero.partition import BUFFER_ALIGNMENT, Rows
+from hpc_dl.sync.zero.partition import BUFFER_ALIGNMENT, RowShard
 from hpc_dl.torch.sync.bucket_layout import as_tensor
 from hpc_dl.torch.zero.buckets import Bucket, Segment, plan_buckets
 from hpc_dl.torch.zero.parameters import ShardedParameters, take_rows
@@ -26,7 +26,7 @@ CHUNK_BYTES = 1 << 19
 
 
 class Chunk(NamedTuple):
-    """Rows of a gradient, and the memory of the rank that has them."""
+    """RowShard of a gradient, and the memory of the rank that has them."""
 
     segment: Segment
     total: torch.Tensor
@@ -105,7 +105,7 @@ class InPlaceExchange:
         for begin in range(first, stop, step):
             end = min(begin + step, stop)
             total = take_rows(self._totals[p, rank], slice(begin - first, end - first))
-            yield Chunk(Segment(p, Rows(rank, begin, end)), total)
+            yield Chunk(Segment(p, RowShard(rank, begin, end)), total)
 
     def load(self, number: int, gradients: Mapping[torch.Tensor, torch.Tensor]) -> None:
         """Keep gradients until they are added; see ``BucketExchange``."""

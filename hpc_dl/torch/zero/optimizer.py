@@ -18,7 +18,7 @@ from hpc_dl.torch.parameters import change_rates, rates_of
 from hpc_dl.torch.zero.chunks import CachedChunks
 from hpc_dl.torch.zero.forward import ForwardWaits
 from hpc_dl.torch.zero.parameters import (
-    Piece,
+    ParameterShard,
     ShardedParameters,
     loaded,
     moved_to,
@@ -267,7 +267,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         ]
         return {**own, "state": {**state, **shared_entries(own["state"])}, "param_groups": groups}
 
-    def _held(self) -> list[tuple[torch.Tensor, Piece]]:
+    def _held(self) -> list[tuple[torch.Tensor, ParameterShard]]:
         """Return this rank's pieces with their parameters, in the order of the groups."""
         return [(p, piece) for _, p in self._sharded.numbered() for piece in self._sharded.held(p)]
 
@@ -496,7 +496,7 @@ def _unpickle(parts: Sequence[Array]) -> Any:
     return torch.load(io.BytesIO(np.concatenate(parts).tobytes()), "cpu", weights_only=False)
 
 
-def _shard(value: Any, p: torch.Tensor, piece: Piece) -> Any:
+def _shard(value: Any, p: torch.Tensor, piece: ParameterShard) -> Any:
     """Return a value of a piece's state as a part of the parameter's state."""
     is_cut = piece.values.shape != p.shape
     if is_cut and isinstance(value, torch.Tensor) and value.shape == piece.values.shape:
@@ -505,7 +505,7 @@ def _shard(value: Any, p: torch.Tensor, piece: Piece) -> Any:
     return value
 
 
-def _moved(value: Any, piece: Piece, moves: Any) -> Any:
+def _moved(value: Any, piece: ParameterShard, moves: Any) -> Any:
     """Return a loaded value on the device of its shard, and in the same memory format."""
     if not moves:
         return value

@@ -9,7 +9,7 @@ from torch.utils._pytree import tree_map
 from hpc_dl.core.arrays import StoredTensor, is_host_device, torch_view
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.parameters import check_parameters
-from hpc_dl.sync.zero.partition import Rows, divide
+from hpc_dl.sync.zero.partition import RowShard, divide
 from hpc_dl.sync.zero.scope import Scope
 from hpc_dl.torch.parameters import check_devices, describe
 from hpc_dl.torch.zero.device_layout import divide_evenly
@@ -19,7 +19,7 @@ from hpc_dl.torch.zero.weights import Weights
 from hpc_dl.world import Group
 
 
-class Piece(NamedTuple):
+class ParameterShard(NamedTuple):
     """This rank's rows of a parameter."""
 
     rows: slice
@@ -105,9 +105,9 @@ class ShardedParameters:
         self._groups: list[dict[str, Any]] = []
         self._group_names: list[list[str] | None] = []
         """What the optimizer calls the parameters of each group."""
-        self.pieces: dict[torch.Tensor, Piece] = {}
+        self.pieces: dict[torch.Tensor, ParameterShard] = {}
         """Those of this rank, by parameter."""
-        self.rows: dict[torch.Tensor, tuple[Rows, ...]] = {}
+        self.rows: dict[torch.Tensor, tuple[RowShard, ...]] = {}
         self.has_whole_gradients = False
         self._label = group.name("sharded", None)
         self.weights = Weights(group, self._label)
@@ -173,21 +173,21 @@ class ShardedParameters:
 
     def _divide(
         self, parameters: Sequence[torch.Tensor], ranks: int
-    ) -> dict[torch.Tensor, tuple[Rows, ...]]:
+    ) -> dict[torch.Tensor, tuple[RowShard, ...]]:
         whole = range(len(parameters)) if self.scope is Scope.TENSORS else ()
         on_host = any(is_host_device(p.device) for p in parameters)
         shapes = [tuple(p.shape) for p in parameters]
         divided = (divide if on_host else divide_evenly)(shapes, ranks, whole)
         return dict(zip(parameters, divided, strict=True))
 
-    def _cut(self, rows: Mapping[torch.Tensor, Sequence[Rows]]) -> None:
+    def _cut(self, rows: Mapping[torch.Tensor, Sequence[RowShard]]) -> None:
         """Make this rank's pieces."""
         for p, parts in rows.items():
             for part in parts:
                 if part.rank == self.group.comm.rank:
                     self.pieces[p] = cut(p, part)
 
-    def held(self, p: torch.Tensor) -> Sequence[Piece]:
+    def held(self, p: torch.Tensor) -> Sequence[ParameterShard]:
         """Return the pieces of a parameter that this rank updates."""
         return [self.pieces[p]] if p in self.pieces else []
 
@@ -284,7 +284,7 @@ class ShardedParameters:
         for piece in self.held(p):
             piece.values.grad = None
 
-    def gradient_rows(self, p: torch.Tensor, rows: Rows) -> torch.Tensor:
+    def gradient_rows(self, p: torch.Tensor, rows: RowShard) -> torch.Tensor:
         """Return the memory for the gradient of rows that this rank has."""
         piece = self.pieces[p]
         if p not in self._gradients:
@@ -309,7 +309,7 @@ class ShardedParameters:
     def add_gradient(self, p: torch.Tensor, gradient: torch.Tensor, adds: bool) -> None:
         """Add a whole gradient to what is in that memory, or replace it."""
         if (piece := self.pieces.get(p)) is not None:
-            own = self.gradient_rows(p, Rows(0, piece.rows.start, piece.rows.stop))
+            own = self.gradient_rows(p, RowShard(0, piece.rows.start, piece.rows.stop))
             rows = take_rows(gradient, piece.rows)
             if adds:
                 own.add_(rows)
@@ -335,12 +335,12 @@ class ShardedParameters:
         yield from enumerate(p for group in self.wholes for p in group)
 
 
-def cut(p: torch.Tensor, part: Rows) -> Piece:
+def cut(p: torch.Tensor, part: RowShard) -> ParameterShard:
     """Return the piece of a parameter with these rows."""
     rows = slice(part.first, part.stop)
     values = torch.nn.Parameter(take_rows(p.detach(), rows), p.requires_grad)
     values.__dict__ = p.__dict__  # Some optimizers read options from attributes of parameters.
-    return Piece(rows, values)
+    return ParameterShard(rows, values)
 
 
 def _has_rows_of(value: Any, p: torch.Tensor) -> bool:
@@ -358,7 +358,7 @@ def take_rows(tensor: torch.Tensor, rows: slice) -> torch.Tensor:
     return tensor[rows] if tensor.ndim else tensor
 
 
-def rows_of(value: Any, p: torch.Tensor, piece: Piece) -> Any:
+def rows_of(value: Any, p: torch.Tensor, piece: ParameterShard) -> Any:
     """Return a copy of a piece's part of a value in the state of ``p``.
 
     Args:

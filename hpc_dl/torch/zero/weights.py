@@ -19,7 +19,7 @@ from hpc_dl.core.arrays import is_host_device
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError
 from hpc_dl.sync.zero.partition import (
-    Rows,
+    RowShard,
     Senders,
     by_buffer,
     lay_out,
@@ -49,7 +49,7 @@ class WeightBuffer:
     def __init__(
         self,
         shards: GatheredBuffers,
-        rows: Mapping[torch.Tensor, Sequence[Rows]],
+        rows: Mapping[torch.Tensor, Sequence[RowShard]],
         ranks: int,
         senders: Senders,
         native: Communicator | None = None,
@@ -79,7 +79,7 @@ class WeightBuffer:
             if not chunks.is_wasteful:
                 self._gather_natively = DeviceGather(native, chunks, weights)
 
-    def divide(self, rows: Mapping[torch.Tensor, Sequence[Rows]], ranks: int) -> None:
+    def divide(self, rows: Mapping[torch.Tensor, Sequence[RowShard]], ranks: int) -> None:
         """Let other ranks update these rows from now on."""
         self._ranges = ranges_by_rank(self._places, rows, ranks)
 
@@ -134,7 +134,9 @@ class Weights:
         self.senders: Senders = lambda: None
         """Set it before parameters are added."""
 
-    def add(self, rows: Mapping[torch.Tensor, Sequence[Rows]], ranks: int | None = None) -> None:
+    def add(
+        self, rows: Mapping[torch.Tensor, Sequence[RowShard]], ranks: int | None = None
+    ) -> None:
         """Move parameters into buffers, in the order in which a model uses them.
 
         All ranks call this.
@@ -165,7 +167,7 @@ class Weights:
                 self._joined.append(joined)
                 self._buffers.append(buffer)
 
-    def divide(self, rows: Mapping[torch.Tensor, Sequence[Rows]], ranks: int) -> None:
+    def divide(self, rows: Mapping[torch.Tensor, Sequence[RowShard]], ranks: int) -> None:
         """Let other ranks update all rows from now on."""
         for buffer in self._buffers:
             buffer.divide(rows, ranks)

@@ -1,4 +1,4 @@
-"""Rows of sparse gradients: encoding, averages, and the bytes that are counted."""
+"""SparseRows of sparse gradients: encoding, averages, and the bytes that are counted."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ from hpc_dl.arrays import BFLOAT16
 from hpc_dl.comm import Communicator, Op
 from hpc_dl.compress import Policy, only, policy_of
 from hpc_dl.compress import rows as kernels
-from hpc_dl.compress.rows import RowFormat, Rows, row_format, sum_rows
+from hpc_dl.compress.rows import RowFormat, SparseRows, row_format, sum_rows
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.sparse import reduce_rows
 from hpc_dl.testing import run_threads
@@ -29,10 +29,10 @@ SPECS: list[tuple[Any, float]] = [
 ]
 
 
-def _rows(seed: int, count: int, width: int = 24, top: int = 1000) -> Rows:
+def _rows(seed: int, count: int, width: int = 24, top: int = 1000) -> SparseRows:
     rng = np.random.default_rng(seed)
     numbers = np.sort(rng.choice(top, count, replace=False))
-    return Rows(numbers, rng.standard_normal((count, width)).astype(np.float32))
+    return SparseRows(numbers, rng.standard_normal((count, width)).astype(np.float32))
 
 
 def _format(spec: Any, shape: tuple[int, ...] = TABLE, dtype: Any = F32) -> RowFormat:
@@ -95,7 +95,7 @@ def test_the_format_follows_the_rules_and_the_type() -> None:
 
 def test_row_numbers_fit_their_type() -> None:
     for size in (2**31, 2**31 + 1):
-        rows = Rows(np.array([0, size - 1]), np.ones((2, 1), np.float32))
+        rows = SparseRows(np.array([0, size - 1]), np.ones((2, 1), np.float32))
         form = _format("none", (size, 1))
         assert form.decode(form.encode(rows)).numbers.tolist() == [0, size - 1]
 
@@ -147,7 +147,7 @@ def test_rows_are_combined(size: int, op: Op, spec: Any, error: float) -> None:
     form = _format(spec)
     every = [_rows(rank, 10 * rank) for rank in range(size)]
 
-    def main(comm: Communicator) -> tuple[Rows, Any]:
+    def main(comm: Communicator) -> tuple[SparseRows, Any]:
         return reduce_rows(comm, every[comm.rank], form, op)
 
     results = run_threads(size, main)
