@@ -27,9 +27,9 @@ from hpc_dl.keras.collectives import (
     join,
     reducescatter,
 )
+from hpc_dl.keras.model_broadcast import broadcast_global_variables
 from hpc_dl.keras.onebit import OneBitAdam, OneBitLamb
 from hpc_dl.keras.optimizer import DistributedOptimizer, PartialDistributedOptimizer, load_model
-from hpc_dl.keras.replicas import broadcast_global_variables
 from hpc_dl.keras.sync_batch_norm import SyncBatchNormalization
 from hpc_dl.world import (
     Adasum,

@@ -64,7 +64,7 @@ def is_on_accelerator(variable: Any) -> bool:
 def make_reduction(group: Group, options: GradientOptions, label: str) -> Any:
     """Make the reduction of gradients for this backend."""
     if NAME == "torch":
-        from hpc_dl.keras.on_torch import GradientReduction
+        from hpc_dl.keras.torch_reduction import GradientReduction
 
         return GradientReduction(group, options, label)
     from hpc_dl.tensorflow.gradients import GradientReduction as OnTensorFlow

@@ -10,7 +10,7 @@ from hpc_dl.checkpoint.writer import HostBuffer
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.callbacks.broadcast import is_built
 from hpc_dl.keras.callbacks.coordination import ModelCallback
-from hpc_dl.keras.replicas import broadcast_model
+from hpc_dl.keras.model_broadcast import broadcast_model
 from hpc_dl.world import allgather_object, rank, size
 from hpc_dl.world.elastic import HostsUpdatedInterrupt, ObjectState, State, run
 

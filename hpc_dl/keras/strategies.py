@@ -16,7 +16,6 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy, Segment, Unit
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.keras import backend
-from hpc_dl.keras.gradients import variable_names
 from hpc_dl.keras.onebit import SharedMomentum
 from hpc_dl.keras.server_optimizer import (
     ApplyFunction,
@@ -25,10 +24,10 @@ from hpc_dl.keras.server_optimizer import (
     apply_arrays,
     count_step,
 )
+from hpc_dl.keras.synchronizer import variable_names
 from hpc_dl.strategies import Piece, Place, Strategy
-from hpc_dl.strategies.allreduce import AllReduce
+from hpc_dl.strategies.allreduce import AllReduce, chunks_of
 from hpc_dl.strategies.flat import AcceleratorModel
-from hpc_dl.strategies.overlapped import chunks_of
 from hpc_dl.strategies.session import StrategySession
 from hpc_dl.sync.options import GradientOptions, is_overwritten_by_gradient
 from hpc_dl.sync.parameters import unwrap_variable

@@ -14,7 +14,7 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.strategies import checks
 from hpc_dl.strategies.base import Setting, StepResult, Strategy, StrategyRunner, Travels
-from hpc_dl.strategies.gossip_runners import AdPsgd
+from hpc_dl.strategies.gossip import AdPsgd
 from hpc_dl.strategies.topology import exponential
 from hpc_dl.sync import Traffic
 from hpc_dl.world import Group

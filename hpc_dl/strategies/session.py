@@ -18,11 +18,10 @@ from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.compress import Policy
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.strategies import flat
-from hpc_dl.strategies.allreduce import AllReduceRunner
+from hpc_dl.strategies.allreduce import AllReduceRunner, OverlappedAverage
 from hpc_dl.strategies.base import Model, Place, Setting, StepResult, Strategy, StrategyRunner
-from hpc_dl.strategies.elastic import mean_of_ranks
 from hpc_dl.strategies.flat import AcceleratorModel, Flat
-from hpc_dl.strategies.overlapped import OverlappedAverage
+from hpc_dl.strategies.messages import mean_of_ranks
 from hpc_dl.sync import Traffic
 from hpc_dl.sync.chunks import Chunks
 from hpc_dl.sync.options import GradientOptions
@@ -196,7 +195,7 @@ class StrategySession:
         if stays_alone(comm):
             return SingleRank(setting)
         if isinstance(comm, ElasticCommunicator) and comm.is_joining and self.strategy.messages:
-            return JoiningRank(setting)
+            return NewRank(setting)
         dtype = np.dtype(model.dtype).name
         check_parameters(
             self._group, [ParameterSpec(s.name, s.shape, dtype) for s in model.unit[0]]
@@ -377,7 +376,7 @@ class SingleRank(StrategyRunner):
         return Traffic(self._steps, 0, 0.0)
 
 
-class JoiningRank(SingleRank):
+class NewRank(SingleRank):
     """Lets a rank prepare its training until a running job takes it in."""
 
     def __init__(self, setting: Setting):

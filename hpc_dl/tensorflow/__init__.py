@@ -24,13 +24,14 @@ except ModuleNotFoundError as error:
 
 from hpc_dl.comm import Op
 from hpc_dl.tensorflow import elastic, mpi_ops
-from hpc_dl.tensorflow.allreduce import allreduce, grouped_allreduce
 from hpc_dl.tensorflow.collectives import (
     allgather,
+    allreduce,
     alltoall,
     barrier,
     broadcast,
     grouped_allgather,
+    grouped_allreduce,
     grouped_reducescatter,
     join,
     reducescatter,

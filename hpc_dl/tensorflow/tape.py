@@ -19,7 +19,7 @@ from hpc_dl.sync.options import (
 from hpc_dl.sync.parameters import DeferredReplicaGuard, LocalVariables, local_weights
 from hpc_dl.sync.residuals import warn_of_unused_state
 from hpc_dl.tensorflow import host
-from hpc_dl.tensorflow.allreduce import allreduce_dense
+from hpc_dl.tensorflow.collectives import allreduce_dense
 from hpc_dl.tensorflow.compression import Compression, parse_gradient_compression
 from hpc_dl.tensorflow.gradients import GradientReduction
 from hpc_dl.world import Group, ProcessSet, global_process_set

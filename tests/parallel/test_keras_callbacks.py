@@ -11,7 +11,7 @@ from keras_training import BACKEND, OPTIMIZERS, batch, equal_on_all_ranks, furth
 import hpc_dl.keras as hvd
 from hpc_dl.errors import MismatchError, OptionError, ReplicaDivergenceError, UnsupportedError
 from hpc_dl.keras.backend import to_numpy
-from hpc_dl.keras.distribution import is_distributed
+from hpc_dl.keras.optimizer import is_distributed
 from hpc_dl.observe import read_metrics
 from hpc_dl.observe.heartbeat import read_run_position
 from hpc_dl.world import reports

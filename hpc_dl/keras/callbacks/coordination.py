@@ -18,7 +18,7 @@ from hpc_dl.errors import MismatchError, ReplicaDivergenceError
 from hpc_dl.keras import backend
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.collectives import broadcast_variables
-from hpc_dl.keras.distribution import Distribution, is_distributed
+from hpc_dl.keras.optimizer import OptimizerWrapper, is_distributed
 from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.world import (
     CallSignature,
@@ -124,7 +124,7 @@ class FitCoordinator(keras.callbacks.Callback):
         super().__init__()
         self._process_set = process_set
         self._group: Group | None = None
-        self._distributions: list[Distribution] = []
+        self._distributions: list[OptimizerWrapper] = []
         self._same_steps = self._steps_known = self._wants_to_stop = self._warned = False
         self._ends_epoch = False
         """Whether all ranks end this epoch after the present batch."""
@@ -291,7 +291,7 @@ class FitCoordinator(keras.callbacks.Callback):
         self._warned = True
 
 
-def distributions_of(model: Any) -> list[Distribution]:
+def distributions_of(model: Any) -> list[OptimizerWrapper]:
     """Return the distributions of the model's optimizers: the compiled one, and attributes."""
     optimizers = [getattr(model, "optimizer", None), *model_optimizers(model).values()]
     return [x.distribution for x in optimizers if x is not None and is_distributed(x)]

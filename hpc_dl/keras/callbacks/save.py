@@ -9,7 +9,7 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.callbacks.coordination import FitCoordinator, add_coordinator
 from hpc_dl.keras.callbacks.metrics import average
-from hpc_dl.keras.distribution import is_distributed
+from hpc_dl.keras.optimizer import is_distributed
 from hpc_dl.world import broadcast_object, rank
 
 _UNFINISHED = (

@@ -13,7 +13,7 @@ from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.compress import Policy
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.keras import backend
-from hpc_dl.keras.gradients import variable_names
+from hpc_dl.keras.synchronizer import variable_names
 from hpc_dl.keras.zero.forward import gather_during_forward
 from hpc_dl.keras.zero.norms import clip_by_global_norm, finite_on_all_ranks
 from hpc_dl.keras.zero.parts import ShardedWeights, VariableShard, divide_variables, make_parts

@@ -12,7 +12,7 @@ from hpc_dl.comm.protocol import MembershipView, Messages
 from hpc_dl.comm.tcp.communicator import MemberMessages
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.strategies.base import Setting
-from hpc_dl.strategies.elastic import WaitingMessages, elastic_communicator
+from hpc_dl.strategies.messages import WaitingMessages, elastic_communicator
 from hpc_dl.strategies.server.client import Client, SnapshotSender
 from hpc_dl.strategies.server.placement import ServerGroup
 from hpc_dl.strategies.server.protocol import Rules, ShardSnapshot

@@ -6,7 +6,7 @@ import pytest
 pytest.importorskip("keras")
 
 from hpc_dl.errors import OptionError
-from hpc_dl.keras.gradients import rename_states
+from hpc_dl.keras.synchronizer import rename_states
 from hpc_dl.sync.bucket_compression import rename_by_position
 
 STATE = {"net/a/kernel": {"residual": np.ones(2), "state.q.net/a/kernel": np.ones(3)}}

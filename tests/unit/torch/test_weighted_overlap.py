@@ -12,7 +12,7 @@ from torch_training import batch, loss_of, model
 
 import hpc_dl.torch as hvd
 from hpc_dl.comm import Communicator, run_threads
-from hpc_dl.strategies.overlapped import OverlappedAverage
+from hpc_dl.strategies.allreduce import OverlappedAverage
 from hpc_dl.sync import chunks, reducer, reducers
 
 SIZE, STEPS, ODD = 3, 7, 4

@@ -18,7 +18,7 @@ from hpc_dl.sync.zero.reduce_scatter import FindRows
 from hpc_dl.world import Group
 
 
-class GradientCombiner:
+class KerasSynchronizer:
     """Combines the gradients of one optimizer over the ranks, and has the state of compression."""
 
     def __init__(
