@@ -6,7 +6,8 @@ from typing import Any
 import numpy as np
 from keras import ops
 
-from hpc_dl.comm.protocol import Array, Op
+from hpc_dl.comm import Op
+from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.keras import backend
 from hpc_dl.world import CallSignature, Group

@@ -1,4 +1,4 @@
-"""SparseRows of sparse gradients: encoding, averages, and the bytes that are counted."""
+"""Sparse gradients: encoding, averages, and the bytes that are counted."""
 
 from typing import Any
 
