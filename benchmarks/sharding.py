@@ -37,7 +37,7 @@ from ddp import measure, measure_together, run_ranks
 from printing import Results, markdown, show
 
 import hpc_dl.torch as hvd
-from hpc_dl.sync.zero import placement
+from hpc_dl.sync.zero import replicas as placement
 from hpc_dl.torch.zero.gradient import ShardedGradient
 from hpc_dl.torch.zero.reduction import ShardedReduction
 

@@ -5,7 +5,6 @@ shows the names. To write one, subclass ``AllReduced``, ``Codec`` or ``Sparsifie
 operate on flat float32 arrays.
 """
 
-from hpc_dl.compress.arguments import only, policy_of
 from hpc_dl.compress.base import (
     AllReduced,
     Array,
@@ -23,7 +22,7 @@ from hpc_dl.compress.base import (
     Unit,
 )
 from hpc_dl.compress.compatibility import unchecked
-from hpc_dl.compress.policy import Auto, Limits, Policy, Rule
+from hpc_dl.compress.policy import Auto, Limits, Policy, Rule, only, policy_of
 from hpc_dl.compress.registry import make, names
 from hpc_dl.compress.scheme import Scheme, error_feedback, momentum_correction, warmup
 

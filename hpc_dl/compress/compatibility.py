@@ -11,9 +11,8 @@ momentum before compression must not be applied again after it.
 from collections.abc import Callable, Iterable
 from typing import Any, Literal, NamedTuple
 
-from hpc_dl.compress.arguments import policy_of
 from hpc_dl.compress.base import Compressor
-from hpc_dl.compress.policy import Policy
+from hpc_dl.compress.policy import Policy, policy_of
 from hpc_dl.compress.registry import BUILT_IN, make
 from hpc_dl.compress.scheme import Scheme
 from hpc_dl.errors import OptionError

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.compress import level_kernels
+from hpc_dl.compress import levels as level_kernels
 from hpc_dl.compress.base import Array, Bytes
 from hpc_dl.compress.casts import narrow, widen
 from hpc_dl.compress.policy import Policy

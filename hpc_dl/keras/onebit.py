@@ -11,7 +11,7 @@ import keras
 from keras import ops
 
 from hpc_dl.compress import Policy
-from hpc_dl.compress.arguments import shared_momentum
+from hpc_dl.compress.policy import shared_momentum
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import dense, to_numpy
 from hpc_dl.sync.parameters import unwrap_variable

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from hpc_dl.compress import Policy
-from hpc_dl.compress.arguments import shared_momentum
+from hpc_dl.compress.policy import shared_momentum
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.torch.memory import to_dense
 

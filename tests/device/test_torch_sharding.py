@@ -9,7 +9,8 @@ from torch import nn
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.errors import MismatchError
-from hpc_dl.torch.zero import device_exchange, device_layout
+from hpc_dl.torch.zero import device_layout
+from hpc_dl.torch.zero import reduce_scatter as device_exchange
 from hpc_dl.world import current
 
 STEPS = 2

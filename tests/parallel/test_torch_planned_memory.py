@@ -10,7 +10,8 @@ from hpc_dl.cli.planning import layout
 from hpc_dl.cli.planning.cluster import Cluster
 from hpc_dl.cli.planning.layout import memory_use
 from hpc_dl.cli.planning.model import OPTIMIZERS, PRECISIONS, ModelSize
-from hpc_dl.torch.zero import buffered, reduction
+from hpc_dl.torch.zero import reduce_scatter as buffered
+from hpc_dl.torch.zero import reduction
 from hpc_dl.world import current
 
 WIDTH, LAYERS = 256, 12

@@ -22,7 +22,8 @@ from test_torch_sharding import (  # noqa: F401
 
 import hpc_dl.torch as hvd
 from hpc_dl.errors import HpcDlError, OptionError
-from hpc_dl.torch.zero import in_place, reduction
+from hpc_dl.torch.zero import reduce_scatter as in_place
+from hpc_dl.torch.zero import reduction
 from hpc_dl.tracing import clock
 
 either_way = pytest.mark.usefixtures("exchange")

@@ -15,7 +15,11 @@ from waiting import is_freed
 
 import hpc_dl.torch as hvd
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
-from hpc_dl.torch.zero import buffered, chunks, device_exchange, in_place, reduction, weights
+from hpc_dl.torch.zero import optimizer as chunks
+from hpc_dl.torch.zero import reduce_scatter as buffered
+from hpc_dl.torch.zero import reduce_scatter as device_exchange
+from hpc_dl.torch.zero import reduce_scatter as in_place
+from hpc_dl.torch.zero import reduction, weights
 
 MAKERS = {
     "adamw": lambda p: torch.optim.AdamW(p, lr=0.01, weight_decay=0.1),

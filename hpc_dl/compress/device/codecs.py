@@ -17,8 +17,7 @@ from hpc_dl.compress.device.base import (
     sum_in_lanes,
 )
 from hpc_dl.compress.fp8 import LARGEST_E4M3, Float8
-from hpc_dl.compress.level_kernels import L2, MIN_MAX
-from hpc_dl.compress.levels import Levels
+from hpc_dl.compress.levels import L2, MIN_MAX, Levels
 from hpc_dl.compress.natural import SMALLEST
 from hpc_dl.compress.numerics import FLOAT32_MAX, LIMIT, TINY
 from hpc_dl.compress.residual import BLOCK as RESIDUAL_BLOCK

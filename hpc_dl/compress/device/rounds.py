@@ -8,8 +8,7 @@ import torch
 
 from hpc_dl.compress.base import Floats, Round, State, Step, Unit
 from hpc_dl.compress.casts import Cast
-from hpc_dl.compress.low_rank import MatrixOps
-from hpc_dl.compress.powersgd import PowerSgd
+from hpc_dl.compress.powersgd import MatrixOps, PowerSgd
 from hpc_dl.core.arrays import host_view, torch_view
 
 #: (x, out, residual, state, unit, step): see ``AllReduced.rounds``.

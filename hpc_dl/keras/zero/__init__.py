@@ -6,8 +6,8 @@ from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.onebit import SharedMomentum
 from hpc_dl.keras.zero.accumulation import RowAccumulation
-from hpc_dl.keras.zero.elastic import ElasticUpdates
 from hpc_dl.keras.zero.joined import JoinedRank
+from hpc_dl.keras.zero.replicas import ElasticUpdates
 from hpc_dl.keras.zero.saving import check_before_saving
 from hpc_dl.keras.zero.scope import is_elementwise
 from hpc_dl.keras.zero.slots import WholeState

@@ -8,8 +8,8 @@ import numpy as np
 from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array
 from hpc_dl.keras.accumulation import Accumulation, AccumulationState, Accumulator, BackwardPasses
-from hpc_dl.keras.zero.parts import VariableShard
 from hpc_dl.keras.zero.updates import ShardedUpdates
+from hpc_dl.keras.zero.weights import VariableShard
 
 
 class RowAccumulation(Accumulation):

@@ -19,7 +19,7 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.sharded_buffers import Buffer, GatheredBuffers, HostShards, PrivateHostBuffers
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError
-from hpc_dl.keras.zero.parts import ROWS, VariableShard
+from hpc_dl.keras.zero.weights import ROWS, VariableShard
 from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.sync.zero.partition import (
     RowShard,
@@ -98,7 +98,7 @@ class _WeightBuffer:
 
 
 class HostWeights:
-    """Implements ``hpc_dl.keras.zero.parts.ShardedWeights``."""
+    """Implements ``hpc_dl.keras.zero.weights.ShardedWeights``."""
 
     def __init__(self, group: Group, label: str):
         """Begin without buffers; ``label`` names the optimizer."""

@@ -6,7 +6,7 @@ from typing import Any
 import keras
 import torch
 
-from hpc_dl.keras.zero.parts import ROWS, VariableShard
+from hpc_dl.keras.zero.weights import ROWS, VariableShard
 from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.sync.zero.replicas import Replicas
 from hpc_dl.torch.zero.weights import Weights
@@ -14,7 +14,7 @@ from hpc_dl.world import CallSignature, Group
 
 
 class TorchWeights:
-    """Implements ``hpc_dl.keras.zero.parts.ShardedWeights``."""
+    """Implements ``hpc_dl.keras.zero.weights.ShardedWeights``."""
 
     def __init__(self, group: Group, label: str):
         """Begin without buffers; ``label`` names the optimizer."""

@@ -10,7 +10,7 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import StoredTensor, TensorShard, read_box
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.keras import backend
-from hpc_dl.keras.zero.parts import VariableShard
+from hpc_dl.keras.zero.weights import VariableShard
 from hpc_dl.world import Group
 from hpc_dl.world.collectives import gather_objects
 

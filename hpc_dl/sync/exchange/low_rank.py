@@ -6,8 +6,7 @@ from typing import cast
 import numpy as np
 
 from hpc_dl.compress import Floats, Round, Step
-from hpc_dl.compress.low_rank import MatrixOps
-from hpc_dl.compress.powersgd import Factors, PowerSgd
+from hpc_dl.compress.powersgd import Factors, MatrixOps, PowerSgd
 from hpc_dl.compress.residual import Float32Residual
 from hpc_dl.sync.exchange.base import Exchange, StepState
 from hpc_dl.sync.exchange.rounds import RoundsExchange

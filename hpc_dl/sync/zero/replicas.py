@@ -1,14 +1,209 @@
 """Keep a state that the ranks of an elastic job have divided, while these change."""
 
+import json
 import logging
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Protocol
+import pickle
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
 
+import numpy as np
+
+from hpc_dl.comm import Communicator
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
-from hpc_dl.sync.zero.placement import Placement
-from hpc_dl.sync.zero.resharding import Division, Holding, RowRange, exchange_rows
-from hpc_dl.world.calls import CallSignature
+from hpc_dl.errors import HpcDlError
+from hpc_dl.sync.zero.partition import RowShard
+from hpc_dl.world.calls import CallSignature, allgather_text
 from hpc_dl.world.group import Group
+
+
+class Placement(NamedTuple):
+    """The parts of a state that the ranks have divided: each is on two ranks, if there are two."""
+
+    members: tuple[int, ...]
+    """The owner of each part, by the number that it keeps in the job."""
+    replicas: tuple[int, ...]
+    """The rank that has the copy of each part, by its place in ``members``; none for one rank."""
+
+    @classmethod
+    def of(cls, comm: ElasticCommunicator, members: Sequence[int]) -> "Placement":
+        """Place the parts on these ranks."""
+        nodes = [comm.member.node(number) for number in members]
+        return cls(tuple(members), place_replicas(nodes))
+
+    @classmethod
+    def at_start(cls, comm: ElasticCommunicator) -> "Placement":
+        """Place the parts on the ranks as of the last vote.
+
+        One that has yet to join the others prepares itself as the last of so many.
+        """
+        if comm.is_joining:
+            return cls((*range(1 - comm.size, 0), comm.member.number), ())
+        return cls.of(comm, comm.agreed_members)
+
+    def parts_on(self, member: int) -> list[int]:
+        """Return the numbers of the parts of which a rank has the state, its own one first."""
+        if member not in self.members:
+            return []
+        place = self.members.index(member)
+        return [place, *(part for part, at in enumerate(self.replicas) if at == place)]
+
+    def senders(self, present: Sequence[int]) -> list[list[int]]:
+        """Return for each rank that is left the parts that it has to send: each part comes once.
+
+        Raises:
+            HpcDlError: a part is lost with its copy.
+        """
+        found: list[list[int]] = [[] for _ in present]
+        for part, owner in enumerate(self.members):
+            holders = [owner, *(self.members[at] for at in self.replicas[part : part + 1])]
+            holder = next((member for member in holders if member in present), None)
+            if holder is None:
+                raise lost_state(holders)
+            found[present.index(holder)].append(part)
+        return found
+
+
+def lost_state(members: Collection[int]) -> HpcDlError:
+    """Return the error for a part that is lost with these ranks."""
+    names = ", ".join(map(str, sorted(members)))
+    return HpcDlError(
+        f"ranks {names} are lost, and with them a part of the optimizer's state (shard=...) and "
+        "its only copy. Start the job again from its last checkpoint (--max-restarts)"
+    )
+
+
+def place_replicas(nodes: Sequence[str]) -> tuple[int, ...]:
+    """Choose for each rank another one that has a copy of its part.
+
+    It is on another machine if there are several, and all have nearly as many copies.
+
+    Args:
+        nodes: the machine of each rank.
+
+    >>> place_replicas(["a", "a", "b", "b"])
+    (2, 3, 0, 1)
+    >>> place_replicas(["a", "a", "a"]), place_replicas(["a"])
+    ((1, 2, 0), ())
+    """
+    ranks = len(nodes)
+    copies = [0] * ranks
+    found = []
+    for rank, node in enumerate(nodes if ranks > 1 else ()):
+        others = [(rank + shift) % ranks for shift in range(1, ranks)]
+        elsewhere = [other for other in others if nodes[other] != node]
+        chosen = min(elsewhere or others, key=copies.__getitem__)
+        copies[chosen] += 1
+        found.append(chosen)
+    return tuple(found)
+
+
+# FOLD IN:
+# Divide the state of an optimizer anew among ranks of which some are lost or have joined.
+#
+# Each rank tells what it has, asks others for the rows that it needs, and answers them.
+
+#: The rows of each parameter, by its number.
+Division = Sequence[Sequence[RowShard]]
+
+
+class Holding(NamedTuple):
+    """What one rank has."""
+
+    updates: int
+    """How many the state has had since all ranks had the same one; -1: it has none that counts."""
+    ranks: int
+    """Among how many the parameters are divided."""
+    parts: Sequence[int]
+    """Those of which it has the rows."""
+    members: Sequence[int]
+    """All ranks that had a part."""
+
+
+class RowRange(NamedTuple):
+    """RowShard of a parameter."""
+
+    number: int
+    """Of the parameter."""
+    first: int
+    stop: int
+
+
+def exchange_rows(
+    comm: ElasticCommunicator,
+    own: Holding,
+    divide: Callable[[int], Division],
+    wanted: Sequence[RowRange],
+    read: Callable[[RowRange], Any],
+) -> tuple[int, dict[RowRange, list[Any]]]:
+    """Get the state of some rows from the ranks that have it; all ranks call this.
+
+    Args:
+        own: what this rank has.
+        divide: returns the rows of all parts for a number of ranks.
+        wanted: each within one part of the new division.
+        read: returns the state of rows that this rank has, which lie in one of its parts; it has to
+            pickle.
+
+    Returns:
+        The number of updates that the state has had, and the state of each segment: those of its
+        rows, in their order.
+
+    Raises:
+        HpcDlError: on all ranks: some rows are on no rank that is left.
+    """
+    everyone = [Holding(*json.loads(text)) for text in allgather_text(comm, json.dumps(own))]
+    updates = next((holding.updates for holding in everyone if holding.updates >= 0), -1)
+    sources = [(comm.rank + shift) % comm.size for shift in range(comm.size)]
+    sources = [rank for rank in sources if everyone[rank].updates == updates >= 0]
+    divisions: Mapping[int, Division] = {
+        ranks: divide(ranks) for ranks in {everyone[rank].ranks for rank in sources}
+    }
+    requests: list[list[RowRange]] = [[] for _ in everyone]
+    found: dict[RowRange, list[tuple[int, RowRange]]] = {segment: [] for segment in wanted}
+    is_complete = True
+    for segment in wanted:
+        known = [
+            (rows, rank)
+            for rank in sources
+            for rows in divisions[everyone[rank].ranks][segment.number]
+            if rows.rank in everyone[rank].parts
+        ]
+        first = segment.first
+        while first < segment.stop and is_complete:
+            rows, rank = next(
+                ((r, rank) for r, rank in known if r.first <= first < r.stop), (None, -1)
+            )
+            if rows is None:
+                is_complete = False
+                break
+            part = RowRange(segment.number, first, min(segment.stop, rows.stop))
+            requests[rank].append(part)
+            found[segment].append((rank, part))
+            first = part.stop
+    if not comm.allgather_into_array(np.array([is_complete], np.int64)).all():
+        raise lost_state({n for each in everyone for n in each.members} - {*comm.members})
+    answers = _answer(comm, requests, read)
+    return updates, {
+        segment: [answers[rank][part] for rank, part in parts] for segment, parts in found.items()
+    }
+
+
+def _answer(
+    comm: Communicator, requests: list[list[RowRange]], read: Callable[[RowRange], Any]
+) -> list[dict[RowRange, Any]]:
+    """Send each rank what it asks for; return what this one has asked for, by rank."""
+    own, requests[comm.rank] = requests[comm.rank], []
+    asked = _alltoall(comm, requests)
+    replies = _alltoall(comm, [{part: read(RowRange(*part)) for part in each} for each in asked])
+    replies[comm.rank] = {part: read(part) for part in own}  # without a copy
+    return replies
+
+
+def _alltoall(comm: Communicator, objects: Sequence[Any]) -> list[Any]:
+    """Send each rank an object."""
+    sent = [np.frombuffer(pickle.dumps(each, protocol=5), np.uint8) for each in objects]
+    return [pickle.loads(message.data) for message in comm.alltoall(sent)]
+
 
 log = logging.getLogger("hpc_dl")
 

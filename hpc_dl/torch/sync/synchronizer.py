@@ -44,11 +44,9 @@ from hpc_dl.torch.sync.device_clock import DeviceClock
 from hpc_dl.torch.sync.ready_gradients import ReadyGradients
 from hpc_dl.torch.sync.sample_weights import SampleWeights
 from hpc_dl.torch.sync.unfused import UnfusedReduction
-from hpc_dl.torch.zero.accumulation import OpenGradients
-from hpc_dl.torch.zero.choice import sharded_reduction
-from hpc_dl.torch.zero.gradient import ShardedGradient
+from hpc_dl.torch.zero.gradient import OpenGradients, ShardedGradient
 from hpc_dl.torch.zero.parameters import ShardedParameters
-from hpc_dl.torch.zero.reduction import ShardedReduction
+from hpc_dl.torch.zero.reduction import ShardedReduction, sharded_reduction
 from hpc_dl.world import current
 
 

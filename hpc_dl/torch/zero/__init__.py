@@ -11,9 +11,9 @@ from hpc_dl.sync.zero.partition import SHARDED
 from hpc_dl.sync.zero.replicas import warn_of_whole_gradients
 from hpc_dl.torch.onebit import SharedMomentum
 from hpc_dl.torch.parameters import NamedParameters
-from hpc_dl.torch.zero.elastic import ElasticParameters
 from hpc_dl.torch.zero.optimizer import ShardedOptimizer, WholeOptimizer
 from hpc_dl.torch.zero.parameters import ShardedParameters, StateOfRows
+from hpc_dl.torch.zero.replicas import ElasticParameters
 from hpc_dl.torch.zero.scope import find_sharding
 
 __all__ = ["ShardedOptimizer", "WholeOptimizer", "sharded_parameters"]

@@ -1,5 +1,6 @@
 """Parameters in flat buffers, in which each rank updates some rows and receives the others."""
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -9,13 +10,16 @@ import torch
 from hpc_dl.comm import Communicator, Work
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.sharded_buffers import (
+    Buffer,
     DeviceShards,
     GatheredBuffers,
     HostShards,
     PrivateHostBuffers,
+    Ranges,
+    fill,
 )
 from hpc_dl.comm.streams import keep_alive
-from hpc_dl.core.arrays import is_host_device
+from hpc_dl.core.arrays import host_view, is_host_device, torch_view
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError
 from hpc_dl.sync.zero.partition import (
@@ -29,9 +33,35 @@ from hpc_dl.sync.zero.partition import (
 from hpc_dl.torch.sync.bucket_layout import as_tensor
 from hpc_dl.torch.zero.agreement import StepAgreement
 from hpc_dl.torch.zero.device_layout import ChunkLayout, DeviceGather
-from hpc_dl.torch.zero.private_buffers import PrivateBuffers
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.group import JoinedStep
+
+
+class PrivateBuffers:
+    """Implements ``GatheredBuffers`` by calls that the ranks which are left can make again."""
+
+    def __init__(self, comm: ElasticCommunicator, device: torch.device):
+        """Take the communicator, and where the buffers are."""
+        self._comm, self._device = comm, device
+
+    def allocate(self, nbytes: int) -> Buffer:
+        """Return buffers of bytes; see ``GatheredBuffers``."""
+        own = torch.zeros(nbytes, dtype=torch.uint8, device=self._device)
+        return Buffer(own, [own])
+
+    def allgather(self, buffer: Buffer, ranges: Sequence[Ranges]) -> None:
+        """Exchange the ranges; see ``GatheredBuffers``."""
+        if not any(ranges):
+            return
+        comm, own = self._comm, buffer.own
+        sent: Any = torch.cat([own[:0], *(own[lo:hi] for lo, hi in ranges[comm.rank])])
+        if comm.gathers_device_tensors:
+            received = comm.allgather(sent)
+        else:
+            received = [torch_view(x) for x in comm.allgather(host_view(sent.cpu()))]
+        for rank, values in enumerate(received):
+            if rank != comm.rank:
+                fill(own, ranges[rank], values)
 
 
 def shards_for(comm: Communicator, device: torch.device) -> GatheredBuffers:
@@ -293,3 +323,46 @@ def _strides(p: torch.Tensor) -> tuple[int, ...]:
     if form is not None and p.is_contiguous(memory_format=form):
         return p.stride()
     return torch.empty(p.shape, device="meta").stride()
+
+
+class ForwardWaits:
+    """Lets each module wait for its weights when it is called.
+
+    Some modules read the weights of others that they do not call, as MultiheadAttention does. So
+    what was never called leaves its weights to the nearest module around it that was.
+    """
+
+    def __init__(self, weights: Weights):
+        """Begin without a model."""
+        self._weights = weights
+        # Modules are known by their paths, as hooks that refer to a model would keep it alive.
+        self._own: dict[str, set[int]] = {}
+        """The buffers that have the weights of each module."""
+        self._called = set[str]()
+        self._needed: dict[str, set[int]] = {}
+        """The buffers for which a module waits."""
+
+    def add(self, model: torch.nn.Module) -> None:
+        """Let a model and its modules wait."""
+        # A compiled graph must not capture the all-gathers of one particular step.
+        before = torch.compiler.disable(lambda path, module, _: self._before(path, module.training))
+        for path, module in model.named_modules(prefix=str(len(self._own))):
+            self._own[path] = self._weights.buffers_of(module.parameters(recurse=False))
+            module.register_forward_pre_hook(lambda m, x, path=path: before(path, m, x))
+        model.register_state_dict_pre_hook(lambda *_: self._weights.wait())
+
+    def _before(self, path: str, trains: bool) -> None:
+        self._called.add(path)
+        # In evaluation torch's layers have fast paths, which call fewer modules.
+        self._weights.wait(self._needed.get(path, ()) if trains else None)
+
+    def begin(self) -> None:
+        """Return after a step when all weights are here for which no module will wait."""
+        needed = defaultdict[str, set[int]](set)
+        for path, numbers in self._own.items():
+            while path and path not in self._called:
+                path = path.rpartition(".")[0]
+            needed[path] |= numbers
+        needed.pop("", None)
+        self._needed = needed
+        self._weights.wait(self._weights.pending - set().union(*needed.values()))

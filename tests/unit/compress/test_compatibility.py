@@ -3,8 +3,8 @@
 import pytest
 
 from hpc_dl.compress import Auto, Policy, compatibility, make, names, only, policy_of, unchecked
-from hpc_dl.compress.arguments import shared_momentum
 from hpc_dl.compress.compatibility import OptimizerTraits, check_optimizer
+from hpc_dl.compress.policy import shared_momentum
 from hpc_dl.errors import OptionError
 
 SGD = OptimizerTraits("SGD", "sgd")

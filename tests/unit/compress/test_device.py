@@ -28,7 +28,7 @@ from hpc_dl.compress.device import Shard, has_kernels, kernels_of
 from hpc_dl.compress.device.base import divide, square_root
 from hpc_dl.compress.device.codecs import make_residual as make_device_residual
 from hpc_dl.compress.device.rounds import DeviceMatrixOps
-from hpc_dl.compress.low_rank import MatrixOps
+from hpc_dl.compress.powersgd import MatrixOps
 from hpc_dl.compress.residual import make_residual
 from hpc_dl.compress.scheme import warmup
 from hpc_dl.compress.signs import OneBit

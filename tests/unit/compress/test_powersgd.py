@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from hpc_dl.comm import Communicator
-from hpc_dl.compress import AllReduced, Floats, Segment, State, Step, Unit, low_rank, make
+from hpc_dl.compress import AllReduced, Floats, Segment, State, Step, Unit, make
+from hpc_dl.compress import powersgd as low_rank
 from hpc_dl.errors import OptionError
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.sync.exchange.low_rank import LowRankExchange

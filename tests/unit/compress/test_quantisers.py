@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpc_dl.compress import Bytes, Codec, Floats, Unit, fp8, level_kernels, make, natural
+from hpc_dl.compress import Bytes, Codec, Floats, Unit, fp8, make, natural
+from hpc_dl.compress import levels as level_kernels
 from hpc_dl.compress.levels import Qsgd
 from hpc_dl.core.compiled import Kernel
 from hpc_dl.errors import OptionError

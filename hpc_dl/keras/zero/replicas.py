@@ -9,12 +9,10 @@ import numpy as np
 
 from hpc_dl.keras import backend
 from hpc_dl.keras.server_optimizer import apply_arrays
-from hpc_dl.keras.zero.parts import VariableShard
 from hpc_dl.keras.zero.updates import ShardedUpdates
+from hpc_dl.keras.zero.weights import VariableShard
 from hpc_dl.sync.options import GradientOptions
-from hpc_dl.sync.zero.placement import Placement
-from hpc_dl.sync.zero.replicas import Replicas
-from hpc_dl.sync.zero.resharding import Division, RowRange
+from hpc_dl.sync.zero.replicas import Division, Placement, Replicas, RowRange
 
 
 class ElasticUpdates(ShardedUpdates):

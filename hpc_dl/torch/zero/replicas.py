@@ -9,8 +9,7 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import host_view, is_host_device, torch_view
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.zero.partition import RowShard
-from hpc_dl.sync.zero.replicas import Replicas
-from hpc_dl.sync.zero.resharding import Division, RowRange
+from hpc_dl.sync.zero.replicas import Division, Replicas, RowRange
 from hpc_dl.sync.zero.scope import Scope
 from hpc_dl.torch.zero.parameters import (
     ParameterShard,
