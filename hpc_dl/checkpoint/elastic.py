@@ -9,7 +9,7 @@ from hpc_dl.comm import Communicator
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.errors import CheckpointError
-from hpc_dl.world.membership import has_too_few, join_members, leaving_members, update_members
+from hpc_dl.world.membership import enter_job, has_too_few, leaving_members, update_members
 
 T = TypeVar("T")
 
@@ -176,7 +176,7 @@ class ElasticRanks:
 
     def join(self) -> None:
         """Join the others, on a rank that was started later."""
-        join_members(self.comm)
+        enter_job(self.comm)
         self._steps = self.comm.confirmed_steps
 
     def withdraw(self, error: BaseException) -> None:

@@ -19,7 +19,8 @@ from rich.markup import escape
 from rich.table import Table
 
 from hpc_dl import __version__
-from hpc_dl.cli.horovod_build import environment, installed, wheel_cache
+from hpc_dl.cli.horovod_build import installed, wheel_cache
+from hpc_dl.cli.horovod_build import toolchain as environment
 from hpc_dl.core.launcher_env import find_place
 from hpc_dl.core.programs import program_output
 from hpc_dl.core.resources import cores

@@ -17,7 +17,7 @@ from rich.table import Table
 
 from hpc_dl.cli.horovod_build import build as horovod_build
 from hpc_dl.cli.horovod_build import installed, wheel_cache
-from hpc_dl.cli.horovod_build.compilation import Progress as Report
+from hpc_dl.cli.horovod_build.build import Progress as Report
 from hpc_dl.cli.horovod_build.plan import BuildPlan, BuildRequest, Frameworks, plan_build
 from hpc_dl.cli.horovod_build.toolchain import Gpu, default_jobs
 from hpc_dl.errors import BuildError

@@ -20,10 +20,9 @@ from hpc_dl.comm.tcp.limits import check_elastic, check_servers
 from hpc_dl.comm.tcp.roster import Roster
 from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT
 from hpc_dl.errors import HpcDlError, LaunchError
-from hpc_dl.launch.elastic.controller import ElasticSupervisor, report
+from hpc_dl.launch.elastic.controller import SIGNAL_CODES, ElasticSupervisor, report
 from hpc_dl.launch.elastic.discovery import HostDiscovery, HostSource
-from hpc_dl.launch.elastic.size_log import SIGNAL_CODES
-from hpc_dl.launch.elastic.slots import Plan, parse_limits
+from hpc_dl.launch.elastic.slots import ElasticPlan, parse_limits
 from hpc_dl.launch.elastic.starters import (
     SERVER_MODULE,
     JobProcesses,
@@ -100,7 +99,7 @@ def main(
     with ExitStack() as stack:
         try:
             if elastic:
-                plan = Plan(parse_limits(elastic), workers, spares, elastic_timeout)
+                plan = ElasticPlan(parse_limits(elastic), workers, spares, elastic_timeout)
                 os.environ.update(plan.variables())
                 slots: Mapping[str, int] = {"": workers + spares}
                 found: HostSource | None = None

@@ -21,7 +21,7 @@ from hpc_dl.world import process_sets
 from hpc_dl.world.basics import rank
 from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.collectives import broadcast_object
-from hpc_dl.world.membership import has_too_few, join_members, leaving_members, update_members
+from hpc_dl.world.membership import enter_job, has_too_few, leaving_members, update_members
 from hpc_dl.world.state import World, current
 
 log = logging.getLogger("hpc_dl")
@@ -317,7 +317,7 @@ class _ElasticRun:
         """Let ranks join and leave; no rank knows here what others have done before."""
         comm = self._comm
         if comm.is_joining:
-            join_members(comm)
+            enter_job(comm)
         else:
             comm.vote(True)
             if self._state.is_divided and comm.is_change_due:

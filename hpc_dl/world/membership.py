@@ -38,7 +38,7 @@ def name_run_folder(comm: Communicator, folder: str | os.PathLike[str]) -> None:
         comm.name_run_folder(os.path.abspath(folder))
 
 
-def join_members(comm: ElasticCommunicator) -> None:
+def enter_job(comm: ElasticCommunicator) -> None:
     """Join the running job, for a rank that was started later; then it needs the state.
 
     It returns when the others have called ``update_members``.

@@ -19,13 +19,13 @@ from pathlib import Path
 import numpy as np
 from hpc_dl import world
 from hpc_dl.errors import Interrupted
-from hpc_dl.world.membership import join_members, update_members
+from hpc_dl.world.membership import enter_job, update_members
 HERE = Path(__file__).parent
 BEFORE
 world.init_framework()
 comm, step = world.current().comm, np.zeros(1, np.int64)
 if comm.is_joining:
-    join_members(comm)
+    enter_job(comm)
     comm.broadcast(step)
 world.current().unfinished["last"] = comm.barrier  # not for ranks that were told to leave
 while not (step[0] >= 50 and DONE):  # however long new ranks take to start

@@ -6,8 +6,9 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from unittest import mock
 
-from hpc_dl.comm.tcp import connection, roster
-from hpc_dl.comm.tcp.failure_detector import FailureDetector
+from hpc_dl.comm.tcp import roster
+from hpc_dl.comm.tcp.roster import FailureDetector
+from hpc_dl.core import connection
 from scale.harness import PER_NODE, node_of
 
 

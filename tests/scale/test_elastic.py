@@ -14,13 +14,12 @@ from waiting import wait_until
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
-from hpc_dl.comm.elastic.joining import JoiningCommunicator
+from hpc_dl.comm.elastic.new_rank import WarmupCommunicator
 from hpc_dl.comm.protocol import MembershipView
 from hpc_dl.comm.tcp import communicator, limits
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
-from hpc_dl.comm.tcp.failure_detector import MIN_TIMEOUT, heartbeat_interval
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
-from hpc_dl.comm.tcp.roster import Roster
+from hpc_dl.comm.tcp.roster import MIN_TIMEOUT, Roster, heartbeat_interval
 from hpc_dl.comm.tcp.updates import decode_runs, diff_views, encode_runs, patch_view
 from hpc_dl.errors import MismatchError, UnsupportedError
 from hpc_dl.strategies.server.worker import start_service
@@ -67,7 +66,7 @@ def test_heartbeats_are_bounded(size):
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("dtype", [np.float32, np.int32])
 def test_a_joining_rank_warms_up_in_constant_time(size, dtype):
-    comm, x = JoiningCommunicator(size - 1, size), np.array([0, 1, -1], dtype)
+    comm, x = WarmupCommunicator(size - 1, size), np.array([0, 1, -1], dtype)
     for op, function in ((Op.SUM, np.sum), (Op.MAX, np.max), (Op.PRODUCT, np.prod)):
         with measured(lines=True) as usage:
             result = comm.allreduce(x.copy(), op)
@@ -106,7 +105,7 @@ def test_256_members_start_lose_a_node_admit_another_and_exit(monkeypatch):
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     # All members share one interpreter, which heartbeats alone could saturate on a busy machine.
     monkeypatch.setattr("hpc_dl.comm.tcp.member.HEARTBEAT_SECONDS", 10.0)
-    monkeypatch.setattr("hpc_dl.comm.tcp.failure_detector.MIN_TIMEOUT", 120.0)
+    monkeypatch.setattr("hpc_dl.comm.tcp.roster.MIN_TIMEOUT", 120.0)
     roster, send, sent = Roster(size), PeerConnections.send, []
 
     def counting(self, dest, label, source, tag, x):

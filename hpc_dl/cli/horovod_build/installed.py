@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 
-from hpc_dl.cli.horovod_build import environment, source, wheel_cache
+from hpc_dl.cli.horovod_build import source, wheel_cache
+from hpc_dl.cli.horovod_build import toolchain as environment
 from hpc_dl.cli.horovod_build.plan import BuildRequest, Frameworks, plan_build
 from hpc_dl.cli.horovod_build.toolchain import Gpu
 from hpc_dl.cli.horovod_build.wheel_cache import CachedWheel, Key

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from hpc_dl.cli.horovod_build import environment, source, toolchain
-from hpc_dl.cli.horovod_build.environment import Framework
-from hpc_dl.cli.horovod_build.toolchain import Gpu, Mpi, Toolchain
+from hpc_dl.cli.horovod_build import source, toolchain
+from hpc_dl.cli.horovod_build import toolchain as environment
+from hpc_dl.cli.horovod_build.toolchain import Framework, Gpu, Mpi, Toolchain
 from hpc_dl.cli.horovod_build.wheel_cache import Key
 from hpc_dl.errors import MissingComponentError, OptionError
 

@@ -15,11 +15,10 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 
 from hpc_dl.comm.abort import before_end
 from hpc_dl.comm.protocol import MembershipView
-from hpc_dl.comm.tcp import connection
-from hpc_dl.comm.tcp.failure_detector import HEARTBEAT_SECONDS, MAX_TIMEOUT, FailureDetector
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
-from hpc_dl.comm.tcp.roster import Peer
+from hpc_dl.comm.tcp.roster import HEARTBEAT_SECONDS, MAX_TIMEOUT, FailureDetector, Peer
 from hpc_dl.comm.tcp.updates import decode_runs, patch_view
+from hpc_dl.core import connection
 from hpc_dl.core.launcher_env import ELASTIC, RANK, ROSTER, ROSTER_SECRET, node_name
 from hpc_dl.errors import LaunchError, OptionError
 

@@ -12,9 +12,9 @@ import xxhash
 
 from hpc_dl.comm.mailbox import Mailbox
 from hpc_dl.comm.protocol import Array
-from hpc_dl.comm.tcp import connection
-from hpc_dl.comm.tcp.connection import AuthenticatedListener
 from hpc_dl.comm.tcp.roster import Peer
+from hpc_dl.core import connection
+from hpc_dl.core.connection import AuthenticatedListener
 
 log = logging.getLogger("hpc_dl.comm")
 

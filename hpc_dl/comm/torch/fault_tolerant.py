@@ -14,13 +14,13 @@ import numpy as np
 import torch
 
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
-from hpc_dl.comm.elastic.joining import JoiningCommunicator
+from hpc_dl.comm.elastic.new_rank import WarmupCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.streams import StreamQueue
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
-from hpc_dl.comm.tcp.failure_detector import MIN_TIMEOUT
 from hpc_dl.comm.tcp.member import Member, local_member
+from hpc_dl.comm.tcp.roster import MIN_TIMEOUT
 from hpc_dl.comm.torch.communicator import make_process_group
 from hpc_dl.comm.torch.device_backends import check_backend
 from hpc_dl.comm.torch.device_collectives import DeviceCollectives
@@ -136,7 +136,7 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
         self._recoverable.close()
 
 
-class JoiningGroup(DeviceTensors, JoiningCommunicator):
+class JoiningGroup(DeviceTensors, WarmupCommunicator):
     """A rank that was started later, which copies tensors of GPUs through the host."""
 
     name = "torch"

@@ -47,7 +47,7 @@ def parse_limits(text: str) -> Limits:
     return limits
 
 
-class Plan(NamedTuple):
+class ElasticPlan(NamedTuple):
     """How many ranks a job is to have."""
 
     limits: Limits

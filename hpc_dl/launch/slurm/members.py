@@ -12,9 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpc_dl.comm.tcp.channel import Channel
-from hpc_dl.comm.tcp.connection import AuthenticatedListener, encode_json, recv_json
 from hpc_dl.comm.tcp.roster import Roster
+from hpc_dl.core.connection import AuthenticatedListener, Channel, encode_json, recv_json
 from hpc_dl.core.launcher_env import ROSTER_SECRET
 from hpc_dl.errors import HpcDlError, LaunchError
 from hpc_dl.launch.elastic.starters import JobProcesses, Location, StartedProcess, member_variables

@@ -10,11 +10,13 @@ from typing import Any
 
 from hpc_dl.core.files import replace_file
 from hpc_dl.errors import DataError
-from hpc_dl.launch.staging import archive, packed
-from hpc_dl.launch.staging.agent import DATA, ENVIRONMENT
+from hpc_dl.launch.staging import archive
+from hpc_dl.launch.staging import coordinator as packed
+from hpc_dl.launch.staging.agent import DATA, ENVIRONMENT, STAGED_FROM
 from hpc_dl.launch.staging.broadcast import Peer
 from hpc_dl.launch.staging.listing import (
     File,
+    Listing,
     describe,
     disk_bytes,
     fingerprint,
@@ -24,6 +26,43 @@ from hpc_dl.launch.staging.listing import (
 from hpc_dl.launch.staging.nodes import Nodes
 from hpc_dl.launch.staging.wrapper import Copies, original
 
+#: Returns for a node, and the number of nodes, the ranges of the files that the node needs.
+Shares = Callable[[int, int], list[tuple[int, int]]]
+
+
+def arrange(source: Path, listing: Listing) -> tuple[Listing, Shares | None]:
+    """Put the shards of a packed data set last; return other data as it is, without shares.
+
+    Raises:
+        DataError: the data set is not complete, or damaged.
+    """
+    # Only here: they load NumPy, and a job that stages no data need not wait for it.
+    from hpc_dl.data.packed.manifest import is_packed, read_manifest
+    from hpc_dl.data.packed.shares import home_shards
+
+    if not is_packed(source):
+        return listing, None
+    manifest = read_manifest(source)
+    others = {file.path: file for file in listing.files}
+    others.pop(f"{source.name}/{STAGED_FROM}", None)
+    try:
+        shards = [others.pop(str(Path(source.name, shard.path))) for shard in manifest.shards()]
+    except KeyError as error:
+        raise DataError(
+            f"{source.parent / error.args[0]} is missing; see `hpc-dl data verify`"
+        ) from None
+
+    def shares(node: int, nodes: int) -> list[tuple[int, int]]:
+        ranges, first = [(0, len(others))], len(others)
+        for split in manifest.splits.values():
+            home = home_shards([shard.samples for shard in split], node, nodes)
+            ranges.append((first + home.start, first + home.stop))
+            first += len(split)
+        return ranges
+
+    return Listing(listing.folders, [*others.values(), *shards], len(shards)), shares
+
+
 #: Seconds between two lines about the progress of a copy for which the job waits.
 PROGRESS_INTERVAL = 30.0
 #: How many names of nodes, and how many different reasons, the log gets.
@@ -31,7 +70,7 @@ _SHOWN = 8
 _SHARED = "from the shared file system"
 
 
-class Part:
+class Transfer:
     """The environment or the data on its way: the nodes that still take part, and the failures."""
 
     def __init__(self, name: str, nodes: Nodes, names: Collection[str]) -> None:
@@ -189,8 +228,8 @@ class Coordinator:
             )
 
     @contextmanager
-    def _part(self, name: str, names: Sequence[str]) -> Iterator[Part]:
-        part = Part(name, self._nodes, [one for one in names if one not in self._without_disk])
+    def _part(self, name: str, names: Sequence[str]) -> Iterator[Transfer]:
+        part = Transfer(name, self._nodes, [one for one in names if one not in self._without_disk])
         try:
             yield part
         except (OSError, DataError) as error:
@@ -199,7 +238,7 @@ class Coordinator:
         lacking = {one: why for one, why in self._without_disk.items() if one in names}
         self._explain(lacking, f"{name}: read {_SHARED} on")
 
-    def _fall_back(self, part: Part) -> None:
+    def _fall_back(self, part: Transfer) -> None:
         self._explain(part.failed, f"{part.name}: read {_SHARED} on")
         self._nodes.ask("drop", {name: {"part": part.name} for name in part.failed})
         copies = self._copies.data if part.name == DATA else self._copies.environment
@@ -223,7 +262,7 @@ class Coordinator:
         for node in map(self._nodes.joined.__getitem__, names):
             copies[node.hostname] = f"{node.folder}/{where}"
 
-    def _progress(self, part: Part, size: int) -> Callable[[], None]:
+    def _progress(self, part: Transfer, size: int) -> Callable[[], None]:
         self._next_line = time.monotonic() + PROGRESS_INTERVAL
 
         def show() -> None:
@@ -234,7 +273,7 @@ class Coordinator:
 
         return show
 
-    def _report(self, part: Part, what: str, where: str, copied: Mapping[str, Any]) -> None:
+    def _report(self, part: Transfer, what: str, where: str, copied: Mapping[str, Any]) -> None:
         if part.active:
             read = size_text(sum(one["read"] for one in copied.values()))
             self._say(
@@ -242,7 +281,7 @@ class Coordinator:
                 f"({self._nodes.joined[part.active[0]].folder}/{where}); {read} read {_SHARED}"
             )
 
-    def _report_reuse(self, part: Part, names: Sequence[str]) -> None:
+    def _report_reuse(self, part: Transfer, names: Sequence[str]) -> None:
         if names:
             self._say(f"{part.name}: still on {_count(names)} from the last start ({part.seconds})")
 

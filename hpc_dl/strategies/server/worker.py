@@ -18,7 +18,6 @@ from hpc_dl.comm.tcp.limits import check_servers
 from hpc_dl.compress.random import generator
 from hpc_dl.strategies.base import Setting, StepResult, StrategyRunner
 from hpc_dl.strategies.server.client import Client, Request, ServersLostError, WorkerShard
-from hpc_dl.strategies.server.elastic import ElasticService
 from hpc_dl.strategies.server.process import ProcessService
 from hpc_dl.strategies.server.protocol import (
     GradientHeader,
@@ -27,7 +26,7 @@ from hpc_dl.strategies.server.protocol import (
     ShardSnapshot,
     unpack,
 )
-from hpc_dl.strategies.server.service import Service, ThreadService
+from hpc_dl.strategies.server.service import ElasticService, Service, ThreadService
 from hpc_dl.sync import Traffic
 
 log = logging.getLogger("hpc_dl.strategies")

@@ -8,9 +8,10 @@ import pytest
 
 from hpc_dl.cli import doctor
 from hpc_dl.cli.doctor import Finding, run_checks
-from hpc_dl.cli.horovod_build import environment, installed
-from hpc_dl.cli.horovod_build.environment import Framework
+from hpc_dl.cli.horovod_build import installed
+from hpc_dl.cli.horovod_build import toolchain as environment
 from hpc_dl.cli.horovod_build.installed import FrameworkState, Status
+from hpc_dl.cli.horovod_build.toolchain import Framework
 from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
 from hpc_dl.errors import MissingComponentError
 from hpc_dl.launch.mpirun import Mpirun

@@ -19,7 +19,7 @@ TIMEOUT = 240.0
 SCRIPT = """
 import os, signal, sys
 from pathlib import Path
-from hpc_dl.cli.horovod_build.compilation import compile_wheel
+from hpc_dl.cli.horovod_build.build import compile_wheel
 
 folder = Path(sys.argv[1])
 if sys.argv[2] == "ignore":

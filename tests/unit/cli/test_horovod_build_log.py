@@ -2,12 +2,7 @@
 
 import pytest
 
-from hpc_dl.cli.horovod_build.compilation import (
-    LINES_AFTER,
-    LINES_BEFORE,
-    find_error,
-    read_progress,
-)
+from hpc_dl.cli.horovod_build.build import LINES_AFTER, LINES_BEFORE, find_error, read_progress
 
 NOISE = [f"  [ {i:2d}%] Building CXX object horovod/part{i}.cc.o" for i in range(100)]
 WARNINGS = [

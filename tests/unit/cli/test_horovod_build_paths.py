@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from hpc_dl.cli.horovod_build import build, wheel_contents
-from hpc_dl.cli.horovod_build.environment import Framework
+from hpc_dl.cli.horovod_build import build
+from hpc_dl.cli.horovod_build import build as wheel_contents
 from hpc_dl.cli.horovod_build.plan import BuildPlan, BuildRequest
-from hpc_dl.cli.horovod_build.toolchain import Mpi, Toolchain
+from hpc_dl.cli.horovod_build.toolchain import Framework, Mpi, Toolchain
 from hpc_dl.cli.horovod_build.wheel_cache import Key
 from hpc_dl.errors import BuildError
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from hpc_dl.cli.horovod_build import build, environment, toolchain, wheel_cache
-from hpc_dl.cli.horovod_build.environment import Framework
+from hpc_dl.cli.horovod_build import build, toolchain, wheel_cache
+from hpc_dl.cli.horovod_build import toolchain as environment
 from hpc_dl.cli.horovod_build.plan import BuildRequest, plan_build
-from hpc_dl.cli.horovod_build.toolchain import Mpi, Toolchain
+from hpc_dl.cli.horovod_build.toolchain import Framework, Mpi, Toolchain
 from hpc_dl.cli.horovod_build.wheel_cache import CachedWheel, Key
 from hpc_dl.errors import BuildError, MissingComponentError
 

@@ -9,11 +9,11 @@ import pytest
 from click.testing import CliRunner
 
 from hpc_dl.cli import main
-from hpc_dl.cli.horovod_build import environment, installed, toolchain, wheel_cache
-from hpc_dl.cli.horovod_build.environment import Framework
+from hpc_dl.cli.horovod_build import installed, toolchain, wheel_cache
+from hpc_dl.cli.horovod_build import toolchain as environment
 from hpc_dl.cli.horovod_build.installed import Probe
 from hpc_dl.cli.horovod_build.plan import BuildRequest, plan_build
-from hpc_dl.cli.horovod_build.toolchain import Mpi, Toolchain
+from hpc_dl.cli.horovod_build.toolchain import Framework, Mpi, Toolchain
 from hpc_dl.cli.horovod_build.wheel_cache import CachedWheel, Key
 from hpc_dl.errors import MissingComponentError
 

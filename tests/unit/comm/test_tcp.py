@@ -9,7 +9,7 @@ from waiting import wait_until
 
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Op
-from hpc_dl.comm.tcp import failure_detector
+from hpc_dl.comm.tcp import roster as failure_detector
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.comm.tcp.peer_connections import PeerConnections

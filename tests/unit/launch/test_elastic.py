@@ -17,7 +17,7 @@ from hpc_dl.launch.elastic import controller as elastic
 from hpc_dl.launch.elastic.controller import ElasticSupervisor
 from hpc_dl.launch.elastic.discovery import HostDiscovery
 from hpc_dl.launch.elastic.size_changes import read_size_changes
-from hpc_dl.launch.elastic.slots import Plan, SlotPool, parse_limits
+from hpc_dl.launch.elastic.slots import ElasticPlan, SlotPool, parse_limits
 from hpc_dl.launch.elastic.starters import JobProcesses, Location, SshStarter, StartedProcess
 from hpc_dl.launch.request import Request
 from hpc_dl.launch.slurm.members import ADDED, SlurmNodes
@@ -55,7 +55,7 @@ class ShellStarter:
 def run(
     starter: ShellStarter, limits: str, start: int, timeout: float = 100.0
 ) -> tuple[int, ElasticSupervisor]:
-    plan = Plan(parse_limits(limits), start, 0, timeout)
+    plan = ElasticPlan(parse_limits(limits), start, 0, timeout)
     supervisor = ElasticSupervisor(plan, [], starter, {"": start})
     return supervisor.wait(), supervisor
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from staged import contents, make_data, make_environment, make_packed
 
 from hpc_dl.data import PackedDataset
-from hpc_dl.launch.slurm import cleanup
+from hpc_dl.launch.slurm import stage as cleanup
 from hpc_dl.launch.staging import broadcast
 from hpc_dl.launch.staging import nodes as nodes_module
 from hpc_dl.launch.staging.agent import Agent
