@@ -20,21 +20,14 @@ except ModuleNotFoundError as error:
     ) from error
 
 from hpc_dl.torch import elastic, mpi_ops
-from hpc_dl.torch.allreduce import (
-    allreduce,
-    allreduce_,
-    allreduce_async,
-    allreduce_async_,
-    grouped_allreduce,
-    grouped_allreduce_,
-    grouped_allreduce_async,
-    grouped_allreduce_async_,
-    sparse_allreduce_async,
-)
 from hpc_dl.torch.basics import device, init
 from hpc_dl.torch.collectives import (
     allgather,
     allgather_async,
+    allreduce,
+    allreduce_,
+    allreduce_async,
+    allreduce_async_,
     alltoall,
     alltoall_async,
     barrier,
@@ -44,20 +37,24 @@ from hpc_dl.torch.collectives import (
     broadcast_async_,
     grouped_allgather,
     grouped_allgather_async,
+    grouped_allreduce,
+    grouped_allreduce_,
+    grouped_allreduce_async,
+    grouped_allreduce_async_,
     grouped_reducescatter,
     grouped_reducescatter_async,
     join,
     reducescatter,
     reducescatter_async,
+    sparse_allreduce_async,
 )
 from hpc_dl.torch.compression import Compression, Compressor
 from hpc_dl.torch.ddp.comm_hook import comm_hook
 from hpc_dl.torch.functions import broadcast_optimizer_state, broadcast_parameters
-from hpc_dl.torch.node_mesh import node_mesh
+from hpc_dl.torch.hsdp import node_mesh, shard_in_node
 from hpc_dl.torch.onebit import OneBitAdam, OneBitLamb
 from hpc_dl.torch.optimizer import DistributedOptimizer
 from hpc_dl.torch.pipelining import pipeline
-from hpc_dl.torch.shard_in_node import shard_in_node
 from hpc_dl.torch.sync_batch_norm import SyncBatchNorm
 from hpc_dl.torch_backend import register
 from hpc_dl.world import (

@@ -22,7 +22,7 @@ from hpc_dl.strategies.allreduce import AllReduce
 from hpc_dl.strategies.session import check_allreduce_options, resumes_from_strategy
 from hpc_dl.sync import Saved, Traffic, state_of_rank
 from hpc_dl.sync.options import check_shared_momentum, compatible_compression, gradient_options
-from hpc_dl.torch.allreduce import allreduce
+from hpc_dl.torch.collectives import allreduce
 from hpc_dl.torch.compression import Compression, find_compressor, parse_gradient_compression
 from hpc_dl.torch.functions import broadcast_state_dict
 from hpc_dl.torch.onebit import SharedMomentum

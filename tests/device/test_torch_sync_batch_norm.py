@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import hpc_dl.torch as hvd
-from hpc_dl.torch import device_batch_norm
+from hpc_dl.torch import sync_batch_norm as device_batch_norm
 from hpc_dl.world import current
 
 

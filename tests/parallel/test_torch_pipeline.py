@@ -11,7 +11,7 @@ from torch.utils.checkpoint import checkpoint
 
 import hpc_dl.torch as hvd
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
-from hpc_dl.torch.pipelining.costs import Cost, balance
+from hpc_dl.torch.pipelining.partition import Cost, balance
 
 WIDTH = 6
 

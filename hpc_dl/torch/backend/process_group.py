@@ -29,7 +29,6 @@ from hpc_dl.comm.torch.device_backends import make_backend
 from hpc_dl.comm.torch.store import dist
 from hpc_dl.core.arrays import gpu_type
 from hpc_dl.errors import OptionError
-from hpc_dl.torch.backend.bucket_files import BucketFiles
 from hpc_dl.torch.backend.call_agreement import Call, describe_call
 from hpc_dl.torch.backend.collectives import (
     Member,
@@ -40,6 +39,7 @@ from hpc_dl.torch.backend.collectives import (
     retain_store_for_next_group,
 )
 from hpc_dl.torch.backend.tensors import (
+    BucketFiles,
     Buffer,
     are_dense,
     are_on_host,
@@ -48,7 +48,6 @@ from hpc_dl.torch.backend.tensors import (
     make_contiguous,
     tensors_in,
 )
-from hpc_dl.torch.backend.untraced import untraced
 from hpc_dl.torch.backend.work import (
     COMPLETED,
     CPP_HOLDS_PYTHON_WORK,
@@ -56,6 +55,7 @@ from hpc_dl.torch.backend.work import (
     CompletedWork,
     native_work,
 )
+from hpc_dl.torch.patches import untraced
 from hpc_dl.world.state import show_log
 
 log = logging.getLogger("hpc_dl.comm")

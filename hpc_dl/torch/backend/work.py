@@ -9,7 +9,7 @@ from torch.futures import Future
 
 from hpc_dl.comm.queue import CommQueue, QueuedWork
 from hpc_dl.errors import HpcDlError
-from hpc_dl.torch.backend.untraced import untraced
+from hpc_dl.torch.patches import untraced
 
 Work: Any = torch.distributed.distributed_c10d.Work
 

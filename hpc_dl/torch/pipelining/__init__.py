@@ -9,7 +9,7 @@ from hpc_dl.errors import UnsupportedError
 from hpc_dl.world import Mesh
 
 if TYPE_CHECKING:
-    from hpc_dl.torch.pipelining.divided_model import Pipeline
+    from hpc_dl.torch.pipelining.runtime import Pipeline
 
 
 def pipeline(

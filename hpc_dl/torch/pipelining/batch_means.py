@@ -18,7 +18,7 @@ from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_
 from torch.utils._pytree import tree_map, tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
-from hpc_dl.torch.pipelining.data_flow import (
+from hpc_dl.torch.pipelining.tracing import (
     LABEL_LOSSES,
     is_random,
     mutated,

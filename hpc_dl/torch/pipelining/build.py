@@ -17,16 +17,20 @@ from hpc_dl.torch.pipelining.construction import (
     outline,
     refuse_lazy,
 )
-from hpc_dl.torch.pipelining.costs import balance, measure
-from hpc_dl.torch.pipelining.divided_model import Pipeline
 from hpc_dl.torch.pipelining.forward_pass import ForwardPass, Inputs, Trace
-from hpc_dl.torch.pipelining.hidden import restoring
-from hpc_dl.torch.pipelining.layers import Cuts, choose_cuts, find_layers, find_spans
-from hpc_dl.torch.pipelining.layout import Layout, divide, tensors_in
-from hpc_dl.torch.pipelining.process_group import connect
-from hpc_dl.torch.pipelining.random_streams import RandomStreams
-from hpc_dl.torch.pipelining.saving import guard_save_pretrained
+from hpc_dl.torch.pipelining.layout import StageLayout, divide, tensors_in
+from hpc_dl.torch.pipelining.partition import (
+    Cuts,
+    balance,
+    choose_cuts,
+    find_layers,
+    find_spans,
+    measure,
+)
+from hpc_dl.torch.pipelining.runtime import Pipeline, connect, guard_save_pretrained
 from hpc_dl.torch.pipelining.schedules import check_stages, find_schedule
+from hpc_dl.torch.pipelining.stages import RandomStreams
+from hpc_dl.torch.pipelining.tracing import restoring
 from hpc_dl.world import CallSignature, Mesh, allgather_object, current
 from hpc_dl.world import mesh as make_mesh
 
@@ -73,7 +77,7 @@ def build(
     if mesh is None:
         mesh = make_mesh(pipeline=min(len(starts), current().comm.size))
     check_stages(found, len(starts), mesh.pipeline_size)
-    layout = Layout(mesh, found, starts, microbatches)
+    layout = StageLayout(mesh, found, starts, microbatches)
     division = f"{schedule} of {microbatches} micro-batches, stages at {starts}"
     current().group.agree(CallSignature("pipeline", division))
     stages = find_stages(model, layers, trace, layout)
@@ -143,7 +147,7 @@ def _outside(
 
 
 def find_stages(
-    model: torch.nn.Module, layers: Mapping[str, torch.nn.Module], trace: Trace, layout: Layout
+    model: torch.nn.Module, layers: Mapping[str, torch.nn.Module], trace: Trace, layout: StageLayout
 ) -> dict[str, int]:
     """Return the stage of each parameter."""
     calls = {
@@ -160,7 +164,7 @@ def find_stages(
 
 
 def keep_own(
-    model: torch.nn.Module, forward: ForwardPass, stages: Mapping[str, int], layout: Layout
+    model: torch.nn.Module, forward: ForwardPass, stages: Mapping[str, int], layout: StageLayout
 ) -> None:
     """Free the parameters of other ranks: the model sees tensors without values in their places."""
     own = {id(p) for name, p in model.named_parameters() if stages[name] in layout.own}
@@ -173,7 +177,7 @@ def leave_layers(
     layers: Mapping[str, torch.nn.Module],
     forward: ForwardPass,
     trace: Trace,
-    layout: Layout,
+    layout: StageLayout,
 ) -> None:
     """Free the buffers in layers of other ranks, and let these layers say where they are."""
     for number, call in enumerate(trace.calls):

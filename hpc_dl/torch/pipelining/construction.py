@@ -20,7 +20,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpc_dl.errors import OptionError
-from hpc_dl.torch.pipelining.data_flow import tensors_of
+from hpc_dl.torch.pipelining.tracing import tensors_of
 
 log = logging.getLogger("hpc_dl")
 MakeModel = Callable[[], torch.nn.Module]

@@ -21,9 +21,13 @@ from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
 from hpc_dl.errors import HpcDlError, UnsupportedError
-from hpc_dl.torch.pipelining.data_flow import ESCAPED, RANDOM, DataFlow, Source
-from hpc_dl.torch.pipelining.hidden import (
+from hpc_dl.torch.pipelining.outputs import all_tensors, entries, without_fakes
+from hpc_dl.torch.pipelining.tracing import (
+    ESCAPED,
+    RANDOM,
+    DataFlow,
     ParameterUses,
+    Source,
     forked_rng,
     guarding_new_hooks,
     hidden,
@@ -32,7 +36,6 @@ from hpc_dl.torch.pipelining.hidden import (
     stand_in,
     with_stand_ins,
 )
-from hpc_dl.torch.pipelining.outputs import all_tensors, entries, without_fakes
 
 #: What is called in place of the forward method of a layer, with its name and that method.
 Handler: TypeAlias = Callable[[str, Callable[..., Any], Any, Any], Any]

@@ -16,7 +16,7 @@ from hpc_dl.world import Mesh
 _LABEL_COUNT = "num_items_in_batch"
 
 
-class Layout(NamedTuple):
+class StageLayout(NamedTuple):
     """Which rank has which part of the model."""
 
     mesh: Mesh
@@ -49,7 +49,7 @@ class Layout(NamedTuple):
         ends = [*self.starts[1:], len(trace.calls)]
         return range(self.starts[stage], ends[stage])
 
-    def following(self, example: Sequence[str], trace: Trace) -> "Layout":
+    def following(self, example: Sequence[str], trace: Trace) -> "StageLayout":
         """Return the layout for a trace that may call other layers, as in evaluation mode.
 
         Args:

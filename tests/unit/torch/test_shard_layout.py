@@ -4,8 +4,7 @@ import pytest
 import torch
 
 from hpc_dl.sync.zero.partition import divide
-from hpc_dl.torch.pipelining.forward_order import Action, forward_order
-from hpc_dl.torch.pipelining.schedules import SCHEDULES
+from hpc_dl.torch.pipelining.schedules import SCHEDULES, Action, forward_order
 from hpc_dl.torch.zero.device_layout import ChunkLayout, copy_all, divide_evenly
 
 
