@@ -57,8 +57,8 @@ def list_command(as_json: bool) -> None:
     out.print(table)
     out.print("\nwith gradients on an accelerator:")
     for where in dict.fromkeys(facts["accelerators"] for facts in found):
-        alike = [facts["name"] for facts in found if facts["accelerators"] == where]
-        out.print(f"  {where}: {', '.join(alike)}")
+        matching = [facts["name"] for facts in found if facts["accelerators"] == where]
+        out.print(f"  {where}: {', '.join(matching)}")
     out.print("\noptions of each of them:")
     for key, text in SCHEME_OPTIONS.items():
         out.print(f"  {key:16}{text}")

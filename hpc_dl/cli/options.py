@@ -13,6 +13,22 @@ from click.core import ParameterSource
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.hostfile import read_host_list, read_hostfile
 
+_PREFIXES = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
+_BINARY = {f"{prefix}i": 1024.0**n for n, prefix in enumerate("kmgt", 1)}
+#: Units are looked up in lowercase, so they can be written in any case.
+_COUNTS = {**_PREFIXES, "b": 1e9}
+_SIZES = {p + end: f for p, f in (_PREFIXES | _BINARY).items() if p for end in ("b", "")}
+_BIT_RATES = {
+    p + end: f / 8 for p, f in _PREFIXES.items() for end in ("bit", "bit/s", "bits/s", "b/s", "bps")
+} | {"gb": 1e9 / 8, "gbe": 1e9 / 8}
+_BYTE_RATES = {
+    p + end: f for p, f in (_PREFIXES | _BINARY).items() for end in ("b/s", "bps", "byte/s")
+}
+_DURATIONS = {"ns": 1e-9, "us": 1e-6, "\N{GREEK SMALL LETTER MU}s": 1e-6, "ms": 1e-3, "s": 1.0}
+_DURATIONS |= {"sec": 1.0, "min": 60.0}
+_DELAYS = {"": 1.0, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
+_NUMBER = re.compile(r"\s*([0-9]*\.?[0-9]+(?:e[+-]?[0-9]+)?)\s*(.*?)\s*", re.IGNORECASE)
+
 
 def host_options(command: Any) -> Any:
     """Add the parameters ``hosts`` and ``hostfile`` under the names that mpirun gives them."""
@@ -49,23 +65,6 @@ def given_options() -> set[str]:
     context = click.get_current_context()
     sources = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
     return {name for name in context.params if context.get_parameter_source(name) in sources}
-
-
-_PREFIXES = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
-_BINARY = {f"{prefix}i": 1024.0**n for n, prefix in enumerate("kmgt", 1)}
-#: Units are looked up in lowercase, so they can be written in any case.
-_COUNTS = {**_PREFIXES, "b": 1e9}
-_SIZES = {p + end: f for p, f in (_PREFIXES | _BINARY).items() if p for end in ("b", "")}
-_BIT_RATES = {
-    p + end: f / 8 for p, f in _PREFIXES.items() for end in ("bit", "bit/s", "bits/s", "b/s", "bps")
-} | {"gb": 1e9 / 8, "gbe": 1e9 / 8}
-_BYTE_RATES = {
-    p + end: f for p, f in (_PREFIXES | _BINARY).items() for end in ("b/s", "bps", "byte/s")
-}
-_DURATIONS = {"ns": 1e-9, "us": 1e-6, "\N{GREEK SMALL LETTER MU}s": 1e-6, "ms": 1e-3, "s": 1.0}
-_DURATIONS |= {"sec": 1.0, "min": 60.0}
-_DELAYS = {"": 1.0, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
-_NUMBER = re.compile(r"\s*([0-9]*\.?[0-9]+(?:e[+-]?[0-9]+)?)\s*(.*?)\s*", re.IGNORECASE)
 
 
 def parse_count(text: str) -> float:

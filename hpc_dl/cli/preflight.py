@@ -29,12 +29,6 @@ from hpc_dl.core.programs import run_program
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch import outcome
 
-# FOLD IN:
-# Check that the nodes of a job are fit for training.
-#
-# Each rank inspects its node, one rank of each node times an all-reduce with its neighbours, and
-# rank 0 compares what they report.
-
 #: Packages whose versions must be the same on all nodes.
 PACKAGES = ("hpc_dl", "horovod", "keras", "mpi4py", "numpy", "tensorflow", "torch")
 #: Where Linux lists AMD's GPUs, among the processors.
@@ -58,6 +52,65 @@ Problems = Mapping[str, Sequence[str]]
 COUNT = 1 << 24
 #: It is made in pieces, and after so many seconds the time of those that are left is estimated.
 PIECES, ENOUGH_SECONDS = 16, 0.5
+
+#: Seconds after which a rank that is blocked ends the preflight.
+TIMEOUT = 600
+#: Nodes that are listed in the log.
+MAX_NODES_SHOWN = 64
+
+
+@click.command("preflight")
+@click.option("--ranks", type=int, required=True, help="Expected number of ranks.")
+@click.option("--gpus", type=int, default=0, help="Expected number of GPUs per node.")
+@click.option(
+    "--import",
+    "imports",
+    multiple=True,
+    metavar="MODULE",
+    help="Check that this module can be imported (repeatable).",
+)
+def command(ranks: int, gpus: int, imports: tuple[str, ...]) -> None:
+    """Check the nodes of an allocation before training. Launch it like the training script.
+
+    Checks that the ranks can reach each other, package versions match, the scratch disk is
+    writable, the clocks agree, the GPUs are present and healthy, and no link is much slower than
+    the rest. Failing nodes are reported, and a job from `hpc-dl submit` excludes them from then on.
+
+    \b
+    Examples:
+      srun --mpi=pmix hpc-dl preflight --ranks 8 --gpus 4
+      mpirun -np 2 hpc-dl preflight --ranks 2 --import torch
+    """
+    faulthandler.dump_traceback_later(max(TIMEOUT, start_timeout()), exit=True)
+    place = find_place()
+    scratch = os.environ.get("HPC_DL_SCRATCH") or tempfile.gettempdir()
+    try:
+        quieten_mpi()
+        from mpi4py import MPI
+    except (ImportError, RuntimeError) as error:  # the latter where it finds no MPI library
+        if ranks == 1:  # which trains without MPI, too
+            alone = [inspect_node(0, place.node, scratch, imports, True, gpus)]
+            problems: Problems = check_reports(alone, gpus)
+            _show(alone, problems)
+            sys.exit(_exit_code(problems, alone))
+        raise LaunchError(
+            f"{place.node}: mpi4py cannot be imported: {error}. Run `pip install 'hpc_dl[mpi]'`, "
+            "or submit a script that needs no MPI without this check: --set preflight=false"
+        ) from error
+    world = MPI.COMM_WORLD
+    if world.size != ranks:
+        if place.rank == 0:
+            click.echo(f"hpc-dl preflight: {_wrong_size(world.size, ranks, place)}", err=True)
+        sys.exit(2)
+    node = world.Split_type(MPI.COMM_TYPE_SHARED)
+    report = inspect_node(world.rank, place.node, scratch, imports, node.rank == 0, gpus)
+    all_reports = world.gather(report)
+    problems = check_reports(all_reports, gpus) if all_reports else {}
+    if not world.bcast(problems):
+        problems = _compare_nodes(world, node.rank == 0, place.node)
+    if all_reports:
+        _show(all_reports, problems)
+    sys.exit(world.bcast(_exit_code(problems, all_reports) if all_reports else None))
 
 
 @dataclass(frozen=True)
@@ -318,66 +371,6 @@ def _time_allreduce(pair: Any, count: int) -> float:
         taken.append(time.perf_counter() - start)
     # By the fastest piece: a pause of the node must not count many times.
     return sum(taken) + (PIECES - len(taken)) * min(taken)
-
-
-#: Seconds after which a rank that is blocked ends the preflight.
-TIMEOUT = 600
-#: Nodes that are listed in the log.
-MAX_NODES_SHOWN = 64
-
-
-@click.command("preflight")
-@click.option("--ranks", type=int, required=True, help="Expected number of ranks.")
-@click.option("--gpus", type=int, default=0, help="Expected number of GPUs per node.")
-@click.option(
-    "--import",
-    "imports",
-    multiple=True,
-    metavar="MODULE",
-    help="Check that this module can be imported (repeatable).",
-)
-def command(ranks: int, gpus: int, imports: tuple[str, ...]) -> None:
-    """Check the nodes of an allocation before training. Launch it like the training script.
-
-    Checks that the ranks can reach each other, package versions match, the scratch disk is
-    writable, the clocks agree, the GPUs are present and healthy, and no link is much slower than
-    the rest. Failing nodes are reported, and a job from `hpc-dl submit` excludes them from then on.
-
-    \b
-    Examples:
-      srun --mpi=pmix hpc-dl preflight --ranks 8 --gpus 4
-      mpirun -np 2 hpc-dl preflight --ranks 2 --import torch
-    """
-    faulthandler.dump_traceback_later(max(TIMEOUT, start_timeout()), exit=True)
-    place = find_place()
-    scratch = os.environ.get("HPC_DL_SCRATCH") or tempfile.gettempdir()
-    try:
-        quieten_mpi()
-        from mpi4py import MPI
-    except (ImportError, RuntimeError) as error:  # the latter where it finds no MPI library
-        if ranks == 1:  # which trains without MPI, too
-            alone = [inspect_node(0, place.node, scratch, imports, True, gpus)]
-            problems: Problems = check_reports(alone, gpus)
-            _show(alone, problems)
-            sys.exit(_exit_code(problems, alone))
-        raise LaunchError(
-            f"{place.node}: mpi4py cannot be imported: {error}. Run `pip install 'hpc_dl[mpi]'`, "
-            "or submit a script that needs no MPI without this check: --set preflight=false"
-        ) from error
-    world = MPI.COMM_WORLD
-    if world.size != ranks:
-        if place.rank == 0:
-            click.echo(f"hpc-dl preflight: {_wrong_size(world.size, ranks, place)}", err=True)
-        sys.exit(2)
-    node = world.Split_type(MPI.COMM_TYPE_SHARED)
-    report = inspect_node(world.rank, place.node, scratch, imports, node.rank == 0, gpus)
-    all_reports = world.gather(report)
-    problems = check_reports(all_reports, gpus) if all_reports else {}
-    if not world.bcast(problems):
-        problems = _compare_nodes(world, node.rank == 0, place.node)
-    if all_reports:
-        _show(all_reports, problems)
-    sys.exit(world.bcast(_exit_code(problems, all_reports) if all_reports else None))
 
 
 def _wrong_size(size: int, ranks: int, place: Place) -> str:

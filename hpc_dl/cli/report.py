@@ -19,8 +19,16 @@ from markupsafe import Markup
 from hpc_dl import __version__
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.cli.output import plural
-from hpc_dl.cli.run_status import find_any_run, is_running, last_error, progress
-from hpc_dl.cli.sweep import COMPLETE, DIVERGED, STATES, task_state
+from hpc_dl.cli.run_status import (
+    COMPLETE,
+    DIVERGED,
+    STATES,
+    find_any_run,
+    is_running,
+    last_error,
+    progress,
+    task_state,
+)
 from hpc_dl.core.step_clock import PARTS
 from hpc_dl.errors import CheckpointError, DataError, OptionError
 from hpc_dl.launch.elastic.size_changes import read_size_changes
@@ -53,46 +61,6 @@ _SPECIAL_TOKEN = re.compile(r"(?<![a-z])(bos|eos|pad|unk|sep|cls|mask).?token", 
 _HARMLESS = re.compile(r"-?[\d_.,]{1,16}(e\+?\d{1,2}|[kmbgt])?|true|false|none", re.IGNORECASE)
 _URL_PASSWORD = re.compile(r"(?<=://)[^/@\s]+(?=@)")
 
-
-def is_secret(name: str, value: str) -> bool:
-    """Guess whether a setting is a secret. A token of a language model is not.
-
-    >>> is_secret("--hf-token", "hf_abc"), is_secret("--max-tokens", "512")
-    (True, False)
-    """
-    if _SECRET.search(name):
-        return True
-    if not _TOKEN.search(_SPECIAL_TOKEN.sub("", name)):
-        return False
-    return name.lower().endswith("token") or not _HARMLESS.fullmatch(value)
-
-
-def redact(name: str, value: str) -> str:
-    """Return the value of a setting without secrets."""
-    return HIDDEN if is_secret(name, value) else _URL_PASSWORD.sub(HIDDEN, value)
-
-
-def redact_command(command: Sequence[str]) -> str:
-    """Return a command line without secrets.
-
-    >>> redact_command(["train.py", "--token", "abc", "--env=API_KEY=abc"])
-    'train.py --token (hidden) --env=API_KEY=(hidden)'
-    """
-    shown, option = [], ""
-    for word in map(str, command):
-        # A word may hold several assignments, as in --env=API_KEY=abc.
-        ends = [match.end() for match in re.finditer("=", word)]
-        secret = next((end for end in ends if is_secret(word[: end - 1], word[end:])), None)
-        if not word.startswith("--") and is_secret(option, word):
-            shown.append(HIDDEN)
-        elif secret is not None:
-            shown.append(word[:secret] + HIDDEN)
-        else:
-            shown.append(_URL_PASSWORD.sub(HIDDEN, shlex.quote(word)))
-        option = word if word.startswith("-") and "=" not in word else ""
-    return " ".join(shown)
-
-
 #: The most rows: those of the ranks that others wait for.
 MOST_RANKS = 64
 #: What each part of a step means.
@@ -104,6 +72,60 @@ _MEANINGS = {
     "checkpoint": "saving",
     "working": "everything but waiting",
 }
+
+#: The maximum number of events, and of checkpoints, that are listed.
+MOST_EVENTS, MOST_CHECKPOINTS = 100, 10
+#: Slurm settings that are shown even if they have their default value.
+_ALWAYS = ("nodes", "tasks_per_node", "cpus_per_task", "time", "launcher")
+#: The metrics at the top of the page.
+_RESULT = re.compile(
+    r"((test|val|valid|validation|eval)[_/.](acc|accuracy|loss|perplexity))"
+    r"|((train|training)[_/.])?loss"
+)
+_MEMORY = {"peak_device_memory": "peak GPU memory", "peak_host_memory": "peak host memory"}
+TableRows = list[tuple[str, str]]
+
+
+@click.command("report")
+@click.argument("run", required=False, metavar="[RUN|JOB]")
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Output file. Default: report.html in the run directory.",
+)
+def command(run: str | None, output: Path | None) -> None:
+    """Write an HTML report of a run: metrics, step times, restarts, checkpoints and settings.
+
+    The report is a single file that works offline. It is created readable only by you, because the
+    command line or settings may contain secrets.
+
+    \b
+    Examples:
+      hpc-dl report runs/digits-20261218-150000
+      hpc-dl report 4711 -o digits.html
+    """
+    folder = find_any_run(run)
+    page = read_page(folder)
+    environment = Environment(
+        loader=PackageLoader("hpc_dl.observe", "."),
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+    )
+    text = environment.get_template("page.html.j2").render(page=page, version=__version__)
+    path = output or folder / "report.html"
+    try:
+        # ASCII is the same in all locales.
+        write_private(path, text.encode("ascii", "xmlcharrefreplace").decode())
+    except OSError as error:
+        raise OptionError(
+            f"cannot write {path} ({error.strerror}); pass another --output"
+        ) from error
+    click.echo(f"{page.state}: {page.detail}" if page.detail else page.state)
+    for note in page.notes:
+        click.echo(note)
+    click.echo(f"written to {os.fspath(path)}")
 
 
 class Rank(NamedTuple):
@@ -121,80 +143,6 @@ class RankTable(NamedTuple):
     parts: Sequence[tuple[str, str]]
     """The name and the meaning of each part of the bars."""
     note: str = ""
-
-
-def rank_table(lines: Sequence[Line], beats: Sequence[Heartbeat], now: float) -> RankTable:
-    """Return the table of a run.
-
-    Args:
-        lines: where the time of its steps went.
-        beats: the last heartbeats of the ranks, if they are training.
-        now: the present time, in seconds since 1970.
-    """
-    times, hosts = _mean_steps(lines), lines[-1].hosts if lines else ()
-    known = {beat.rank: beat for beat in beats}
-    if not times:
-        times = {
-            beat.rank: {"working": 1 - beat.waiting, "waiting": beat.waiting}
-            for beat in beats
-            if beat.waiting is not None
-        }
-    ranks = sorted(known.keys() | times.keys(), key=lambda rank: (_alone(times.get(rank)), rank))
-    shown = sorted(ranks[-MOST_RANKS:])
-    longest = max((sum(parts.values()) for parts in times.values()), default=0.0)
-    columns = ["rank", "host"]
-    columns += ["step", f"{beats[0].counted}/s", "last heartbeat"] if beats else []
-    columns += ["ms/step"] if lines else []
-    names = [*next(iter(times.values()), {})]
-    columns += names
-    rows = []
-    for rank in shown:
-        beat, parts = known.get(rank), times.get(rank, {})
-        cells = [str(rank), beat.host if beat else hosts[rank] if rank < len(hosts) else ""]
-        if beat:
-            speed, age = shorten(round(beat.images_per_second, 1)), duration(now - beat.time)
-            cells += [str(beat.steps), speed, f"{age} ago"]
-        elif beats:
-            cells += ["", "", ""]
-        cells += [shorten(round(1000 * sum(parts.values()), 2))] if lines else []
-        total = sum(parts.values())
-        cells += [f"{parts[name] / total:.0%}" if total else "" for name in names]
-        rows.append(Rank(cells, stacked_bar(parts, longest)))
-    note = ""
-    if len(ranks) > len(shown):
-        note = f"Showing the {len(shown)} slowest of {len(ranks)} ranks."
-    return RankTable(columns, rows, [(name, _MEANINGS[name]) for name in names], note)
-
-
-def _alone(parts: Mapping[str, float] | None) -> float:
-    """Return the time in which a rank did not wait: for the one with the most, others wait."""
-    return sum(value for part, value in (parts or {}).items() if part != "waiting")
-
-
-def _mean_steps(lines: Sequence[Line]) -> dict[int, dict[str, float]]:
-    """Return the parts of a mean step by rank, in seconds, with the last number of ranks."""
-    used = [line for line in lines if len(line.ranks) == len(lines[-1].ranks)]
-    steps = sum(line.steps for line in used)
-    if not steps:
-        return {}
-
-    def mean(part: str, rank: int) -> float:
-        return float(sum(getattr(line.ranks[rank], part) * line.steps for line in used) / steps)
-
-    return {n: {part: mean(part, n) for part in PARTS} for n in range(len(lines[-1].ranks))}
-
-
-#: The maximum number of events, and of checkpoints, that are listed.
-MOST_EVENTS, MOST_CHECKPOINTS = 100, 10
-#: Slurm settings that are shown even if they have their default value.
-_ALWAYS = ("nodes", "tasks_per_node", "cpus_per_task", "time", "launcher")
-#: The metrics at the top of the page.
-_RESULT = re.compile(
-    r"((test|val|valid|validation|eval)[_/.](acc|accuracy|loss|perplexity))"
-    r"|((train|training)[_/.])?loss"
-)
-_MEMORY = {"peak_device_memory": "peak GPU memory", "peak_host_memory": "peak host memory"}
-TableRows = list[tuple[str, str]]
 
 
 class Page(NamedTuple):
@@ -464,43 +412,101 @@ def _rows(values: Mapping[str, Any], prefix: str = "") -> TableRows:
     return rows
 
 
-@click.command("report")
-@click.argument("run", required=False, metavar="[RUN|JOB]")
-@click.option(
-    "-o",
-    "--output",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="Output file. Default: report.html in the run directory.",
-)
-def command(run: str | None, output: Path | None) -> None:
-    """Write an HTML report of a run: metrics, step times, restarts, checkpoints and settings.
+def rank_table(lines: Sequence[Line], beats: Sequence[Heartbeat], now: float) -> RankTable:
+    """Return the table of a run.
 
-    The report is a single file that works offline. It is created readable only by you, because the
-    command line or settings may contain secrets.
-
-    \b
-    Examples:
-      hpc-dl report runs/digits-20261218-150000
-      hpc-dl report 4711 -o digits.html
+    Args:
+        lines: where the time of its steps went.
+        beats: the last heartbeats of the ranks, if they are training.
+        now: the present time, in seconds since 1970.
     """
-    folder = find_any_run(run)
-    page = read_page(folder)
-    environment = Environment(
-        loader=PackageLoader("hpc_dl.observe", "."),
-        autoescape=True,
-        undefined=StrictUndefined,
-        trim_blocks=True,
-    )
-    text = environment.get_template("page.html.j2").render(page=page, version=__version__)
-    path = output or folder / "report.html"
-    try:
-        # ASCII is the same in all locales.
-        write_private(path, text.encode("ascii", "xmlcharrefreplace").decode())
-    except OSError as error:
-        raise OptionError(
-            f"cannot write {path} ({error.strerror}); pass another --output"
-        ) from error
-    click.echo(f"{page.state}: {page.detail}" if page.detail else page.state)
-    for note in page.notes:
-        click.echo(note)
-    click.echo(f"written to {os.fspath(path)}")
+    times, hosts = _mean_steps(lines), lines[-1].hosts if lines else ()
+    known = {beat.rank: beat for beat in beats}
+    if not times:
+        times = {
+            beat.rank: {"working": 1 - beat.waiting, "waiting": beat.waiting}
+            for beat in beats
+            if beat.waiting is not None
+        }
+    ranks = sorted(known.keys() | times.keys(), key=lambda rank: (_alone(times.get(rank)), rank))
+    shown = sorted(ranks[-MOST_RANKS:])
+    longest = max((sum(parts.values()) for parts in times.values()), default=0.0)
+    columns = ["rank", "host"]
+    columns += ["step", f"{beats[0].counted}/s", "last heartbeat"] if beats else []
+    columns += ["ms/step"] if lines else []
+    names = [*next(iter(times.values()), {})]
+    columns += names
+    rows = []
+    for rank in shown:
+        beat, parts = known.get(rank), times.get(rank, {})
+        cells = [str(rank), beat.host if beat else hosts[rank] if rank < len(hosts) else ""]
+        if beat:
+            speed, age = shorten(round(beat.images_per_second, 1)), duration(now - beat.time)
+            cells += [str(beat.steps), speed, f"{age} ago"]
+        elif beats:
+            cells += ["", "", ""]
+        cells += [shorten(round(1000 * sum(parts.values()), 2))] if lines else []
+        total = sum(parts.values())
+        cells += [f"{parts[name] / total:.0%}" if total else "" for name in names]
+        rows.append(Rank(cells, stacked_bar(parts, longest)))
+    note = ""
+    if len(ranks) > len(shown):
+        note = f"Showing the {len(shown)} slowest of {len(ranks)} ranks."
+    return RankTable(columns, rows, [(name, _MEANINGS[name]) for name in names], note)
+
+
+def _alone(parts: Mapping[str, float] | None) -> float:
+    """Return the time in which a rank did not wait: for the one with the most, others wait."""
+    return sum(value for part, value in (parts or {}).items() if part != "waiting")
+
+
+def _mean_steps(lines: Sequence[Line]) -> dict[int, dict[str, float]]:
+    """Return the parts of a mean step by rank, in seconds, with the last number of ranks."""
+    used = [line for line in lines if len(line.ranks) == len(lines[-1].ranks)]
+    steps = sum(line.steps for line in used)
+    if not steps:
+        return {}
+
+    def mean(part: str, rank: int) -> float:
+        return float(sum(getattr(line.ranks[rank], part) * line.steps for line in used) / steps)
+
+    return {n: {part: mean(part, n) for part in PARTS} for n in range(len(lines[-1].ranks))}
+
+
+def is_secret(name: str, value: str) -> bool:
+    """Guess whether a setting is a secret. A token of a language model is not.
+
+    >>> is_secret("--hf-token", "hf_abc"), is_secret("--max-tokens", "512")
+    (True, False)
+    """
+    if _SECRET.search(name):
+        return True
+    if not _TOKEN.search(_SPECIAL_TOKEN.sub("", name)):
+        return False
+    return name.lower().endswith("token") or not _HARMLESS.fullmatch(value)
+
+
+def redact(name: str, value: str) -> str:
+    """Return the value of a setting without secrets."""
+    return HIDDEN if is_secret(name, value) else _URL_PASSWORD.sub(HIDDEN, value)
+
+
+def redact_command(command: Sequence[str]) -> str:
+    """Return a command line without secrets.
+
+    >>> redact_command(["train.py", "--token", "abc", "--env=API_KEY=abc"])
+    'train.py --token (hidden) --env=API_KEY=(hidden)'
+    """
+    shown, option = [], ""
+    for word in map(str, command):
+        # A word may hold several assignments, as in --env=API_KEY=abc.
+        ends = [match.end() for match in re.finditer("=", word)]
+        secret = next((end for end in ends if is_secret(word[: end - 1], word[end:])), None)
+        if not word.startswith("--") and is_secret(option, word):
+            shown.append(HIDDEN)
+        elif secret is not None:
+            shown.append(word[:secret] + HIDDEN)
+        else:
+            shown.append(_URL_PASSWORD.sub(HIDDEN, shlex.quote(word)))
+        option = word if word.startswith("-") and "=" not in word else ""
+    return " ".join(shown)

@@ -15,7 +15,8 @@ from hpc_dl.errors import DataError, LaunchError, OptionError
 from hpc_dl.launch.elastic.size_changes import read_size_changes
 from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.jobs import KILLED_STATES, Job, duration, explain_reason
-from hpc_dl.observe.divergence import DIVERGED, describe_divergence
+from hpc_dl.observe import divergence
+from hpc_dl.observe.divergence import describe_divergence
 from hpc_dl.observe.heartbeat import POSITION, last_heartbeat, read_run_position
 from hpc_dl.observe.provenance import read_starts
 from hpc_dl.observe.run_directory import METRICS, SUMMARY
@@ -29,6 +30,8 @@ _ERROR = re.compile(r"^(?:\w+\.)*\w*(?:Error|Exception): .*", re.MULTILINE)
 _SLURM_ERROR = re.compile(r"^(?:srun|slurmstepd): error: .*", re.MULTILINE)
 #: The end of a log that is searched for them.
 _TAIL_BYTES = 1 << 16
+#: The states of a task, in the order in which they are ranked.
+STATES = COMPLETE, UNFINISHED, DIVERGED = "complete", "not finished", "diverged"
 
 
 class JobStatus(NamedTuple):
@@ -255,7 +258,7 @@ def wait_for(run: Path) -> int:
 
 def is_launched(run: Path) -> bool:
     """Tell whether a folder holds a run that was not submitted."""
-    known = (METRICS, POSITION, SUMMARY, DIVERGED)
+    known = (METRICS, POSITION, SUMMARY, divergence.DIVERGED)
     return not (run / record.SUBMIT).exists() and any((run / name).exists() for name in known)
 
 
@@ -302,3 +305,11 @@ def launched_status(run: Path) -> JobStatus:
     code = None if runs_now else 0 if complete else 1
     starts, done = len(read_starts(run)), progress(run, runs_now)
     return mark_diverged(JobStatus(run, "", state, message, starts, done, code))
+
+
+def task_state(folder: Path) -> str:
+    """Return one of `STATES` for the directory of a task."""
+    if describe_divergence(folder):
+        return DIVERGED
+    is_complete = (folder / SUMMARY).exists() or record.outcome(folder) == "finished"
+    return COMPLETE if is_complete else UNFINISHED

@@ -43,6 +43,17 @@ from hpc_dl.sync.auto.step_recorder import VARIABLE
 KEY, END = "scaling.json", "end.json"
 LOG = "job.log"
 
+FORMATS = ("text", "csv", "json")
+#: Exit codes of runs that have ended well: at their end, after a save, or when their time was over.
+_ENDED = (0, 75, TIMED_OUT)
+_NO_SPEED = (
+    "reported no speed: call hvd.report(step=step) after each step, and let it run for more steps "
+    "or --minutes"
+)
+
+#: Parameters that only jobs on Slurm have, besides their settings.
+_SLURM = ("site", "after", "pairs", "sbatch_arg", "dry_run", "wait")
+
 
 class Batch(NamedTuple):
     """The samples of a step."""
@@ -112,7 +123,7 @@ def launch_size(
     """
     module = words[0] == "-m"
     script, *arguments = words[module:]
-    _make_anew(place)
+    _make_fresh_directory(place)
     request = Request(
         script=script,
         arguments=arguments,
@@ -155,7 +166,7 @@ def submit_size(job: JobRequest, requested: Mapping[str, Any], minutes: float, p
     if job.dry_run:
         submit_job(job, settings, "train")
         return
-    _make_anew(place)
+    _make_fresh_directory(place)
     said = io.StringIO()
     try:
         with redirect_stdout(said), redirect_stderr(said):  # standard output is for the results
@@ -164,21 +175,12 @@ def submit_size(job: JobRequest, requested: Mapping[str, Any], minutes: float, p
         click.echo(said.getvalue().replace("more --time", "more --minutes"), nl=False, err=True)
 
 
-def _make_anew(place: Path) -> None:
+def _make_fresh_directory(place: Path) -> None:
     """Make the directory of a run, and keep that of one that has failed under another name."""
     if place.exists():
         names = (place.with_name(f"{place.name}-failed-{n}") for n in itertools.count(1))
         place.rename(next(name for name in names if not name.exists()))
     place.mkdir()
-
-
-FORMATS = ("text", "csv", "json")
-#: Exit codes of runs that have ended well: at their end, after a save, or when their time was over.
-_ENDED = (0, 75, TIMED_OUT)
-_NO_SPEED = (
-    "reported no speed: call hvd.report(step=step) after each step, and let it run for more steps "
-    "or --minutes"
-)
 
 
 class Size(NamedTuple):
@@ -336,10 +338,6 @@ def _cell(name: str, value: Any) -> str:
     if name in ("efficiency", "waiting"):
         return f"{value:.0%}"
     return f"{value:,.1f}" if isinstance(value, float) else str(value)
-
-
-#: Parameters that only jobs on Slurm have, besides their settings.
-_SLURM = ("site", "after", "pairs", "sbatch_arg", "dry_run", "wait")
 
 
 def _numbers(_: click.Context, option: click.Parameter, text: str | None) -> tuple[int, ...]:

@@ -10,7 +10,6 @@ import faulthandler
 import importlib.util
 import os
 import re
-import resource
 import runpy
 import signal
 import socket
@@ -19,7 +18,6 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Mapping, MutableMapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from types import FrameType, TracebackType
 from typing import NoReturn
@@ -43,13 +41,12 @@ from hpc_dl.core.launcher_env import (
     process_group_size,
 )
 from hpc_dl.core.network import check_address, device_towards, own_name_is_local
+from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.errors import Interrupted, LaunchError
 from hpc_dl.launch import lightning_guard, outcome, protocol
 from hpc_dl.launch.processes import core_sharing_variables, find_ancestor
 from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Stream
 
-#: Hard limits can be in the billions, and some programs loop over every possible descriptor.
-MAX_OPEN_FILES = 1 << 17
 #: For each GPU driver's device file, the cache variables and their subdirectories. Unlike
 #: ``TRITON_CACHE_DIR``, ``TRITON_HOME`` only moves the default, so Inductor's choice still wins.
 KERNEL_CACHES = {
@@ -60,52 +57,6 @@ KERNEL_CACHES = {
         "MIOPEN_USER_DB_PATH": "miopen",
     },
 }
-
-
-def raise_open_file_limit() -> None:
-    """Raise the soft limit on open files. Slurm propagates the login node's, often 1,024."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_OPEN_FILES)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        with suppress(OSError, ValueError):  # The kernel may allow less than the hard limit.
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-
-
-def use_local_kernel_caches(node: str, environ: MutableMapping[str, str]) -> str:
-    """Move the Triton and MIOpen caches out of the home directory, where nodes race for them.
-
-    Variables that are already set are kept.
-
-    Returns:
-        A warning if the caches could not be moved, and otherwise an empty string.
-    """
-    unset = {
-        variable: name
-        for device, caches in KERNEL_CACHES.items()
-        if os.path.exists(device)
-        for variable, name in caches.items()
-        if not environ.get(variable)
-    }
-    if not unset:
-        return ""
-    try:
-        # The node is in the name because some sites put TMPDIR on a shared file system.
-        folder = Path(tempfile.gettempdir(), f"hpc-dl-kernels-{os.getuid()}-{node}")
-        folder.mkdir(mode=0o700, exist_ok=True)
-        found = folder.lstat()
-        # The caches hold code that the ranks load, and any user can create a name in /tmp.
-        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o022:
-            raise PermissionError(f"{folder} is not a private directory")
-        for name in unset.values():
-            (folder / name).mkdir(exist_ok=True)
-    except OSError as error:
-        return (
-            f"GPU kernel caches of {node} stay in the home directory ({error}); set "
-            f"{', '.join(unset)} to a node-local directory"
-        )
-    environ.update({variable: str(folder / name) for variable, name in unset.items()})
-    return ""
-
 
 #: Frames of these files run the script; tracebacks leave them out.
 _RUNNER_FILES = (__file__, runpy.__file__ or "<frozen runpy>", "<frozen runpy>")
@@ -177,6 +128,42 @@ def main(arguments: Sequence[str]) -> None:
         raise SystemExit(os.EX_TEMPFAIL)
 
 
+def use_local_kernel_caches(node: str, environ: MutableMapping[str, str]) -> str:
+    """Move the Triton and MIOpen caches out of the home directory, where nodes race for them.
+
+    Variables that are already set are kept.
+
+    Returns:
+        A warning if the caches could not be moved, and otherwise an empty string.
+    """
+    unset = {
+        variable: name
+        for device, caches in KERNEL_CACHES.items()
+        if os.path.exists(device)
+        for variable, name in caches.items()
+        if not environ.get(variable)
+    }
+    if not unset:
+        return ""
+    try:
+        # The node is in the name because some sites put TMPDIR on a shared file system.
+        folder = Path(tempfile.gettempdir(), f"hpc-dl-kernels-{os.getuid()}-{node}")
+        folder.mkdir(mode=0o700, exist_ok=True)
+        found = folder.lstat()
+        # The caches hold code that the ranks load, and any user can create a name in /tmp.
+        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o022:
+            raise PermissionError(f"{folder} is not a private directory")
+        for name in unset.values():
+            (folder / name).mkdir(exist_ok=True)
+    except OSError as error:
+        return (
+            f"GPU kernel caches of {node} stay in the home directory ({error}); set "
+            f"{', '.join(unset)} to a node-local directory"
+        )
+    environ.update({variable: str(folder / name) for variable, name in unset.items()})
+    return ""
+
+
 def _set_framework_variables(place: Place, environ: MutableMapping[str, str]) -> None:
     """Set what frameworks read to find the other ranks, and warn if that cannot work."""
     for name in environ.pop(LAUNCH_VARIABLES, "").split():  # of a rank that has started this job
@@ -192,8 +179,8 @@ def _set_framework_variables(place: Place, environ: MutableMapping[str, str]) ->
         found["GLOO_SOCKET_IFNAME"] = device_towards(other)  # "" is as if it were not set
     changed = [name for name, value in found.items() if environ.get(name) != value]
     environ.update(found, **{LAUNCH_VARIABLES: " ".join(changed)})
-    made_anew = "TORCHELASTIC_USE_AGENT_STORE" in environ or ELASTIC in environ
-    if place.rank == 0 and place.size != 1 and not made_anew:
+    has_own_rendezvous = "TORCHELASTIC_USE_AGENT_STORE" in environ or ELASTIC in environ
+    if place.rank == 0 and place.size != 1 and not has_own_rendezvous:
         warning = _find_obstacle(place, environ)
         if warning:
             print(f"hpc-dl: {warning}", file=sys.stderr)

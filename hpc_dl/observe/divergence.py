@@ -17,6 +17,16 @@ log = logging.getLogger("hpc_dl")
 
 DIVERGED = "diverged.json"
 
+#: JSON has no NaN, so such a metric is null. This key of its record tells it from a missing one.
+NON_FINITE = "non_finite"
+#: The end of ``metrics.jsonl`` that is read first.
+_TAIL_BYTES = 1 << 16
+_TRAINING = {"loss", "train", "training", "total", "step", "batch", "epoch"}
+_EVALUATION = {"val", "valid", "validation", "eval", "test", "dev"}
+#: Words of metrics that are not a loss, or that start at infinity.
+_OTHER = {"scale", "weight", "best", "min", "lowest"}
+Record = Mapping[str, Any]
+
 
 class Divergence(NamedTuple):
     """When the parameters of a run stopped being finite.
@@ -58,17 +68,6 @@ def read_divergence(run: Path) -> Divergence | None:
             read = json.loads((folder / DIVERGED).read_text())
             return Divergence(int(read["step"]), int(read["earliest"]), str(read["parameter"]))
     return None
-
-
-#: JSON has no NaN, so such a metric is null. This key of its record tells it from a missing one.
-NON_FINITE = "non_finite"
-#: The end of ``metrics.jsonl`` that is read first.
-_TAIL_BYTES = 1 << 16
-_TRAINING = {"loss", "train", "training", "total", "step", "batch", "epoch"}
-_EVALUATION = {"val", "valid", "validation", "eval", "test", "dev"}
-#: Words of metrics that are not a loss, or that start at infinity.
-_OTHER = {"scale", "weight", "best", "min", "lowest"}
-Record = Mapping[str, Any]
 
 
 def non_finite(record: Record) -> dict[str, str]:

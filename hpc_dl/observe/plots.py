@@ -21,6 +21,8 @@ _OTHERS = "#bbbbbb"
 _MAX_LABEL = 70
 Records = Sequence[Mapping[str, Any]]
 
+_MEASURED, _IDEAL = "#2a6fbb", "#999999"
+
 
 def check_matplotlib() -> None:
     """Check before training that a curve can be drawn after it.
@@ -165,9 +167,6 @@ def _comparison_panel(
             )
     axes.set_xlabel(across, color=_INK)
     draw_frame(axes)
-
-
-_MEASURED, _IDEAL = "#2a6fbb", "#999999"
 
 
 def scaling_chart(

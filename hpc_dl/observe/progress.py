@@ -19,6 +19,9 @@ UPDATE_SECONDS = 0.1
 BAR_METRICS = ("loss", "accuracy", "images_per_second", "tokens_per_second")
 Values = Mapping[str, Any]
 
+#: Seconds between two lines at first, and in a long run: a loop may report thousands of steps.
+FIRST_PAUSE, LONGEST_PAUSE = 10.0, 60.0
+
 
 def format_metrics(values: Values) -> str:
     """Format metrics as one line, without those that are None.
@@ -139,10 +142,6 @@ def make_console() -> Console:
     except (OSError, ValueError):  # no terminal, or no file at all
         return Console()
     return Console() if drawable else Console(force_terminal=False)
-
-
-#: Seconds between two lines at first, and in a long run: a loop may report thousands of steps.
-FIRST_PAUSE, LONGEST_PAUSE = 10.0, 60.0
 
 
 class StepProgress:

@@ -20,6 +20,19 @@ _LEFT, _RIGHT, _TOP, _BOTTOM = 48, 20, 8, 34
 _MOST_POINTS = 150
 Point = tuple[float, float]
 
+#: The maximum number of charts, which bounds the size of the page, and of lines in each.
+MOST_CHARTS, MOST_LINES = 48, 5
+#: The loss is also drawn on a log scale if its largest value is this many times its smallest.
+LOG_RATIO = 10
+#: Metrics that differ only in this prefix share a chart.
+_SPLIT = re.compile(r"^(train|training|test|val|valid|validation|eval)[_/.]")
+_POSITION = {"epoch", "step", "seconds", NON_FINITE}
+#: Counters of the bundled jobs, whose curves would be straight lines.
+_COUNTERS = {"bytes_sent", "version", "wait_seconds"}
+_FIRST = ("loss", "accuracy", "perplexity")
+_WAITING = "time spent waiting"
+Records = Sequence[Mapping[str, Any]]
+
 
 class Line(NamedTuple):
     """A line of a chart."""
@@ -210,20 +223,6 @@ def _sections(points: Sequence[Point]) -> list[Sequence[Point]]:
     width = (last - first) / _MOST_POINTS or 1.0
     sections = itertools.groupby(points, lambda p: min((p[0] - first) // width, _MOST_POINTS - 1))
     return [[*section] for _, section in sections]
-
-
-#: The maximum number of charts, which bounds the size of the page, and of lines in each.
-MOST_CHARTS, MOST_LINES = 48, 5
-#: The loss is also drawn on a log scale if its largest value is this many times its smallest.
-LOG_RATIO = 10
-#: Metrics that differ only in this prefix share a chart.
-_SPLIT = re.compile(r"^(train|training|test|val|valid|validation|eval)[_/.]")
-_POSITION = {"epoch", "step", "seconds", NON_FINITE}
-#: Counters of the bundled jobs, whose curves would be straight lines.
-_COUNTERS = {"bytes_sent", "version", "wait_seconds"}
-_FIRST = ("loss", "accuracy", "perplexity")
-_WAITING = "time spent waiting"
-Records = Sequence[Mapping[str, Any]]
 
 
 class Chart(NamedTuple):

@@ -91,8 +91,8 @@ class Attention(nn.Module):
             dropout_p=self.dropout if self.training else 0.0,
             is_causal=past is None,  # else there is one new token, which may attend to all
         )
-        joined = mixed.transpose(1, 2).reshape(batch, length, width)
-        return self.c_proj(joined), (key, value)
+        merged = mixed.transpose(1, 2).reshape(batch, length, width)
+        return self.c_proj(merged), (key, value)
 
 
 class Perceptron(nn.Module):

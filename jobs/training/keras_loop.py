@@ -72,9 +72,9 @@ def own_device() -> None:
     Call it before Keras computes anything, as TensorFlow cannot change this later.
     """
     if keras.backend.backend() == "torch":
-        from hpc_dl.jobs.training import torch_loop as classify_torch
+        from hpc_dl.jobs.training import torch_loop
 
-        classify_torch.own_device()
+        torch_loop.own_device()
         return
     import tensorflow as tf
 

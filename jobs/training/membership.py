@@ -3,12 +3,12 @@
 from hpc_dl import world
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.core.launcher_env import find_launcher
+from hpc_dl.world.group import as_elastic
 
 
 def communicator() -> ElasticCommunicator | None:
     """Return the communicator of this job if ranks may leave and join it."""
-    comm = world.current().comm if world.is_initialized() else None
-    return comm if isinstance(comm, ElasticCommunicator) else None
+    return as_elastic(world.current().comm) if world.is_initialized() else None
 
 
 def planned_size(size: int) -> int:

@@ -16,7 +16,7 @@ from hpc_dl.data.batches import read_batches, split_indices
 from hpc_dl.data.images import Indices
 from hpc_dl.data.sampling.balance import Balance, parse_balance
 from hpc_dl.errors import OptionError, ReplicaDivergenceError
-from hpc_dl.jobs.training import membership as elastic
+from hpc_dl.jobs.training import membership
 from hpc_dl.observe import git_commit, versions
 
 log = logging.getLogger("hpc_dl")
@@ -90,7 +90,7 @@ class TrainingPlan:
                 f"{len(self.train)} images cannot be shared by {self.size} ranks; use fewer "
                 "ranks, or more images"
             )
-        self.planned_size = elastic.planned_size(self.size)
+        self.planned_size = membership.planned_size(self.size)
         """The number of ranks for which steps and learning rates are planned. In an elastic job it
         is the same on all ranks, also on those that join later."""
         self.planned_steps = -(-(self._draws // self.planned_size) // self.step_size)
@@ -215,7 +215,7 @@ class TrainingPlan:
         """Yield the batches that are left of the epoch, and count each as trained on."""
         for batch in self.sampler.count(_RestOfEpoch(self, read)):
             # Ranks that were lost or have joined may have left such a last one, to all alike.
-            if elastic.communicator() is None or len(batch.labels) >= self.smallest_batch:
+            if membership.communicator() is None or len(batch.labels) >= self.smallest_batch:
                 yield batch
 
     def all_training_batches(self) -> Iterator[Batch]:
@@ -227,7 +227,7 @@ class TrainingPlan:
         """Yield this rank's part of the test images; over all ranks each comes exactly once."""
         if self.test is None:
             return iter(())
-        count, (rank, size) = len(self.test), elastic.present(self.rank, self.size)
+        count, (rank, size) = len(self.test), membership.present(self.rank, self.size)
         if self.blocks is None:
             own = shard_indices(count, rank, size, shuffle=False)
         else:  # consecutive ones, which lie in few shards
@@ -245,7 +245,7 @@ class TrainingPlan:
         """
         while True:
             sums = test(self.test_batches(read))
-            if elastic.communicator() is None or sums[-1] == len(self.test or ()):
+            if membership.communicator() is None or sums[-1] == len(self.test or ()):
                 return sums
 
 
@@ -288,5 +288,7 @@ def facts(
         "comm": world.current().comm.name,
         "versions": versions(),
         # In an elastic job each rank may have to write this in the end.
-        "git_commit": git_commit(script) if world.rank() == 0 or elastic.communicator() else None,
+        "git_commit": git_commit(script)
+        if world.rank() == 0 or membership.communicator()
+        else None,
     }

@@ -19,9 +19,7 @@ import hpc_dl.torch
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.data import ArrayImages
 from hpc_dl.errors import TrainingDivergedError
-from hpc_dl.jobs.training import Outcome, Session, TrainingPlan
-from hpc_dl.jobs.training import keras_loop as classify_keras
-from hpc_dl.jobs.training import torch_loop as classify_torch
+from hpc_dl.jobs.training import Outcome, Session, TrainingPlan, keras_loop, torch_loop
 from hpc_dl.jobs.training.schedule import Cosine
 from hpc_dl.observe import Run
 from hpc_dl.observe.divergence import read_divergence
@@ -74,9 +72,9 @@ def in_torch(rate: float, steps: int) -> Trainee:
     optimizer = hpc_dl.torch.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=rate, momentum=0.9)
     )
-    learner = classify_torch.Learner(model, optimizer, Cosine(steps), cross_entropy)
+    learner = torch_loop.Learner(model, optimizer, Cosine(steps), cross_entropy)
     return Trainee(
-        lambda plan, session: classify_torch.fit(learner, plan, session),
+        lambda plan, session: torch_loop.fit(learner, plan, session),
         lambda: optimizer.param_groups[0]["lr"],
     )
 
@@ -92,7 +90,7 @@ def in_keras(rate: float, steps: int) -> Trainee:
     loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
     model.compile(optimizer, loss, metrics=["accuracy"])
     return Trainee(
-        lambda plan, session: classify_keras.fit(model, plan, session, Cosine(steps)),
+        lambda plan, session: keras_loop.fit(model, plan, session, Cosine(steps)),
         lambda: float(model.optimizer.learning_rate),
     )
 

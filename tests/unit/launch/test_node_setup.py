@@ -11,7 +11,6 @@ from hpc_dl.core.framework_variables import LAUNCH_HOSTS, framework_variables
 from hpc_dl.core.launcher_env import START_TIMEOUT, find_place, start_timeout
 from hpc_dl.errors import OptionError
 from hpc_dl.launch import worker
-from hpc_dl.launch import worker as node_setup
 
 
 @pytest.mark.parametrize(
@@ -27,15 +26,15 @@ def test_the_open_file_limit_is_raised_and_never_lowered(before, after, monkeypa
     calls = []
     monkeypatch.setattr(resource, "getrlimit", lambda kind: before)
     monkeypatch.setattr(resource, "setrlimit", lambda kind, limits: calls.append(limits))
-    node_setup.raise_open_file_limit()
+    worker.raise_open_file_limit()
     assert calls == after
 
 
 @pytest.fixture
 def cache(tmp_path, monkeypatch):
     """Simulate a node with AMD GPUs, and return its cache directory."""
-    caches = {str(tmp_path): node_setup.KERNEL_CACHES["/dev/kfd"], "/no/such/gpu": {"A": "a"}}
-    monkeypatch.setattr(node_setup, "KERNEL_CACHES", caches)
+    caches = {str(tmp_path): worker.KERNEL_CACHES["/dev/kfd"], "/no/such/gpu": {"A": "a"}}
+    monkeypatch.setattr(worker, "KERNEL_CACHES", caches)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     return tmp_path / f"hpc-dl-kernels-{os.getuid()}-n1"
 
@@ -43,7 +42,7 @@ def cache(tmp_path, monkeypatch):
 def test_kernel_caches_are_node_local_unless_they_are_set(cache):
     for _ in range(2):  # the ranks of a node share them
         environ = {"MIOPEN_USER_DB_PATH": "/mine"}
-        assert node_setup.use_local_kernel_caches("n1", environ) == ""
+        assert worker.use_local_kernel_caches("n1", environ) == ""
         assert environ.pop("MIOPEN_USER_DB_PATH") == "/mine"
         assert environ.keys() == {"TRITON_HOME", "MIOPEN_CUSTOM_CACHE_DIR"}
         assert all(Path(path).is_dir() and Path(path).parent == cache for path in environ.values())
@@ -57,7 +56,7 @@ def test_a_cache_that_others_could_write_to_is_not_used(kind, cache):
         cache.mkdir()
         cache.chmod(0o777)
     environ = {}
-    assert "set TRITON_HOME" in node_setup.use_local_kernel_caches("n1", environ)
+    assert "set TRITON_HOME" in worker.use_local_kernel_caches("n1", environ)
     assert environ == {}
 
 

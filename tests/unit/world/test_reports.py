@@ -13,8 +13,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from hpc_dl.cli import main
-from hpc_dl.cli import run_status as launched
+from hpc_dl.cli import main, run_status
 from hpc_dl.errors import OptionError
 from hpc_dl.observe import heartbeat, read_metrics
 from hpc_dl.observe import progress as step_progress
@@ -133,8 +132,8 @@ def test_a_run_in_a_long_step_has_not_stopped(
     reporter.report({"loss": 1.0}, 1)
     now = time.time()
     for later, state in ((30, "running"), (3600, "stopped")):
-        monkeypatch.setattr(launched.time, "time", lambda later=later: now + later)
-        status = launched.launched_status(tmp_path)
+        monkeypatch.setattr(run_status.time, "time", lambda later=later: now + later)
+        status = run_status.launched_status(tmp_path)
         assert status.state == state
     assert status.message == "no heartbeat for 1 h"
     reporter.close(complete=False)
