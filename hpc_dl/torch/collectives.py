@@ -18,6 +18,8 @@ from hpc_dl.world import Handle, ProcessSet, current, global_process_set
 from hpc_dl.world import collectives as shared
 from hpc_dl.world.collectives import HandleGroup, ScaleFactors, resolve_op
 
+Tensor = torch.Tensor
+
 
 def allreduce(
     tensor: Tensor,
@@ -198,119 +200,6 @@ def sparse_allreduce_async(
         return torch.sparse_coo_tensor(indices.t(), values, tensor.shape, check_invariants=False)
 
     return finish
-
-
-def _start(
-    out: Tensor,
-    op: Op,
-    factors: ScaleFactors,
-    name: str | None,
-    process_set: ProcessSet,
-    shapes: shared.Shapes | None = None,
-) -> Handle:
-    """Start to all-reduce ``out`` in place; the handle returns it."""
-    buffer, dense = buffer_of(out)
-    work = shared.allreduce_start(buffer, op, factors.prescale(buffer), name, process_set, shapes)
-
-    def finish(_: Any) -> Tensor:
-        if dense.data_ptr() != out.data_ptr():
-            out.detach().copy_(dense)
-        return out
-
-    return Handle(work, finish)
-
-
-def _grouped_start(
-    tensors: Sequence[Tensor],
-    outs: Sequence[Tensor],
-    op: Op,
-    factors: ScaleFactors,
-    name: str | None,
-    process_set: ProcessSet,
-) -> Handle:
-    """All-reduce tensors as one flat tensor for each type and device."""
-    handles = []
-    for number, indices in enumerate(_group_by_type(tensors, op)):
-        members = [(tensors[i], outs[i]) for i in indices]
-        flat = torch.cat([t.detach().reshape(-1) for t, _ in members])
-        label = None if name is None else f"{name}.{number}"
-        shapes = [t.shape for t, _ in members]
-        handles.append((_start(flat, op, factors, label, process_set, shapes), members))
-
-    def finish(flats: list[Tensor]) -> list[Tensor]:
-        for flat, (_, members) in zip(flats, handles, strict=True):
-            parts = flat.split([t.numel() for t, _ in members])
-            for part, (_, out) in zip(parts, members, strict=True):
-                out.detach().copy_(part.view(out.shape))
-        return list(outs)
-
-    return Handle(HandleGroup([handle for handle, _ in handles]), finish)
-
-
-def _group_by_type(tensors: Sequence[Tensor], op: Op) -> list[list[int]]:
-    """Return the numbers of the tensors that are reduced as one."""
-    tensors = [detach(tensor) for tensor in tensors]
-    if op is Op.ADASUM:  # which takes each tensor by itself
-        return [[i] for i in range(len(tensors))]
-    groups: dict[Any, list[int]] = {}
-    for i, tensor in enumerate(tensors):
-        groups.setdefault((tensor.dtype, tensor.device), []).append(i)
-    return list(groups.values())
-
-
-def _allreduce(
-    tensor: Tensor,
-    op: Op,
-    factors: ScaleFactors,
-    name: str | None,
-    compression: Any,
-    process_set: ProcessSet,
-    shapes: shared.Shapes | None = None,
-) -> Tensor:
-    check_tensor(tensor)
-    compressor = find_compressor(compression)
-    sent, context = compressor.compress(tensor)
-    reduced = apply_function(Allreduce, sent, op, factors, name, process_set, shapes)
-    result: Tensor = compressor.decompress(reduced, context)
-    return result
-
-
-class Allreduce(torch.autograd.Function):
-    """Combines a tensor over the ranks; its gradient is combined in the same way."""
-
-    @staticmethod
-    def forward(ctx: Any, tensor: Tensor, op: Op, factors: ScaleFactors, *rest: Any) -> Any:
-        """Reduce a copy of ``tensor``; the rest are a name, the process set and shapes."""
-        ctx.how = op, factors, rest[1]
-        return allreduce_copy(tensor, op, factors, *rest)
-
-    @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> Any:
-        """Reduce the gradient."""
-        op, factors, group = ctx.how
-        return allreduce_copy(grads[0], op, factors, None, group), None, None, None, None, None
-
-
-def allreduce_copy(
-    tensor: Tensor,
-    op: Op,
-    factors: ScaleFactors,
-    name: str | None,
-    group: ProcessSet,
-    shapes: shared.Shapes | None = None,
-) -> Tensor:
-    """Return the combined tensor in memory of its own."""
-    buffer, out = buffer_of(contiguous_copy(tensor))
-    shared.allreduce_now(buffer, op, factors.prescale(buffer), name, group, shapes)
-    return out
-
-
-def apply_function(function: Any, *args: Any) -> Any:
-    """Apply a ``torch.autograd.Function``, whose own ``apply`` has no types."""
-    return function.apply(*args)
-
-
-Tensor = torch.Tensor
 
 
 def allgather_async(
@@ -545,6 +434,116 @@ def join(device: int = -1) -> int:
         The rank that joined last.
     """
     return global_process_set.group().join()
+
+
+def _start(
+    out: Tensor,
+    op: Op,
+    factors: ScaleFactors,
+    name: str | None,
+    process_set: ProcessSet,
+    shapes: shared.Shapes | None = None,
+) -> Handle:
+    """Start to all-reduce ``out`` in place; the handle returns it."""
+    buffer, dense = buffer_of(out)
+    work = shared.allreduce_start(buffer, op, factors.prescale(buffer), name, process_set, shapes)
+
+    def finish(_: Any) -> Tensor:
+        if dense.data_ptr() != out.data_ptr():
+            out.detach().copy_(dense)
+        return out
+
+    return Handle(work, finish)
+
+
+def _grouped_start(
+    tensors: Sequence[Tensor],
+    outs: Sequence[Tensor],
+    op: Op,
+    factors: ScaleFactors,
+    name: str | None,
+    process_set: ProcessSet,
+) -> Handle:
+    """All-reduce tensors as one flat tensor for each type and device."""
+    handles = []
+    for number, indices in enumerate(_group_by_type(tensors, op)):
+        members = [(tensors[i], outs[i]) for i in indices]
+        flat = torch.cat([t.detach().reshape(-1) for t, _ in members])
+        label = None if name is None else f"{name}.{number}"
+        shapes = [t.shape for t, _ in members]
+        handles.append((_start(flat, op, factors, label, process_set, shapes), members))
+
+    def finish(flats: list[Tensor]) -> list[Tensor]:
+        for flat, (_, members) in zip(flats, handles, strict=True):
+            parts = flat.split([t.numel() for t, _ in members])
+            for part, (_, out) in zip(parts, members, strict=True):
+                out.detach().copy_(part.view(out.shape))
+        return list(outs)
+
+    return Handle(HandleGroup([handle for handle, _ in handles]), finish)
+
+
+def _group_by_type(tensors: Sequence[Tensor], op: Op) -> list[list[int]]:
+    """Return the numbers of the tensors that are reduced as one."""
+    tensors = [detach(tensor) for tensor in tensors]
+    if op is Op.ADASUM:  # which takes each tensor by itself
+        return [[i] for i in range(len(tensors))]
+    groups: dict[Any, list[int]] = {}
+    for i, tensor in enumerate(tensors):
+        groups.setdefault((tensor.dtype, tensor.device), []).append(i)
+    return list(groups.values())
+
+
+def _allreduce(
+    tensor: Tensor,
+    op: Op,
+    factors: ScaleFactors,
+    name: str | None,
+    compression: Any,
+    process_set: ProcessSet,
+    shapes: shared.Shapes | None = None,
+) -> Tensor:
+    check_tensor(tensor)
+    compressor = find_compressor(compression)
+    sent, context = compressor.compress(tensor)
+    reduced = apply_function(Allreduce, sent, op, factors, name, process_set, shapes)
+    result: Tensor = compressor.decompress(reduced, context)
+    return result
+
+
+class Allreduce(torch.autograd.Function):
+    """Combines a tensor over the ranks; its gradient is combined in the same way."""
+
+    @staticmethod
+    def forward(ctx: Any, tensor: Tensor, op: Op, factors: ScaleFactors, *rest: Any) -> Any:
+        """Reduce a copy of ``tensor``; the rest are a name, the process set and shapes."""
+        ctx.how = op, factors, rest[1]
+        return allreduce_copy(tensor, op, factors, *rest)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> Any:
+        """Reduce the gradient."""
+        op, factors, group = ctx.how
+        return allreduce_copy(grads[0], op, factors, None, group), None, None, None, None, None
+
+
+def allreduce_copy(
+    tensor: Tensor,
+    op: Op,
+    factors: ScaleFactors,
+    name: str | None,
+    group: ProcessSet,
+    shapes: shared.Shapes | None = None,
+) -> Tensor:
+    """Return the combined tensor in memory of its own."""
+    buffer, out = buffer_of(contiguous_copy(tensor))
+    shared.allreduce_now(buffer, op, factors.prescale(buffer), name, group, shapes)
+    return out
+
+
+def apply_function(function: Any, *args: Any) -> Any:
+    """Apply a ``torch.autograd.Function``, whose own ``apply`` has no types."""
+    return function.apply(*args)
 
 
 class Allgather(torch.autograd.Function):
