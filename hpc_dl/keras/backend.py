@@ -10,7 +10,7 @@ import keras
 
 from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.errors import UnsupportedError
-from hpc_dl.sync.options import Gradient, GradientOptions
+from hpc_dl.sync.options import Gradient
 from hpc_dl.sync.parameters import DeferredReplicaGuard, unwrap_variable
 from hpc_dl.world import Group, ProcessSet
 
@@ -59,17 +59,6 @@ def is_on_accelerator(variable: Any) -> bool:
     """Return whether a variable is in the memory of an accelerator."""
     native = unwrap_variable(variable)
     return is_device_tensor(native) if NAME == "torch" else ":GPU:" in native.device
-
-
-def make_reduction(group: Group, options: GradientOptions, label: str) -> Any:
-    """Make the reduction of gradients for this backend."""
-    if NAME == "torch":
-        from hpc_dl.keras.torch_reduction import GradientReduction
-
-        return GradientReduction(group, options, label)
-    from hpc_dl.tensorflow.gradients import GradientReduction as OnTensorFlow
-
-    return OnTensorFlow(group, options, label)
 
 
 def make_sharded_weights(group: Group, label: str) -> Any:

@@ -6,7 +6,7 @@ from typing import Any
 
 from hpc_dl.comm import Op
 from hpc_dl.errors import OptionError
-from hpc_dl.keras.backend import adapter, make_reduction, outside_graph
+from hpc_dl.keras.backend import NAME, adapter, outside_graph
 from hpc_dl.keras.onebit import SharedMomentum
 from hpc_dl.sync import Saved, Traffic
 from hpc_dl.sync.auto.selector import CHOICE_KEY
@@ -99,9 +99,9 @@ class KerasSynchronizer:
                 warn_of_unused_state(saved)
                 saved = {}
         self._group, self._saved = group, {}
-        self._reduction = make_reduction(group, self._options, self._label)
-        self._reduction.find_rows = self._find_rows
-        self._reduction.shard = self._shard
+        self._reduction = make_reduction(
+            group, self._options, self._label, self._find_rows, self._shard
+        )
         self._guard = DeferredReplicaGuard(group, self._options.guard)
         if self._momentum is not None and not saved:
             with outside_graph():
@@ -162,6 +162,23 @@ class KerasSynchronizer:
         self._loss = float(loss)  # also for a reduction that is made later
         if self._reduction is not None:
             self._reduction.reducers.compression.report_loss(self._loss)
+
+
+def make_reduction(
+    group: Group,
+    options: GradientOptions,
+    label: str,
+    find_rows: FindRows | None = None,
+    shard: str | None = None,
+) -> Any:
+    """Create the gradient reduction of the current Keras backend."""
+    if NAME == "torch":
+        from hpc_dl.keras.torch_reduction import TorchReduction
+
+        return TorchReduction(group, options, label, find_rows, shard)
+    from hpc_dl.tensorflow.gradients import TensorFlowReduction
+
+    return TensorFlowReduction(group, options, label, find_rows, shard)
 
 
 def variable_names(variables: Sequence[Any]) -> list[str]:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator, members_of
+from hpc_dl.comm.elastic.communicator import members_of
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import Layout, Parameter
@@ -22,7 +22,7 @@ from hpc_dl.strategies.flat import Flat
 from hpc_dl.sync import Traffic
 from hpc_dl.sync.bucket_compression import rename_by_position
 from hpc_dl.sync.reducers import Place, Reducers
-from hpc_dl.world import CallSignature
+from hpc_dl.world import CallSignature, Group
 
 
 class AverageResult(NamedTuple):
@@ -171,8 +171,8 @@ class WeightedAverage:
 
     def _correction(self) -> float:
         """Return a factor for the weights of ranks that were lost after the exchange of weights."""
-        comm = self._group.comm
-        if not isinstance(comm, ElasticCommunicator) or comm.contributors == self._members:
+        comm = self._group.elastic
+        if comm is None or comm.contributors == self._members:
             return 1.0
         left = [m in comm.contributors for m in self._members]
         weight = float(self._weights[left].sum())
@@ -196,6 +196,17 @@ class WeightedAverage:
 
     def _names(self) -> list[str]:
         return [segment.name for segment in self._segments]
+
+
+def mean_of_ranks(group: Group, label: str, values: Array, weight: float) -> Array | None:
+    """Return the sum of an array over the present ranks, divided by that of their weights.
+
+    All ranks call this. None: no rank has a weight.
+    """
+    comm = group.comm
+    total = np.append(values, values.dtype.type(weight))
+    group.run(CallSignature("average", label), lambda: comm.allreduce(total, Op.SUM), [total])
+    return total[:-1] / total[-1] if total[-1] else None
 
 
 def _check_policy(policy: Policy) -> None:

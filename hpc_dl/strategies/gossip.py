@@ -8,10 +8,10 @@ from typing import Any, ClassVar, cast
 import numpy as np
 
 from hpc_dl.comm import Op, PointToPoint
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import Array, Messages
 from hpc_dl.compress.random import generator
 from hpc_dl.strategies import checks
+from hpc_dl.strategies.average import mean_of_ranks
 from hpc_dl.strategies.base import Setting, StepResult, Strategy, StrategyRunner, Travels
 from hpc_dl.strategies.codecs import ArrayCodec, DeltaCodec
 from hpc_dl.strategies.messages import (
@@ -19,21 +19,51 @@ from hpc_dl.strategies.messages import (
     Message,
     MessageChannel,
     elastic_communicator,
-    mean_of_ranks,
     message_communicator,
 )
 from hpc_dl.strategies.topology import Permutation, Topology, neighbours, sources, targets, topology
 from hpc_dl.sync import Traffic
 
-# FOLD IN:
-# One rank's part in gossip: ``GossipRunner`` and three algorithms, each a subclass.
-#
-# A rank that has taken its last step goes on averaging with its neighbours as long as any rank
-# trains: otherwise its weights would be outdated, and count in the average at the end.
-
-
 #: Kinds of messages: weights, the reply of ``AdPsgd``, the last step of a rank, learning rates.
 WEIGHTS, REPLY, LEAVING, RATES = 1, 2, 3, 4
+
+
+@dataclass(frozen=True)
+class Gossip(Strategy):
+    """Average with a few other ranks after each step.
+
+    ``dpsgd`` waits for its neighbours in each step; ``sgp`` sends along directed edges;
+    ``adpsgd`` averages with one rank at a time and waits for none. All of them keep the mean of
+    the ranks' weights. On the complete graph ``dpsgd`` with SGD is an all-reduce.
+    """
+
+    kind: str = "dpsgd"
+    topology: str = "exponential"
+    seed: int = 0
+
+    name: ClassVar[str] = "gossip"
+    summary: ClassVar[str] = "average with neighbours: kind=dpsgd, sgp or adpsgd, on a topology"
+    travels: ClassVar[Travels] = Travels.WEIGHTS
+    messages: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        checks.one_of(tuple(KINDS), kind=self.kind)
+        checks.at_least(0, seed=self.seed)
+        topology(self.topology)
+
+    @property
+    def repeatable(self) -> bool:
+        """Whether two runs end alike: only where ranks wait for each other."""
+        return self.kind != "adpsgd"
+
+    @property
+    def elastic(self) -> bool:
+        """Return True: ranks go on with the neighbours that are left."""
+        return True
+
+    def begin(self, setting: Setting) -> StrategyRunner:
+        runner = KINDS[self.kind][setting.group.is_elastic]
+        return runner(setting, topology(self.topology), self.seed)
 
 
 class GossipRunner(StrategyRunner):
@@ -337,13 +367,6 @@ class AdPsgd(GossipRunner):
         self.steps = int(state["steps"])
 
 
-# FOLD IN:
-# Gossip in elastic jobs: a rank goes on with the neighbours that are left.
-#
-# Each exchange between two ranks keeps their mean by itself, so the others need not know whether one
-# with a lost rank was complete. A rank that has taken its last step is left out like a lost one.
-
-
 class _ElasticGossip(GossipRunner):
     """What the algorithms have in common; it precedes theirs in the order of base classes."""
 
@@ -451,41 +474,3 @@ KINDS: dict[str, tuple[Begin, Begin]] = {
     "sgp": (Sgp, ElasticSgp),
     "adpsgd": (AdPsgd, ElasticAdPsgd),
 }
-
-
-@dataclass(frozen=True)
-class Gossip(Strategy):
-    """Average with a few other ranks after each step.
-
-    ``dpsgd`` waits for its neighbours in each step; ``sgp`` sends along directed edges;
-    ``adpsgd`` averages with one rank at a time and waits for none. All of them keep the mean of
-    the ranks' weights. On the complete graph ``dpsgd`` with SGD is an all-reduce.
-    """
-
-    kind: str = "dpsgd"
-    topology: str = "exponential"
-    seed: int = 0
-
-    name: ClassVar[str] = "gossip"
-    summary: ClassVar[str] = "average with neighbours: kind=dpsgd, sgp or adpsgd, on a topology"
-    travels: ClassVar[Travels] = Travels.WEIGHTS
-    messages: ClassVar[bool] = True
-
-    def __post_init__(self) -> None:
-        checks.one_of(tuple(KINDS), kind=self.kind)
-        checks.at_least(0, seed=self.seed)
-        topology(self.topology)
-
-    @property
-    def repeatable(self) -> bool:
-        """Whether two runs end alike: only where ranks wait for each other."""
-        return self.kind != "adpsgd"
-
-    @property
-    def elastic(self) -> bool:
-        """Return True: ranks go on with the neighbours that are left."""
-        return True
-
-    def begin(self, setting: Setting) -> StrategyRunner:
-        runner = KINDS[self.kind][isinstance(setting.group.comm, ElasticCommunicator)]
-        return runner(setting, topology(self.topology), self.seed)

@@ -19,11 +19,11 @@ GROUP = "hpc_dl.strategies"
 #: Name of a built-in strategy -> module and class.
 BUILT_IN: dict[str, tuple[str, str]] = {
     "allreduce": ("allreduce", "AllReduce"),
-    "local_sgd": ("periodic", "LocalSgd"),
-    "post_local": ("periodic", "PostLocal"),
-    "diloco": ("periodic", "DiLoCo"),
-    "fedavg": ("periodic", "FedAvg"),
-    "easgd": ("periodic", "Easgd"),
+    "local_sgd": ("local_sgd", "LocalSgd"),
+    "post_local": ("local_sgd", "PostLocal"),
+    "diloco": ("local_sgd", "DiLoCo"),
+    "fedavg": ("local_sgd", "FedAvg"),
+    "easgd": ("local_sgd", "Easgd"),
     "round_robin": ("round_robin", "RoundRobin"),
     "gossip": ("gossip", "Gossip"),
     "parameter_server": ("parameter_server", "ParameterServer"),

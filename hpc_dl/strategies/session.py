@@ -13,15 +13,15 @@ import numpy as np
 from hpc_dl.comm import Op
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.checks import warn_once
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator, last_admission, stays_alone
+from hpc_dl.comm.elastic.communicator import stays_alone
 from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.compress import Policy
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.strategies import flat
 from hpc_dl.strategies.allreduce import AllReduceRunner, OverlappedAverage
+from hpc_dl.strategies.average import mean_of_ranks
 from hpc_dl.strategies.base import Model, Place, Setting, StepResult, Strategy, StrategyRunner
 from hpc_dl.strategies.flat import AcceleratorModel, Flat
-from hpc_dl.strategies.messages import mean_of_ranks
 from hpc_dl.sync import Traffic
 from hpc_dl.sync.chunks import Chunks
 from hpc_dl.sync.options import GradientOptions
@@ -61,7 +61,7 @@ class StrategySession:
         self._runner: StrategyRunner | None = None
         self._device_model: Model | None = None
         """The view of the model that the runner has, if it works on an accelerator."""
-        self._admission = last_admission(self._group.comm)
+        self._generation = self._group.generation
         self._samples = 1.0
         self.finished = True
         """Whether all ranks have the same weights."""
@@ -166,7 +166,7 @@ class StrategySession:
         if self._is_outdated:  # Those that have joined begin, and so do all.
             previous = self._runner
             self._past, self._runner, self._loaded = self.traffic(), None, {}
-            self._admission = last_admission(self._group.comm)
+            self._generation = self._group.generation
         if self._runner is None:
             self._unfinished.pop(self._key, None)  # If it cannot begin, it cannot finish.
             self._runner = self._start(model, trains, previous)
@@ -175,7 +175,7 @@ class StrategySession:
     @property
     def _is_outdated(self) -> bool:
         """Whether ranks have joined since the strategy has begun."""
-        return last_admission(self._group.comm) != self._admission
+        return self._group.generation != self._generation
 
     def _start(
         self, model: Model, trains: bool, previous: StrategyRunner | None
@@ -187,14 +187,14 @@ class StrategySession:
         """
         comm = self._group.comm
         setting = Setting(model, self._group, self._policy, self._label)
-        if isinstance(comm, ElasticCommunicator) and not self.strategy.elastic:
+        if self._group.is_elastic and not self.strategy.elastic:
             raise UnsupportedError(
                 f"strategy {self.strategy.name!r} in an elastic job: it cannot go on without lost "
                 "ranks. Use another one, such as gossip:kind=adpsgd, or leave out --elastic"
             )
         if stays_alone(comm):
             return SingleRank(setting)
-        if isinstance(comm, ElasticCommunicator) and comm.is_joining and self.strategy.messages:
+        if self._group.is_new and self.strategy.messages:
             return NewRank(setting)
         dtype = np.dtype(model.dtype).name
         check_parameters(
@@ -224,7 +224,7 @@ class StrategySession:
         if obstacle:
             name = self.strategy.name
             warn_once(comm.rank, f"strategy {name!r} copies the model through the host: {obstacle}")
-        if isinstance(comm, ElasticCommunicator):
+        if self._group.is_elastic:
             runner.take_over(previous)
         if self._loaded:
             runner.load_state_dict(self._loaded)
@@ -252,7 +252,7 @@ class StrategySession:
         """Give all ranks the common model: the weights of rank 0, or the average if they differ."""
         comm = self._group.comm
         # Runners on a device have no common part: they begin with the weights of rank 0.
-        if isinstance(comm, ElasticCommunicator) and not self.is_on_device:
+        if self._group.is_elastic and not self.is_on_device:
             part = None if previous is None else previous.common_part()
             values, weight = (model.weights(), 0.0) if part is None else (part, 1.0)
             average = mean_of_ranks(self._group, self._label, values * weight, weight)

@@ -9,8 +9,7 @@ from typing import Any, ClassVar
 import tensorflow as tf
 
 from hpc_dl.compress import Policy
-from hpc_dl.errors import OptionError
-from hpc_dl.sync.options import gradient_compression
+from hpc_dl.sync.horovod_casts import CastTable
 
 
 class Compressor:
@@ -56,38 +55,9 @@ class Compression:
     bf16 = BF16Compressor
 
 
-#: The casts by name.
-CASTS = {"none": NoneCompressor, "fp16": FP16Compressor, "bf16": BF16Compressor}
-
-
-def find_compressor(compression: Any) -> Any:
-    """Return a compressor, given by itself or by its name.
-
-    Raises:
-        OptionError: neither; the message lists the names.
-    """
-    if isinstance(compression, str):
-        if compression not in CASTS:
-            raise OptionError.unknown("compression", compression, CASTS)
-        return CASTS[compression]
-    if not (hasattr(compression, "compress") and hasattr(compression, "decompress")):
-        raise OptionError(
-            f"compression={compression!r}: give Compression.none, .fp16 or .bf16, or a class with "
-            "compress(tensor) and decompress(tensor, ctx)"
-        )
-    return compression
-
-
-def parse_gradient_compression(compression: Any) -> Any:
-    """Parse the ``compression`` of an optimizer or a tape.
-
-    Returns:
-        A ``Policy``, or a class of the user's own with Horovod's interface.
-
-    Raises:
-        OptionError: neither; the message lists the names.
-    """
-    return gradient_compression(compression, {kind: name for name, kind in CASTS.items()})
+CASTS = CastTable(none=NoneCompressor, fp16=FP16Compressor, bf16=BF16Compressor)
+find_compressor = CASTS.find_compressor
+parse_gradient_compression = CASTS.parse_gradient_compression
 
 
 def graph_cast(compression: Any) -> Any:

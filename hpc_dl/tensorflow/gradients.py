@@ -13,7 +13,6 @@ import numpy as np
 import tensorflow as tf
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.compress.rows import row_format, sum_rows
@@ -31,6 +30,7 @@ from hpc_dl.sync.parameters import DeferredReplicaGuard
 from hpc_dl.sync.reducer import DENSE
 from hpc_dl.sync.reducers import AllReduceStep, Reducers
 from hpc_dl.sync.sparse import check_sparse_op, reduce_rows
+from hpc_dl.sync.speculation import count_votes, finish_speculative
 from hpc_dl.sync.traffic import allreduce_bytes
 from hpc_dl.sync.zero.reduce_scatter import FindRows, RowReduction, RowStep
 from hpc_dl.tensorflow import horovod_ops, host
@@ -38,87 +38,23 @@ from hpc_dl.tensorflow.collectives import allreduce_dense, find_device_operation
 from hpc_dl.tensorflow.compression import CASTS, graph_cast
 from hpc_dl.tensorflow.devices import check_own_gpu, warn_of_host_copies
 from hpc_dl.world import CallSignature, Group
-from hpc_dl.world.collectives import ScaleFactors, allreduce_in_group
-
-
-def allreduce_rows(
-    gradients: Sequence[Gradient],
-    op: Op,
-    policy: Callable[[], Policy],
-    reducers: Reducers,
-    count: Callable[[Traffic], None],
-) -> list[Any]:
-    """Combine ``tf.IndexedSlices`` over the ranks.
-
-    Args:
-        op: AVERAGE or SUM.
-        policy: returns, in each call, how rows are compressed; see ``row_format``.
-        reducers: of the optimizer or tape, which they name.
-        count: receives the traffic of each gradient.
-
-    Returns:
-        ``tf.IndexedSlices``, which have each row once.
-
-    Raises:
-        UnsupportedError: another op.
-    """
-    for gradient in gradients:
-        check_sparse_op(op, gradient.name)
-
-    def on_host(*arrays: Array) -> list[Array]:
-        results, policy_now, group = [], policy(), reducers.group
-        parts = zip(arrays[::3], arrays[1::3], arrays[2::3], strict=True)
-        for gradient, (values, numbers, shape) in zip(gradients, parts, strict=True):
-            form = row_format(policy_now, gradient.name, shape.tolist(), values.dtype)
-            given = sum_rows(numbers, values.reshape(len(numbers), form.width))
-            call = CallSignature(
-                "sparse_allreduce",
-                f"{reducers.label}.{gradient.name}",
-                (None, *shape[1:].tolist()),
-                form.describe(),
-                op.value,
-            )
-            rows, traffic = group.run(call, partial(reduce_rows, group.comm, given, form, op))
-            count(traffic)
-            results += [
-                rows.values.reshape(-1, *values.shape[1:]),
-                rows.numbers.astype(numbers.dtype),
-            ]
-        return results
-
-    slices = [gradient.value for gradient in gradients]
-    inputs = [
-        part for g in gradients for part in (g.value.values, g.value.indices, _shape(g.source))
-    ]
-    outputs = [part for s in slices for part in (s.values, s.indices)]
-    results = host.call(
-        on_host,
-        inputs,
-        [part.dtype for part in outputs],
-        [tf.TensorShape([None]).concatenate(part.shape[1:]) for part in outputs],
-    )
-    return [
-        tf.IndexedSlices(values, indices, s.dense_shape)
-        for s, values, indices in zip(slices, results[::2], results[1::2], strict=True)
-    ]
-
-
-def _shape(source: Any) -> Any:
-    """Return the shape of a table, which may be a tensor of unknown static shape."""
-    static = tf.TensorShape(source.shape)
-    if static.is_fully_defined():
-        return tf.constant(static.as_list(), tf.int64)
-    return tf.shape(source, out_type=tf.int64)
-
+from hpc_dl.world.collectives import ScaleFactors
 
 #: Returns reduced gradients, and whether the guard is due.
 ReduceFunction = Callable[[], list[Any]]
 
 
-class GradientReduction:
+class TensorFlowReduction:
     """Combines the gradients of one optimizer or tape over the ranks, step after step."""
 
-    def __init__(self, group: Group, options: GradientOptions, label: str):
+    def __init__(
+        self,
+        group: Group,
+        options: GradientOptions,
+        label: str,
+        find_rows: FindRows | None = None,
+        shard: str | None = None,
+    ):
         """Prepare; the ranks agree on the gradients in the first step.
 
         Args:
@@ -132,10 +68,7 @@ class GradientReduction:
             group, label, options.op, options.predivide, self._policy, every_step=True
         )
         self._steps, self._bytes, self._bytes_dense = 0, 0, 0
-        self.find_rows: FindRows | None = None
-        """Where the ranks have divided the optimizer, this one gets only its rows of gradients."""
-        self.shard: str | None = None
-        """What they have divided."""
+        self._find_rows, self._shard = find_rows, shard
         self._rows: RowReduction | None = None
         self._begun = Steps()
         self._step: ChunkedReduction | None = None
@@ -223,8 +156,8 @@ class GradientReduction:
                 return self._reduce_with_horovod(sent, guard, own)
             return in_buckets(sent)
 
-        if self.find_rows is not None:
-            *combined, due = self._reduce_rows(variables, guard, self.find_rows)
+        if self._find_rows is not None:
+            *combined, due = self._reduce_rows(variables, guard, self._find_rows)
         elif self._policy is DENSE:
             *combined, due = _reduce_as(self._in_graph, by_operations, variables)
         elif self._policy.rules or not self.group.comm.negotiates:
@@ -339,7 +272,7 @@ class GradientReduction:
             rows: the shapes of its results, unless these are places in buckets.
             on_device: the result of ``_device_path``.
         """
-        parameters, frees = _parameters_of(sent), self.shard == "gradients"
+        parameters, frees = _parameters_of(sent), self._shard == "gradients"
         nbytes = [_nbytes(g.source) for g in sent]
         limit = None if on_device is None else on_device.chunk_bytes(sum(nbytes))
         chunks = backward_chunks(nbytes, self._policy, limit)
@@ -360,8 +293,7 @@ class GradientReduction:
             return outputs(begin().reduce(arrays))
 
         # In an elastic job a loss may end a graph anywhere.
-        is_elastic = isinstance(self.group.comm, ElasticCommunicator)
-        if on_device is None and (len(chunks) == 1 or is_elastic):
+        if on_device is None and (len(chunks) == 1 or self.group.is_elastic):
             return host.call(at_once, [g.value for g in sent], types, results)
 
         def add(number: int, arrays: Sequence[Array]) -> None:
@@ -376,10 +308,9 @@ class GradientReduction:
             assert step is not None
             if frees or len(chunks) == 1:
                 return outputs(step.finish())
-            mixed, step.is_mixed = np.array([step.is_mixed], np.int32), False
-            reduced = step.finish()
-            allreduce_in_group(self.group, mixed, Op.SUM, 1.0, f"{self.reducers.label}.mixed")
-            return at_once(*arrays) if mixed[0] else outputs(reduced)
+            reduced, is_mixed = finish_speculative(step)
+            (mixed,) = count_votes(self.group, f"{self.reducers.label}.mixed", [is_mixed])
+            return at_once(*arrays) if mixed else outputs(reduced)
 
         if on_device is not None:
             values = [g.value for g in sent]
@@ -463,3 +394,73 @@ def _compare_replicas(due: Any, gradients: Sequence[Gradient], guard: DeferredRe
         tf.cond(due, compare, lambda: tf.constant(False))
     elif bool(due):
         compare()
+
+
+def allreduce_rows(
+    gradients: Sequence[Gradient],
+    op: Op,
+    policy: Callable[[], Policy],
+    reducers: Reducers,
+    count: Callable[[Traffic], None],
+) -> list[Any]:
+    """Combine ``tf.IndexedSlices`` over the ranks.
+
+    Args:
+        op: AVERAGE or SUM.
+        policy: returns, in each call, how rows are compressed; see ``row_format``.
+        reducers: of the optimizer or tape, which they name.
+        count: receives the traffic of each gradient.
+
+    Returns:
+        ``tf.IndexedSlices``, which have each row once.
+
+    Raises:
+        UnsupportedError: another op.
+    """
+    for gradient in gradients:
+        check_sparse_op(op, gradient.name)
+
+    def on_host(*arrays: Array) -> list[Array]:
+        results, policy_now, group = [], policy(), reducers.group
+        parts = zip(arrays[::3], arrays[1::3], arrays[2::3], strict=True)
+        for gradient, (values, numbers, shape) in zip(gradients, parts, strict=True):
+            form = row_format(policy_now, gradient.name, shape.tolist(), values.dtype)
+            given = sum_rows(numbers, values.reshape(len(numbers), form.width))
+            call = CallSignature(
+                "sparse_allreduce",
+                f"{reducers.label}.{gradient.name}",
+                (None, *shape[1:].tolist()),
+                form.describe(),
+                op.value,
+            )
+            rows, traffic = group.run(call, partial(reduce_rows, group.comm, given, form, op))
+            count(traffic)
+            results += [
+                rows.values.reshape(-1, *values.shape[1:]),
+                rows.numbers.astype(numbers.dtype),
+            ]
+        return results
+
+    slices = [gradient.value for gradient in gradients]
+    inputs = [
+        part for g in gradients for part in (g.value.values, g.value.indices, _shape(g.source))
+    ]
+    outputs = [part for s in slices for part in (s.values, s.indices)]
+    results = host.call(
+        on_host,
+        inputs,
+        [part.dtype for part in outputs],
+        [tf.TensorShape([None]).concatenate(part.shape[1:]) for part in outputs],
+    )
+    return [
+        tf.IndexedSlices(values, indices, s.dense_shape)
+        for s, values, indices in zip(slices, results[::2], results[1::2], strict=True)
+    ]
+
+
+def _shape(source: Any) -> Any:
+    """Return the shape of a table, which may be a tensor of unknown static shape."""
+    static = tf.TensorShape(source.shape)
+    if static.is_fully_defined():
+        return tf.constant(static.as_list(), tf.int64)
+    return tf.shape(source, out_type=tf.int64)

@@ -21,7 +21,7 @@ from hpc_dl.sync.residuals import warn_of_unused_state
 from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.collectives import allreduce_dense
 from hpc_dl.tensorflow.compression import Compression, parse_gradient_compression
-from hpc_dl.tensorflow.gradients import GradientReduction
+from hpc_dl.tensorflow.gradients import TensorFlowReduction
 from hpc_dl.world import Group, ProcessSet, global_process_set
 from hpc_dl.world.collectives import ScaleFactors
 
@@ -196,7 +196,7 @@ class DistributedGradientTape(tf.GradientTape):
         reduction = self._reduction()
         return Traffic(0, 0, 0.0) if reduction is None else reduction.traffic()
 
-    def _reduction(self) -> GradientReduction | None:
+    def _reduction(self) -> TensorFlowReduction | None:
         """Return the reduction of these gradients, if there is one.
 
         Only a step makes it, as all ranks take part in that; this may be called on one rank.
@@ -253,7 +253,7 @@ class _TapeState:
     """The state of all tapes over one group of ranks: scripts make a new tape for each step."""
 
     def __init__(self) -> None:
-        self.reductions: dict[Any, GradientReduction] = {}
+        self.reductions: dict[Any, TensorFlowReduction] = {}
         self._guards: dict[tuple[int, bool], tuple[weakref.ref[Any], DeferredReplicaGuard]] = {}
         self._no_guard: DeferredReplicaGuard | None = None
         self._losses: dict[Any, float] = {}
@@ -264,11 +264,11 @@ class _TapeState:
         state: _TapeState = group.cache.setdefault(cls, cls())
         return state
 
-    def reduction(self, group: Group, options: GradientOptions) -> GradientReduction:
+    def reduction(self, group: Group, options: GradientOptions) -> TensorFlowReduction:
         """Return the reduction with these options; all ranks must call this."""
         key = _options_key(options)
         if key not in self.reductions:
-            self.reductions[key] = GradientReduction(group, options, "DistributedGradientTape")
+            self.reductions[key] = TensorFlowReduction(group, options, "DistributedGradientTape")
             if key in self._losses:
                 self.reductions[key].reducers.compression.report_loss(self._losses.pop(key))
         return self.reductions[key]

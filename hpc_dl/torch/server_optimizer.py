@@ -14,6 +14,12 @@ from hpc_dl.strategies.base import OptimizerFactory, has_gradient
 from hpc_dl.strategies.server.protocol import import_object, import_path
 from hpc_dl.torch.parameters import change_rates, rates_of
 
+#: PyTorch's optimizers that update each element independently, so that parameters may be split.
+ELEMENTWISE_OPTIMIZERS = (
+    *(torch.optim.SGD, torch.optim.ASGD, torch.optim.RMSprop, torch.optim.Rprop),
+    *(torch.optim.Adam, torch.optim.AdamW, torch.optim.Adamax, torch.optim.NAdam),
+    *(torch.optim.RAdam, torch.optim.Adagrad, torch.optim.Adadelta),
+)
 #: Attributes that a wrapped optimizer has beside its own.
 _ADDED = ("_strategy_session", "_model", "_given", "step")
 

@@ -30,138 +30,9 @@ from hpc_dl.torch.host_copies import copy_to_device, copy_to_host
 from hpc_dl.torch.memory import as_real, to_dense
 from hpc_dl.torch.onebit import SharedMomentum
 from hpc_dl.torch.parameters import NamedParameters, SharedParamGroups, rates_of, using_rates
-from hpc_dl.torch.server_optimizer import Recipe, ShardOptimizer
+from hpc_dl.torch.server_optimizer import ELEMENTWISE_OPTIMIZERS, Recipe, ShardOptimizer
 from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, Gradients, can_hook
 from hpc_dl.world import ProcessSet
-
-# FOLD IN:
-# Loss scaling for optimizers whose ranks have gradients of their own.
-#
-# ``GradScaler`` skips ``step()`` when a gradient is not finite. With a strategy that happens on one
-# rank alone, which would then reach the next round an iteration after the others.
-
-
-class StepsOnOverflow(SharedParamGroups):
-    """An optimizer whose ``step()`` a ``GradScaler`` always calls, as it does for fused ones.
-
-    During that call the scaler sets the attributes ``found_inf`` and ``grad_scale``; the latter is
-    None if the script has called ``unscale_()``.
-    """
-
-    _overflowed = False
-    """Whether the gradients of the current step are not finite, and must not be used."""
-
-    @property
-    def _is_fused(self) -> bool:
-        return bool(getattr(self._given, "_step_supports_amp_scaling", False))
-
-    @property
-    def _step_supports_amp_scaling(self) -> bool:
-        # Only the scaler may see True here. Lightning reads this attribute as well, and would stop
-        # unscaling gradients for its hooks and refuse to clip them.
-        caller: str = sys._getframe(1).f_globals.get("__name__", "")
-        return caller.endswith("grad_scaler") or self._is_fused
-
-    @contextmanager
-    def _unscaled(self, sends_gradients: bool) -> Iterator[None]:
-        """Unscale the gradients of a step, and set ``_overflowed`` for its duration.
-
-        This waits for the device once, as ``GradScaler.step`` would. A fused optimizer unscales and
-        skips on the device instead, unless the gradients are sent to other ranks first.
-        """
-        found_inf = getattr(self, "found_inf", None)
-        if found_inf is not None and (sends_gradients or not self._is_fused):
-            if (scale := getattr(self, "grad_scale", None)) is not None:
-                self._unscale(scale)
-            # The wrapped optimizer must not apply either of them again.
-            vars(self).update(found_inf=None, grad_scale=None)
-            self._overflowed = bool(found_inf)
-        try:
-            yield
-        finally:
-            self._overflowed = False
-
-    @torch.no_grad()
-    def _unscale(self, scale: torch.Tensor) -> None:
-        """Divide the gradients by the scale, with the arithmetic of ``GradScaler.unscale_``."""
-        groups = defaultdict[Any, list[torch.Tensor]](list)
-        for p in (p for group in self.param_groups for p in group["params"]):
-            if (gradient := p.grad) is not None:
-                values = gradient._values() if gradient.is_sparse else gradient
-                groups[values.device, values.dtype].append(values)
-        if not self._is_fused and any(dtype is torch.float16 for _, dtype in groups):
-            raise OptionError(
-                "GradScaler cannot unscale float16 gradients, which would underflow; keep the "
-                "parameters in float32 and use torch.autocast"
-            )
-        inverse = scale.double().reciprocal().float()
-        for (device, _), gradients in groups.items():
-            factor = inverse.to(device)
-            torch._amp_foreach_non_finite_check_and_unscale_(
-                gradients, torch.zeros_like(factor), factor
-            )
-
-
-class EarlyGradients:
-    """Watches the backward pass of one step."""
-
-    def __init__(self, session: StrategySession, parameters: Sequence[torch.Tensor]):
-        """Hook the parameters, if the strategy can take gradients early."""
-        self._session, self._parameters = session, parameters
-        self._copies: dict[int, torch.Tensor | None] = {}
-        """Of what was sent: a script may change its gradients meanwhile."""
-        self._flush_is_queued = False
-        self._hooks: ChunkHooks | None = None
-        if (chunks := session.chunks) is not None and can_hook(parameters):
-            self._chunks = chunks
-            self._hooks = ChunkHooks(parameters, chunks, self._send, self._queue_flush)
-
-    def _send(self, number: int, gradients: Gradients) -> bool:
-        copies = [None if g is None else _values(g).clone() for g in gradients]
-        self._copies.update(zip(self._chunks[number], copies, strict=True))
-        present = [x for x in copies if x is not None]
-        sent = iter(present if self._session.is_on_device else copy_to_host(present))
-        self._session.add_chunk(number, [None if x is None else next(sent) for x in copies])
-        return False
-
-    def _queue_flush(self) -> None:
-        if not self._flush_is_queued:
-            self._flush_is_queued = True
-            Variable._execution_engine.queue_callback(self._flush)
-
-    def _flush(self) -> None:
-        """Send the rest, so that all ranks have made the same calls before the script's next."""
-        self._flush_is_queued = False
-        # Reentrant checkpoints call backward() within backward().
-        if self._hooks is not None and torch._C._current_autograd_node() is None:
-            self._hooks.flush()
-
-    def are_final(self) -> bool:
-        """Return whether the parameters have the gradients that backward has given."""
-        gradients = [p.grad for p in self._parameters]
-        if self._hooks is None or len(self._copies) < len(gradients):
-            return False
-        if self._hooks.first_changed(gradients) is not None:
-            return False
-        # The values, too: changes through `.data`, and those of a GradScaler, leave the version.
-        pairs = [
-            (copy, _values(gradient))
-            for number, gradient in enumerate(gradients)
-            if gradient is not None and (copy := self._copies[number]) is not None
-        ]
-        if pairs and is_device_tensor(pairs[0][0]):  # torch.equal would wait for each pair.
-            return bool(torch.stack([(copy == now).all() for copy, now in pairs]).all())
-        return all(torch.equal(copy, now) for copy, now in pairs)
-
-    def remove(self) -> None:
-        """Remove the hooks."""
-        if self._hooks is not None:
-            self._hooks.remove()
-            self._hooks = None
-
-
-def _values(gradient: torch.Tensor) -> torch.Tensor:
-    return as_real(to_dense(gradient.detach())).contiguous()
 
 
 def wrap_with_strategy(
@@ -206,12 +77,14 @@ def wrap_with_strategy(
     return wrapped
 
 
-class _StrategyOptimizer(StepsOnOverflow):
+class _StrategyOptimizer(SharedParamGroups):
     """The methods of an optimizer returned by ``DistributedOptimizer(..., strategy=...)``."""
 
     _strategy_session: StrategySession
     _model: "TorchModel"
-    _early: EarlyGradients | None = None
+    _early: "EarlyGradients | None" = None
+    _overflowed = False
+    """Whether the gradients of the current step are not finite, and must not be used."""
 
     def step(self, closure: Any = None) -> Any:
         """Take one step of the strategy.
@@ -318,6 +191,62 @@ class _StrategyOptimizer(StepsOnOverflow):
             )
         super().add_param_group(param_group)
 
+    # --- loss scaling -----------------------------------------------------------------
+    # `GradScaler` skips `step()` when a gradient is not finite. With a strategy, that would happen
+    # on one rank alone, which would then reach the next round an iteration late. So the scaler is
+    # made to always call `step()`, as it does for fused optimizers. During that call it sets
+    # `found_inf` and `grad_scale`; the latter is None if the script has called `unscale_()`.
+
+    @property
+    def _is_fused(self) -> bool:
+        return bool(getattr(self._given, "_step_supports_amp_scaling", False))
+
+    @property
+    def _step_supports_amp_scaling(self) -> bool:
+        # Only the scaler may see True here. Lightning reads this attribute as well, and would stop
+        # unscaling gradients for its hooks and refuse to clip them.
+        caller: str = sys._getframe(1).f_globals.get("__name__", "")
+        return caller.endswith("grad_scaler") or self._is_fused
+
+    @contextmanager
+    def _unscaled(self, sends_gradients: bool) -> Iterator[None]:
+        """Unscale the gradients of a step, and set ``_overflowed`` for its duration.
+
+        This waits for the device once, as ``GradScaler.step`` would. A fused optimizer unscales and
+        skips on the device instead, unless the gradients are sent to other ranks first.
+        """
+        found_inf = getattr(self, "found_inf", None)
+        if found_inf is not None and (sends_gradients or not self._is_fused):
+            if (scale := getattr(self, "grad_scale", None)) is not None:
+                self._unscale(scale)
+            # The wrapped optimizer must not apply either of them again.
+            vars(self).update(found_inf=None, grad_scale=None)
+            self._overflowed = bool(found_inf)
+        try:
+            yield
+        finally:
+            self._overflowed = False
+
+    @torch.no_grad()
+    def _unscale(self, scale: torch.Tensor) -> None:
+        """Divide the gradients by the scale, with the arithmetic of ``GradScaler.unscale_``."""
+        groups = defaultdict[Any, list[torch.Tensor]](list)
+        for p in (p for group in self.param_groups for p in group["params"]):
+            if (gradient := p.grad) is not None:
+                values = gradient._values() if gradient.is_sparse else gradient
+                groups[values.device, values.dtype].append(values)
+        if not self._is_fused and any(dtype is torch.float16 for _, dtype in groups):
+            raise OptionError(
+                "GradScaler cannot unscale float16 gradients, which would underflow; keep the "
+                "parameters in float32 and use torch.autocast"
+            )
+        inverse = scale.double().reciprocal().float()
+        for (device, _), gradients in groups.items():
+            factor = inverse.to(device)
+            torch._amp_foreach_non_finite_check_and_unscale_(
+                gradients, torch.zeros_like(factor), factor
+            )
+
     # --- for scripts that were written for all-reduce ---------------------------------
 
     def synchronize(self) -> None:
@@ -343,20 +272,66 @@ class _StrategyOptimizer(StepsOnOverflow):
         warn_of_unused_state(saved)
 
 
-#: torch optimizers that treat each element by itself, so that parameters may be divided.
-_ELEMENTWISE = (
-    torch.optim.SGD,
-    torch.optim.Adam,
-    torch.optim.AdamW,
-    torch.optim.Adamax,
-    torch.optim.NAdam,
-    torch.optim.RAdam,
-    torch.optim.RMSprop,
-    torch.optim.Adagrad,
-    torch.optim.Adadelta,
-    torch.optim.Rprop,
-    torch.optim.ASGD,
-)
+class EarlyGradients:
+    """Watches the backward pass of one step."""
+
+    def __init__(self, session: StrategySession, parameters: Sequence[torch.Tensor]):
+        """Hook the parameters, if the strategy can take gradients early."""
+        self._session, self._parameters = session, parameters
+        self._copies: dict[int, torch.Tensor | None] = {}
+        """Of what was sent: a script may change its gradients meanwhile."""
+        self._flush_is_queued = False
+        self._hooks: ChunkHooks | None = None
+        if (chunks := session.chunks) is not None and can_hook(parameters):
+            self._chunks = chunks
+            self._hooks = ChunkHooks(parameters, chunks, self._send, self._queue_flush)
+
+    def _send(self, number: int, gradients: Gradients) -> bool:
+        copies = [None if g is None else _values(g).clone() for g in gradients]
+        self._copies.update(zip(self._chunks[number], copies, strict=True))
+        present = [x for x in copies if x is not None]
+        sent = iter(present if self._session.is_on_device else copy_to_host(present))
+        self._session.add_chunk(number, [None if x is None else next(sent) for x in copies])
+        return False
+
+    def _queue_flush(self) -> None:
+        if not self._flush_is_queued:
+            self._flush_is_queued = True
+            Variable._execution_engine.queue_callback(self._flush)
+
+    def _flush(self) -> None:
+        """Send the rest, so that all ranks have made the same calls before the script's next."""
+        self._flush_is_queued = False
+        # Reentrant checkpoints call backward() within backward().
+        if self._hooks is not None and torch._C._current_autograd_node() is None:
+            self._hooks.flush()
+
+    def are_final(self) -> bool:
+        """Return whether the parameters have the gradients that backward has given."""
+        gradients = [p.grad for p in self._parameters]
+        if self._hooks is None or len(self._copies) < len(gradients):
+            return False
+        if self._hooks.first_changed(gradients) is not None:
+            return False
+        # The values, too: changes through `.data`, and those of a GradScaler, leave the version.
+        pairs = [
+            (copy, _values(gradient))
+            for number, gradient in enumerate(gradients)
+            if gradient is not None and (copy := self._copies[number]) is not None
+        ]
+        if pairs and is_device_tensor(pairs[0][0]):  # torch.equal would wait for each pair.
+            return bool(torch.stack([(copy == now).all() for copy, now in pairs]).all())
+        return all(torch.equal(copy, now) for copy, now in pairs)
+
+    def remove(self) -> None:
+        """Remove the hooks."""
+        if self._hooks is not None:
+            self._hooks.remove()
+            self._hooks = None
+
+
+def _values(gradient: torch.Tensor) -> torch.Tensor:
+    return as_real(to_dense(gradient.detach())).contiguous()
 
 
 class TorchModel(AcceleratorModel):
@@ -379,7 +354,7 @@ class TorchModel(AcceleratorModel):
             segments.append(Segment(name, tuple(as_real(p.detach()).shape), end))
             end = segments[-1].stop
         self.unit = Unit(tuple(segments), end)
-        self.whole = on_server and kind not in _ELEMENTWISE
+        self.whole = on_server and kind not in ELEMENTWISE_OPTIMIZERS
         if self.whole:
             _check_real(named, kind)
 

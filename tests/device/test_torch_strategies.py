@@ -11,7 +11,8 @@ from torch_training import OPTIMIZERS, batch, equal_on_all_ranks, furthest, loss
 import hpc_dl.torch as hvd
 from hpc_dl.comm.checks import warn_once
 from hpc_dl.strategies import flat
-from hpc_dl.strategies.periodic import LocalSgd, Periodic
+from hpc_dl.strategies.local_sgd import LocalSgd
+from hpc_dl.strategies.periodic import Periodic
 from hpc_dl.sync import chunks, reducer, reducers
 
 ON_DEVICE = [

@@ -12,7 +12,7 @@ import numpy as np
 
 from hpc_dl.checkpoint.parts.on_keras import model_optimizers
 from hpc_dl.checkpoint.save_scheduler import steps_to_next_exchange
-from hpc_dl.comm.elastic.communicator import last_admission, stays_alone
+from hpc_dl.comm.elastic.communicator import stays_alone
 from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.errors import MismatchError, ReplicaDivergenceError
 from hpc_dl.keras import backend
@@ -128,7 +128,7 @@ class FitCoordinator(keras.callbacks.Callback):
         self._same_steps = self._steps_known = self._wants_to_stop = self._warned = False
         self._ends_epoch = False
         """Whether all ranks end this epoch after the present batch."""
-        self._batches = self._steps = self._last_check = self._next_check = self._admission = 0
+        self._batches = self._steps = self._last_check = self._next_check = self._generation = 0
         self._after_fit: list[Callable[[], object]] = []
         self._checked_at = self._check_seconds = 0.0
 
@@ -152,7 +152,7 @@ class FitCoordinator(keras.callbacks.Callback):
         self._steps, self._last_check, self._next_check = 0, 0, 1
         self._checked_at = time.monotonic()
         if self._group is not None:
-            self._admission = last_admission(self._group.comm)
+            self._generation = self._group.generation
             steps = (self.params or {}).get("steps") or 0
             self._steps_known = steps > 0
             self._compare_batches(self._exchange("begin of training", steps)[:, 0], "each epoch")
@@ -162,7 +162,7 @@ class FitCoordinator(keras.callbacks.Callback):
         self._batches = 0
         if self._group is None:
             return
-        if self._admission != last_admission(self._group.comm):
+        if self._generation != self._group.generation:
             self.on_train_begin()  # as the ranks do that have joined since
         rates = [d.learning_rate for d in self._distributions if d.learning_rate is not None]
         table = self._exchange(f"begin of epoch {epoch + 1}", *(float(to_numpy(r)) for r in rates))

@@ -18,7 +18,7 @@ from hpc_dl.checkpoint.parts import part_of
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.strategies import Setting, make, names
-from hpc_dl.strategies.periodic import LocalSgd
+from hpc_dl.strategies.local_sgd import LocalSgd
 
 SIZE, HALF = 3, 5
 REPEATABLE = [name for name in names() if make(name).repeatable and name != "allreduce"]
