@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 
 from hpc_dl.comm import Communicator
+from hpc_dl.comm.small_collectives import sum_over_ranks
 from hpc_dl.compress import Array, Limits
 from hpc_dl.sync.exchange import Health
-from hpc_dl.sync.replica_guard import sum_over_ranks
 
 log = logging.getLogger("hpc_dl.compress")
 _NOTHING = Health(0, 0, 0, 0, 0, 0)

@@ -1,39 +1,138 @@
-"""The compression of one optimizer's gradients, kept the same on all ranks."""
+"""What compression keeps of each parameter between steps: residual, momentum, step number.
 
-from collections.abc import Callable, Collection
+This state belongs to the parameter. Where the set of gradients changes from step to step, several
+reducers know a parameter, and the one that reduced it last holds its state.
+"""
 
-from hpc_dl.compress import Policy
+import logging
+import math
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping
+from operator import add
+from typing import Any
+
+import numpy as np
+
+from hpc_dl.comm import Op
+from hpc_dl.comm.protocol import Array
+from hpc_dl.compress import Policy, Scheme, Sparsifier, Unit
+from hpc_dl.core.arrays import Parameter, from_host
 from hpc_dl.errors import OptionError
-from hpc_dl.sync import Reducer, Saved
+from hpc_dl.sync import Reducer, Saved, Traffic
 from hpc_dl.sync.auto.selector import CHOICE_KEY, CompressionSelector
-from hpc_dl.sync.residuals import ParameterStates, find_size_mismatch
+from hpc_dl.sync.bucket_compression import RESHARDED, BucketCompression, Snapshot, describe_mismatch
+from hpc_dl.sync.reducer import report_loss
+from hpc_dl.sync.traffic import sum_traffic
 from hpc_dl.world.calls import CallSignature, allgather_text
 from hpc_dl.world.group import Group
 
+#: The state of one parameter.
+State = dict[str, Array]
+StateSource = BucketCompression | Snapshot
+#: Entries that are the same for all parameters.
+COMMON_KEYS = ("step", "guard", RESHARDED)
+#: Entries that keep their meaning under another compression scheme.
+_PORTABLE_KEYS = ("residual", *COMMON_KEYS)
+#: Entries with one value for each of the parameter's.
+_FLAT_KEYS = frozenset({"residual", "server", "momentum", "shared"})
+log = logging.getLogger("hpc_dl.compress")
 
-class Compression(ParameterStates):
-    """The states of all parameters, which ranks compare before each bucket.
 
-    ``selector`` has the policy in force; with ``compression="auto"`` it chooses one.
-    """
+class Compression:
+    """The state of each parameter of one optimizer, moved between its reducers."""
 
     def __init__(self, group: Group, policy: Policy):
-        """Begin without reducers; all ranks call this alike."""
-        super().__init__(group, CompressionSelector(group, policy))
+        self._group, self.selector = group, CompressionSelector(group, policy)
+        self._reducers: dict[str, Reducer] = {}
+        self._holders: dict[str, Reducer] = {}
+        """By parameter, the reducer that has its state."""
+        self._unattached: Saved = {}
+        """States that no reducer holds: loaded, or left by detached reducers."""
+        self._dense: set[str] = set()
+        """Parameters that are all-reduced without compression."""
+        self._pending: set[str] = set()
+        """Parameters whose residual is to be flushed; the same on all ranks."""
+        self._detached_traffic = Traffic(0, 0, 0.0)
+        self._loss: float | None = None
         self._error = ""
-        """Why the state that was loaded is wrong."""
+        """The reason why the loaded state is invalid."""
         self._compared = False
         self.rates = ""
-        """The learning rates of this step, where they must be the same on all ranks."""
+        """The learning rates of this step, if they must be the same on all ranks."""
+
+    @property
+    def policy(self) -> Policy:
+        """Which gradients are compressed how, at present."""
+        return self.selector.policy
+
+    # --- reducers -------------------------------------------------------------------
 
     def add_reducer(self, name: str, reducer: Reducer) -> None:
-        """Register a new reducer; all ranks call this alike.
-
-        Raises:
-            OptionError: on all ranks, if any has loaded the state of another model.
-        """
+        """Register a new reducer; all ranks call this alike."""
         self.check_loaded(reducer)
-        super().add_reducer(name, reducer)
+        self._reducers[name] = reducer
+        if self._loss is not None:
+            report_loss([reducer], self._loss)
+        if self.policy.auto is not None:  # States wait for the choice.
+            return
+        if self.selector.automatic:
+            self._find_pending(names_without_residual(reducer))
+        dense = dense_names(reducer)
+        self._dense.update(dense)
+        self._drop_unattached(dense)
+
+    def attach_reducer(self, reducer: Reducer) -> None:
+        """Move the state of its parameters to a reducer, before it reduces them.
+
+        This includes states that were loaded. They stay on their rank: the server residual, what
+        this rank did not send of sums, becomes part of its residual.
+        """
+        missing = [n for n in compressed_names(reducer) if self._holders.get(n) is not reducer]
+        if not missing:
+            return
+        moved: Saved = {name: self._take_unattached(name) for name in missing}
+        for other in self._reducers.values():
+            names = set(self._held_by(other)).intersection(missing)
+            moved |= merge_server_residuals(other, names, self._group.comm.size)
+        self._install(reducer, moved)
+        self._holders.update(dict.fromkeys(missing, reducer))
+
+    def remove_reducer(self, name: str) -> None:
+        """Forget a reducer whose parameters have their state in others, or have none."""
+        traffic = self._reducers.pop(name).traffic()
+        self._detached_traffic = Traffic(*map(add, traffic, self._detached_traffic))
+
+    def detach_reducers(self) -> None:
+        """Forget all reducers after a change of the policy; keep their residuals."""
+        for reducer in self._reducers.values():
+            held = merge_server_residuals(reducer, self._held_by(reducer), self._group.comm.size)
+            for name, state in held.items():
+                portable = {k: v for k, v in state.items() if k in _PORTABLE_KEYS}
+                self._unattached[name] = {**self._unattached.get(name, {}), **portable}
+        self._detached_traffic = self.traffic()
+        self._reducers.clear()
+        self._holders.clear()
+        self._dense.clear()
+        self._pending.clear()
+
+    def _held_by(self, reducer: Reducer) -> list[str]:
+        """Return the names of the parameters whose state a reducer holds."""
+        return [name for name in compressed_names(reducer) if self._holders.get(name) is reducer]
+
+    def _install(self, reducer: Reducer, saved: Saved) -> None:
+        """Replace states of parameters in a reducer; warn of entries that do not fit there."""
+        if reducer.compression is None or not saved:
+            return
+        now = reducer.compression.state_dict(saved)
+        dropped: Saved = {}
+        fitting: Saved = {}
+        for name, state in saved.items():
+            places = now[name]
+            used = {k: v for k, v in state.items() if fits(k, v, places.get(k))}
+            dropped[name] = {k: v for k, v in state.items() if k not in used}
+            fitting[name] = {**zero_state(places), **used}
+        reducer.compression.load_state_dict(fitting)
+        warn_of_dropped_state(dropped, self.policy)
 
     def final_cast(self, names: Collection[str]) -> str | None:
         """Return the name of the cast that is all that happens to these gradients from now on.
@@ -97,26 +196,97 @@ class Compression(ParameterStates):
             raise OptionError(reason)
         self._error = reason
 
+    # --- pending residuals, of parameters whose new scheme keeps none ---------------
+
+    @property
+    def has_pending_residuals(self) -> bool:
+        """Whether residuals remain that the present policy does not keep; alike on all ranks."""
+        return bool(self._pending)
+
+    def flush_residuals(self, results: Mapping[str, Any], op: Op, scale: float) -> None:
+        """Add pending residuals to the results of a step; all ranks call this alike.
+
+        A result that is not finite gets its residual in a later step, and so do all while some
+        ranks have joined.
+
+        Args:
+            results: by name, the same on all ranks; changed in place.
+            op: how they were combined, like ``scale``.
+        """
+        names = [name for name in results if name in self._pending and is_finite(results[name])]
+        if not (names and self._group.none_joined()):
+            return
+        for name in names:
+            residual = residual_or_zeros(self._unattached.pop(name, {}), results[name])
+            self._group.comm.allreduce(residual, op, scale)
+            add_residual(results[name], residual)
+        self._pending.difference_update(names)
+
+    def _find_pending(self, names: list[str]) -> None:
+        """Agree with all ranks on the parameters of which any has a residual."""
+        if not names:
+            return
+        residuals = [self._unattached.get(name, {}).get("residual") for name in names]
+        mine = np.array([r is not None and r.any() for r in residuals], np.int64)
+        everyone = self._group.comm.allgather_into_array(mine).reshape(-1, len(names))
+        self._pending |= {names[i] for i in np.flatnonzero(everyone.any(axis=0)).tolist()}
+
+    def _drop_unattached(self, dense: Iterable[str]) -> None:
+        """Drop the states of parameters that are not compressed, except pending residuals."""
+        found = self._unattached.keys() & set(dense)
+        warn_of_dropped_state({name: self._take_unattached(name) for name in found}, self.policy)
+
+    def _take_unattached(self, name: str) -> State:
+        """Remove and return the state of a parameter, except a pending residual."""
+        state = {**self._unattached.pop(name, {})}
+        if name in self._pending and "residual" in state:
+            self._unattached[name] = {"residual": state.pop("residual")}
+        return state
+
     # --- saving and loading ---------------------------------------------------------
 
     def state_dict(self, moving: bool = False) -> Saved:
-        """Return the state on this rank, by parameter, and the choice of ``auto``.
+        """Return the state on this rank, by parameter.
 
         Args:
             moving: it will be loaded into other buckets.
         """
-        return super().state_dict(moving) | self.selector.state_dict()
+        return self._read_state(moving, lambda compression, names: compression)()
 
     def snapshot(self) -> Callable[[], Saved]:
         """Copy the state on its device; return a function that gives the ``state_dict`` of now."""
-        read, choice = super().snapshot(), self.selector.state_dict()
-        return lambda: read() | choice
+        return self._read_state(False, BucketCompression.snapshot)
+
+    def _read_state(
+        self, moving: bool, source_of: Callable[[BucketCompression, set[str]], StateSource]
+    ) -> Callable[[], Saved]:
+        reducers, size = self._reducers.values(), self._group.comm.size
+        known = Counter(name for reducer in reducers for name in compressed_names(reducer))
+        parts = []
+        for reducer in reducers:
+            if reducer.compression is not None:
+                names = set(self._held_by(reducer))
+                # A parameter in several sets may well be loaded into other buckets.
+                leaving = {name for name in names if moving or known[name] > 1}
+                parts.append((reducer, source_of(reducer.compression, names), names, leaving))
+        unattached, choice = dict(self._unattached), self.selector.state_dict()
+
+        def read() -> Saved:
+            saved: Saved = {}
+            for reducer, source, names, leaving in parts:
+                saved |= merge_server_residuals(reducer, leaving, size, source)
+                saved |= source.state_dict(names - leaving)
+            for name, state in unattached.items():
+                saved[name] = {**state, **saved.get(name, {})}
+            return saved | choice
+
+        return read
 
     def load_state_dict(self, saved: Saved) -> None:
-        """Replace the state by what ``state_dict`` returned, before the first step or later.
+        """Replace the state by what ``state_dict`` returned.
 
-        All ranks load states of the same step, or none; where they differ, the next step is a
-        ``MismatchError`` on all. A state of parameters of other sizes is rejected.
+        Parameters that are not in ``saved`` have no residual from now on. ``attach_reducer`` moves
+        the state to the reducers, those that exist already and those to come.
         """
         self._error = ""
         for reducer in self._reducers.values():
@@ -124,7 +294,22 @@ class Compression(ParameterStates):
                 self.reject_state(mismatch)
                 return
         self.selector.load_state_dict(saved)
-        super().load_state_dict(saved)
+        self._unattached = {name: state for name, state in saved.items() if name != CHOICE_KEY}
+        has_steps = any("step" in state for state in saved.values())
+        for reducer in self._reducers.values():
+            if reducer.compression is not None and has_steps:
+                reducer.compression.begin_again()
+            cleared = [name for name in self._held_by(reducer) if name not in saved]
+            self._install(reducer, {name: {} for name in cleared})
+        for name in saved:
+            self._holders.pop(name, None)
+        # Over Horovod these are dropped: a rank that alone has loaded a state would flush alone.
+        chosen = self.selector.automatic and self.policy.auto is None
+        if chosen and not self._group.comm.negotiates:
+            without = {n for r in self._reducers.values() for n in names_without_residual(r)}
+            loaded = {name for name, state in self._unattached.items() if "residual" in state}
+            self._pending = without & loaded
+        self._drop_unattached(self._dense)
 
     def continue_from(self, other: "Compression", names: Collection[str]) -> None:
         """Take the state, traffic and loss of another one, whose buckets were others.
@@ -136,3 +321,164 @@ class Compression(ParameterStates):
         self.load_state_dict({k: v for k, v in saved.items() if k in names or k == CHOICE_KEY})
         self._detached_traffic, self._loss = other.traffic(), other._loss
         self._error = other._error
+
+    # --- the record -----------------------------------------------------------------
+
+    def report_loss(self, loss: float) -> None:
+        """Give this rank's loss to the guard of compression, also of reducers to come."""
+        self._loss = loss
+        report_loss(self._reducers.values(), loss)
+
+    def traffic(self) -> Traffic:
+        """Return steps, bytes sent and seconds waited so far."""
+        now = sum_traffic(reducer.traffic() for reducer in self._reducers.values())
+        return Traffic(*map(add, now, self._detached_traffic))
+
+
+# --- the parameters of a reducer ----------------------------------------------------
+
+
+def parameters_of(reducer: Reducer) -> dict[str, Parameter]:
+    """Return the parameters of a reducer's buckets by name."""
+    return {p.name: p for bucket in reducer.layout.buckets for p in bucket.parameters}
+
+
+def compressed_names(reducer: Reducer) -> list[str]:
+    """Return the names of the parameters that a reducer compresses."""
+    return [] if reducer.compression is None else list(reducer.compression.schemes)
+
+
+def dense_names(reducer: Reducer) -> list[str]:
+    """Return the names of the parameters that a reducer all-reduces, in their order."""
+    compressed = set(compressed_names(reducer))
+    return [name for name in parameters_of(reducer) if name not in compressed]
+
+
+def names_without_residual(reducer: Reducer) -> list[str]:
+    """Return the names of the parameters for which a reducer keeps no residual, in their order."""
+    schemes = {} if reducer.compression is None else reducer.compression.schemes
+    return [
+        name
+        for name in parameters_of(reducer)
+        if name not in schemes or schemes[name].residual == "off"
+    ]
+
+
+# --- the state of one parameter -----------------------------------------------------
+
+
+def merge_server_residuals(
+    reducer: Reducer, names: Collection[str], size: int, source: StateSource | None = None
+) -> Saved:
+    """Return states in which the server residual is part of the rank's own residual.
+
+    The server residual, what this rank did not send of the sums it makes, belongs to a shard that
+    lies elsewhere in other buckets.
+
+    Args:
+        names: of parameters that the reducer compresses.
+        size: of the world.
+        source: has the states; by default the reducer's compression.
+    """
+    if reducer.compression is None or not names:
+        return {}
+    parameters, schemes = parameters_of(reducer), reducer.compression.schemes
+    return {
+        name: _merge_server_residual(state, parameters[name], schemes[name], size)
+        for name, state in (source or reducer.compression).state_dict(names).items()
+    }
+
+
+def _merge_server_residual(state: State, parameter: Parameter, scheme: Scheme, size: int) -> State:
+    server = state.get("server")
+    if server is None or not server.any():
+        return state
+    residual = server * np.float32(size)
+    if isinstance(scheme.compressor, Sparsifier):  # They may be coefficients.
+        coefficients, residual = residual, np.empty_like(residual)
+        unit = Unit.single(parameter.name, parameter.shape)
+        scheme.compressor.restore(coefficients, residual, unit)
+    return {**state, "residual": state["residual"] + residual, "server": np.zeros_like(server)}
+
+
+def fits(key: str, value: Array, place: Array | None) -> bool:
+    """Tell whether a saved entry fits the place that a reducer has for it."""
+    return key == RESHARDED if place is None else value.shape == place.shape
+
+
+def find_size_mismatch(saved: Saved, reducer: Reducer) -> str:
+    """Describe the first entry of a parameter of another size; return "" if there is none."""
+    for name, parameter in parameters_of(reducer).items():
+        for key, value in saved.get(name, {}).items():
+            if key in _FLAT_KEYS and value.size != parameter.size:
+                return describe_mismatch(name, key, value, parameter.size)
+    return ""
+
+
+def residual_or_zeros(state: State, result: Any) -> Array:
+    """Return a copy of a residual, flat float32; zeros if the state has none.
+
+    Args:
+        result: of a reduction of the gradient, of any framework.
+    """
+    residual = state.get("residual")
+    size = math.prod(result.shape)
+    return np.zeros(size, np.float32) if residual is None else np.array(residual, np.float32)
+
+
+def is_finite(result: Any) -> bool:
+    """Tell whether a result of a reduction is finite."""
+    return bool(abs(result).max() < math.inf)
+
+
+def add_residual(result: Any, residual: Array) -> None:
+    """Add a residual to a result of a reduction, in place."""
+    result[...] = result + from_host(residual.reshape(tuple(result.shape)), result)
+
+
+def zero_state(places: State) -> State:
+    """Return zeros for all that belongs to the parameter itself: no residual, no momentum."""
+    others = (*COMMON_KEYS, "state.")
+    return {k: np.zeros_like(v) for k, v in places.items() if not k.startswith(others)}
+
+
+def restore_state(reducer: Reducer, saved: Saved, unused: Collection[str]) -> None:
+    """Restore the state of gradients that no rank has: what was sent of them is discarded."""
+    restored = {
+        name: {key: value for key, value in state.items() if key not in COMMON_KEYS}
+        for name, state in saved.items()
+        if name in unused
+    }
+    if restored and reducer.compression is not None:
+        reducer.compression.load_state_dict(restored)
+
+
+def warn_of_dropped_state(dropped: Mapping[str, State], policy: Policy) -> None:
+    """Warn of states that have no place under the policy in force."""
+    lost = {
+        name: keys
+        for name, state in dropped.items()
+        if (keys := sorted(k for k, v in state.items() if k not in COMMON_KEYS and v.any()))
+    }
+    if lost:
+        first = next(iter(lost))
+        log.warning(
+            "the state of compression of %d parameters (first %r: %s) has no place under the "
+            "compression that they have now (%s), and is dropped; load it under the one with "
+            "which it was saved",
+            len(lost),
+            first,
+            ", ".join(lost[first]),
+            policy.describe() or "none",
+        )
+
+
+def warn_of_unused_state(saved: Saved) -> None:
+    """Warn of a state that is loaded where nothing is compressed."""
+    if any(state for name, state in saved.items() if name != CHOICE_KEY):
+        log.warning(
+            "the state of compression of %d parameters is dropped: this optimizer compresses "
+            "nothing (there is one rank, or op or compression have no state); its residuals are "
+            "lost",
+            len(saved),
+        )

@@ -10,8 +10,9 @@ import numpy as np
 import xxhash
 
 from hpc_dl.comm.protocol import Array
+from hpc_dl.comm.small_collectives import differs_across_ranks
 from hpc_dl.errors import MismatchError, OptionError
-from hpc_dl.sync.replica_guard import NamedArrays, check_replicas, differs_across_ranks, is_due
+from hpc_dl.sync.replica_guard import NamedArrays, check_replicas, is_due
 from hpc_dl.world.calls import CallSignature, broadcast_bytes
 from hpc_dl.world.group import Group
 from hpc_dl.world.process_sets import ProcessSet

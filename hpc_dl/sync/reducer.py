@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from hpc_dl.comm import Communicator, Op, Work
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.streams import has_device_streams, submit_on_device
 from hpc_dl.compress import Policy, Scheme
 from hpc_dl.compress.policy import WireFormat
@@ -21,8 +20,10 @@ from hpc_dl.core.arrays.device_timer import DeviceTimer
 from hpc_dl.errors import OptionError, RanksJoinedError
 from hpc_dl.former_names import renamed_keywords
 from hpc_dl.sync.bucket_compression import BucketCompression, Clock, Saved
+from hpc_dl.sync.ordered_calls import OrderedCalls
 from hpc_dl.sync.repeat import RepeatableStep
 from hpc_dl.sync.traffic import Traffic, allreduce_bytes
+from hpc_dl.world.group import as_elastic
 
 #: Below this many bytes in all there is nothing to overlap: one reduction at the end of
 #: backward costs less than handing buckets to another thread.
@@ -89,13 +90,21 @@ class Reducer:
         if self.device is not None and has_device_streams(comm):
             self._timer = DeviceTimer(self.device)
         self._names = [None if name is None else f"{name}.{i}" for i in range(count)]
-        self._starts = [self._make_start(bucket) for bucket in range(count)]
+        # Horovod matches calls by name, and runs them in a thread of its own.
+        self._persistent = {
+            bucket: comm.persistent_allreduce(buffer, op, scale, self._names[bucket])
+            for bucket, buffer in enumerate(self.buffers)
+            if comm.negotiates and self._compression_of(bucket) is None
+        }
+        self._submit: Callable[[Callable[[], object]], Work] = comm.submit
+        if self.device is not None:
+            self._submit = functools.partial(submit_on_device, comm, device=self.device)
         large = len(layout.buckets) > 1 and layout.nbytes >= OVERLAP_BYTES
         self._overlap = large or comm.negotiates  # Horovod's thread is there in any case
         self._repeatable: RepeatableStep | None = None
-        if isinstance(comm, ElasticCommunicator) and self.buffers:
+        if (elastic := as_elastic(comm)) is not None and self.buffers:
             self._repeatable = RepeatableStep(
-                comm, self.buffers, compression, comm.vote if confirm is None else confirm
+                elastic, self.buffers, compression, elastic.vote if confirm is None else confirm
             )
         self._next_zeros = 0
         self._steps, self._bytes, self._waited = 0, 0, 0.0
@@ -107,8 +116,7 @@ class Reducer:
         self._next = 0
         """The first bucket whose reduction has not started."""
         self._in_place: dict[int, Any] = {}
-        self._works: list[Work] = []
-        self._failed = False
+        self._calls = OrderedCalls()
         self._agreed = False
         """Whether the ranks have agreed on a bucket of this step."""
 
@@ -176,14 +184,7 @@ class Reducer:
             return
         while self._next < len(self.buffers):
             self._start(self._next)
-        errors = []
-        for work in self._works:
-            try:
-                work.wait()
-            except BaseException as error:
-                errors.append(error)
-        if errors:
-            raise errors[0]
+        self._calls.wait()
 
     def finish_with_zeros(self) -> None:
         """Send the rest of a step that an error has interrupted, before this rank joins.
@@ -226,39 +227,21 @@ class Reducer:
             return self.compression
         return None
 
-    def _make_start(self, bucket: int) -> Callable[[], Work]:
-        """Return the function that starts a bucket's reduction."""
-        if self._comm.negotiates and self._compression_of(bucket) is None:
-            # Horovod matches calls by name, and runs them in a thread of its own.
-            buffer = self.buffers[bucket]
-            name = self._names[bucket]
-            return self._comm.persistent_allreduce(buffer, self._op, self._scale, name)
-        if self.device is None:
-            return lambda: self._comm.submit(functools.partial(self._reduce, bucket))
-        return lambda: submit_on_device(
-            self._comm, functools.partial(self._reduce, bucket), self.device
-        )
-
     def _start(self, bucket: int) -> None:
         self._next = bucket + 1
         if bucket in self._in_place:
             gradient, name = self._in_place[bucket], self._names[bucket]
-            self._works.append(self._comm.allreduce_async(gradient, self._op, self._scale, name))
+            self._calls.add(self._comm.allreduce_async(gradient, self._op, self._scale, name))
+        elif bucket in self._persistent:
+            self._calls.add(self._persistent[bucket]())
         else:
-            self._works.append(self._starts[bucket]())
+            self._calls.submit(self._submit, functools.partial(self._reduce, bucket))
 
     def _reduce(self, bucket: int) -> None:
-        """Agree on a bucket and reduce it, unless an earlier one has failed, as on all ranks."""
-        if self._failed:
-            return
-        try:
-            if self._repeatable is not None:
-                self._repeatable.reduce(bucket, self._agree_and_combine)
-            else:
-                self._agree_and_combine(bucket)
-        except BaseException:
-            self._failed = True
-            raise
+        if self._repeatable is not None:
+            self._repeatable.reduce(bucket, self._agree_and_combine)
+        else:
+            self._agree_and_combine(bucket)
 
     def _agree_and_combine(self, bucket: int) -> None:
         if self._agree is not None and not (bucket and self._agreed and self._skip_agreement()):

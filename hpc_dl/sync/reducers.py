@@ -10,18 +10,15 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic.communicator import last_admission
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import Layout, Parameter
 from hpc_dl.sync import Reducer
-from hpc_dl.sync.auto.step_meter import StepMeter
-from hpc_dl.sync.auto.step_recorder import StepRecorder
+from hpc_dl.sync.auto.step_meter import StepEnd
 from hpc_dl.sync.chunks import ChunkedReduction, Chunks
 from hpc_dl.sync.optimizer_compression import Compression
 from hpc_dl.sync.options import Names
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
 from hpc_dl.sync.reducer import DENSE, make_reducer
-from hpc_dl.sync.step_monitor import end_step
 from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.group import Group
 
@@ -57,12 +54,12 @@ class Reducers:
         self.label = group.name(label, None)
         self._op, self._scale = op, scale
         self._known: dict[tuple[tuple[Parameter, ...], tuple[Names, ...], Any], Buckets] = {}
-        self._admission = last_admission(group.comm)
+        self._admission = group.generation
         self._agreed: set[tuple[Parameter, ...]] = set()
         self._step: int | None = None
-        self._recorder = StepRecorder.make(group) if every_step else None
         self.compression = Compression(group, policy)
         """Has the state to save, the traffic, and the guard that takes losses."""
+        self._end = StepEnd(group, self.compression, records=every_step)
 
     def set_step(self, number: int | None) -> None:
         """Set the number of the optimizer's step; if never or None, steps are counted here."""
@@ -88,7 +85,7 @@ class Reducers:
             MismatchError: on all ranks, the first time that they pass different gradients.
             OptionError: on all ranks, if any has loaded the state of another model.
         """
-        self._follow_joined_ranks()
+        self._follow_new_ranks()
         key = (parameters, groups, device)
         if key not in self._known:
             self._known[key] = self._make(parameters, groups, device, make_buffers)
@@ -107,29 +104,23 @@ class Reducers:
         """
         compression, device = self.compression, reducer.device
         began = time.perf_counter() if began is None else began
-        measures = self._recorder is not None or compression.selector.deciding
-        meter = StepMeter(device if measures else None)
-        meter.end_backward()
+        self._end.end_backward(device)
         reducer.finish()
-        _, begin, waited = meter.end_reduction()
-        end_step(self.group, began, device)
-        if compression.has_pending_residuals:
-            compression.flush_residuals(reducer.views(), self._op, self._scale)
-        dense = [p for bucket in reducer.layout.buckets for p in bucket.parameters]
-        if self._recorder is not None and self._recorder.record_step(
-            begin, waited, lambda: dense, lambda: device
+        if self._end.finish(
+            lambda: [p for bucket in reducer.layout.buckets for p in bucket.parameters],
+            BUCKET_BYTES if device is None else DEVICE_BUCKET_BYTES,
+            device,
+            began,
+            lambda: compression.flush_residuals(reducer.views(), self._op, self._scale),
         ):
-            self._recorder = None
-        capacity = BUCKET_BYTES if device is None else DEVICE_BUCKET_BYTES
-        if compression.selector.decide(begin, waited, dense, capacity, device):
             compression.detach_reducers()
             known, self._known = self._known, {}
             for key, buckets in known.items():
                 self._known[key] = self._make(*key, buckets.make_buffers)
 
-    def _follow_joined_ranks(self) -> None:
+    def _follow_new_ranks(self) -> None:
         """Make all reducers anew if ranks have joined the job, which have none of these."""
-        admission = last_admission(self.group.comm)
+        admission = self.group.generation
         if admission != self._admission:
             self._admission = admission
             self.label = self.group.name(self._given_label, None)
@@ -154,7 +145,7 @@ class Reducers:
         Raises:
             OptionError: on all ranks, if any has loaded the state of another model.
         """
-        self._follow_joined_ranks()
+        self._follow_new_ranks()
         if parameters not in self._agreed:
             self.agree(parameters)
             self.compression.check_loaded()

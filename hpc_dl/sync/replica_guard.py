@@ -12,16 +12,15 @@ from collections.abc import Callable, Iterable
 import numpy as np
 import xxhash
 
-from hpc_dl.comm import Communicator, Op
-from hpc_dl.comm.elastic.communicator import stays_alone, with_one_size
+from hpc_dl.comm import Communicator
+from hpc_dl.comm.elastic.communicator import stays_alone
 from hpc_dl.comm.protocol import Array
+from hpc_dl.comm.small_collectives import differs_across_ranks
 from hpc_dl.errors import ReplicaDivergenceError
 from hpc_dl.former_names import renamed_keywords
 
 #: Steps after which replicas are compared; later, at multiples of the last.
 FIRST_CHECKS = (1, 2, 10, 100, 1000)
-#: Up to this many ranks, an all-gather of a few numbers is as fast as an all-reduce.
-GATHERED_RANKS = 16
 #: An error lists at most this many ranks.
 _LISTED_RANKS = 16
 
@@ -93,38 +92,6 @@ def check_replicas(comm: Communicator, named: NamedArrays, when: int | str) -> N
         "for itself, or a rank-dependent step. "
         "Where ranks are meant to differ pass guard=False"
     )
-
-
-def prefers_allgather(comm: Communicator) -> bool:
-    """Return whether a few numbers per rank should be gathered rather than all-reduced."""
-    # Horovod matches all-reduces by name, and serves them for ranks that have joined.
-    return comm.size <= GATHERED_RANKS or comm.negotiates
-
-
-def differs_across_ranks(comm: Communicator, values: Array) -> Array:
-    """Return a mask of the int64 ``values`` that are not equal on all ranks. Collective."""
-
-    def compare() -> Array:
-        if prefers_allgather(comm):
-            table = comm.allgather_into_array(values)
-            return np.asarray((table != table[0]).any(axis=0))
-        both = np.concatenate([values, ~values])  # The maximum of ~x is ~ of the minimum of x.
-        largest, inverted = comm.allreduce(both, Op.MAX).reshape(2, -1)
-        return np.asarray(largest != ~inverted)
-
-    return with_one_size(comm, compare)
-
-
-def sum_over_ranks(comm: Communicator, row: Array) -> Array:
-    """Return the elementwise sum of a few numbers of every rank. Collective."""
-
-    def add() -> Array:
-        with np.errstate(invalid="ignore", over="ignore"):
-            if prefers_allgather(comm):
-                return np.asarray(comm.allgather_into_array(row).sum(axis=0))
-            return comm.allreduce(row.copy())
-
-    return with_one_size(comm, add)
 
 
 def hash_parameters(named: NamedArrays) -> tuple[list[str], Array]:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpc_dl.comm import Communicator, Op
-from hpc_dl.comm.elastic.communicator import last_admission
+from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.core.launcher_env import EXCLUDE_SLOW, RUN_DIR, node_name
 from hpc_dl.core.step_clock import StepTimes, clock
 from hpc_dl.errors import OptionError
@@ -40,7 +40,7 @@ from hpc_dl.observe.stragglers import (
 from hpc_dl.sync.link_times import FEWEST_BYTES, ProbeSchedule, next_probe_bytes, time_links
 from hpc_dl.world import current, is_initialized
 from hpc_dl.world.calls import CallSignature, allgather_text
-from hpc_dl.world.group import GATHERED_RANKS, Group
+from hpc_dl.world.group import Group
 
 log = logging.getLogger("hpc_dl")
 
@@ -73,7 +73,7 @@ def monitor_of(group: Group) -> "StepMonitor":
     calls this when it is made: else that rank would begin to count later than the others.
     """
     monitor: StepMonitor | None = group.cache.get(StepMonitor)
-    if monitor is None or monitor.admission != last_admission(group.comm):
+    if monitor is None or monitor.admission != group.generation:
         monitor = group.cache[StepMonitor] = StepMonitor(group)
     return monitor
 
@@ -117,7 +117,7 @@ class StepMonitor:
             OptionError: a variable has a wrong value.
         """
         time_torch_loaders()
-        self.admission = last_admission(group.comm)
+        self.admission = group.generation
         """When ranks have joined the job last; they begin with a monitor of their own."""
         self.device: Any = None
         self._group, self._count = group, group.counter("step times")
@@ -151,15 +151,16 @@ class StepMonitor:
         mine = times.since(self._before)._replace(steps=self._steps)
         self._steps, self._before = 0, times
         since, self._time = self._time, time.time()
-        if len(self._hosts) > GATHERED_RANKS and not self._group.comm.negotiates:
+        if len(self._hosts) > FEW_RANKS and not self._group.comm.negotiates:
             summary = self._summarize(mine.per_step())
             if not self._needs_details(summary):
                 self._schedule(step, summary.longest)
                 if self._watch.slow is None:
                     self._watch.update(None, since)
+                if summary.is_line_due:
+                    self._record_line(step, mine)
                 return
-        table = self._gather(np.array(mine, np.float64))
-        means = table[:, 1:] / np.maximum(1, table[:, :1])
+        means = self._gather_means(mine)
         ranks = [StepTimes(1, *row) for row in means.tolist()]
         self._schedule(step, float(means.sum(axis=1).max()))
         if len(ranks) != len(self._hosts):
@@ -176,6 +177,19 @@ class StepMonitor:
             report_slow_rank(slow and slow._replace(rank=self._numbers[slow.rank]))
         self._write(step, mine.steps, ranks, changed)
 
+    def _gather_means(self, mine: StepTimes) -> np.ndarray:
+        """Return the mean seconds of each phase of a step, with a row for each rank."""
+        table = self._gather(np.array(mine, np.float64))
+        means: np.ndarray = table[:, 1:] / np.maximum(1, table[:, :1])
+        return means
+
+    def _record_line(self, step: int, mine: StepTimes) -> None:
+        """Gather the times for ``step-times.jsonl``; only rank 0 looks at them."""
+        means = self._gather_means(mine)
+        if self._group.comm.rank == 0 and len(means) == len(self._hosts):
+            ranks = separate_waiting([StepTimes(1, *row) for row in means.tolist()])
+            self._write(step, mine.steps, ranks, changed=False)
+
     def _schedule(self, step: int, seconds: float) -> None:
         """Set the step of the next comparison, given the seconds of a step."""
         self._due = step + max(1, round(self._interval / max(seconds, 1e-6)))
@@ -189,7 +203,7 @@ class StepMonitor:
 
     def _needs_details(self, summary: Summary) -> bool:
         """Return whether this comparison must gather every rank's times; equal on all ranks."""
-        if summary.size != len(self._hosts) or summary.is_line_due:
+        if summary.size != len(self._hosts):
             return True
         if (slow := self._watch.slow) is not None:
             # A straggler that has been reported is not identified again while the delay lasts.

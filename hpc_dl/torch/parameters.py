@@ -10,10 +10,10 @@ import torch
 
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array
+from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.sync.parameters import ParameterSpec
-from hpc_dl.torch.sync.plan_agreement import max_over_ranks
 
 #: Parameters with the names by which ranks compare them.
 NamedParameters = list[tuple[str, torch.Tensor]]

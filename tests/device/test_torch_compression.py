@@ -301,7 +301,7 @@ def link(device, monkeypatch):
     clock = SimpleNamespace(perf_counter=lambda: link.on_host, process_time=time.process_time)
     for timing in (choose, ddp, measure, step_meter):
         monkeypatch.setattr(timing, "time", clock)
-    monkeypatch.setattr(ddp, "end_step", lambda *_: None)
+    monkeypatch.setattr(step_meter, "end_step", lambda *_: None)
     monkeypatch.setattr(choose, "RUNS", 1)
     return link
 

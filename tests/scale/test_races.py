@@ -11,14 +11,13 @@ import torch.distributed as dist
 from click.testing import CliRunner
 from waiting import wait_until
 
+from hpc_dl.comm import small_collectives
 from hpc_dl.comm.torch import communicator as torch_distributed
 from hpc_dl.comm.torch.communicator import Ranks
 from hpc_dl.comm.torch.store import Job, listen
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch import members
-from hpc_dl.sync import replica_guard as guard
 from hpc_dl.testing.members import MemberKilled, run_elastic_members
-from hpc_dl.torch.sync import plan_agreement
 from scale.harness import ranks_on_nodes
 
 ROW = np.array([3, 5], np.int64)
@@ -27,16 +26,15 @@ ROW = np.array([3, 5], np.int64)
 @pytest.mark.parametrize(
     ("collective", "expected"),
     [
-        (guard.differs_across_ranks, [False, False]),
-        (guard.sum_over_ranks, [6, 10]),
-        (plan_agreement.max_over_ranks, [3, 5]),
+        (small_collectives.differs_across_ranks, [False, False]),
+        (small_collectives.sum_over_ranks, [6, 10]),
+        (small_collectives.max_over_ranks, [3, 5]),
     ],
 )
 def test_ranks_use_one_collective_when_a_loss_crosses_the_threshold(
     monkeypatch, collective, expected
 ):
-    for module in (guard, plan_agreement):
-        monkeypatch.setattr(module, "GATHERED_RANKS", 2)
+    monkeypatch.setattr(small_collectives, "FEW_RANKS", 2)
 
     def work(comm, member):
         if member.number == 2:

@@ -6,9 +6,10 @@ import numpy as np
 import pytest
 
 from hpc_dl.comm.horovod.communicator import HorovodCommunicator
+from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.sync.zero.partition import RowShard, lay_out, ranges_of
 from hpc_dl.testing import run_threads
-from hpc_dl.torch.sync import plan_agreement
+from hpc_dl.torch.sync.plan_agreement import from_rank_0
 from scale.harness import SIZES, MirrorCommunicator, measured
 from scale.phases_step import MODES, step
 
@@ -37,7 +38,7 @@ def test_shards_are_laid_out_in_linear_time(size):
 
 def _agree_on_order(comm):
     own = np.roll(np.arange(300), comm.rank + 1)
-    return plan_agreement.max_over_ranks(comm, plan_agreement.from_rank_0(comm, own))
+    return max_over_ranks(comm, from_rank_0(comm, own))
 
 
 @pytest.mark.parametrize("size", SIZES)

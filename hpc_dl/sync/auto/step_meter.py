@@ -1,9 +1,15 @@
 """Time the phases of a step for ``compression="auto"`` and ``hpc-dl plan --from``."""
 
 import time
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from hpc_dl.core.arrays import Parameter
 from hpc_dl.core.arrays.gpus import gpu_module, has_streams
+from hpc_dl.sync.auto.step_recorder import StepRecorder
+from hpc_dl.sync.optimizer_compression import Compression
+from hpc_dl.sync.step_monitor import end_step
+from hpc_dl.world.group import Group
 
 
 class StepPhases(NamedTuple):
@@ -54,3 +60,74 @@ class StepMeter:
         event = module.Event(enable_timing=True)
         event.record(module.current_stream(self._device))
         return event
+
+
+class StepEnd:
+    """Ends each step of a bucketed reduction, for PyTorch, DDP and Keras."""
+
+    def __init__(self, group: Group, compression: Compression, records: bool = True):
+        """Collective: every rank must call it.
+
+        Args:
+            records: Whether ``HPC_DL_MEASURE_STEPS`` applies to these steps.
+        """
+        self._group, self._compression = group, compression
+        self._recorder = StepRecorder.make(group) if records else None
+        self._meter: StepMeter | None = None
+
+    @property
+    def is_measuring(self) -> bool:
+        """Whether ``compression="auto"`` or ``hpc-dl plan --from`` needs this step's times."""
+        return self._recorder is not None or self._compression.selector.deciding
+
+    def note_gradient(self, device: Any) -> None:
+        """Record that a gradient on ``device`` is ready; None stands for the host."""
+        if self.is_measuring:
+            self._meter = self._meter or StepMeter(device)
+            self._meter.note_gradient()
+
+    def end_backward(self, device: Any) -> None:
+        """Record that backward is over, and that the wait for the reduction starts."""
+        if self.is_measuring:
+            self._meter = self._meter or StepMeter(device)
+            self._meter.end_backward()
+
+    def finish(
+        self,
+        parameters: Callable[[], Iterable[Parameter]],
+        capacity: int,
+        device: Any,
+        began: float | None = None,
+        flush: Callable[[], object] | None = None,
+    ) -> bool:
+        """End a step whose buckets have been reduced. Collective: every rank must call it.
+
+        Args:
+            parameters: Returns all dense gradients, in the order in which they become ready.
+            capacity: The size of a bucket in bytes.
+            device: The accelerator that holds the gradients, or None.
+            began: The ``time.perf_counter`` value at the end of backward, for the step monitor.
+                None if the caller reports to the monitor itself, after further collectives.
+            flush: Calls ``Compression.flush_residuals`` with the results of the step.
+
+        Returns:
+            Whether ``compression="auto"`` has changed the policy, so that the caller must detach
+            its reducers and create new ones.
+        """
+        meter, self._meter = self._meter, None
+        phases = None if meter is None else meter.end_reduction()
+        if began is not None:
+            end_step(self._group, began, device)
+        if flush is not None and self._compression.has_pending_residuals:
+            flush()
+        if phases is None:
+            return False
+        first, backward, waited = phases
+        selector = self._compression.selector
+        selector.note_gradient(first)
+        changed = selector.decide(backward, waited, parameters(), capacity, device)
+        if self._recorder is not None:
+            self._recorder.note_gradient(first)
+            if self._recorder.record_step(backward, waited, parameters, lambda: device):
+                self._recorder = None
+        return changed

@@ -17,10 +17,9 @@ from hpc_dl.core.arrays.device_timer import DeviceTimer
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Saved, Traffic
 from hpc_dl.sync.auto.selector import CHOICE_KEY
-from hpc_dl.sync.auto.step_meter import StepMeter
+from hpc_dl.sync.auto.step_meter import StepEnd
 from hpc_dl.sync.optimizer_compression import Compression
 from hpc_dl.sync.parameters import DeferredReplicaGuard
-from hpc_dl.sync.step_monitor import end_step
 from hpc_dl.sync.traffic import allreduce_bytes, sum_traffic
 from hpc_dl.torch.compression import CASTS
 from hpc_dl.torch.ddp.bucket import DdpBucket
@@ -94,11 +93,10 @@ class DdpReduction:
         self._steps, self._waited, self._cast = 0, 0.0, Traffic(0, 0, 0.0)
         self._timer: DeviceTimer | None = None
         """Times the wait for the gradients, where the host only enqueues their reduction."""
-        self._meter: StepMeter | None = None
-        """Times the steps there from which ``compression="auto"`` chooses."""
+        self._end = StepEnd(self._group, self._compression, records=False)
         device = named[0][1].device
         if not is_host_device(device) and has_device_streams(self._group.comm):
-            self._timer, self._meter = DeviceTimer(device), StepMeter(device)
+            self._timer = DeviceTimer(device)
 
     def start(self, bucket: GradBucket) -> Result:
         """Start to average a bucket in place.
@@ -121,7 +119,7 @@ class DdpReduction:
             return self._start_cast(gradients, CASTS[cast].wire_dtype)
         if self._divisor != self._process_group.size():  # the reducers divide by all ranks
             gradients.mul_(self._process_group.size() / self._divisor)
-        self._note_bucket(bucket.is_last())
+        self._note_bucket(bucket.is_last(), gradients.device)
         if gradients.is_sparse:
             reduce = partial(self._reduce_rows, names[0], parameters[0], gradients)
         else:
@@ -156,18 +154,14 @@ class DdpReduction:
             bucket = self._find(parameters, gradients.device)
             self._group.comm.run(lambda: self._reduce(bucket, gradients))
 
-    def _note_bucket(self, is_last: bool) -> None:
+    def _note_bucket(self, is_last: bool, device: torch.device) -> None:
         """Record, in backward's stream, that a bucket is full."""
-        selector = self._compression.selector
-        if self._timer is None or self._meter is None:
-            selector.note_gradient()
-            return
-        if selector.deciding:
-            self._meter.note_gradient()
-            if is_last:
-                self._meter.end_backward()
+        timed = None if self._timer is None else device
+        self._end.note_gradient(timed)
         if is_last:
-            self._timer.start()
+            self._end.end_backward(timed)
+            if self._timer is not None:
+                self._timer.start()
 
     def _name(self, p: torch.Tensor) -> str:
         name = self._names.get(id(p))
@@ -268,12 +262,7 @@ class DdpReduction:
             else:
                 self._timer.stop()
                 self._waited += sum(seconds for seconds, _ in self._timer.completed())
-            end_step(self._group, last, device)
-            if self._meter is not None and compression.selector.deciding:
-                first, last, waited = self._meter.end_reduction()
-                compression.selector.note_gradient(first)
-            dense = [p for bucket in self._different() for p in bucket.parameters]
-            if compression.selector.decide(last, waited, dense, BUCKET_BYTES, device):
+            if self._end.finish(self._dense_parameters, BUCKET_BYTES, device, last):
                 compression.detach_reducers()
                 self._buckets.clear()
         return result
@@ -303,6 +292,9 @@ class DdpReduction:
                 self._buckets[name] = bucket
         for old in set(before) - set(self._different()):
             self._compression.remove_reducer(old.name)
+
+    def _dense_parameters(self) -> list[Parameter]:
+        return [p for bucket in self._different() for p in bucket.parameters]
 
     def _different(self) -> list[DdpBucket]:
         return list(dict.fromkeys(self._buckets.values()))

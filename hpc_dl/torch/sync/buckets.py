@@ -6,23 +6,20 @@ complete gradients move into their buckets during backward, and full buckets are
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 import numpy as np
 import torch
 
-from hpc_dl.comm.elastic.communicator import last_admission
-from hpc_dl.compress import Policy
+from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.core.arrays import Parameter, host_view, is_device_tensor, is_host_device
 from hpc_dl.sync import Reducer, Saved, Traffic
 from hpc_dl.sync.auto.selector import CHOICE_KEY
-from hpc_dl.sync.auto.step_meter import StepMeter, StepPhases
-from hpc_dl.sync.auto.step_recorder import StepRecorder
+from hpc_dl.sync.auto.step_meter import StepEnd
 from hpc_dl.sync.bucket_compression import BucketCompression, Snapshot
-from hpc_dl.sync.optimizer_compression import Compression
+from hpc_dl.sync.optimizer_compression import Compression, compressed_names
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
 from hpc_dl.sync.reducers import BUCKET_BYTES, BUCKET_BYTES_NEGOTIATED, DEVICE_BUCKET_BYTES
-from hpc_dl.sync.residuals import compressed_names
 from hpc_dl.sync.traffic import sum_traffic
 from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import NamedParameters, check_devices
@@ -33,12 +30,12 @@ from hpc_dl.torch.sync.bucket_layout import (
     PresenceFlags,
     described,
 )
-from hpc_dl.torch.sync.plan_agreement import from_rank_0, max_over_ranks
-from hpc_dl.torch.sync.unfused import UnfusedReduction
+from hpc_dl.torch.sync.plan_agreement import from_rank_0
+from hpc_dl.torch.sync.unfused import Gradients, Reduction, UnfusedReduction
 from hpc_dl.world import CallSignature, Group
 
 
-class BucketReduction(UnfusedReduction):
+class BucketReduction(Reduction):
     """Reduces the gradients of one optimizer in fusion buckets."""
 
     def __init__(self, named: NamedParameters, group: Group, options: BucketOptions):
@@ -50,10 +47,23 @@ class BucketReduction(UnfusedReduction):
         Raises:
             MismatchError: on all ranks, if names, shapes or types differ.
         """
-        self._options = options
-        self._compression = Compression(group, options.policy)
-        self._recorder = StepRecorder.make(group)
-        self._meter = StepMeter(named[0][1].device if named else None)
+        self._named, self._group, self._options = list(named), group, options
+        self._names = {p: name for name, p in named}
+        compression = self._compression = Compression(group, options.policy)
+        self._end = StepEnd(group, compression)
+        self._timed_device = named[0][1].device if named else None
+        self._unfused = UnfusedReduction(
+            named,
+            group,
+            options.op,
+            sparse_as_dense=options.sparse_as_dense,
+            row_policy=lambda: compression.policy,
+            compare=False,
+        )
+        """Reduces the gradients that have no bucket."""
+        self._label = self._unfused.label
+        self._device: torch.device | None = None
+        """The accelerator that holds all dense gradients, if there is one."""
         self._order: list[str] = []
         """Names in the order in which gradients became complete in the first step."""
         self._planned = False
@@ -73,28 +83,26 @@ class BucketReduction(UnfusedReduction):
         """Whether any rank was incomplete in the first step; None before it."""
         self._generation = self._admission = 0
         self._stepped, self._loaded = False, False
-        super().__init__(named, group, options.op, sparse_as_dense=options.sparse_as_dense)
+        self._check_parameters()
 
-    @property
-    def _row_policy(self) -> Policy:
-        return self._compression.policy
+    def combine(self, gradients: Gradients) -> dict[torch.Tensor, torch.Tensor]:
+        """Reduce gradients outside the buckets; see ``Reduction.combine``."""
+        return self._unfused.combine(gradients)
+
+    def any_rank(self, flags: Iterable[bool]) -> list[bool]:
+        """Return for each flag whether it is set on any rank. Collective."""
+        return self._unfused.any_rank(flags)
 
     # --- during backward ------------------------------------------------------------
 
     def complete(self, parameters: list[torch.Tensor]) -> None:
         """Move complete gradients into their buckets, which are sent when they are full."""
-        self._follow_joined_ranks()
-        if self._is_measuring:
-            self._meter.note_gradient()
+        self._follow_new_ranks()
+        self._end.note_gradient(self._timed_device)
         if self._planned:
             self._move(parameters)
         else:
             self._order += [self._names[p] for p in parameters]
-
-    @property
-    def _is_measuring(self) -> bool:
-        """Whether ``compression="auto"`` or ``plan --from`` needs the times of this step."""
-        return self._recorder is not None or self._compression.selector.deciding
 
     @property
     def next_batch(self) -> int:
@@ -133,7 +141,7 @@ class BucketReduction(UnfusedReduction):
                 dtype = slot.view.dtype
                 views[dtype].append(slot.view)
                 grads[dtype].append(to_dense(grad))
-                if shared is None or (grad.is_sparse and not self._sparse_as_dense):
+                if shared is None or (grad.is_sparse and not self._options.sparse_as_dense):
                     self._copied.append(p)
                 else:
                     p.grad = shared
@@ -163,11 +171,10 @@ class BucketReduction(UnfusedReduction):
 
     def reduce(self, hooked: Collection[torch.Tensor], incomplete: bool) -> bool:
         """Reduce what has not been reduced, wait, and leave the results in the gradients."""
-        self._follow_joined_ranks()
+        self._follow_new_ranks()
         if not self._planned:
             self._plan(hooked)
-        if measures := self._is_measuring:
-            self._meter.end_backward()
+        self._end.end_backward(self._timed_device)
         rest: list[torch.Tensor] = []
         if len(self._moved) < len(self._slots):
             moved = set(self._moved)
@@ -179,16 +186,18 @@ class BucketReduction(UnfusedReduction):
         self._write_presence(absent, incomplete)
         for reducer in self._reducers:
             reducer.finish()
-        times = self._meter.end_reduction() if measures else None
         any_incomplete, unused = self._read_presence(absent, incomplete)
         for compression, snapshot in states:
             compression.restore(snapshot, {self._names[p] for p in unused})
-        changed = self._record(times)
-        if self._compression.has_pending_residuals:
-            self._flush_residuals(unused)
+        changed = self._end.finish(
+            self._dense_parameters,
+            self._capacity(),
+            self._device,
+            flush=lambda: self._flush_residuals(unused),
+        )
         self._write_gradients(absent - unused)
         for p in self._sparse:
-            result = self._combine_rows(p, p.grad)
+            result = self._unfused.combine_rows(p, p.grad)
             if p.requires_grad:
                 p.grad = result if result._nnz() else None
         thawed = self._reduce_thawed(hooked)
@@ -201,19 +210,6 @@ class BucketReduction(UnfusedReduction):
             self._lay_out([self._names[p] for p in (*self._slots, *thawed)])
         self._forget_moved()
         return any_incomplete
-
-    def _record(self, times: StepPhases | None) -> bool:
-        """Report a step to those that measure it; return whether ``auto`` needs new buckets."""
-        selector, (first, begin, waited) = self._compression.selector, times or (0.0, 0.0, 0.0)
-        selector.note_gradient(first)
-        changed = selector.decide(
-            begin, waited, self._dense_parameters(), self._capacity(), self._device()
-        )
-        if self._recorder is not None:
-            self._recorder.note_gradient(first)
-            if self._recorder.record_step(begin, waited, self._dense_parameters, self._device):
-                self._recorder = None
-        return changed
 
     def _write_presence(self, absent: set[torch.Tensor], incomplete: bool) -> None:
         """Write into the last bucket which gradients this rank has."""
@@ -259,7 +255,7 @@ class BucketReduction(UnfusedReduction):
         for p in self._slots:
             yield described(self._names[p], p)
 
-    def _device(self) -> torch.device | None:
+    def _common_device(self) -> torch.device | None:
         """Return the GPU that has all gradients, if there is one."""
         devices = {p.device for p in self._slots}
         device = devices.pop() if len(devices) == 1 else None
@@ -288,7 +284,7 @@ class BucketReduction(UnfusedReduction):
         for p in self._copied:
             view = self._slots[p].view
             assert p.grad is not None
-            if p.grad.is_sparse and self._sparse_as_dense:
+            if p.grad.is_sparse and self._options.sparse_as_dense:
                 p.grad = torch.empty_like(p).copy_(view)
             elif p.grad.is_sparse:
                 p.grad = view.to(p.device, p.dtype).to_sparse(p.grad.sparse_dim())
@@ -315,7 +311,7 @@ class BucketReduction(UnfusedReduction):
 
     def abandon(self) -> None:
         """Wait for the buckets that have been sent in this step, and forget it."""
-        self._follow_joined_ranks()
+        self._follow_new_ranks()
         if self._moved:
             for reducer in self._reducers:
                 reducer.finish()
@@ -326,9 +322,9 @@ class BucketReduction(UnfusedReduction):
         self._in_place.clear()
         self._copied.clear()
 
-    def _follow_joined_ranks(self) -> None:
+    def _follow_new_ranks(self) -> None:
         """Plan again, as in a first step, if ranks have joined or begun again since the last."""
-        admission = last_admission(self._group.comm)
+        admission = self._group.generation
         if admission == self._admission:
             return
         self._admission = admission
@@ -353,7 +349,7 @@ class BucketReduction(UnfusedReduction):
             if p.requires_grad
         ]
         digest = check_parameters(self._group, learning)
-        self._call = CallSignature("reduce", f"{self._label}.{digest}", op=self._op.value)
+        self._call = CallSignature("reduce", f"{self._label}.{digest}", op=self._options.op.value)
 
     def _plan(self, hooked: Collection[torch.Tensor]) -> None:
         """Agree with all ranks on the order of gradients in buckets, and on the sparse ones."""
@@ -391,13 +387,14 @@ class BucketReduction(UnfusedReduction):
         self._reducers, self._slots = buckets.reducers, buckets.slots
         self._batches = buckets.batches
         self._presence = buckets.presence
+        self._device = self._common_device()
         self._outdated = False
 
     # --- state and record -----------------------------------------------------------
 
     def traffic(self) -> Traffic:
         """Return steps, bytes sent and seconds waited so far."""
-        return sum_traffic([self._compression.traffic(), self._unfused])
+        return sum_traffic([self._compression.traffic(), self._unfused.traffic()])
 
     def compression_state(self) -> Saved:
         """Return what compression keeps between steps, by parameter."""
@@ -435,7 +432,7 @@ class BucketReduction(UnfusedReduction):
     def take_over(self, other: "BucketReduction") -> None:
         """Continue another reduction, which had some of these parameters."""
         self._compression.continue_from(other._compression, [name for name, _ in self._named])
-        self._unfused = other._unfused
+        self._unfused.add_traffic(other._unfused.traffic())
         self._stepped, self._loaded = other._stepped, other._loaded
 
     def discard_residuals(self) -> bool:

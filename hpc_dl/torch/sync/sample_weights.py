@@ -7,7 +7,6 @@ import numpy as np
 import torch
 
 from hpc_dl.comm import Op, Work
-from hpc_dl.comm.elastic.communicator import last_admission
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.errors import OptionError
 from hpc_dl.world import ProcessSet
@@ -66,7 +65,7 @@ class SampleWeights:
             return
         if self._work is None:
             group = self._process_set.group()
-            if self._since != (since := (group.joins, last_admission(group.comm))):
+            if self._since != (since := (group.joins, group.generation)):
                 self._since, self._mean = since, 0.0
                 self._name = group.name("samples", None)
             self._result[0] = self._own

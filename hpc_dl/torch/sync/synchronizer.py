@@ -32,8 +32,8 @@ from hpc_dl.core.arrays import host_view
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError
 from hpc_dl.sync import ReplicaGuard, Saved, Traffic
+from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import GradientOptions
-from hpc_dl.sync.residuals import warn_of_unused_state
 from hpc_dl.sync.step_monitor import end_step, monitor_of
 from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import NamedParameters, count_microbatches
@@ -43,7 +43,7 @@ from hpc_dl.torch.sync.buckets import BucketReduction
 from hpc_dl.torch.sync.device_clock import DeviceClock
 from hpc_dl.torch.sync.ready_gradients import ReadyGradients
 from hpc_dl.torch.sync.sample_weights import SampleWeights
-from hpc_dl.torch.sync.unfused import UnfusedReduction
+from hpc_dl.torch.sync.unfused import Reduction, UnfusedReduction
 from hpc_dl.torch.zero.gradient import OpenGradients, ShardedGradient
 from hpc_dl.torch.zero.parameters import ShardedParameters
 from hpc_dl.torch.zero.reduction import ShardedReduction, sharded_reduction
@@ -80,7 +80,7 @@ class GradientSynchronizer:
         """Whether ranks have loaded optimizer states of their own."""
         self._adasum: AdasumReduction | None = None
         """Combines the ranks' steps, and then gradients are not reduced."""
-        self._reduction: UnfusedReduction | None = None
+        self._reduction: Reduction | None = None
         """A ``BucketReduction``, unless the compression is a class with Horovod's interface."""
         device = named[0][1].device if named else torch.device("cpu")
         self._device = None if device.type == "cpu" else device
@@ -170,7 +170,7 @@ class GradientSynchronizer:
         self._hook_parameters()
 
     @property
-    def reduction(self) -> UnfusedReduction | None:
+    def reduction(self) -> Reduction | None:
         """The reduction of the gradients; None where there is nothing to reduce.
 
         A copy of an optimizer starts when it is first used, which must happen on all ranks.
@@ -372,7 +372,7 @@ class GradientSynchronizer:
         self._late[p] = self._late[p] + new if p in self._late else new
         p.grad = None if reduced is None else reduced.clone()
 
-    def _reduce_late(self, reduction: UnfusedReduction) -> None:
+    def _reduce_late(self, reduction: Reduction) -> None:
         """Reduce the late gradients of any rank; all ranks call this."""
         try:
             self._reduces_late = reduction.any_rank([bool(self._late)])[0]

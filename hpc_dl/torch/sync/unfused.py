@@ -1,8 +1,9 @@
 """Reduce gradients without fusion buckets, each by itself."""
 
 import math
-from collections.abc import Collection, Iterable, Mapping
-from typing import Any
+from abc import abstractmethod
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -25,12 +26,85 @@ from hpc_dl.world import CallSignature, Group
 Gradients = Mapping[torch.Tensor, torch.Tensor | None]
 
 
-class UnfusedReduction:
-    """Compresses, all-reduces and decompresses the gradients of one optimizer one by one.
+class Reduction(Protocol):
+    """The interface through which a ``GradientSynchronizer`` reduces an optimizer's gradients.
 
-    This serves compressors with Horovod's interface: what they send need not have the gradient's
-    type or shape, so it does not fit into a bucket that is planned beforehand. ``BucketReduction``
-    derives from this class, for gradients that have no bucket.
+    Implementations subclass it to inherit the defaults, which reduce nothing during backward.
+    """
+
+    def complete(self, parameters: list[torch.Tensor]) -> None:
+        """Accept gradients that have had all their backward passes; called during backward."""
+        return
+
+    @property
+    def next_batch(self) -> float:
+        """The number of further gradients that ``complete`` should receive in one call."""
+        return math.inf
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether gradients of this step may be in flight."""
+        return False
+
+    @abstractmethod
+    def reduce(self, hooked: Collection[torch.Tensor], incomplete: bool) -> bool:
+        """Finish reducing the gradients of a step. Collective: every rank must call it.
+
+        A gradient that no rank has stays None.
+
+        Args:
+            hooked: The parameters that have required gradients so far.
+            incomplete: Whether further backward passes may add to this rank's gradients.
+
+        Returns:
+            Whether any rank is incomplete.
+        """
+
+    @abstractmethod
+    def combine(self, gradients: Gradients) -> dict[torch.Tensor, torch.Tensor]:
+        """Reduce gradients one at a time, and return those that any rank has. Collective.
+
+        Args:
+            gradients: Maps the same parameters on every rank to a gradient or None.
+        """
+
+    @abstractmethod
+    def any_rank(self, flags: Iterable[bool]) -> list[bool]:
+        """Return for each flag whether it is set on any rank. Collective."""
+
+    def add(self, results: Mapping[torch.Tensor, torch.Tensor]) -> None:
+        """Add the reduced gradients of late backward passes to the gradients of the step."""
+        for p, result in results.items():
+            if p.grad is None:
+                p.grad = result
+            elif p.grad.is_sparse and not result.is_sparse:
+                p.grad = result + p.grad  # torch supports only dense + sparse, in this order.
+            else:
+                p.grad = p.grad + result
+
+    def stop_tracking_passes(self) -> None:
+        """Note that gradients are now reduced in ``step()``, so no rank can be incomplete."""
+        return
+
+    def begin_step(self) -> None:
+        """Forget the gradients of the previous step."""
+        return
+
+    def abandon(self) -> None:
+        """Discard a step in progress. Collective: every rank must call it."""
+        return
+
+    @abstractmethod
+    def traffic(self) -> Traffic:
+        """Return the steps, bytes sent and seconds waited so far."""
+
+
+class UnfusedReduction(Reduction):
+    """Compresses, all-reduces and decompresses the gradients of one optimizer one at a time.
+
+    It serves Horovod-style compressors, whose output need not have the gradient's dtype or shape
+    and so does not fit a preplanned bucket. ``BucketReduction`` uses one for the gradients that
+    have no bucket.
     """
 
     def __init__(
@@ -40,6 +114,8 @@ class UnfusedReduction:
         op: Op,
         compressor: Any = NoneCompressor,
         sparse_as_dense: bool = False,
+        row_policy: Callable[[], Policy] = lambda: DENSE,
+        compare: bool = True,
     ):
         """Compare the parameters over the ranks.
 
@@ -47,6 +123,8 @@ class UnfusedReduction:
             named: all parameters, in the same order on all ranks; also those that need no
                 gradient yet.
             sparse_as_dense: leave dense gradients in the place of sparse ones.
+            row_policy: Returns the compression of the rows of sparse gradients.
+            compare: False if the caller compares the parameters itself.
 
         Raises:
             MismatchError: on all ranks, if names, shapes or types differ.
@@ -57,61 +135,27 @@ class UnfusedReduction:
         self._compressor, self._sparse_as_dense = compressor, sparse_as_dense
         self._steps = 0
         self._unfused = Traffic(0, 0, 0.0)
-        self._check_parameters()
-
-    def _check_parameters(self) -> None:
-        check_parameters(self._group, describe(self._named))
-
-    def complete(self, parameters: list[torch.Tensor]) -> None:
-        """Note during backward that gradients are complete; they are reduced after backward."""
+        self._row_policy = row_policy
+        if compare:
+            check_parameters(group, describe(self._named))
 
     @property
-    def next_batch(self) -> float:
-        """The number of further gradients that ``complete`` should take together."""
-        return math.inf
+    def label(self) -> str:
+        """The prefix of the names of this reduction's collectives."""
+        return self._label
 
-    @property
-    def has_begun(self) -> bool:
-        """Whether gradients of this step may be on their way."""
-        return False
+    def add_traffic(self, traffic: Traffic) -> None:
+        """Count bytes that were sent for these gradients."""
+        self._unfused = sum_traffic([self._unfused, traffic])
 
     def reduce(self, hooked: Collection[torch.Tensor], incomplete: bool) -> bool:
-        """Reduce all gradients of a step in place; all ranks must call this.
-
-        A gradient that no rank has stays None.
-
-        Args:
-            hooked: the parameters that have needed gradients so far.
-            incomplete: whether further backward passes may give this rank more.
-
-        Returns:
-            Whether any rank is incomplete.
-        """
+        """Reduce all gradients after backward, one at a time."""
         learning = [p for p in hooked if p.requires_grad]
         results = self.combine({p: p.grad for p in learning})
         for p in learning:
             p.grad = results.get(p)
         self._steps += 1
         return self.any_rank([incomplete])[0]
-
-    def add(self, results: Mapping[torch.Tensor, torch.Tensor]) -> None:
-        """Add gradients that are reduced already, of further passes, to those of the step."""
-        for p, result in results.items():
-            if p.grad is None:
-                p.grad = result
-            elif p.grad.is_sparse and not result.is_sparse:
-                p.grad = result + p.grad  # torch does not add them the other way round
-            else:
-                p.grad = p.grad + result
-
-    def stop_tracking_passes(self) -> None:
-        """Note that gradients are now reduced in ``step()``, so no rank can be incomplete."""
-
-    def begin_step(self) -> None:
-        """Forget the gradients of the step before."""
-
-    def abandon(self) -> None:
-        """Forget a step that has begun; all ranks must call this."""
 
     def traffic(self) -> Traffic:
         """Return steps and bytes so far; the time of waiting is not measured."""
@@ -131,7 +175,7 @@ class UnfusedReduction:
         flags = self.any_rank([*present, *sparse])
         present, sparse = flags[: len(given)], flags[len(given) :]
         return {
-            p: self._combine_rows(p, grad) if is_sparse else self._combine_dense(p, grad)
+            p: self.combine_rows(p, grad) if is_sparse else self._combine_dense(p, grad)
             for (p, grad), exists, is_sparse in zip(given, present, sparse, strict=True)
             if exists
         }
@@ -154,7 +198,7 @@ class UnfusedReduction:
         buffer, dense = buffer_of(sent)
         self._allreduce(buffer, tuple(dense.shape), self._op, name)
         nbytes = 2 * (size - 1) * dense.nbytes // size
-        self._unfused = sum_traffic([self._unfused, Traffic(0, nbytes, 0.0, nbytes)])
+        self.add_traffic(Traffic(0, nbytes, 0.0, nbytes))
         return grad.copy_(self._compressor.decompress(dense, context))
 
     def _allreduce(self, buffer: Any, shape: tuple[int, ...], op: Op, what: str) -> None:
@@ -162,16 +206,11 @@ class UnfusedReduction:
         call = CallSignature("allreduce", name, shape, str(buffer.dtype), op.value)
         self._group.run(call, lambda: self._group.comm.allreduce(buffer, op, name=name))
 
-    @property
-    def _row_policy(self) -> Policy:
-        """How the rows of sparse gradients are compressed."""
-        return DENSE
-
-    def _combine_rows(self, p: torch.Tensor, grad: torch.Tensor | None) -> torch.Tensor:
+    def combine_rows(self, p: torch.Tensor, grad: torch.Tensor | None) -> torch.Tensor:
         """Return the combined gradient of an embedding: the rows that any rank has used."""
-        policy = self._row_policy
+        policy = self._row_policy()
         result, sent = allreduce_sparse(p, grad, self._op, policy, self._names[p], self._group)
-        self._unfused = sum_traffic([self._unfused, sent])
+        self.add_traffic(sent)
         return result
 
 

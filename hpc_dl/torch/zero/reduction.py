@@ -12,6 +12,7 @@ import torch
 from hpc_dl.comm import Op, Work
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.queue import QueuedWork
+from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.comm.streams import submit_on_device
 from hpc_dl.core.arrays import torch_view
 from hpc_dl.core.step_clock import clock
@@ -23,8 +24,8 @@ from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import NamedParameters, describe
 from hpc_dl.torch.sync.bucket_layout import BucketOptions, described
 from hpc_dl.torch.sync.buckets import BucketReduction
-from hpc_dl.torch.sync.plan_agreement import from_rank_0, max_over_ranks
-from hpc_dl.torch.sync.unfused import UnfusedReduction
+from hpc_dl.torch.sync.plan_agreement import from_rank_0
+from hpc_dl.torch.sync.unfused import Reduction, UnfusedReduction
 from hpc_dl.torch.zero.gradient import ShardedGradient, VisibleGradients
 from hpc_dl.torch.zero.parameters import ShardedParameters
 from hpc_dl.torch.zero.reduce_scatter import (
@@ -389,7 +390,7 @@ def _record_stream(gradients: Iterable[torch.Tensor]) -> None:
 
 def sharded_reduction(
     named: NamedParameters, group: Group, options: BucketOptions, sharded: ShardedParameters
-) -> UnfusedReduction:
+) -> Reduction:
     """Return the reduction that serves a compression; all ranks call this alike."""
     policy = options.policy
     formats = [policy.wire_format(*described(name, p)) for name, p in named]

@@ -43,7 +43,7 @@ def test_steps_are_recorded_without_waiting(
     clock, finish = Clock(), Reducer.finish
     for module in (step_meter, reducers_module, step_recorder, measure):
         monkeypatch.setattr(module, "time", clock)
-    monkeypatch.setattr(reducers_module, "end_step", lambda *_: None)  # by the real one
+    monkeypatch.setattr(step_meter, "end_step", lambda *_: None)  # by the real one
 
     def finish_slowly(reducer: Reducer) -> None:
         finish(reducer)
