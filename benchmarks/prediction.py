@@ -32,8 +32,7 @@ import printing
 from hpc_dl.cli.plan_layouts import kept_bytes
 from hpc_dl.cli.planning.measured import predict_ranks
 from hpc_dl.launch.request import Request, launch
-from hpc_dl.sync.auto.measured_step import FILE, MeasuredStep
-from hpc_dl.sync.auto.step_recorder import STEPS, VARIABLE, WARMUP
+from hpc_dl.sync.auto.step_recorder import FILE, STEPS, VARIABLE, WARMUP, MeasuredStep
 from hpc_dl.testing.hosts import Hosts
 
 #: Layers, and values of each side: 0.8 million parameters.

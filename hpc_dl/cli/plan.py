@@ -16,10 +16,8 @@ from hpc_dl.cli.plan_layouts import ASSUMED, LayoutOptions, layout_options, rend
 from hpc_dl.cli.plan_measured import adapt, outlooks, read_run, refuse_model_options
 from hpc_dl.cli.plan_measured import render as render_ranks
 from hpc_dl.cli.plan_measured import to_json as to_json_rows
-from hpc_dl.cli.planning.choose import compare
-from hpc_dl.cli.planning.cluster import Cluster
-from hpc_dl.cli.planning.layout import BUCKET_BYTES
-from hpc_dl.cli.planning.step import PredictReduction, Scenario
+from hpc_dl.cli.planning.layout import BUCKET_BYTES, PredictReduction, Scenario, compare
+from hpc_dl.cli.planning.scenario import Cluster
 from hpc_dl.compress import make, policy_of
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import OptionError

@@ -37,6 +37,7 @@ from hpc_dl.strategies.session import (
 )
 from hpc_dl.sync import state_of_rank
 from hpc_dl.sync.bucket_compression import rename_by_position
+from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import (
     Gradient,
     GradientOptions,
@@ -45,7 +46,6 @@ from hpc_dl.sync.options import (
     gradient_options,
 )
 from hpc_dl.sync.parameters import LocalVariables, local_weights
-from hpc_dl.sync.residuals import warn_of_unused_state
 from hpc_dl.world import ProcessSet, current, global_process_set
 
 

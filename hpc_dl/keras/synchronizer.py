@@ -11,9 +11,9 @@ from hpc_dl.keras.onebit import SharedMomentum
 from hpc_dl.sync import Saved, Traffic
 from hpc_dl.sync.auto.selector import CHOICE_KEY
 from hpc_dl.sync.bucket_compression import rename_state_keys
+from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import Gradient, GradientOptions, is_overwritten_by_gradient, unique_names
 from hpc_dl.sync.parameters import DeferredReplicaGuard
-from hpc_dl.sync.residuals import warn_of_unused_state
 from hpc_dl.sync.zero.reduce_scatter import FindRows
 from hpc_dl.world import Group
 

@@ -18,13 +18,13 @@ from hpc_dl.sync.chunks import ChunkedReduction, Chunks, Steps, backward_chunks
 from hpc_dl.sync.options import Gradient, GradientOptions, compresses_on_device, group_names
 from hpc_dl.sync.parameters import DeferredReplicaGuard, unwrap_variable
 from hpc_dl.sync.reducer import DENSE
-from hpc_dl.sync.reducers import AllReduceStep, Reducers
+from hpc_dl.sync.reducer_cache import BucketedAllReduce, ReducerCache
 from hpc_dl.sync.speculation import SendPredictor, count_votes, finish_speculative
 from hpc_dl.sync.traffic import sum_traffic
 from hpc_dl.sync.zero.reduce_scatter import FindRows, RowReduction, RowStep
 from hpc_dl.torch.compression import NoneCompressor
 from hpc_dl.torch.memory import to_dense
-from hpc_dl.torch.sync.bucket_layout import as_tensor, described, device_buffers
+from hpc_dl.torch.sync.buckets import as_tensor, described, device_buffers
 from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, Gradients, can_hook
 from hpc_dl.world import Group
 
@@ -52,7 +52,7 @@ class TorchReduction:
         given = options.compression
         self._policy = given if isinstance(given, Policy) else DENSE
         self._compressor = NoneCompressor if isinstance(given, Policy) else given
-        self.reducers = Reducers(
+        self.reducers = ReducerCache(
             group, label, options.op, options.predivide, self._policy, every_step=True
         )
         how = options.op, options.predivide, self._policy
@@ -210,7 +210,7 @@ class TorchReduction:
         names, variables = [g.name for g in gradients], [g.source for g in gradients]
         rank = self._group.comm.rank
         on_host = is_host_device(device) or not compresses_on_device(self._policy, rank)
-        return AllReduceStep(
+        return BucketedAllReduce(
             self.reducers,
             parameters,
             chunks,

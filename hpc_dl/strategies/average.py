@@ -21,7 +21,7 @@ from hpc_dl.strategies.base import Setting
 from hpc_dl.strategies.flat import Flat
 from hpc_dl.sync import Traffic
 from hpc_dl.sync.bucket_compression import rename_by_position
-from hpc_dl.sync.reducers import Place, Reducers
+from hpc_dl.sync.reducer_cache import BucketView, ReducerCache
 from hpc_dl.world import CallSignature, Group
 
 
@@ -58,13 +58,13 @@ class WeightedAverage:
         model, group = setting.model, setting.group
         self._group, self.comm, self._segments = group, group.comm, model.unit.segments
         _check_policy(setting.policy)
-        self._reducers = Reducers(group, setting.label, Op.AVERAGE, policy=setting.policy)
+        self._reducers = ReducerCache(group, setting.label, Op.AVERAGE, policy=setting.policy)
         self._dtype, self._device = np.dtype(model.dtype), flat.device_of(model)
         self._has_residuals = setting.policy.cast is None
         self._order = range(len(self._segments)) if order is None else order
         sent = [self._segments[number] for number in self._order]
         self._parameters = tuple(Parameter(s.name, s.shape, self._dtype) for s in sent)
-        self._places: dict[int, Place] = {}
+        self._places: dict[int, BucketView] = {}
         self._buckets: Any = None
         # Of the round that has started:
         self._has_weight, self._all_left, self._touched = False, False, np.zeros(0, bool)

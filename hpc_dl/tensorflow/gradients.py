@@ -28,7 +28,7 @@ from hpc_dl.sync.options import (
 )
 from hpc_dl.sync.parameters import DeferredReplicaGuard
 from hpc_dl.sync.reducer import DENSE
-from hpc_dl.sync.reducers import AllReduceStep, Reducers
+from hpc_dl.sync.reducer_cache import BucketedAllReduce, ReducerCache
 from hpc_dl.sync.sparse import check_sparse_op, reduce_rows
 from hpc_dl.sync.speculation import count_votes, finish_speculative
 from hpc_dl.sync.traffic import allreduce_bytes
@@ -64,7 +64,7 @@ class TensorFlowReduction:
         self.group, self._options = group, options
         self._in_graph = graph_cast(options.compression)
         self._policy = host_policy(options.compression)
-        self.reducers = Reducers(
+        self.reducers = ReducerCache(
             group, label, options.op, options.predivide, self._policy, every_step=True
         )
         self._steps, self._bytes, self._bytes_dense = 0, 0, 0
@@ -219,7 +219,7 @@ class TensorFlowReduction:
         def begin(parameters: Sequence[Parameter], chunks: Chunks) -> ChunkedReduction:
             self._bytes_dense += allreduce_bytes(own_bytes, self.group.comm.size)
             where = {"copy": _copy} if on_device is None else on_device.bucket_options()
-            return AllReduceStep(self.reducers, parameters, chunks, groups=groups, **where)
+            return BucketedAllReduce(self.reducers, parameters, chunks, groups=groups, **where)
 
         if step is not None:
             host.call(set_step, [tf.convert_to_tensor(step)], [], [])
@@ -400,7 +400,7 @@ def allreduce_rows(
     gradients: Sequence[Gradient],
     op: Op,
     policy: Callable[[], Policy],
-    reducers: Reducers,
+    reducers: ReducerCache,
     count: Callable[[Traffic], None],
 ) -> list[Any]:
     """Combine ``tf.IndexedSlices`` over the ranks.

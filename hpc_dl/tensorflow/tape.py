@@ -9,6 +9,7 @@ import tensorflow as tf
 from hpc_dl.comm import Op
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Saved, Traffic
+from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import (
     Gradient,
     GradientOptions,
@@ -17,7 +18,6 @@ from hpc_dl.sync.options import (
     unique_names,
 )
 from hpc_dl.sync.parameters import DeferredReplicaGuard, LocalVariables, local_weights
-from hpc_dl.sync.residuals import warn_of_unused_state
 from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.collectives import allreduce_dense
 from hpc_dl.tensorflow.compression import Compression, parse_gradient_compression

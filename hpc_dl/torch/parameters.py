@@ -15,6 +15,12 @@ from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.sync.parameters import ParameterSpec
 
+
+def from_rank_0(comm: Communicator, row: Array) -> Array:
+    """Return this rank's argument to ``max_over_ranks`` that selects rank 0's non-negative row."""
+    return row if comm.rank == 0 else np.zeros_like(row)
+
+
 #: Parameters with the names by which ranks compare them.
 NamedParameters = list[tuple[str, torch.Tensor]]
 #: An attribute of parameters in a pipeline: into how many backward passes each is divided.

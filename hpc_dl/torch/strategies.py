@@ -25,9 +25,8 @@ from hpc_dl.strategies import Piece, Place, StepResult, Strategy, Travels, flat
 from hpc_dl.strategies.flat import AcceleratorModel, Flat
 from hpc_dl.strategies.session import StrategySession
 from hpc_dl.sync import Saved, Traffic
-from hpc_dl.sync.residuals import warn_of_unused_state
-from hpc_dl.torch.host_copies import copy_to_device, copy_to_host
-from hpc_dl.torch.memory import as_real, to_dense
+from hpc_dl.sync.optimizer_compression import warn_of_unused_state
+from hpc_dl.torch.memory import as_real, copy_to_device, copy_to_host, to_dense
 from hpc_dl.torch.onebit import SharedMomentum
 from hpc_dl.torch.parameters import NamedParameters, SharedParamGroups, rates_of, using_rates
 from hpc_dl.torch.server_optimizer import ELEMENTWISE_OPTIMIZERS, Recipe, ShardOptimizer

@@ -14,7 +14,7 @@ from tensorflow_gpus import pretend_gpus
 import hpc_dl.tensorflow as hvd
 from hpc_dl.compress import unchecked
 from hpc_dl.errors import MismatchError
-from hpc_dl.sync import reducers
+from hpc_dl.sync import reducer_cache as reducers
 from hpc_dl.tensorflow import device_gradients, dlpack
 from hpc_dl.tensorflow.devices import physical_index
 
@@ -102,9 +102,9 @@ def test_gradients_are_averaged_on_the_device(make, compression, tolerance, capl
 def test_backward_continues_between_the_chunks(monkeypatch):
     """Each chunk is exported before the next is computed, and the reductions start in order."""
     network, started = Network(), []
-    add = reducers.AllReduceStep.add
+    add = reducers.BucketedAllReduce.add
     monkeypatch.setattr(
-        reducers.AllReduceStep, "add", lambda *args: started.append(args[1]) or add(*args)
+        reducers.BucketedAllReduce, "add", lambda *args: started.append(args[1]) or add(*args)
     )
     step = tf.function(lambda: network.gradients(hvd.rank(), hvd.DistributedGradientTape))
     step()

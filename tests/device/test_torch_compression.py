@@ -20,10 +20,10 @@ from hpc_dl.comm.checks import warn_once
 from hpc_dl.comm.torch.device_collectives import DeviceCollectives
 from hpc_dl.compress import Auto, Limits, policy_of, unchecked
 from hpc_dl.compress.device import _warn_once
-from hpc_dl.sync.auto import choose, measure, step_meter
+from hpc_dl.sync import step_end as step_meter
+from hpc_dl.sync.auto import choose, measure
 from hpc_dl.sync.auto.links import measure_links
-from hpc_dl.sync.link_times import time_links
-from hpc_dl.sync.step_monitor import StepMonitor
+from hpc_dl.sync.step_monitor import StepMonitor, time_links
 from hpc_dl.torch.ddp import reducer as ddp
 from hpc_dl.world import current
 

@@ -13,7 +13,8 @@ from hpc_dl.comm.checks import warn_once
 from hpc_dl.strategies import flat
 from hpc_dl.strategies.local_sgd import LocalSgd
 from hpc_dl.strategies.periodic import Periodic
-from hpc_dl.sync import chunks, reducer, reducers
+from hpc_dl.sync import chunks, reducer
+from hpc_dl.sync import reducer_cache as reducers
 
 ON_DEVICE = [
     "local_sgd:every=2",

@@ -15,7 +15,8 @@ from keras_training import BACKEND, equal_on_all_ranks, furthest
 import hpc_dl.keras as hvd
 from hpc_dl.comm.sharded_buffers import HostShards
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
-from hpc_dl.sync import chunks, reducer, reducers
+from hpc_dl.sync import chunks, reducer
+from hpc_dl.sync import reducer_cache as reducers
 from hpc_dl.sync.zero import partition as division
 from hpc_dl.sync.zero import reduce_scatter as row_reduction
 from hpc_dl.world import current

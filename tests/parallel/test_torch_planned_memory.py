@@ -7,9 +7,8 @@ import torch
 
 import hpc_dl.torch as hvd
 from hpc_dl.cli.planning import layout
-from hpc_dl.cli.planning.cluster import Cluster
 from hpc_dl.cli.planning.layout import memory_use
-from hpc_dl.cli.planning.model import OPTIMIZERS, PRECISIONS, ModelSize
+from hpc_dl.cli.planning.scenario import OPTIMIZERS, PRECISIONS, Cluster, ModelSize
 from hpc_dl.torch.zero import reduce_scatter as buffered
 from hpc_dl.torch.zero import reduction
 from hpc_dl.world import current

@@ -21,9 +21,9 @@ from hpc_dl.observe.stragglers import SlowRank, find_late
 from hpc_dl.sync import step_monitor
 from hpc_dl.sync.compression_guard import CompressionGuard
 from hpc_dl.sync.exchange import Health
-from hpc_dl.sync.link_times import ProbeSchedule
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
 from hpc_dl.sync.replica_guard import check_replicas
+from hpc_dl.sync.step_monitor import ProbeSchedule
 from hpc_dl.testing import run_threads
 from hpc_dl.tracing import StepTimes
 from hpc_dl.world.group import Group

@@ -9,7 +9,7 @@ from hpc_dl.comm.horovod.communicator import HorovodCommunicator
 from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.sync.zero.partition import RowShard, lay_out, ranges_of
 from hpc_dl.testing import run_threads
-from hpc_dl.torch.sync.plan_agreement import from_rank_0
+from hpc_dl.torch.parameters import from_rank_0
 from scale.harness import SIZES, MirrorCommunicator, measured
 from scale.phases_step import MODES, step
 

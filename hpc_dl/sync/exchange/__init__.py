@@ -8,8 +8,7 @@ from hpc_dl.compress import AllReduced, Codec, Scheme, Unit
 from hpc_dl.compress.powersgd import PowerSgd
 from hpc_dl.sync.exchange.base import Exchange, Health
 from hpc_dl.sync.exchange.gather import GatherExchange
-from hpc_dl.sync.exchange.low_rank import LowRankExchange
-from hpc_dl.sync.exchange.rounds import RoundsExchange
+from hpc_dl.sync.exchange.rounds import LowRankExchange, RoundsExchange
 from hpc_dl.sync.exchange.two_phase import TwoPhaseExchange
 
 __all__ = ["Exchange", "Health", "make_exchange"]

@@ -20,8 +20,9 @@ from hpc_dl.sync.exchange.base import Exchange
 from hpc_dl.sync.exchange.device_memory import DeviceMemory as DeviceMemory
 from hpc_dl.sync.exchange.device_memory import ResidentMemory
 from hpc_dl.sync.exchange.gather import GatherExchange, unpack_entries
-from hpc_dl.sync.exchange.resident import ResidentLowRankExchange, ResidentRoundsExchange
-from hpc_dl.sync.exchange.resident_shards import (
+from hpc_dl.sync.exchange.resident import (
+    ResidentLowRankExchange,
+    ResidentRoundsExchange,
     ResidentThresholdExchange,
     ResidentTopKExchange,
     ResidentTwoPhaseExchange,

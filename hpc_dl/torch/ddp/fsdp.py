@@ -15,7 +15,7 @@ from torch.distributed.tensor import DTensor
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.parameters import ParameterSpec
-from hpc_dl.torch.sync.bucket_layout import described
+from hpc_dl.torch.sync.buckets import described
 
 #: Averages the gradients of some shards, which lie one after the other in a flat tensor, in place.
 AverageShards = Callable[[Sequence[Parameter], torch.Tensor], None]

@@ -14,21 +14,27 @@ With ``shard="gradients"`` and several passes per step, every call of ``backward
 """
 
 import copy
+import functools
 import threading
 import time
 import warnings
 import weakref
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from typing import Any
 
+import numpy as np
 import torch
 from torch.autograd import Variable
 
-from hpc_dl.comm import Op
+from hpc_dl.comm import Op, Work
 from hpc_dl.comm.elastic.communicator import stays_alone
+from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import host_view
+from hpc_dl.core.arrays.device_timer import DeviceTimer
+from hpc_dl.core.arrays.gpus import gpu_module, has_streams
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError
 from hpc_dl.sync import ReplicaGuard, Saved, Traffic
@@ -38,16 +44,229 @@ from hpc_dl.sync.step_monitor import end_step, monitor_of
 from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import NamedParameters, count_microbatches
 from hpc_dl.torch.sync.adasum import AdasumReduction
-from hpc_dl.torch.sync.bucket_layout import BucketOptions
-from hpc_dl.torch.sync.buckets import BucketReduction
-from hpc_dl.torch.sync.device_clock import DeviceClock
-from hpc_dl.torch.sync.ready_gradients import ReadyGradients
-from hpc_dl.torch.sync.sample_weights import SampleWeights
-from hpc_dl.torch.sync.unfused import Reduction, UnfusedReduction
+from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction
+from hpc_dl.torch.sync.reduction import Reduction, UnfusedReduction
 from hpc_dl.torch.zero.gradient import OpenGradients, ShardedGradient
 from hpc_dl.torch.zero.parameters import ShardedParameters
 from hpc_dl.torch.zero.reduction import ShardedReduction, sharded_reduction
-from hpc_dl.world import current
+from hpc_dl.world import ProcessSet, current
+from hpc_dl.world.collectives import allreduce_start
+
+
+class ReadyGradients(list[torch.Tensor]):
+    """Parameters that backward has given a gradient, until a synchronizer takes them.
+
+    It takes many at a time, as for a small layer its code takes longer than the gradient.
+    """
+
+    def __init__(self, on_batch: Callable[[], None]):
+        """Begin with none.
+
+        Args:
+            on_batch: a method, called when there are as many as ``batch``. It is not kept alive:
+                the garbage collector does not see what a parameter's hooks keep, so the parameters
+                and their synchronizer would keep each other for ever.
+        """
+        self.batch: float = 1
+        self._streams: dict[torch.device, Any] = {}
+        """For each accelerator, a stream that is ordered after all its gradients of this step."""
+        self._on_batch = weakref.WeakMethod(on_batch)
+        weakref.finalize(on_batch.__self__, self.reset)  # type: ignore[attr-defined]
+
+    def add(self, p: torch.Tensor) -> None:
+        """Add a parameter; this is its hook."""
+        if not p.is_cpu:
+            self._follow_stream(p.device)
+        self.append(p)
+        if len(self) >= self.batch:
+            on_batch = self._on_batch()
+            if on_batch is None:
+                self.reset()
+            else:
+                on_batch()
+
+    def take(self) -> list[torch.Tensor]:
+        """Remove and return all."""
+        for device in list(self._streams):
+            self._follow_stream(device)
+        taken = self[:]
+        del self[: len(taken)]  # Autograd has a thread for each device.
+        return taken
+
+    def _follow_stream(self, device: torch.device) -> None:
+        """Order the current stream after the earlier gradients of this step.
+
+        Autograd runs a hook in the stream of its layer's forward pass. If a model uses several
+        streams, a bucket is filled and sent from one that has not computed all of its gradients.
+        """
+        stream = _current_stream(device)
+        if stream is None:
+            return
+        before = self._streams.get(device, stream)
+        if before != stream:
+            stream.wait_stream(before)
+            for p in self[:]:
+                if p.device == device and p.grad is not None and not p.grad.is_sparse:
+                    p.grad.record_stream(stream)  # It is freed once it has been copied.
+        self._streams[device] = stream
+
+    def reset(self) -> None:
+        """Forget all, and wait for the next one."""
+        self.clear()
+        self._streams.clear()
+        self.batch = 1
+
+
+def _current_stream(device: torch.device) -> Any:
+    query = _stream_query(device)
+    return None if query is None else query(device)
+
+
+@functools.cache
+def _stream_query(device: torch.device) -> Any:
+    return gpu_module(device).current_stream if has_streams(device) else None
+
+
+class DeviceClock:
+    """Corrects the host's step times by the device's, which are known a few steps later."""
+
+    def __init__(self, device: torch.device):
+        """Time the work on ``device``; on the CPU the host's times are right already."""
+        self._timers = (DeviceTimer(device), DeviceTimer(device)) if has_streams(device) else None
+        """One timer runs from the start of a step to the end of backward, the other while the
+        device is idle because the host waits for other ranks."""
+        self._idle = 0.0
+
+    def end_backward(self, seconds: float) -> None:
+        """Report that the host has enqueued all of backward.
+
+        Args:
+            seconds: from the last reduction until now, as the host sees it.
+        """
+        if self._timers is not None:
+            self._timers[0].stop((clock.times().steps, seconds))
+            clock.wait_for_device, clock.idle_timer = self._wait, None
+
+    def end_reduction(self) -> None:
+        """Report that the host has enqueued the reduction, or waited for it."""
+        if self._timers is not None:
+            step, clock.idle_timer = self._timers
+            step.start()
+            self._report(*self._timers)
+
+    def _wait(self) -> None:
+        if self._timers is not None:
+            self._timers[0].wait()
+            self._report(*self._timers)
+
+    def _report(self, step: DeviceTimer, idle: DeviceTimer) -> None:
+        for on_device, (number, on_host) in step.completed():
+            # Counting the idle time as compute would make all ranks look as slow as a straggler.
+            self._idle += sum(seconds for seconds, _ in idle.completed())
+            stalled = min(self._idle, on_device)
+            self._idle -= stalled
+            clock.move_to_compute(on_device - stalled - on_host)
+            clock.device_steps.append((number, on_device - stalled))
+
+
+class SampleWeights:
+    """Makes the average over the ranks one over their samples.
+
+    A gradient is multiplied by this rank's samples, divided by the mean over the ranks, before it
+    is sent. That mean is of the step before: the present one arrives with the gradients, which are
+    corrected if it has changed.
+    """
+
+    def __init__(self, process_set: ProcessSet):
+        """Give all ranks the same weight until ``count`` is called."""
+        self._process_set, self._name = process_set, ""
+        self._since: tuple[int, int] | None = None
+        """Since when all ranks know the same mean."""
+        self._own = self._mean = 0.0
+        self._result = np.zeros(1)
+        """This rank's samples, and then their mean over the ranks."""
+        self._work: Work | None = None
+        self._scaled = set[torch.Tensor]()
+        """Parameters whose gradients of this step are multiplied already."""
+
+    def count(self, number: float, is_late: bool) -> None:
+        """Set this rank's samples in this and later steps; all ranks call it before the same one.
+
+        Args:
+            is_late: gradients of this step are reduced already.
+
+        Raises:
+            OptionError: no samples, or another number than that of gradients which were sent.
+        """
+        if not number > 0:
+            raise OptionError(f"count_samples({number}); give a number above 0")
+        if number != self._own and (is_late or self._work is not None):
+            raise OptionError(
+                f"count_samples({number:g}) between backward(), which has reduced the gradients, "
+                "and step(): call it before backward()"
+            )
+        self._own = float(number)
+
+    def begin_like(self, other: "SampleWeights") -> None:
+        """Have the samples of another optimizer."""
+        self._own = other._own
+
+    def scale(self, parameters: Iterable[torch.Tensor], wait: bool) -> None:
+        """Multiply gradients that are about to be sent; all ranks call this in each step.
+
+        Args:
+            wait: for the samples of the other ranks, where results cannot be corrected later.
+        """
+        if not self._own:
+            return
+        if self._work is None:
+            group = self._process_set.group()
+            if self._since != (since := (group.joins, group.generation)):
+                self._since, self._mean = since, 0.0
+                self._name = group.name("samples", None)
+            self._result[0] = self._own
+            # Not the sum: where a rank is lost, some know sooner than others by what to divide it.
+            self._work = allreduce_start(
+                self._result, Op.AVERAGE, 1.0, self._name, self._process_set
+            )
+            if wait or not self._mean:
+                self._mean = self._new_mean()
+        new = [p for p in parameters if p.grad is not None and p not in self._scaled]
+        self._scaled.update(new)
+        _multiply(new, self._own / self._mean)
+
+    def correct(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Correct the results of a step; all ranks call this."""
+        if self._work is not None:
+            mean = self._new_mean()
+            _multiply([p for p in parameters if p.grad is not None], self._mean / mean)
+            self._mean = mean
+            self.forget()
+
+    def scaled(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Return a gradient that is reduced by itself, after the others of its step."""
+        return gradient * (self._own / self._mean) if self._own else gradient
+
+    def forget(self) -> None:
+        """Forget the gradients of a step."""
+        if self._work is not None:
+            with suppress(PeerFailedError):  # which has ended the step, under `hvd.elastic.run`
+                self._work.wait()
+        self._work = None
+        self._scaled.clear()
+
+    def _new_mean(self) -> float:
+        assert self._work is not None
+        self._work.wait()
+        return float(self._result[0])
+
+
+def _multiply(parameters: list[torch.Tensor], factor: float) -> None:
+    """Multiply gradients in place."""
+    if abs(factor - 1.0) > 1e-15:  # Averages of equal numbers are rounded.
+        for p in parameters:
+            assert p.grad is not None
+            p.grad.detach().mul_(factor)
 
 
 class GradientSynchronizer:

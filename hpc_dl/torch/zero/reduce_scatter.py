@@ -18,9 +18,9 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.sharded_buffers import Buffer, HostShards, Shards
 from hpc_dl.core.arrays import host_view, is_device_tensor, is_host_device
 from hpc_dl.sync.chunks import filled
-from hpc_dl.sync.reducers import BUCKET_BYTES, DEVICE_BUCKET_BYTES
+from hpc_dl.sync.reducer_cache import BUCKET_BYTES, DEVICE_BUCKET_BYTES
 from hpc_dl.sync.zero.partition import BUFFER_ALIGNMENT, RowShard
-from hpc_dl.torch.sync.bucket_layout import as_tensor
+from hpc_dl.torch.sync.buckets import as_tensor
 from hpc_dl.torch.zero.device_layout import Block, ChunkLayout, copy_all
 from hpc_dl.torch.zero.parameters import ShardedParameters, take_rows
 

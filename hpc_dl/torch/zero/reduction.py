@@ -21,11 +21,9 @@ from hpc_dl.sync import Traffic
 from hpc_dl.sync.parameters import check_parameters
 from hpc_dl.sync.reducer import OVERLAP_BYTES
 from hpc_dl.torch.memory import to_dense
-from hpc_dl.torch.parameters import NamedParameters, describe
-from hpc_dl.torch.sync.bucket_layout import BucketOptions, described
-from hpc_dl.torch.sync.buckets import BucketReduction
-from hpc_dl.torch.sync.plan_agreement import from_rank_0
-from hpc_dl.torch.sync.unfused import Reduction, UnfusedReduction
+from hpc_dl.torch.parameters import NamedParameters, describe, from_rank_0
+from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction, described
+from hpc_dl.torch.sync.reduction import Reduction, UnfusedReduction
 from hpc_dl.torch.zero.gradient import ShardedGradient, VisibleGradients
 from hpc_dl.torch.zero.parameters import ShardedParameters
 from hpc_dl.torch.zero.reduce_scatter import (

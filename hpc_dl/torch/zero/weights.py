@@ -30,7 +30,7 @@ from hpc_dl.sync.zero.partition import (
     ranges_by_rank,
     sent_ranges,
 )
-from hpc_dl.torch.sync.bucket_layout import as_tensor
+from hpc_dl.torch.sync.buckets import as_tensor
 from hpc_dl.torch.zero.agreement import StepAgreement
 from hpc_dl.torch.zero.device_layout import ChunkLayout, DeviceGather
 from hpc_dl.world import CallSignature, Group

@@ -9,10 +9,16 @@ from click.testing import CliRunner, Result
 from torch.nn import functional
 
 from hpc_dl.cli import main
-from hpc_dl.cli.planning.cluster import Cluster
-from hpc_dl.cli.planning.layout import BUCKET_BYTES, BUCKETS, Layout, layouts, memory_use
-from hpc_dl.cli.planning.model import PRECISIONS, VOCABULARY, ModelSize
-from hpc_dl.cli.planning.step import Scenario, predict_step
+from hpc_dl.cli.planning.layout import (
+    BUCKET_BYTES,
+    BUCKETS,
+    ParallelLayout,
+    Scenario,
+    layouts,
+    memory_use,
+    predict_step,
+)
+from hpc_dl.cli.planning.scenario import PRECISIONS, VOCABULARY, Cluster, ModelSize
 from hpc_dl.sync.auto.cost import Network, Prediction, StepLoad, network_of_link
 
 #: 1 GB of weights in 10 layers, with Adam, and 1 GB of activations.
@@ -37,17 +43,17 @@ def rows(*options: str) -> dict[str, dict[str, Any]]:
 @pytest.mark.parametrize(
     ("layout", "expected"),
     [
-        (Layout(), (1, 1, 2, 0.1, 1)),
-        (Layout(shard="optimizer"), (1, 1 / 16, 2 / 16, 0.1, 1)),
-        (Layout(shard="gradients"), (1, 1 / 16, 2 / 16, 0.1, 1)),
-        (Layout(shard="node"), (1 / 4, 1 / 4, 2 / 4, 0.3, 1)),
-        (Layout(2, "", 8), (1 / 2, 1 / 2, 1, 0.1, 1 / 4)),
-        (Layout(2, "optimizer", 8), (1 / 2, 1 / 2, 1 / 8, 0.1, 1 / 4)),
-        (Layout(2, "gradients", 2), (1 / 2, 1 / 16, 1 / 8, 0.1, 1)),
+        (ParallelLayout(), (1, 1, 2, 0.1, 1)),
+        (ParallelLayout(shard="optimizer"), (1, 1 / 16, 2 / 16, 0.1, 1)),
+        (ParallelLayout(shard="gradients"), (1, 1 / 16, 2 / 16, 0.1, 1)),
+        (ParallelLayout(shard="node"), (1 / 4, 1 / 4, 2 / 4, 0.3, 1)),
+        (ParallelLayout(2, "", 8), (1 / 2, 1 / 2, 1, 0.1, 1 / 4)),
+        (ParallelLayout(2, "optimizer", 8), (1 / 2, 1 / 2, 1 / 8, 0.1, 1 / 4)),
+        (ParallelLayout(2, "gradients", 2), (1 / 2, 1 / 16, 1 / 8, 0.1, 1)),
     ],
-    ids=lambda it: it.name if isinstance(it, Layout) else "",
+    ids=lambda it: it.name if isinstance(it, ParallelLayout) else "",
 )
-def test_bytes_of_a_rank(layout: Layout, expected: tuple[float, ...]) -> None:
+def test_bytes_of_a_rank(layout: ParallelLayout, expected: tuple[float, ...]) -> None:
     found = memory_use(MODEL, layout, CLUSTER)
     assert found == pytest.approx([1e9 * part for part in expected], abs=BUCKETS * BUCKET_BYTES)
 
@@ -55,7 +61,7 @@ def test_bytes_of_a_rank(layout: Layout, expected: tuple[float, ...]) -> None:
 def test_gradients_that_are_added_up_or_compressed_are_kept_whole() -> None:
     """With ``shard="gradients"`` they are reduced in each pass instead."""
     several, sparse = MODEL._replace(passes=4), MODEL._replace(compression=4)
-    optimizer, gradients = Layout(shard="optimizer"), Layout(shard="gradients")
+    optimizer, gradients = ParallelLayout(shard="optimizer"), ParallelLayout(shard="gradients")
     assert memory_use(several, optimizer, CLUSTER).gradients == 1e9
     assert memory_use(several, gradients, CLUSTER).gradients == 1e9 / 16
     assert predicted(gradients, several).sent > 2 * predicted(optimizer, several).sent
@@ -121,7 +127,7 @@ def test_micro_batches_divide_the_samples_of_a_pipeline() -> None:
 # --- time ---------------------------------------------------------------------------
 
 
-def predicted(layout: Layout, model: ModelSize = MODEL, **changes: float) -> Prediction:
+def predicted(layout: ParallelLayout, model: ModelSize = MODEL, **changes: float) -> Prediction:
     """Predict a step in which gradients take what the network does, and nothing hides it."""
 
     def reduction(nbytes: float, network: Network, load: StepLoad) -> Prediction:
@@ -134,7 +140,7 @@ def predicted(layout: Layout, model: ModelSize = MODEL, **changes: float) -> Pre
 
 
 def test_a_sharded_optimizer_sends_no_more_and_hides_half_behind_forward() -> None:
-    whole, shared = predicted(Layout()), predicted(Layout(shard="optimizer"))
+    whole, shared = predicted(ParallelLayout()), predicted(ParallelLayout(shard="optimizer"))
     assert shared.sent == pytest.approx(whole.sent)
     assert shared.network == pytest.approx(whole.network)
     assert whole.step - shared.step == pytest.approx(min(1.0, whole.network / 2))
@@ -143,14 +149,14 @@ def test_a_sharded_optimizer_sends_no_more_and_hides_half_behind_forward() -> No
 def test_fsdp_sends_between_nodes_what_the_whole_model_does() -> None:
     """Each of 4 ranks a quarter, over a link that they share."""
     slow = {"node_bandwidth": 1e15}
-    assert predicted(Layout(shard="node"), **slow).network == pytest.approx(
-        predicted(Layout(), **slow).network
+    assert predicted(ParallelLayout(shard="node"), **slow).network == pytest.approx(
+        predicted(ParallelLayout(), **slow).network
     )
 
 
 @pytest.mark.parametrize(("stages", "microbatches"), [(2, 8), (4, 4), (16, 64)])
 def test_a_pipeline_is_idle_while_it_fills_and_empties(stages: int, microbatches: int) -> None:
-    layout = Layout(stages, "", microbatches)
+    layout = ParallelLayout(stages, "", microbatches)
     slots = microbatches + stages - 1
     assert layout.idle == pytest.approx((stages - 1) / slots)
     fast = {"bandwidth": 1e18, "node_bandwidth": 1e18}

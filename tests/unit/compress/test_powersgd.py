@@ -11,8 +11,7 @@ from hpc_dl.compress import AllReduced, Floats, Segment, State, Step, Unit, make
 from hpc_dl.compress import powersgd as low_rank
 from hpc_dl.errors import OptionError
 from hpc_dl.sync.exchange import make_exchange
-from hpc_dl.sync.exchange.low_rank import LowRankExchange
-from hpc_dl.sync.exchange.rounds import RoundsExchange
+from hpc_dl.sync.exchange.rounds import LowRankExchange, RoundsExchange
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.same import assert_same_bytes
 

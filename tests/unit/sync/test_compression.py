@@ -13,7 +13,7 @@ from hpc_dl.compress import Auto, Limits, only, policy_of, unchecked
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.reduce import Saved, reshard
 from hpc_dl.sync.bucket_compression import BucketCompression
-from hpc_dl.sync.reducers import Reducers
+from hpc_dl.sync.reducer_cache import ReducerCache
 from hpc_dl.testing.same import assert_same_bytes
 from hpc_dl.world import Group
 
@@ -61,7 +61,7 @@ def test_nothing_is_lost_or_sent_twice_while_the_sets_of_gradients_change(spec, 
     """The sum of all results and residuals is the sum of the gradients."""
 
     def rank(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
         sums = {p.name: np.zeros(p.size) for p in (A, B, C)}
         for step, parameters in enumerate(STEPS):
             for name, out in take(reducers, parameters, step, comm.rank).items():
@@ -95,7 +95,7 @@ def test_nothing_is_lost_of_gradients_that_travel_as_another_type(by_auto, monke
     steps = [tuple(WIDE["abc".index(p.name)] for p in there) for there in STEPS]
 
     def rank(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=policy)
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=policy)
         sums = {p.name: np.zeros(p.size) for p in WIDE}
         for step, parameters in enumerate(steps):
             for name, out in take(reducers, parameters, step, comm.rank).items():
@@ -116,10 +116,10 @@ def test_a_state_is_loaded_once(spec):
     """It is not loaded again whenever another set of gradients comes."""
 
     def rank(comm):
-        through = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
+        through = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
         for step, parameters in enumerate(STEPS[:4]):
             take(through, parameters, step, comm.rank)
-        resumed = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
+        resumed = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
         resumed.compression.load_state_dict(through.compression.state_dict())
         for step, parameters in enumerate(STEPS[4:], 4):
             expected = take(through, parameters, step, comm.rank)
@@ -133,7 +133,7 @@ def test_ranks_that_have_joined_move_their_residuals_too():
     def rank(comm):
         group = Group(comm)
         policy = everything("randomk:ratio=0.2")
-        reducers = Reducers(group, "gradients", Op.AVERAGE, policy=policy)
+        reducers = ReducerCache(group, "gradients", Op.AVERAGE, policy=policy)
         sums = {p.name: np.zeros(p.size) for p in (A, B)}
         counts = 0
 
@@ -188,7 +188,7 @@ def test_a_resumed_run_keeps_the_choice_of_auto(resharded):
     states, lock = [], threading.Lock()
 
     def rank(comm):
-        through = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=auto())
+        through = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=auto())
         for step in range(6):
             take(through, (LARGE,), step, comm.rank)
         state = through.compression.state_dict()
@@ -198,7 +198,7 @@ def test_a_resumed_run_keeps_the_choice_of_auto(resharded):
                 states.append(state)
             comm.barrier()
             state = reshard(states)
-        resumed = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=auto())
+        resumed = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=auto())
         resumed.compression.load_state_dict(state)
         assert set(resumed.compression.state_dict()) == set(state)
         outs = [take(each, (LARGE,), 6, comm.rank)["large"] for each in (through, resumed)]
@@ -215,10 +215,10 @@ def test_that_nothing_is_compressed_is_a_choice_that_is_kept_too(monkeypatch):
     let_auto_choose(monkeypatch, lambda: [policy_of("none")], every=3)
 
     def rank(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=auto())
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=auto())
         for step in range(5):
             take(reducers, (LARGE,), step, comm.rank)
-        resumed = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=auto())
+        resumed = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=auto())
         resumed.compression.load_state_dict(reducers.compression.state_dict())
         assert not resumed.compression.selector.deciding
         assert resumed.compression.policy == reducers.compression.policy
@@ -229,10 +229,10 @@ def test_that_nothing_is_compressed_is_a_choice_that_is_kept_too(monkeypatch):
 @pytest.mark.usefixtures("_chooses_onebit")
 def test_a_state_that_only_one_rank_has_is_an_error_everywhere():
     def rank(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=auto())
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=auto())
         for step in range(5):
             take(reducers, (LARGE,), step, comm.rank)
-        resumed = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=auto())
+        resumed = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=auto())
         if comm.rank == 0:
             resumed.compression.load_state_dict(reducers.compression.state_dict())
         with pytest.raises(MismatchError, match=r"onebit"):
@@ -244,11 +244,11 @@ def test_a_state_that_only_one_rank_has_is_an_error_everywhere():
 @pytest.mark.usefixtures("_chooses_onebit")
 def test_a_state_that_is_loaded_while_auto_measures_counts_when_it_decides():
     def rank(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=auto())
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=auto())
         for step in range(5):
             take(reducers, (LARGE,), step, comm.rank)
         state = reducers.compression.state_dict()
-        resumed = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=auto())
+        resumed = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=auto())
         take(resumed, (LARGE,), 5, comm.rank)
         resumed.compression.load_state_dict(state)
         assert set(resumed.compression.state_dict()) == set(state)
@@ -266,7 +266,7 @@ def test_a_state_that_is_loaded_while_auto_measures_counts_when_it_decides():
 
 
 def states_of(spec, comm, parameter=LARGE):
-    reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
+    reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
     for step in range(3):
         take(reducers, (parameter,), step, comm.rank)
     return reducers.compression.state_dict()
@@ -284,7 +284,7 @@ def states_of(spec, comm, parameter=LARGE):
 def test_warns_once_of_state_that_another_compression_does_not_have(saved, now, said, caplog):
     def rank(comm):
         state = states_of(saved, comm)
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything(now))
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything(now))
         reducers.compression.load_state_dict(state)
         for step in range(3, 5):
             take(reducers, (LARGE,), step, comm.rank)
@@ -299,7 +299,7 @@ def test_warns_once_of_state_that_another_compression_does_not_have(saved, now, 
 def test_residuals_are_kept_under_another_compression():
     def rank(comm):
         state = states_of("powersgd:rank=2", comm)
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything("onebit"))
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything("onebit"))
         reducers.compression.load_state_dict(state)
         reducers.find((LARGE,))
         now = reducers.compression.state_dict()
@@ -315,7 +315,7 @@ def test_a_state_of_another_model_is_an_error_on_all_ranks(started, whose):
 
     def rank(comm):
         other = states_of("onebit", comm, LARGE._replace(shape=(10, 10)))
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything("onebit"))
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything("onebit"))
         if started:
             take(reducers, (LARGE,), 0, comm.rank)
         if comm.rank in whose:
@@ -331,7 +331,7 @@ def test_a_state_of_another_model_is_an_error_on_all_ranks(started, whose):
 
 def test_loading_replaces_residuals():
     def rank(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything("onebit"))
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything("onebit"))
         for step in range(3):
             take(reducers, (LARGE,), step, comm.rank)
         assert reducers.compression.state_dict()["large"]["residual"].any()
@@ -351,7 +351,7 @@ def test_residuals_are_kept_when_auto_changes_its_choice(op, monkeypatch, caplog
 
     def rank(comm):
         policy = policy_of(Auto(candidates=("none",)))
-        reducers = Reducers(Group(comm), "gradients", op, 2.0, policy)
+        reducers = ReducerCache(Group(comm), "gradients", op, 2.0, policy)
         sums = {p.name: np.zeros(p.size) for p in (A, B)}
         for step in range(len(specs) + 1):
             for name, out in take(reducers, (A, B), step, comm.rank).items():
@@ -390,12 +390,12 @@ def test_residuals_are_flushed_when_auto_chooses_a_scheme_without(
 
     def rank(comm):
         group = Group(comm)
-        reducers = Reducers(group, "gradients", Op.AVERAGE, policy=policy)
+        reducers = ReducerCache(group, "gradients", Op.AVERAGE, policy=policy)
         total = sum(take(reducers, (LARGE,), step, comm.rank)["large"] for step in range(4))
         state = reducers.compression.state_dict()
         assert state["large"]["residual"].any()
         if loaded in ("at first", "before the choice"):
-            reducers = Reducers(group, "gradients", Op.AVERAGE, policy=policy)
+            reducers = ReducerCache(group, "gradients", Op.AVERAGE, policy=policy)
         if loaded in ("before the choice", "later"):
             idle(reducers)
         if loaded != "never":
@@ -414,7 +414,7 @@ def test_residuals_are_flushed_when_auto_chooses_a_scheme_without(
 
 def test_a_loss_that_is_reported_before_the_first_step_reaches_the_guard():
     def rank(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything("onebit"))
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything("onebit"))
         reducers.compression.report_loss(7.5)
         take(reducers, (A, B), 0, comm.rank)
         (reducer,) = {buckets.reducer for buckets in reducers._known.values()}
@@ -430,7 +430,7 @@ LEAVES = [(A, B)] * 5 + [(A,)] * 2 + [(A, B)] * 3
 def flushed(comm, spoiled=(), resumed_after=None, op=Op.AVERAGE):
     """Take the steps of ``LEAVES``; return by name the sums of gradients and of results."""
     group, policy = Group(comm), policy_of(Auto(candidates=("none", "onebit")))
-    reducers = Reducers(group, "gradients", op, policy=policy)
+    reducers = ReducerCache(group, "gradients", op, policy=policy)
     out, given = ({p.name: np.zeros(p.size) for p in (A, B)} for _ in range(2))
     for step, parameters in enumerate(LEAVES):
         found = reducers.find(parameters)
@@ -447,7 +447,7 @@ def flushed(comm, spoiled=(), resumed_after=None, op=Op.AVERAGE):
                 given[parameter.name] += mean * (comm.size if op is Op.SUM else 1)
         if step == resumed_after:
             saved = reducers.compression.state_dict()
-            reducers = Reducers(group, "gradients", op, policy=policy)
+            reducers = ReducerCache(group, "gradients", op, policy=policy)
             reducers.compression.load_state_dict(saved)
     assert not any(state.get("residual", out["a"][:0]).any() for state in states_in(reducers))
     return given, out
@@ -480,7 +480,7 @@ def test_residuals_are_flushed_when_no_rank_has_joined(monkeypatch):
     def rank(comm):
         group = Group(comm)
         policy = policy_of(Auto(candidates=("none", "onebit")))
-        reducers = Reducers(group, "gradients", Op.AVERAGE, policy=policy)
+        reducers = ReducerCache(group, "gradients", Op.AVERAGE, policy=policy)
         for step in range(4):
             take(reducers, (A, B), step, comm.rank)
         # The new buckets exist, and the residuals are not flushed yet.
@@ -506,7 +506,7 @@ def test_ranks_may_join_right_after_auto_has_chosen(chosen, monkeypatch):
 
     def rank(comm):
         group = Group(comm)
-        reducers = Reducers(group, "gradients", Op.SUM, policy=auto())
+        reducers = ReducerCache(group, "gradients", Op.SUM, policy=auto())
         take(reducers, (A, B), 0, comm.rank)
         take(reducers, (C,), 1, comm.rank)
         outs = []
@@ -533,7 +533,7 @@ def test_over_horovod_all_ranks_take_the_same_path_whichever_loads_a_state(
 
     def rank(comm):
         comm.negotiates = True
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=auto())
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=auto())
         compression, ways = reducers.compression, []
         for step in range(5):
             if step == 3 and comm.rank in whose:
@@ -551,7 +551,7 @@ def test_over_horovod_a_state_of_another_model_is_an_error_on_all_ranks():
 
     def rank(comm):
         comm.negotiates = True
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE)
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE)
         if comm.rank == 1:
             reducers.compression.reject_state("no such variable")
         with pytest.raises(OptionError, match="rank 1: no such variable"):
@@ -569,7 +569,7 @@ def test_a_state_of_the_same_run_resets_it(spec):
     """Also the number of the step, on which random choices depend, in each set of gradients."""
 
     def rank(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
         saved, outs = {}, {}
         for step, parameters in enumerate(STEPS):
             saved[step] = reducers.compression.state_dict()
@@ -591,12 +591,12 @@ def test_nothing_is_lost_where_buckets_are_others_after_a_load(spec, size, ranks
     parameters = A, B, C
 
     def before(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
         outs = [take(reducers, parameters, step, comm.rank) for step in range(4)]
         return sum_of(outs), reducers.compression.state_dict()
 
     def after(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
         reducers.compression.load_state_dict(loaded[comm.rank])
         outs = [take(reducers, parameters[::-1], 4, comm.rank)]
         reducers.find((A,)), reducers.find((B,)), reducers.find((C,))  # no server residuals
@@ -623,7 +623,7 @@ def test_a_state_of_the_same_run_resets_the_guard():
 
     def rank(comm):
         policy = everything("onebit")._replace(limits=limits)
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=policy)
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=policy)
         before = reducers.compression.state_dict()
         for step in range(3):
             saved = reducers.compression.state_dict() if step else before
@@ -642,10 +642,10 @@ def test_a_state_of_the_same_run_resets_the_guard():
 @pytest.mark.parametrize("spec", ["onebit:warmup=2", "randomk:ratio=0.2"])
 def test_a_state_that_only_one_rank_has_loaded_is_an_error(spec, started):
     def rank(comm):
-        through = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
+        through = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
         for step in range(4):
             take(through, (A, B), step, comm.rank)
-        resumed = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
+        resumed = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=everything(spec))
         if started:
             take(resumed, (A, B), 0, comm.rank)
         if comm.rank == 1:
@@ -659,7 +659,7 @@ def test_a_state_that_only_one_rank_has_loaded_is_an_error(spec, started):
 def test_a_state_of_another_suspension_is_an_error():
     def rank(comm):
         policy = everything("onebit")
-        through = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=policy)
+        through = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=policy)
         take(through, (A,), 0, comm.rank)
         state = through.compression.state_dict()
         if comm.rank == 1:
@@ -674,7 +674,7 @@ def test_a_state_of_another_suspension_is_an_error():
 def test_warns_of_a_state_that_is_loaded_late_and_dropped(caplog):
     def rank(comm):
         state = states_of("onebit", comm)
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=policy_of("fp16"))
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=policy_of("fp16"))
         take(reducers, (LARGE,), 0, comm.rank)
         reducers.compression.load_state_dict(state)
         assert not reducers.compression.state_dict()
@@ -696,7 +696,7 @@ def test_only_states_that_move_are_copied(monkeypatch):
 
     def rank(comm):
         policy = everything("onebit")
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, policy=policy)
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, policy=policy)
         for step, there in enumerate([(A, B), (B, C), (A, B), (B, C)]):
             take(reducers, there, step, comm.rank)
         asked.clear()

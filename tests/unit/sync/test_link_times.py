@@ -7,8 +7,7 @@ from elastic_ranks import KillingJob
 
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member
-from hpc_dl.sync.link_times import ProbeSchedule, time_links
-from hpc_dl.sync.step_monitor import DEFAULT_SECONDS
+from hpc_dl.sync.step_monitor import DEFAULT_SECONDS, ProbeSchedule, time_links
 from hpc_dl.world import Group
 
 

@@ -11,7 +11,7 @@ from hpc_dl.comm.threads import run_threads
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.sync.options import gradient_options, group_names, unique_names
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
-from hpc_dl.sync.reducers import Reducers
+from hpc_dl.sync.reducer_cache import ReducerCache
 from hpc_dl.world import Group, global_process_set
 
 
@@ -80,7 +80,7 @@ def test_unique_names_are_unique_and_keep_the_first(names):
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_sets_of_gradients_take_turns(size):
     def rank(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, 2.0)
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, 2.0)
         results = []
         for step in range(4):
             length = 3 + step % 2
@@ -99,7 +99,7 @@ def test_sets_of_gradients_take_turns(size):
 
 def test_ranks_with_other_gradients_learn_which():
     def rank(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.SUM)
+        reducers = ReducerCache(Group(comm), "gradients", Op.SUM)
         with pytest.raises(MismatchError, match=r"'w0'.*'w1'"):
             reducers.find((Parameter(f"w{comm.rank}", (2,), np.dtype("f4")),))
 
@@ -108,7 +108,7 @@ def test_ranks_with_other_gradients_learn_which():
 
 def test_a_set_that_is_new_to_one_rank_only_is_an_error():
     def rank(comm):
-        reducers = Reducers(Group(comm), "gradients", Op.SUM)
+        reducers = ReducerCache(Group(comm), "gradients", Op.SUM)
         known = (Parameter("a", (2,), np.dtype("f4")),)
         reducers.find(known).reducer.finish()
         new = (Parameter("b", (2,), np.dtype("f4")),)

@@ -11,10 +11,11 @@ from hpc_dl.arrays import Parameter
 from hpc_dl.comm import Communicator, Op
 from hpc_dl.observe import step_times as record
 from hpc_dl.reduce import Reducer
-from hpc_dl.sync import reducers as reducers_module
-from hpc_dl.sync.auto import links, measure, step_meter, step_recorder
-from hpc_dl.sync.auto.measured_step import FILE, MeasuredStep
-from hpc_dl.sync.reducers import Reducers
+from hpc_dl.sync import reducer_cache as reducers_module
+from hpc_dl.sync import step_end as step_meter
+from hpc_dl.sync.auto import links, measure, step_recorder
+from hpc_dl.sync.auto.step_recorder import FILE, MeasuredStep
+from hpc_dl.sync.reducer_cache import ReducerCache
 from hpc_dl.testing import run_threads
 from hpc_dl.world import Group
 
@@ -58,7 +59,7 @@ def test_steps_are_recorded_without_waiting(
     monkeypatch.setattr(links, "memory_of", lambda device: memory)
 
     def train(comm: Communicator) -> None:
-        reducers = Reducers(Group(comm), "gradients", Op.AVERAGE, every_step=True)
+        reducers = ReducerCache(Group(comm), "gradients", Op.AVERAGE, every_step=True)
         for _ in range(step_recorder.WARMUP + step_recorder.STEPS + 2):
             clock.now += 0.01 + 0.02 * comm.rank  # rank 0 waits for the other
             buckets = reducers.find(PARAMETERS)

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from hpc_dl.core.arrays import device_timer, gpus
-from hpc_dl.torch.sync import device_clock
-from hpc_dl.torch.sync.device_clock import DeviceClock
+from hpc_dl.torch.sync import synchronizer as device_clock
+from hpc_dl.torch.sync.synchronizer import DeviceClock
 
 
 class Gpu:

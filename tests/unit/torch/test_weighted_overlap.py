@@ -13,7 +13,8 @@ from torch_training import batch, loss_of, model
 import hpc_dl.torch as hvd
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.strategies.allreduce import OverlappedAverage
-from hpc_dl.sync import chunks, reducer, reducers
+from hpc_dl.sync import chunks, reducer
+from hpc_dl.sync import reducer_cache as reducers
 
 SIZE, STEPS, ODD = 3, 7, 4
 #: Computes gradients with a network, an optimizer and the number of a step; False drops them.

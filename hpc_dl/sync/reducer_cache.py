@@ -13,12 +13,12 @@ from hpc_dl.comm import Op
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import Layout, Parameter
 from hpc_dl.sync import Reducer
-from hpc_dl.sync.auto.step_meter import StepEnd
 from hpc_dl.sync.chunks import ChunkedReduction, Chunks
 from hpc_dl.sync.optimizer_compression import Compression
 from hpc_dl.sync.options import Names
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
 from hpc_dl.sync.reducer import DENSE, make_reducer
+from hpc_dl.sync.step_end import StepEnd
 from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.group import Group
 
@@ -30,7 +30,7 @@ DEVICE_BUCKET_BYTES = 25 << 20
 BUCKET_BYTES_NEGOTIATED = 256 << 10
 
 
-class Reducers:
+class ReducerCache:
     """The reducers of one optimizer or tape: one for each set of gradients so far."""
 
     def __init__(
@@ -180,13 +180,13 @@ class Reducers:
         self.compression.add_reducer(call.name, reducer)
         self._agreed.add(parameters)
         views, place = reducer.views(), reducer.layout.place()
-        places = tuple(Place(place[p.name][0], views[p.name]) for p in parameters)
+        places = tuple(BucketView(place[p.name][0], views[p.name]) for p in parameters)
         buckets = Buckets(reducer, places, self.compression, make_buffers)
         self.group.register(call.name, buckets)
         return buckets
 
 
-class Place(NamedTuple):
+class BucketView(NamedTuple):
     """Where a gradient lies: the number of its bucket, and its flat part of it."""
 
     bucket: int
@@ -198,7 +198,7 @@ class Buckets:
     """A reducer, and the places of the gradients it was made for, in their order."""
 
     reducer: Reducer
-    places: tuple[Place, ...]
+    places: tuple[BucketView, ...]
     compression: Compression
     make_buffers: Callable[[Layout], list[Any]] | None
 
@@ -212,12 +212,12 @@ class Buckets:
         self.reducer.finish_with_zeros()
 
 
-class AllReduceStep(ChunkedReduction):
+class BucketedAllReduce(ChunkedReduction):
     """Copies gradients into buckets; its results are their flat places there, until the next."""
 
     def __init__(
         self,
-        reducers: Reducers,
+        reducers: ReducerCache,
         parameters: Sequence[Parameter],
         chunks: Chunks,
         copy: Callable[[Any, Any], object],
@@ -227,7 +227,7 @@ class AllReduceStep(ChunkedReduction):
 
         Args:
             copy: writes a gradient, the second argument, to its place.
-            where: further arguments of ``Reducers.find``.
+            where: further arguments of ``ReducerCache.find``.
         """
         super().__init__(parameters, chunks)
         order = [number for chunk in chunks for number in chunk]
