@@ -16,6 +16,7 @@ from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.kernels import reduce_in_place
 from hpc_dl.comm.protocol import Array, Communicator, Op
 from hpc_dl.comm.shm.memory import NodeBarrier, allocate, shared_memory_of_this_process
+from hpc_dl.core.arrays import concatenate
 from hpc_dl.errors import HpcDlError
 
 log = logging.getLogger("hpc_dl.comm")
@@ -23,6 +24,9 @@ T = TypeVar("T")
 
 #: Ranges of a flat buffer, each from its first element to the one after its last.
 Ranges = Sequence[tuple[int, int]]
+#: The most ranks that exchange exactly their shards. That takes a Python call per rank and a
+#: message per node; in larger jobs these cost more than the additional bytes of an all-reduce.
+MAX_EXCHANGING_RANKS = 256
 
 
 class Buffer(NamedTuple):
@@ -49,23 +53,11 @@ class GatheredBuffers(Protocol):
         """
 
 
-class Shards(GatheredBuffers, Protocol):
-    """All collectives of this module."""
-
-    def reduce_scatter(
-        self, buffer: Buffer, bounds: Sequence[int], outs: Sequence[Any], op: Op, scale: float
-    ) -> None:
-        """Combine the buffers of all ranks; ``outs`` get the part of this one.
-
-        The buffer may be written to again when this rank's next call has returned.
-
-        Args:
-            buffer: of the type that is reduced.
-            bounds: the part of rank r is ``bounds[r]:bounds[r + 1]``.
-            outs: flat; together as long as this part.
-            op: SUM, MIN, MAX or PRODUCT.
-            scale: a factor on the result.
-        """
+def host_shards(comm: Communicator) -> "HostShards | AllReduceShards":
+    """Return the collectives for host buffers that suit the world size. Collective."""
+    if comm.size > MAX_EXCHANGING_RANKS:
+        return AllReduceShards(comm, comm.allocate)
+    return HostShards(comm)
 
 
 class HostShards:
@@ -126,7 +118,17 @@ class HostShards:
     def reduce_scatter(
         self, buffer: Buffer, bounds: Sequence[int], outs: Sequence[Array], op: Op, scale: float
     ) -> None:
-        """Combine the buffers; see ``Shards``."""
+        """Reduce the buffers of all ranks, and write this rank's shard of the result to ``outs``.
+
+        Other ranks may read the buffer until this rank's next call has returned.
+
+        Args:
+            buffer: Viewed as the data type that is reduced.
+            bounds: The shard of rank r is ``bounds[r]:bounds[r + 1]``.
+            outs: Flat arrays whose total length is that of this rank's shard.
+            op: SUM, MIN, MAX or PRODUCT.
+            scale: A factor on the result.
+        """
         self._wait()
         if self._cross is None:
             _reduce(buffer.views, bounds[self._rank], outs, op, scale)
@@ -173,6 +175,32 @@ class HostShards:
             self._barrier.wait()
 
 
+class AllReduceShards:
+    """``GatheredBuffers`` built on all-reduce, whose cost in Python is independent of the job size.
+
+    This serves host buffers in large jobs, communicators without a native all-gather of device
+    tensors, such as Horovod, and shards that are too uneven for one. For the other device buffers,
+    see ``hpc_dl.torch.zero.device_layout``.
+    """
+
+    def __init__(self, comm: Communicator, allocate: Callable[[int], Any]):
+        """Wrap a communicator.
+
+        Args:
+            allocate: Returns a zeroed flat array or device tensor of this many bytes.
+        """
+        self._comm, self._allocate = comm, allocate
+
+    def allocate(self, nbytes: int) -> Buffer:
+        """Return a zeroed byte buffer."""
+        own = self._allocate(nbytes)
+        return Buffer(own, [own])
+
+    def allgather(self, buffer: Buffer, ranges: Sequence[Ranges]) -> None:
+        """All-gather the ranges, which together must cover every byte except padding."""
+        _gather_by_allreduce(self._comm, buffer.own, ranges[self._comm.rank])
+
+
 class PrivateHostBuffers:
     """``GatheredBuffers`` where ranks may be lost: those that are left can make a call again."""
 
@@ -186,12 +214,33 @@ class PrivateHostBuffers:
 
     def allgather(self, buffer: Buffer, ranges: Sequence[Ranges]) -> None:
         """Exchange the ranges; see ``GatheredBuffers``."""
-        if any(ranges):
-            comm, own = self._comm, buffer.own
-            sent = np.concatenate([own[:0], *(own[lo:hi] for lo, hi in ranges[comm.rank])])
-            for rank, values in enumerate(comm.allgather(sent)):
-                if rank != comm.rank:
-                    fill(own, ranges[rank], values)
+        if not any(ranges):
+            return
+        comm, own = self._comm, buffer.own
+        if comm.size > MAX_EXCHANGING_RANKS:
+            # On a copy, because the survivors of a rank failure need their shards to try again.
+            own[:] = _gather_by_allreduce(comm, concatenate([own]), ranges[comm.rank])
+            return
+        sent = concatenate([own[:0], *(own[lo:hi] for lo, hi in ranges[comm.rank])])
+        for rank, values in enumerate(self._allgather(sent)):
+            if rank != comm.rank:
+                fill(own, ranges[rank], values)
+
+    def _allgather(self, sent: Any) -> Sequence[Any]:
+        return self._comm.allgather(sent)
+
+
+def _gather_by_allreduce(comm: Communicator, flat: Any, own: Ranges) -> Any:
+    """Zero the bytes outside this rank's ranges, then take their maximum over the ranks."""
+    end = 0
+    for lo, hi in (*sorted(own), (len(flat), len(flat))):
+        gap, end = flat[end:lo], hi
+        if isinstance(gap, np.ndarray):
+            gap.fill(0)
+        else:
+            gap.zero_()
+    comm.allreduce(flat, Op.MAX)
+    return flat
 
 
 def _reduce(
@@ -238,43 +287,3 @@ class CommunicatorGroup:
     def all(self, succeeded: bool) -> bool:
         """Tell whether all ranks have succeeded, once all of them have called this."""
         return bool(self._comm.allgather_into_array(np.array([succeeded], np.int64)).all())
-
-
-class DeviceShards:
-    """The collectives on device tensors, made of all-reduces.
-
-    They serve communicators without a native reduce-scatter and all-gather, such as Horovod, and
-    shards that are too uneven for those. See ``hpc_dl.torch.zero.device_layout`` for the rest.
-    """
-
-    def __init__(self, comm: Communicator, allocate: Callable[[int], Any]):
-        """Wrap a communicator that all-reduces device tensors.
-
-        Args:
-            allocate: returns a zeroed flat tensor of bytes on the device.
-        """
-        self._comm, self._allocate = comm, allocate
-
-    def allocate(self, nbytes: int) -> Buffer:
-        """Return buffers of bytes; see ``Shards``."""
-        own = self._allocate(nbytes)
-        return Buffer(own, [own])
-
-    def reduce_scatter(
-        self, buffer: Buffer, bounds: Sequence[int], outs: Sequence[Any], op: Op, scale: float
-    ) -> None:
-        """Combine the buffers; see ``Shards``."""
-        rank = self._comm.rank
-        self._comm.allreduce(buffer.own, op, scale)
-        total = buffer.own[bounds[rank] : bounds[rank + 1]]
-        for out, part in zip(outs, total.split([len(out) for out in outs]), strict=True):
-            out.copy_(part)
-
-    def allgather(self, buffer: Buffer, ranges: Sequence[Ranges]) -> None:
-        """Exchange the ranges; see ``Shards``. Every byte but padding must be in one of them."""
-        own, end = buffer.own, 0
-        for lo, hi in sorted(ranges[self._comm.rank]):
-            own[end:lo].zero_()
-            end = hi
-        own[end:].zero_()
-        self._comm.allreduce(own, Op.MAX)  # of bytes

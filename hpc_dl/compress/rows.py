@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.compress import levels as level_kernels
+from hpc_dl.compress import levels
 from hpc_dl.compress.base import Array, Bytes
 from hpc_dl.compress.casts import narrow, widen
 from hpc_dl.compress.policy import Policy
@@ -78,8 +78,8 @@ class RowFormat(NamedTuple):
             if bad.any():
                 given = np.where(bad[:, None], np.float32(0), given)
             nothing, flat = np.empty(0, np.float32), given.reshape(-1)
-            middles, key, kind = np.empty_like(scales), np.uint32(0), level_kernels.MAX
-            level_kernels.encode(
+            middles, key, kind = np.empty_like(scales), np.uint32(0), levels.MAX
+            levels.encode(
                 flat, nothing, False, self.width, 8, kind, False, key, middles, scales, values
             )
             scales[bad] = np.nan
@@ -99,9 +99,7 @@ class RowFormat(NamedTuple):
             out = np.empty(len(values), np.float32)
             if self.wire == _INT8:
                 middles = np.zeros(len(numbers), np.float32)
-                level_kernels.decode(
-                    middles, scales.copy(), values, self.width, 8, level_kernels.MAX, out, False
-                )
+                levels.decode(middles, scales.copy(), values, self.width, 8, levels.MAX, out, False)
             else:
                 widen(values, out)
         return SparseRows(numbers.astype(np.int64), out.reshape(-1, self.width))
@@ -111,7 +109,7 @@ class RowFormat(NamedTuple):
         count = len(payload) // self.row_bytes
         first = count * self.number.itemsize
         second = first + (4 * count if self.wire == _INT8 else 0)
-        # The codes of ``level_kernels`` are not negative.
+        # The codes of ``levels`` are not negative.
         kind = np.dtype(np.uint8) if self.wire == _INT8 else self.wire
         return (
             payload[:first].view(self.number),

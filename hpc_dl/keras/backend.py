@@ -12,7 +12,7 @@ from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.options import Gradient
 from hpc_dl.sync.parameters import DeferredReplicaGuard, unwrap_variable
-from hpc_dl.world import Group, ProcessSet
+from hpc_dl.world import ProcessSet
 
 #: The supported backends; the adapters have the same names.
 SERVED = ("tensorflow", "torch")
@@ -59,19 +59,6 @@ def is_on_accelerator(variable: Any) -> bool:
     """Return whether a variable is in the memory of an accelerator."""
     native = unwrap_variable(variable)
     return is_device_tensor(native) if NAME == "torch" else ":GPU:" in native.device
-
-
-def make_sharded_weights(group: Group, label: str) -> Any:
-    """Return what keeps variables equal of which each rank updates some rows."""
-    if NAME == "torch":
-        from hpc_dl.keras.zero.on_torch import TorchWeights
-
-        return TorchWeights(group, label)
-    from hpc_dl.keras.zero.on_tensorflow import HostWeights
-    from hpc_dl.tensorflow.devices import warn_of_host_copies
-
-    warn_of_host_copies(group, "updated weights", "TensorFlow gathers sharded variables there")
-    return HostWeights(group, label)
 
 
 def parse_compression(compression: Any) -> Any:

@@ -8,6 +8,7 @@ import operator
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,8 +20,10 @@ from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import Parameter, torch_view
 from hpc_dl.sync import Traffic
 from hpc_dl.sync.chunks import ChunkedReduction, Chunks
+from hpc_dl.sync.ordered_calls import OrderedCalls
 from hpc_dl.sync.step_monitor import end_step
 from hpc_dl.sync.traffic import allreduce_bytes
+from hpc_dl.sync.zero.partition import shard_of
 from hpc_dl.sync.zero.reduce_scatter import IN_FLIGHT, OwnRows
 from hpc_dl.world import CallSignature, Group
 
@@ -37,7 +40,8 @@ class DeviceRows:
 class _Pending(NamedTuple):
     """An all-reduce of some gradients that has been started."""
 
-    work: Work
+    call: int
+    """Its index among the calls of the step."""
     flat: torch.Tensor
     numbers: list[int]
 
@@ -59,7 +63,7 @@ class DeviceRowStep(ChunkedReduction):
         self._pending = deque[_Pending]()
         self._results: dict[int, torch.Tensor] = {}
         self._agreed = False
-        self._error: Exception | None = None
+        self._calls = OrderedCalls()
 
     def _add(self, numbers: Sequence[int], gradients: Sequence[Any]) -> None:
         given = dict(zip(numbers, gradients, strict=True))
@@ -74,31 +78,26 @@ class DeviceRowStep(ChunkedReduction):
                     for n in members
                 ]
             )
-            work = submit_on_device(self._reduction.group.comm, self._call(flat), self._device)
-            self._pending.append(_Pending(work, flat, members))
+            self._pending.append(_Pending(len(self._calls), flat, members))
+            self._calls.submit(self._start, partial(self._reduce, [flat]))
         while len(self._pending) > IN_FLIGHT:
             self._keep_own_rows()
 
-    def _call(self, flat: torch.Tensor) -> Callable[[], None]:
-        reduction, group = self._reduction, self._reduction.group
+    def _start(self, call: Callable[[], object]) -> Work:
+        return submit_on_device(self._reduction.group.comm, call, self._device)
 
-        def reduce() -> None:
-            if self._error is not None:  # An earlier chunk has failed, on all ranks.
-                return
-            try:
-                if not (self._agreed and group.skip_agreement(reduction.call.name)):
-                    group.agree(reduction.call._replace(shape=(len(flat),), dtype=str(flat.dtype)))
-                    self._agreed = True
-                group.comm.allreduce(flat, reduction.op, reduction.scale)  # type: ignore[arg-type]
-            except Exception as error:  # `finish` raises it, outside of the backward pass.
-                self._error = error
-
-        return reduce
+    def _reduce(self, holder: list[torch.Tensor]) -> None:
+        # The queue keeps its calls until the step ends, and must not keep the chunk with them.
+        flat, reduction, group = holder.pop(), self._reduction, self._reduction.group
+        if not (self._agreed and group.skip_agreement(reduction.call.name)):
+            group.agree(reduction.call._replace(shape=(len(flat),), dtype=str(flat.dtype)))
+            self._agreed = True
+        group.comm.allreduce(flat, reduction.op, reduction.scale)  # type: ignore[arg-type]
 
     def _keep_own_rows(self) -> None:
         """Take this rank's rows from the oldest chunk, and free the chunk."""
-        work, flat, numbers = self._pending.popleft()
-        work.wait()
+        call, flat, numbers = self._pending.popleft()
+        self._calls.wait_for(call)
         rank = self._reduction.group.comm.rank
         for n, values in zip(
             numbers, flat.split([self.parameters[n].size for n in numbers]), strict=True
@@ -110,8 +109,7 @@ class DeviceRowStep(ChunkedReduction):
         reduction, begin = self._reduction, time.perf_counter()
         while self._pending:
             self._keep_own_rows()
-        if self._error is not None:
-            raise self._error
+        self._calls.wait()
         size = reduction.group.comm.size
         sent = sum(p.size * t.itemsize for p, t in zip(self.parameters, self._sent, strict=True))
         dense = allreduce_bytes(sum(p.nbytes for p in self.parameters), size)
@@ -125,6 +123,6 @@ def take_rows(whole: torch.Tensor, own: OwnRows, rank: int) -> torch.Tensor:
     """Return the rows of a reduced gradient that a rank updates."""
     if not own.rows:
         return whole
-    mine = next((part for part in own.rows if part.rank == rank), None)
+    mine = shard_of(own.rows, rank)
     first, stop = (0, 0) if mine is None else mine[1:]
     return (whole if whole.ndim else whole.reshape(1))[first:stop].reshape(own.shape)

@@ -9,8 +9,7 @@ from torch import nn
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.errors import MismatchError
-from hpc_dl.torch.zero import device_layout
-from hpc_dl.torch.zero import reduce_scatter as device_exchange
+from hpc_dl.torch.zero import device_layout, reduce_scatter
 from hpc_dl.world import current
 
 STEPS = 2
@@ -20,7 +19,7 @@ STEPS = 2
 def _small_buckets(monkeypatch):
     """Give every matrix a bucket of gradients and a buffer of weights."""
     hvd.init()
-    monkeypatch.setattr(device_exchange, "DEVICE_BUCKET_BYTES", 1 << 18)
+    monkeypatch.setattr(reduce_scatter, "DEVICE_BUCKET_BYTES", 1 << 18)
     monkeypatch.setattr("hpc_dl.sync.zero.partition.BUFFER_BYTES", 1 << 18)
 
 
@@ -182,7 +181,7 @@ class Branches(nn.Module):
 @pytest.mark.parametrize("shared", [False, True], ids=["own buckets", "shared buckets"])
 def test_a_branch_in_a_second_stream_has_no_race(shared, device, monkeypatch):
     if shared:
-        monkeypatch.setattr(device_exchange, "DEVICE_BUCKET_BYTES", 3 << 18)
+        monkeypatch.setattr(reduce_scatter, "DEVICE_BUCKET_BYTES", 3 << 18)
         monkeypatch.setattr("hpc_dl.sync.zero.partition.BUFFER_BYTES", 1 << 30)
     nets, x = [Branches(device), Branches(device)], batch(device)
     for net, shard in zip(nets, (None, "gradients"), strict=True):

@@ -9,8 +9,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.cli.planning import layout
 from hpc_dl.cli.planning.layout import memory_use
 from hpc_dl.cli.planning.scenario import OPTIMIZERS, PRECISIONS, Cluster, ModelSize
-from hpc_dl.torch.zero import reduce_scatter as buffered
-from hpc_dl.torch.zero import reduction
+from hpc_dl.torch.zero import reduce_scatter, reduction
 from hpc_dl.world import current
 
 WIDTH, LAYERS = 256, 12
@@ -45,7 +44,7 @@ def bytes_beside(others: list[torch.Tensor]) -> int:
 def test_weights_gradients_and_optimizer_take_what_is_planned(
     name: str, precision: str, shard: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (layout, buffered):  # so that the gradients fill all buffers
+    for module in (layout, reduce_scatter):  # so that the gradients fill all buffers
         monkeypatch.setattr(module, "BUCKET_BYTES", 1 << 19)
     monkeypatch.setattr(reduction, "can_add_in_place", lambda *_: False)  # as on a cluster
     hvd.init()

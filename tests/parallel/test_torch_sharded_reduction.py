@@ -21,9 +21,9 @@ from test_torch_sharding import (  # noqa: F401
 )
 
 import hpc_dl.torch as hvd
-from hpc_dl.errors import HpcDlError, OptionError
-from hpc_dl.torch.zero import reduce_scatter as in_place
-from hpc_dl.torch.zero import reduction
+from hpc_dl.comm import sharded_buffers
+from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
+from hpc_dl.torch.zero import reduce_scatter, reduction
 from hpc_dl.tracing import clock
 
 either_way = pytest.mark.usefixtures("exchange")
@@ -33,7 +33,7 @@ linear = partial(torch.nn.Linear, bias=False)
 @several
 def test_a_node_needs_no_more_than_the_own_rows_and_one_gradient(monkeypatch):
     monkeypatch.setattr(reduction, "OVERLAP_BYTES", 0)
-    monkeypatch.setattr(in_place, "FULL_BYTES", 1)
+    monkeypatch.setattr(reduce_scatter, "FULL_BYTES", 1)
     torch.manual_seed(0)
     net = torch.nn.Sequential(*(linear(512, 512) for _ in range(6)))
     optimizer, computed, alive = optimizer_of(net, shard="optimizer"), [], []
@@ -189,3 +189,35 @@ def test_to_wait_for_a_slow_rank_in_backward_is_not_to_compute():
         if stands_out := slow - max(others) > delay / 2:
             break
     assert stands_out
+
+
+@pytest.mark.parametrize("options", [{}, {"compression": "bf16", "backward_passes_per_step": 2}])
+def test_a_large_job_trains_to_the_same_bits_with_allreduces(options, monkeypatch):
+    monkeypatch.setattr(reduction, "OVERLAP_BYTES", 0)
+    monkeypatch.setattr(reduction, "can_add_in_place", lambda *_: False)
+    monkeypatch.setattr(reduce_scatter, "BUCKET_BYTES", 50_000)
+    nets = [model(), model()]
+    for net, most in zip(nets, (hvd.size(), 0), strict=True):
+        monkeypatch.setattr(sharded_buffers, "MAX_EXCHANGING_RANKS", most)
+        train(net, optimizer_of(net, "sgd", shard="gradients", **options), 2)
+    assert_equal(*nets)
+
+
+@several
+def test_ranks_may_use_different_parameters_in_some_steps():
+    """The ranks compare a hash first, then send the flags themselves, then only the hash again."""
+    nets = [model(), model()]
+    for net, shard in zip(nets, (None, "gradients"), strict=True):
+        optimizer = optimizer_of(net, "sgd", shard=shard)
+        for step, (first, others) in enumerate([(4, 4), (2, 3), (4, 2), (2, 2), (3, 3), (2, 4)]):
+            optimizer.zero_grad()
+            loss_of(net[: others if hvd.rank() else first], step).backward()
+            assert (net[3].weight.grad is None) == (max(first, others) < 4)
+            optimizer.step()
+    assert_equal(*nets)
+
+
+@several
+def test_only_an_elastic_job_has_replicas_to_roll_back_to():
+    with pytest.raises(UnsupportedError, match="not elastic"):
+        optimizer_of(model(), shard="optimizer").state_here()

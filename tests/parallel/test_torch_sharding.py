@@ -16,10 +16,7 @@ from waiting import is_freed
 import hpc_dl.torch as hvd
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
 from hpc_dl.torch.zero import optimizer as chunks
-from hpc_dl.torch.zero import reduce_scatter as buffered
-from hpc_dl.torch.zero import reduce_scatter as device_exchange
-from hpc_dl.torch.zero import reduce_scatter as in_place
-from hpc_dl.torch.zero import reduction, weights
+from hpc_dl.torch.zero import reduce_scatter, reduction, weights
 
 MAKERS = {
     "adamw": lambda p: torch.optim.AdamW(p, lr=0.01, weight_decay=0.1),
@@ -55,16 +52,16 @@ joining = pytest.mark.skipif(
 def world(monkeypatch):
     hvd.init()
     monkeypatch.setattr(chunks, "ELEMENTS", 1 << 12)
-    monkeypatch.setattr(in_place, "CHUNK_BYTES", 1 << 14)
+    monkeypatch.setattr(reduce_scatter, "CHUNK_BYTES", 1 << 14)
 
 
 @pytest.fixture(params=["in a node", "as between nodes"])
 def exchange(request, monkeypatch):
     """Reduce in either way, during backward and in several buckets."""
     monkeypatch.setattr(reduction, "OVERLAP_BYTES", 0)
-    monkeypatch.setattr(buffered, "BUCKET_BYTES", 1 << 16)
-    monkeypatch.setattr(in_place, "FULL_BYTES", 1 << 10)
-    monkeypatch.setattr(device_exchange, "DEVICE_BUCKET_BYTES", 1 << 5)
+    monkeypatch.setattr(reduce_scatter, "BUCKET_BYTES", 1 << 16)
+    monkeypatch.setattr(reduce_scatter, "FULL_BYTES", 1 << 10)
+    monkeypatch.setattr(reduce_scatter, "DEVICE_BUCKET_BYTES", 1 << 5)
     if request.param == "in a node" and os.environ.get(simulator.DEVICE):
         pytest.skip("accelerators reduce in one way")
     if request.param == "as between nodes":

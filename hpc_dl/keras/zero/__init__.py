@@ -2,13 +2,12 @@
 
 from typing import Any
 
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.onebit import SharedMomentum
+from hpc_dl.keras.patches import check_before_saving
 from hpc_dl.keras.zero.accumulation import RowAccumulation
 from hpc_dl.keras.zero.joined import JoinedRank
 from hpc_dl.keras.zero.replicas import ElasticUpdates
-from hpc_dl.keras.zero.saving import check_before_saving
 from hpc_dl.keras.zero.scope import is_elementwise
 from hpc_dl.keras.zero.slots import WholeState
 from hpc_dl.keras.zero.updates import ShardedUpdates, can_scatter
@@ -56,7 +55,7 @@ def shard_optimizer(
             "all variables, or leave shard out"
         )
     is_divided = options.process_set.included() and not options.process_set.is_single()
-    is_elastic = is_divided and isinstance(options.process_set.group().comm, ElasticCommunicator)
+    is_elastic = is_divided and options.process_set.group().is_elastic
     if (
         inner.global_clipnorm
         and inner.gradient_accumulation_steps

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import keras
 
-from hpc_dl.comm.elastic.communicator import last_admission
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.step_clock import clock
 from hpc_dl.keras import backend
@@ -87,7 +86,7 @@ class JoinedRank:
         backend.call_on_host(partial(self._tell, step), rates, after=first)
 
     def _tell(self, step: _Announcement, *rates: Any) -> list[Array]:
-        group, admission = self._group, last_admission(self._group.comm)
+        group, admission = self._group, self._group.generation
         if not self._name or admission != self._admission:
             self._name, self._admission = group.name(f"{self._label}.step", None), admission
             group.register(self._name, self._step)

@@ -14,9 +14,13 @@ import tensorflow as tf
 from tensorflow.python.eager.record import stop_recording
 
 from hpc_dl.comm import Work
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import Array
-from hpc_dl.comm.sharded_buffers import Buffer, GatheredBuffers, HostShards, PrivateHostBuffers
+from hpc_dl.comm.sharded_buffers import (
+    Buffer,
+    GatheredBuffers,
+    PrivateHostBuffers,
+    host_shards,
+)
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError
 from hpc_dl.keras.zero.weights import ROWS, VariableShard
@@ -24,10 +28,10 @@ from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.sync.zero.partition import (
     RowShard,
     Senders,
+    SentRanges,
     by_buffer,
     lay_out,
     ranges_by_rank,
-    sent_ranges,
 )
 from hpc_dl.sync.zero.replicas import Replicas
 from hpc_dl.tensorflow import host
@@ -43,6 +47,7 @@ class _WeightBuffer:
         self.variables = list(variables)
         sizes = {id(v): (_nbytes(v), int([*v.shape, 1][0])) for v in variables}
         self.places, self.nbytes, self.ranges = lay_out(sizes, rows, ranks)
+        self.sent = SentRanges()
         self.memory: Buffer | None = None
         self.pending: Work | None = None
         """Receives rows that the variables do not have yet."""
@@ -180,14 +185,13 @@ class HostWeights:
         """Return memory on the host; all ranks call this."""
         if self._shards is None:
             comm = self._group.comm
-            is_elastic = isinstance(comm, ElasticCommunicator)
-            self._shards = PrivateHostBuffers(comm) if is_elastic else HostShards(comm)
+            self._shards = PrivateHostBuffers(comm) if self._group.is_elastic else host_shards(comm)
         return self._shards.allocate(nbytes)
 
     def _exchange(self, buffer: _WeightBuffer) -> None:
         assert self._shards is not None
         assert buffer.memory is not None
-        self._shards.allgather(buffer.memory, sent_ranges(buffer.ranges, self._senders))
+        self._shards.allgather(buffer.memory, buffer.sent(buffer.ranges, self._senders))
 
     def check_received(self) -> None:
         """Have a graph refuse to go on with variables that lack the weights of the last step."""

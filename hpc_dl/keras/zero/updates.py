@@ -10,7 +10,6 @@ import numpy as np
 from keras import ops
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import is_device_tensor
@@ -31,52 +30,6 @@ from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.sync.zero.partition import RowShard
 from hpc_dl.sync.zero.reduce_scatter import FindRows, OwnRows
 from hpc_dl.world import CallSignature, Group
-
-
-def finite_on_all_ranks(
-    group: Group, label: str, check: Callable[[Sequence[Any]], Any], gradients: Sequence[Any]
-) -> Any:
-    """Return whether the rows of all ranks are finite; ``check`` tells that of this rank's."""
-    overflows = ops.cast(ops.logical_not(check(gradients)), "float32")
-    return ops.equal(_sum_of_ranks(group, f"{label}.finite", overflows), 0)
-
-
-def clip_by_global_norm(
-    group: Group, label: str, gradients: Sequence[Any], are_divided: Sequence[bool], limit: float
-) -> list[Any]:
-    """Scale gradients so that the norm of all, with the rows of the other ranks, is within a limit.
-
-    Args:
-        are_divided: for each, whether other ranks have the rest; else it is whole.
-    """
-    dense = [backend.dense(g) for g in gradients]
-    dtype = "float64" if any("float64" in str(g.dtype) for g in dense) else "float32"
-    divided = whole = ops.zeros((), dtype)
-    for gradient, is_divided in zip(dense, are_divided, strict=True):
-        square = ops.sum(ops.square(ops.cast(gradient, dtype)))
-        divided, whole = (divided + square, whole) if is_divided else (divided, whole + square)
-    norm = ops.sqrt(_sum_of_ranks(group, f"{label}.norm", divided) + whole)
-    # As in Keras, a norm that is not finite makes all gradients NaN.
-    factor = limit * ops.minimum(1 / norm, 1 / limit) + (norm - norm)
-    return [g * ops.cast(factor, g.dtype) for g in dense]
-
-
-def _sum_of_ranks(group: Group, name: str, number: Any) -> Any:
-    """Return the sum of a scalar over the ranks."""
-    if is_device_tensor(number):
-        total = number.detach().reshape(1).clone()
-        group.run(CallSignature("gather", name), lambda: group.comm.allreduce(total, Op.SUM))
-        return total[0]
-
-    # TensorFlow adds on the host, because Horovod's operations need equal graphs on all ranks.
-    def add(own: Array) -> list[Array]:
-        row = np.array([own], np.float64)
-        rows = group.run(
-            CallSignature("gather", name), lambda: group.comm.allgather_into_array(row)
-        )
-        return [np.asarray(rows.sum(), own.dtype)]
-
-    return backend.call_on_host(add, [number], like=[number])[0]
 
 
 class ShardedUpdates:
@@ -111,7 +64,7 @@ class ShardedUpdates:
         self._group: Group = options.process_set.group()
         self._compares = options.guard
         self._elementwise, self._is_local, self._label = elementwise, is_local, label
-        self._weights: ShardedWeights = backend.make_sharded_weights(self._group, label)
+        self._weights: ShardedWeights = make_sharded_weights(self._group, label)
         self._divide: Callable[[int], list[tuple[RowShard, ...]]] = lambda ranks: []
         """Returns the rows of each variable for a number of ranks."""
         self._parts: dict[int, VariableShard] = {}
@@ -235,7 +188,7 @@ class ShardedUpdates:
         # In an elastic job ranks have parts of others, too, and repeat steps with other parts.
         self.gets_rows = (
             can_scatter(options)
-            and not isinstance(comm, ElasticCommunicator)
+            and not self._group.is_elastic
             and (self.shard == "gradients" or not prefers_whole)
         )
         if self.gets_rows and optimizer is not own:
@@ -411,6 +364,19 @@ class ShardedUpdates:
         self._weights.wait()
 
 
+def make_sharded_weights(group: Group, label: str) -> ShardedWeights:
+    """Return the backend's implementation of ``ShardedWeights``."""
+    if backend.NAME == "torch":
+        from hpc_dl.keras.zero.on_torch import TorchWeights
+
+        return TorchWeights(group, label)
+    from hpc_dl.keras.zero.on_tensorflow import HostWeights
+    from hpc_dl.tensorflow.devices import warn_of_host_copies
+
+    warn_of_host_copies(group, "updated weights", "TensorFlow gathers sharded variables there")
+    return HostWeights(group, label)
+
+
 def can_scatter(options: GradientOptions) -> bool:
     """Return whether each rank can get only its rows of gradients that are reduced so."""
     is_cast = isinstance(options.compression, Policy) and options.compression.cast is not None
@@ -422,3 +388,49 @@ def _sliceable(gradient: Any, part: VariableShard) -> Any:
     if gradient is None or part.own is part.whole:
         return gradient
     return backend.dense(gradient)
+
+
+def finite_on_all_ranks(
+    group: Group, label: str, check: Callable[[Sequence[Any]], Any], gradients: Sequence[Any]
+) -> Any:
+    """Return whether the rows of all ranks are finite; ``check`` tells that of this rank's."""
+    overflows = ops.cast(ops.logical_not(check(gradients)), "float32")
+    return ops.equal(_sum_of_ranks(group, f"{label}.finite", overflows), 0)
+
+
+def clip_by_global_norm(
+    group: Group, label: str, gradients: Sequence[Any], are_divided: Sequence[bool], limit: float
+) -> list[Any]:
+    """Scale gradients so that the norm of all, with the rows of the other ranks, is within a limit.
+
+    Args:
+        are_divided: for each, whether other ranks have the rest; else it is whole.
+    """
+    dense = [backend.dense(g) for g in gradients]
+    dtype = "float64" if any("float64" in str(g.dtype) for g in dense) else "float32"
+    divided = whole = ops.zeros((), dtype)
+    for gradient, is_divided in zip(dense, are_divided, strict=True):
+        square = ops.sum(ops.square(ops.cast(gradient, dtype)))
+        divided, whole = (divided + square, whole) if is_divided else (divided, whole + square)
+    norm = ops.sqrt(_sum_of_ranks(group, f"{label}.norm", divided) + whole)
+    # As in Keras, a norm that is not finite makes all gradients NaN.
+    factor = limit * ops.minimum(1 / norm, 1 / limit) + (norm - norm)
+    return [g * ops.cast(factor, g.dtype) for g in dense]
+
+
+def _sum_of_ranks(group: Group, name: str, number: Any) -> Any:
+    """Return the sum of a scalar over the ranks."""
+    if is_device_tensor(number):
+        total = number.detach().reshape(1).clone()
+        group.run(CallSignature("gather", name), lambda: group.comm.allreduce(total, Op.SUM))
+        return total[0]
+
+    # TensorFlow adds on the host, because Horovod's operations need equal graphs on all ranks.
+    def add(own: Array) -> list[Array]:
+        row = np.array([own], np.float64)
+        rows = group.run(
+            CallSignature("gather", name), lambda: group.comm.allgather_into_array(row)
+        )
+        return [np.asarray(rows.sum(), own.dtype)]
+
+    return backend.call_on_host(add, [number], like=[number])[0]

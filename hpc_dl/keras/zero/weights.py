@@ -9,7 +9,8 @@ import keras
 
 from hpc_dl.errors import OptionError
 from hpc_dl.keras import backend
-from hpc_dl.sync.zero.partition import RowShard, divide
+from hpc_dl.keras.patches import call_before_running_models
+from hpc_dl.sync.zero.partition import RowShard, divide, shard_of
 from hpc_dl.sync.zero.replicas import Replicas
 
 #: The first name of a variable with some rows, until it gets that of the whole. Keras numbers
@@ -112,7 +113,7 @@ def make_parts(
     """
     parts = []
     for variable, known in zip(variables, rows, strict=True):
-        mine = next((part for part in known if part.rank == rank), None)
+        mine = shard_of(known, rank)
         own = variable
         if known and (mine is None or len(known) > 1):
             with backend.outside_graph():
@@ -184,26 +185,14 @@ def gather_during_forward(model: Any, variables: Sequence[Any], weights: Sharded
     # A graph receives all buffers first, and runs each layer as soon as that has its variables.
     model.train_step, model.train_function = _after(weights.wait, model.train_step), None
     _trained_by[weights] = weakref.ref(model)
-    _wait_before_other_graphs()
+    call_before_running_models(_wait_before_other_graphs)
 
 
-@functools.cache
-def _wait_before_other_graphs() -> None:
-    """Let all models wait before they train, test or predict: they may share those layers."""
-
-    def waiting(make_function: Method, trains: bool) -> Method:
-        @functools.wraps(make_function)
-        def wait_and_make(model: Any, *arguments: Any, **options: Any) -> Any:
-            for weights, own in list(_trained_by.items()):
-                if not (trains and own() is model):
-                    weights.wait()
-            return make_function(model, *arguments, **options)
-
-        return wait_and_make
-
-    for kind in ("train", "test", "predict"):
-        name = f"make_{kind}_function"  # Keras calls it each time.
-        setattr(keras.Model, name, waiting(getattr(keras.Model, name), kind == "train"))
+def _wait_before_other_graphs(model: Any, is_training: bool) -> None:
+    """Wait for pending weights before any other graph runs, because it may share their layers."""
+    for weights, trained in list(_trained_by.items()):
+        if not (is_training and trained() is model):
+            weights.wait()
 
 
 def _wait_for(weights: ShardedWeights, variables: Sequence[Any], *_: Any) -> None:

@@ -1,6 +1,7 @@
 """Decide which rows of which parameters each rank updates, and where they lie in a flat buffer."""
 
 import math
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
@@ -33,6 +34,12 @@ class RowShard(NamedTuple):
     rank: int
     first: int
     stop: int
+
+
+def shard_of(shards: Sequence[RowShard], rank: int) -> RowShard | None:
+    """Return one rank's shard of a parameter, if it has one. Shards are ordered by rank."""
+    index = bisect_left(shards, (rank,))
+    return shards[index] if index < len(shards) and shards[index].rank == rank else None
 
 
 def divide(
@@ -151,3 +158,20 @@ def sent_ranges(ranges: Sequence[Ranges], senders: Senders) -> Sequence[Ranges]:
     """Return what each present rank sends, of the ranges that the ranks update."""
     found = senders()
     return ranges if found is None else [[x for part in own for x in ranges[part]] for own in found]
+
+
+class SentRanges:
+    """Caches ``sent_ranges`` for one buffer, because it loops over all ranks."""
+
+    def __init__(self) -> None:
+        self._ranges: object = None
+        self._senders: object = None
+        self._sent: Sequence[Ranges] = ()
+
+    def __call__(self, ranges: Sequence[Ranges], senders: Senders) -> Sequence[Ranges]:
+        """Return ``sent_ranges(ranges, senders)``."""
+        current = senders()
+        if ranges is not self._ranges or current is not self._senders:
+            self._sent = sent_ranges(ranges, lambda: current)
+            self._ranges, self._senders = ranges, current
+        return self._sent

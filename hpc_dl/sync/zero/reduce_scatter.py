@@ -1,83 +1,212 @@
-"""Reduce gradients so that each rank gets the rows that it updates, and no others."""
+"""Reduce-scatter gradients in buckets, through a ring of reusable buffers (ZeRO-2).
 
-import itertools
+``BufferRing`` plans and reduces the buckets for both PyTorch and Keras. ``RowReduction`` and
+``RowStep`` drive it for Keras, whose gradients arrive as host arrays, a chunk at a time.
+"""
+
 import math
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 
-from hpc_dl.comm import Op, Work
+from hpc_dl.comm import Communicator, Op
 from hpc_dl.comm.protocol import Array
-from hpc_dl.comm.sharded_buffers import Buffer, HostShards
+from hpc_dl.comm.sharded_buffers import Buffer, GatheredBuffers, HostShards, host_shards
 from hpc_dl.compress import Policy
-from hpc_dl.core.arrays import Parameter
+from hpc_dl.core.arrays import Parameter, concatenate
 from hpc_dl.core.step_clock import clock
 from hpc_dl.sync import Traffic
 from hpc_dl.sync.chunks import ChunkedReduction, Chunks
+from hpc_dl.sync.ordered_calls import OrderedCalls, run_now
 from hpc_dl.sync.step_monitor import end_step
 from hpc_dl.sync.traffic import allreduce_bytes
-from hpc_dl.sync.zero.partition import RowShard
+from hpc_dl.sync.zero.partition import RowShard, shard_of
 from hpc_dl.world import CallSignature, Group
 
-#: Bytes that are reduced at a time: what one rank has written, another reads from the cache.
+K = TypeVar("K", bound=Hashable)
+
+#: The bucket size for Keras: small enough that ranks read each other's buckets from the cache.
 BUCKET_BYTES = 2 << 20
-#: Chunks that may be on their way: backward waits before the next, which bounds their memory.
+#: The most chunks in flight. Backward waits before it sends another, which bounds their memory.
 IN_FLIGHT = 2
 
 
+class BucketSlice(NamedTuple, Generic[K]):
+    """Consecutive rows of one gradient in a bucket."""
+
+    key: K
+    """Identifies the parameter."""
+    first: int
+    stop: int
+    width: int
+    """The number of elements in a row."""
+    offset: int = 0
+    """The position in the bucket, in elements."""
+
+    @property
+    def size(self) -> int:
+        """The number of elements."""
+        return (self.stop - self.first) * self.width
+
+    @property
+    def rows(self) -> slice:
+        """The rows, as an index into the gradient."""
+        return slice(self.first, self.stop)
+
+    def within(self, flat: Any) -> Any:
+        """Return a flat view of these rows in the bucket's buffer."""
+        return flat[self.offset : self.offset + self.size]
+
+
+class ScatterBucket(NamedTuple, Generic[K]):
+    """The layout of the buffer of one reduce-scatter."""
+
+    slices: list[BucketSlice[K]]
+    own: list[BucketSlice[K]]
+    """The rows that this rank receives."""
+    bounds: list[int]
+    """Rank r receives the elements ``bounds[r]:bounds[r + 1]``; an all-reduce has one range."""
+
+    @property
+    def size(self) -> int:
+        """The number of elements."""
+        return self.bounds[-1]
+
+
+class BufferRing:
+    """Plans buckets of gradients, and reduce-scatters them through a few buffers used in turn.
+
+    With ``HostShards``, a bucket is ordered by rank, and each rank receives only its own slices.
+    In large jobs and on devices it is ordered by parameter and all-reduced, so that filling it
+    takes one copy per parameter rather than one per rank.
+    """
+
+    def __init__(self, comm: Communicator, shards: GatheredBuffers, slots: int):
+        """Create a ring of ``slots`` buffers, which ``reserve`` allocates from ``shards``."""
+        self._comm, self._shards, self._slots = comm, shards, slots
+        self._buffers: list[Buffer] = []
+
+    @property
+    def nbytes(self) -> int:
+        """The total size of this rank's buffers."""
+        return sum(buffer.own.nbytes for buffer in self._buffers)
+
+    def plan(
+        self, sizes: Mapping[K, int], shards: Mapping[K, Sequence[RowShard]], count: int
+    ) -> list[ScatterBucket[K]]:
+        """Split some gradients between rows into at most ``count`` buckets.
+
+        Each bucket takes an equal share of every rank's rows, so that the ranks work in parallel.
+
+        Args:
+            sizes: The number of elements of each gradient.
+            shards: The rows that each rank receives. A gradient without shards is left out.
+        """
+        scatters = isinstance(self._shards, HostShards)
+        by_rank = [list[BucketSlice[K]]() for _ in range(self._comm.size if scatters else 1)]
+        for key in (key for key in sizes if shards[key]):
+            length = shards[key][-1].stop
+            for rank, first, stop in shards[key] if scatters else [RowShard(0, 0, length)]:
+                by_rank[rank].append(BucketSlice(key, first, stop, sizes[key] // length))
+        own = {key: shard_of(shards[key], self._comm.rank) for key in sizes}
+        buckets = []
+        for number in range(count):
+            slices, bounds, end = list[BucketSlice[K]](), [0], 0
+            for owned in by_rank:
+                for part in _share(owned, number, count):
+                    slices.append(part._replace(offset=end))
+                    end += part.size
+                bounds.append(end)
+            if slices:
+                buckets.append(ScatterBucket(slices, list(_overlaps(slices, own)), bounds))
+        return buckets
+
+    def reserve(self, nbytes: int) -> None:
+        """Grow the buffers to at least this size. Collective: every rank must call it."""
+        if not self._buffers or self._buffers[0].own.nbytes < nbytes:
+            self._buffers = [self._shards.allocate(nbytes) for _ in range(self._slots)]
+
+    def buffer(self, turn: int, bucket: ScatterBucket[K], dtype: Any) -> Buffer:
+        """Return the buffer to fill with a bucket, viewed as a NumPy or torch ``dtype``."""
+        own, views = self._buffers[turn % self._slots]
+        nbytes = bucket.size * dtype.itemsize
+        return Buffer(own[:nbytes].view(dtype), [view[:nbytes].view(dtype) for view in views])
+
+    def reduce(
+        self, buffer: Buffer, bucket: ScatterBucket[K], outs: Sequence[Any], scale: float
+    ) -> None:
+        """Sum a filled buffer over the ranks. Collective: every rank must call it.
+
+        Other ranks may read the buffer until this rank's next call has returned.
+
+        Args:
+            outs: Flat arrays or tensors that receive ``bucket.own``, one after the other.
+            scale: A factor on the sum.
+        """
+        if isinstance(self._shards, HostShards):
+            self._shards.reduce_scatter(buffer, bucket.bounds, outs, Op.SUM, scale)
+            return
+        self._comm.allreduce(buffer.own, Op.SUM, scale)
+        if bucket.own:
+            values = concatenate([part.within(buffer.own) for part in bucket.own])
+            for out in outs:
+                out[:], values = values[: len(out)], values[len(out) :]
+
+
+def _share(slices: Sequence[BucketSlice[K]], number: int, count: int) -> Iterator[BucketSlice[K]]:
+    """Yield one of ``count`` nearly equal shares of some slices, split between rows."""
+    total = sum(part.size for part in slices)
+    lo, hi = total * number // count, total * (number + 1) // count
+    for part in slices:
+        first = part.first + max(lo // part.width, 0)
+        stop = min(part.first + hi // part.width, part.stop)
+        if first < stop:
+            yield part._replace(first=first, stop=stop)
+        lo, hi = lo - part.size, hi - part.size
+
+
+def _overlaps(
+    slices: Sequence[BucketSlice[K]], shards: Mapping[K, RowShard | None]
+) -> Iterator[BucketSlice[K]]:
+    """Yield the rows of some slices that belong to one rank's shards."""
+    for part in slices:
+        if (shard := shards[part.key]) is not None:
+            first, stop = max(part.first, shard.first), min(part.stop, shard.stop)
+            if first < stop:
+                offset = part.offset + (first - part.first) * part.width
+                yield part._replace(first=first, stop=stop, offset=offset)
+
+
 class OwnRows(NamedTuple):
-    """Which ranks update a variable, and what this rank gets of its gradient."""
+    """The shards of a Keras variable, and the shape of this rank's."""
 
     rows: tuple[RowShard, ...]
-    """Those that each rank updates."""
     shape: tuple[int, ...]
-    """Of this rank's; it may have none."""
+    """The shape of this rank's shard, which may have no rows."""
 
 
-#: Returns that for a variable.
+#: Returns the ``OwnRows`` of a variable.
 FindRows = Callable[[Any], OwnRows]
 
 
-class _Piece(NamedTuple):
-    """A range of a flat gradient, and where it is copied to in a buffer."""
+class _ChunkPlan(NamedTuple):
+    """The buckets for the gradients of one chunk that are sent in the same data type."""
 
-    gradient: int
-    first: int
-    stop: int
-    place: int
-
-
-class _Bucket(NamedTuple):
-    """What is reduced at a time."""
-
-    pieces: list[_Piece]
-    bounds: list[int]
-    """The elements of rank r are ``bounds[r]:bounds[r + 1]``."""
-    own: tuple[int, int]
-    """Where this rank's belong in its results."""
-
-
-class _Plan(NamedTuple):
-    """The buckets of gradients of one type."""
-
-    buckets: list[_Bucket]
-    own: list[tuple[int, int]]
-    """This rank's range of each gradient in its results."""
-    nbytes: int
-    """Of the largest bucket."""
+    buckets: list[ScatterBucket[int]]
     results: Array
-    """Memory for them."""
+    """Receives this rank's shards, one after the other."""
+    rows: Sequence[OwnRows]
+    """Keeps the shards alive, because plans are looked up by their ids."""
 
 
 class RowReduction:
-    """Reduces the gradients of one optimizer on the host.
+    """Reduce-scatters the gradients of one Keras optimizer on the host.
 
-    Two buffers are used in turn: a rank that fills one again has since reduced the other, and so
-    have all ranks after they had read this one.
+    Two buffers suffice: before a rank refills one, all ranks have started to reduce the other, and
+    so have finished reading the first.
     """
 
     def __init__(
@@ -95,9 +224,8 @@ class RowReduction:
         self.group, self._casts, self._reuses_memory = group, casts, reuses_memory
         self._call = CallSignature("gather", f"{label}.rows", op=op.value)
         self._scale = scale / group.comm.size if op is Op.AVERAGE else scale
-        self._plans: dict[Any, _Plan] = {}
-        self._shards: HostShards | None = None
-        self._buffers: list[Buffer] = []
+        self._plans: dict[Any, _ChunkPlan] = {}
+        self._ring: BufferRing | None = None
         self._reduced = 0
         self.traffic = Traffic(0, 0, 0.0)
 
@@ -114,20 +242,14 @@ class RowReduction:
             gradients: whole ones; None counts as zeros.
             rows: of each.
         """
-        results: list[Any] = [None] * len(parameters)
+        results: dict[int, Array] = {}
         sent = [self._casts.wire_format(*p).dtype for p in parameters]
         for dtype in dict.fromkeys(sent):
             numbers = [n for n in range(len(sent)) if sent[n] == dtype]
-            members = tuple(parameters[n] for n in numbers)
-            flats = [_flat(gradients[n], parameters[n]) for n in numbers]
-            plan = self._plan(members, [rows[n].rows for n in numbers], dtype)
-            own = plan.results if self._reuses_memory else np.empty_like(plan.results)
-            call = self._call._replace(shape=(sum(map(len, flats)),), dtype=dtype.name)
-            self.group.run(call, partial(self._reduce, plan, flats, own))
-            for number, flat, (first, stop) in zip(numbers, flats, plan.own, strict=True):
-                values = own[first:stop] if rows[number].rows else flat  # an empty gradient
-                results[number] = values.reshape(rows[number].shape).astype(flat.dtype, copy=False)
-        return results
+            flats = {n: _flat(gradients[n], parameters[n]) for n in numbers}
+            call = self._call._replace(shape=(sum(map(len, flats.values())),), dtype=dtype.name)
+            self.group.run(call, partial(self._reduce, parameters, rows, flats, dtype, results))
+        return [results[number] for number in range(len(parameters))]
 
     def count_step(self, parameters: Sequence[Parameter], waited: float) -> None:
         """Add a step to ``traffic``."""
@@ -138,58 +260,51 @@ class RowReduction:
         sent += allreduce_bytes(wire, size) // 2
         self.traffic = Traffic(steps + 1, sent, before + waited, dense + whole)
 
-    def _reduce(self, plan: _Plan, flats: Sequence[Array], own: Array) -> None:
-        if self._shards is None:
-            self._shards = HostShards(self.group.comm)
-        if not self._buffers or self._buffers[0].own.nbytes < plan.nbytes:
-            self._buffers = [self._shards.allocate(plan.nbytes) for _ in range(2)]
+    def _reduce(
+        self,
+        parameters: Sequence[Parameter],
+        rows: Sequence[OwnRows],
+        flats: Mapping[int, Array],
+        dtype: Any,
+        results: dict[int, Array],
+    ) -> None:
+        """Reduce the flat gradients that are sent as ``dtype``, and add them to ``results``."""
+        if self._ring is None:
+            self._ring = BufferRing(self.group.comm, host_shards(self.group.comm), slots=2)
+        # Hashing the shards themselves would take time in proportion to the number of ranks.
+        key = tuple((n, parameters[n], id(rows[n].rows)) for n in flats)
+        if key not in self._plans:
+            self._plans[key] = _plan_chunk(self._ring, flats, rows, dtype)
+        plan = self._plans[key]
+        own = plan.results if self._reuses_memory else np.empty_like(plan.results)
+        end = 0
         for bucket in plan.buckets:
             self._reduced += 1
-            buffer = self._buffers[self._reduced % 2]
-            nbytes = bucket.bounds[-1] * own.itemsize
-            views = [view[:nbytes].view(own.dtype) for view in buffer.views]
-            filled = buffer.own[:nbytes].view(own.dtype)
-            for piece in bucket.pieces:
-                part = flats[piece.gradient][piece.first : piece.stop]
-                filled[piece.place : piece.place + len(part)] = part
-            outs = [own[slice(*bucket.own)]]
-            self._shards.reduce_scatter(
-                Buffer(filled, views), bucket.bounds, outs, Op.SUM, self._scale
-            )
+            buffer = self._ring.buffer(self._reduced, bucket, dtype)
+            for number, first, stop, width, offset in bucket.slices:
+                values = flats[number][first * width : stop * width]
+                buffer.own[offset : offset + len(values)] = values
+            start, end = end, end + sum(part.size for part in bucket.own)
+            self._ring.reduce(buffer, bucket, [own[start:end]], self._scale)
+        end = 0
+        for number, flat in flats.items():
+            values, (shards, shape) = flat, rows[number]  # An empty gradient has no shards.
+            if shards:
+                start, end = end, end + math.prod(shape)
+                values = own[start:end]
+            results[number] = values.reshape(shape).astype(flat.dtype, copy=False)
 
-    def _plan(
-        self, parameters: tuple[Parameter, ...], rows: list[tuple[RowShard, ...]], dtype: Any
-    ) -> _Plan:
-        """Divide gradients into buckets of which each has an equal share of each rank's rows."""
-        key = (parameters, tuple(rows))
-        if key in self._plans:
-            return self._plans[key]
-        comm, sizes = self.group.comm, [p.size for p in parameters]
-        ranges: list[list[tuple[int, int, int]]] = [[] for _ in range(comm.size)]
-        own: list[tuple[int, int]] = []
-        for number, (size, parts) in enumerate(zip(sizes, rows, strict=True)):
-            width = size // max((part.stop for part in parts), default=1)
-            for part in parts:
-                ranges[part.rank].append((number, part.first * width, part.stop * width))
-            size = sum(hi - lo for n, lo, hi in ranges[comm.rank] if n == number)
-            start = own[-1][1] if own else 0
-            own.append((start, start + size))
-        totals = [sum(hi - lo for _, lo, hi in found) for found in ranges]
-        count = math.ceil(sum(totals) * dtype.itemsize / BUCKET_BYTES)
-        buckets = []
-        for number in range(count):
-            pieces, bounds = [], [0]
-            for found, total in zip(ranges, totals, strict=True):
-                first, stop = total * number // count, total * (number + 1) // count
-                pieces += _cut(found, first, stop, bounds[-1])
-                bounds.append(bounds[-1] + stop - first)
-            total = totals[comm.rank]
-            mine = total * number // count, total * (number + 1) // count
-            buckets.append(_Bucket(pieces, bounds, mine))
-        most = max((bucket.bounds[-1] for bucket in buckets), default=0)
-        results = np.empty(totals[comm.rank], dtype)
-        self._plans[key] = _Plan(buckets, own, most * dtype.itemsize, results)
-        return self._plans[key]
+
+def _plan_chunk(
+    ring: BufferRing, flats: Mapping[int, Array], rows: Sequence[OwnRows], dtype: Any
+) -> _ChunkPlan:
+    sizes = {number: len(flat) for number, flat in flats.items()}
+    count = math.ceil(sum(sizes.values()) * dtype.itemsize / BUCKET_BYTES)
+    buckets = ring.plan(sizes, {number: rows[number].rows for number in flats}, count)
+    if buckets:
+        ring.reserve(max(bucket.size for bucket in buckets) * dtype.itemsize)
+    own = sum(part.size for bucket in buckets for part in bucket.own)
+    return _ChunkPlan(buckets, np.empty(own, dtype), rows)
 
 
 class RowStep(ChunkedReduction):
@@ -212,9 +327,9 @@ class RowStep(ChunkedReduction):
         super().__init__(parameters, chunks)
         self._reduction, self._rows, self._as_array = reduction, rows, as_array
         self._results: dict[int, Array] = {}
-        self._works: list[Work] = []
+        self._calls = OrderedCalls()
         self._last: Callable[[], None] | None = None
-        self._failed, self._waited = False, 0.0
+        self._waited = 0.0
 
     def _add(self, numbers: Sequence[int], gradients: Sequence[Any]) -> None:
         arrays = [None if g is None else self._as_array(g) for g in gradients]
@@ -222,30 +337,24 @@ class RowStep(ChunkedReduction):
         if self.added == len(self.chunks):  # Nothing is left to compute meanwhile.
             self._last = reduce
             return
-        self._works.append(self._reduction.group.comm.submit(reduce))
-        if len(self._works) >= IN_FLIGHT:
+        self._calls.submit(self._reduction.group.comm.submit, reduce)
+        if len(self._calls) >= IN_FLIGHT:
             begin = time.perf_counter()
-            with suppress(Exception):  # It comes at the end, as on the other ranks.
-                self._works[-IN_FLIGHT].wait()
+            self._calls.wait_for(-IN_FLIGHT)
             self._waited += time.perf_counter() - begin
 
     def _reduce(self, numbers: Sequence[int], arrays: list[Array | None]) -> None:
-        """Reduce a chunk, unless an earlier one has failed, as on all ranks."""
-        if not self._failed:
-            self._failed = True
-            parameters = [self.parameters[n] for n in numbers]
-            results = self._reduction.reduce(parameters, arrays, [self._rows[n] for n in numbers])
-            self._results.update(zip(numbers, results, strict=True))
-            self._failed = False
-        arrays.clear()  # Their memory serves the next gradients.
+        parameters = [self.parameters[n] for n in numbers]
+        results = self._reduction.reduce(parameters, arrays, [self._rows[n] for n in numbers])
+        self._results.update(zip(numbers, results, strict=True))
+        arrays.clear()  # Free the gradients, so that backward can reuse their memory.
 
     def _finish(self) -> list[Any]:
         assert self._last is not None
         group, begin = self._reduction.group, time.perf_counter()
         last, self._last = self._last, None
-        group.comm.run(last)
-        for work in self._works:
-            work.wait()
+        self._calls.submit(lambda call: run_now(partial(group.comm.run, call)), last)
+        self._calls.wait()
         self._reduction.count_step(self.parameters, self._waited + time.perf_counter() - begin)
         clock.reduction += self._waited
         end_step(group, begin)
@@ -256,15 +365,3 @@ def _flat(gradient: Array | None, parameter: Parameter) -> Array:
     if gradient is None:
         return np.zeros(parameter.size, parameter.dtype)
     return np.ascontiguousarray(gradient).reshape(-1)
-
-
-def _cut(ranges: list[tuple[int, int, int]], first: int, stop: int, place: int) -> list[_Piece]:
-    """Return what lies between two elements of ranges that follow each other."""
-    pieces = []
-    ends = itertools.accumulate(hi - lo for _, lo, hi in ranges)
-    for (number, lo, hi), end in zip(ranges, ends, strict=True):
-        begin = end - (hi - lo)
-        a, b = max(first, begin), min(stop, end)
-        if a < b:
-            pieces.append(_Piece(number, lo + a - begin, lo + b - begin, place + a - first))
-    return pieces

@@ -1,18 +1,20 @@
 """Keep a state that the ranks of an elastic job have divided, while these change."""
 
-import json
 import logging
 import pickle
-from collections.abc import Callable, Collection, Mapping, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.errors import HpcDlError
 from hpc_dl.sync.zero.partition import RowShard
-from hpc_dl.world.calls import CallSignature, allgather_text
+from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.group import Group
 
 
@@ -54,12 +56,13 @@ class Placement(NamedTuple):
             HpcDlError: a part is lost with its copy.
         """
         found: list[list[int]] = [[] for _ in present]
+        ranks = {member: rank for rank, member in enumerate(present)}
         for part, owner in enumerate(self.members):
             holders = [owner, *(self.members[at] for at in self.replicas[part : part + 1])]
-            holder = next((member for member in holders if member in present), None)
+            holder = next((member for member in holders if member in ranks), None)
             if holder is None:
                 raise lost_state(holders)
-            found[present.index(holder)].append(part)
+            found[ranks[holder]].append(part)
         return found
 
 
@@ -85,22 +88,24 @@ def place_replicas(nodes: Sequence[str]) -> tuple[int, ...]:
     >>> place_replicas(["a", "a", "a"]), place_replicas(["a"])
     ((1, 2, 0), ())
     """
-    ranks = len(nodes)
-    copies = [0] * ranks
-    found = []
-    for rank, node in enumerate(nodes if ranks > 1 else ()):
-        others = [(rank + shift) % ranks for shift in range(1, ranks)]
-        elsewhere = [other for other in others if nodes[other] != node]
-        chosen = min(elsewhere or others, key=copies.__getitem__)
-        copies[chosen] += 1
-        found.append(chosen)
+    by_node: dict[str, list[int]] = {}
+    for rank, node in enumerate(nodes):
+        by_node.setdefault(node, []).append(rank)
+    groups = sorted(by_node.values(), key=len, reverse=True)
+    order, size = [rank for ranks in groups for rank in ranks], len(nodes)
+    if size < 2:
+        return ()
+    # Shifting by the size of the largest node moves every replica to another node, unless that
+    # node has most of the ranks. Its replicas then go round the other nodes several times.
+    shift = len(groups[0]) if len(groups) > 1 else 1
+    found = [0] * size
+    for index, rank in enumerate(order):
+        if index < shift:
+            found[rank] = order[shift + index % (size - shift)]
+        else:
+            found[rank] = order[(index + min(shift, size - shift)) % size]
     return tuple(found)
 
-
-# FOLD IN:
-# Divide the state of an optimizer anew among ranks of which some are lost or have joined.
-#
-# Each rank tells what it has, asks others for the rows that it needs, and answers them.
 
 #: The rows of each parameter, by its number.
 Division = Sequence[Sequence[RowShard]]
@@ -151,37 +156,40 @@ def exchange_rows(
     Raises:
         HpcDlError: on all ranks: some rows are on no rank that is left.
     """
-    everyone = [Holding(*json.loads(text)) for text in allgather_text(comm, json.dumps(own))]
-    updates = next((holding.updates for holding in everyone if holding.updates >= 0), -1)
-    sources = [(comm.rank + shift) % comm.size for shift in range(comm.size)]
-    sources = [rank for rank in sources if everyone[rank].updates == updates >= 0]
-    divisions: Mapping[int, Division] = {
-        ranks: divide(ranks) for ranks in {everyone[rank].ranks for rank in sources}
-    }
+    row = np.array([own.updates, own.ranks, *own.parts], np.int64)
+    everyone = [theirs.tolist() for theirs in comm.allgather(row)]
+    size, updates = len(everyone), next((row[0] for row in everyone if row[0] >= 0), -1)
+    # By world size and shard, how many ranks after this one the nearest holder comes.
+    holders: dict[int, dict[int, int]] = {}
+    for distance in range(size):
+        their_updates, ranks, *parts = everyone[(comm.rank + distance) % size]
+        for part in parts if their_updates == updates >= 0 else ():
+            holders.setdefault(ranks, {}).setdefault(part, distance)
+    divisions = {ranks: divide(ranks) for ranks in holders}
+
+    def locate(number: int, first: int) -> Iterator[tuple[int, int]]:
+        """Yield the distance to each nearest holder of a row, and where its shard ends."""
+        for ranks, division in divisions.items():
+            shards = division[number]
+            shard = shards[bisect_right(shards, first, key=attrgetter("first")) - 1]
+            if shard.rank in holders[ranks]:
+                yield holders[ranks][shard.rank], shard.stop
+
     requests: list[list[RowRange]] = [[] for _ in everyone]
     found: dict[RowRange, list[tuple[int, RowRange]]] = {segment: [] for segment in wanted}
-    is_complete = True
+    is_lost = False
     for segment in wanted:
-        known = [
-            (rows, rank)
-            for rank in sources
-            for rows in divisions[everyone[rank].ranks][segment.number]
-            if rows.rank in everyone[rank].parts
-        ]
-        first = segment.first
-        while first < segment.stop and is_complete:
-            rows, rank = next(
-                ((r, rank) for r, rank in known if r.first <= first < r.stop), (None, -1)
-            )
-            if rows is None:
-                is_complete = False
-                break
-            part = RowRange(segment.number, first, min(segment.stop, rows.stop))
-            requests[rank].append(part)
-            found[segment].append((rank, part))
-            first = part.stop
-    if not comm.allgather_into_array(np.array([is_complete], np.int64)).all():
-        raise lost_state({n for each in everyone for n in each.members} - {*comm.members})
+        number, first, stop = segment
+        while first < stop and (source := min(locate(number, first), default=None)):
+            rank = (comm.rank + source[0]) % size
+            rows = RowRange(number, first, min(stop, source[1]))
+            requests[rank].append(rows)
+            found[segment].append((rank, rows))
+            first = rows.stop
+        is_lost |= first < stop
+    if max_over_ranks(comm, np.array([is_lost], np.int64))[0]:
+        gone = np.array([*{*own.members} - {*comm.members}], np.int64)
+        raise lost_state({*np.concatenate(comm.allgather(gone)).tolist()})
     answers = _answer(comm, requests, read)
     return updates, {
         segment: [answers[rank][part] for rank, part in parts] for segment, parts in found.items()
@@ -201,8 +209,9 @@ def _answer(
 
 def _alltoall(comm: Communicator, objects: Sequence[Any]) -> list[Any]:
     """Send each rank an object."""
-    sent = [np.frombuffer(pickle.dumps(each, protocol=5), np.uint8) for each in objects]
-    return [pickle.loads(message.data) for message in comm.alltoall(sent)]
+    pickles = (pickle.dumps(each, protocol=5) if each else b"" for each in objects)
+    received = comm.alltoall([np.frombuffer(data, np.uint8) for data in pickles])
+    return [pickle.loads(message.data) if len(message) else () for message in received]
 
 
 log = logging.getLogger("hpc_dl")
@@ -231,8 +240,10 @@ class Replicas:
 
     def __init__(self, group: Group, label: str, state: DividedState):
         """Place the parts on the present ranks; ``label`` is the same on all."""
-        assert isinstance(group.comm, ElasticCommunicator)
-        self._group, self._comm, self._label, self._state = group, group.comm, label, state
+        assert group.elastic is not None
+        self._group, self._comm, self._label, self._state = group, group.elastic, label, state
+        self._senders: tuple[object, Sequence[Sequence[int]]] = None, ()
+        """The last result of ``senders``, with the placement and members for which it is valid."""
         self.restart()
 
     def restart(self) -> None:
@@ -257,10 +268,12 @@ class Replicas:
 
     def senders(self) -> Sequence[Sequence[int]]:
         """Return for each present rank whose rows it sends after an update."""
-        # Of two ranks each updates all rows; and to one that prepares itself, others are copies.
-        if self._comm.is_joining or self.ranks == 1 or len(self.placement.replicas) == 2:
-            return [[]] * self._comm.size
-        return self.placement.senders(self._comm.members)
+        members, size = self._comm.members, self._comm.size
+        if self._senders[0] != (key := (self.placement, members, size)):
+            # Each of two ranks updates all rows, and a new rank has no peers during its warm-up.
+            is_local = self._group.is_new or self.ranks == 1 or len(self.placement.replicas) == 2
+            self._senders = key, [()] * size if is_local else self.placement.senders(members)
+        return self._senders[1]
 
     def follow_ranks(self, leaving: Collection[int] = ()) -> None:
         """Divide the state anew if others are there than before; all ranks call this.
@@ -271,8 +284,10 @@ class Replicas:
         Raises:
             HpcDlError: on all ranks: a part is lost with its copy.
         """
-        comm, before = self._comm, {*self.placement.members}
-        members = {*comm.agreed_members} - {*leaving}
+        comm = self._comm
+        if not leaving and comm.agreed_members == self.placement.members:
+            return
+        members, before = {*comm.agreed_members} - {*leaving}, {*self.placement.members}
         if comm.is_joining or members == before:
             return
         # Ranks that have run out of batches cannot help, and those that have copies go on.

@@ -3,7 +3,6 @@
 import torch
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.compress import Policy
 from hpc_dl.errors import OptionError
 from hpc_dl.sync.options import GradientOptions
@@ -51,7 +50,7 @@ def sharded_parameters(
     group, names = options.process_set.group(), {p: name for name, p in named}
     parameters: ShardedParameters
     state = StateOfRows(optimizer.state)
-    if isinstance(group.comm, ElasticCommunicator):
+    if group.is_elastic:
         parameters = ElasticParameters(group, scope, names, state)
         warn_of_whole_gradients(shard, group)
     else:

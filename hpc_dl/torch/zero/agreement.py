@@ -6,7 +6,6 @@ from typing import TypeVar
 import torch
 
 from hpc_dl.comm import Work
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.streams import has_device_streams, submit_on_device
 from hpc_dl.world import CallSignature, Group
 
@@ -40,9 +39,8 @@ class StepAgreement:
 
     def settle(self) -> None:
         """Record that the ranks have just agreed on a collective of a backward pass."""
-        may_lose_ranks = isinstance(self._group.comm, ElasticCommunicator)
         all_present = self._group.first_present is None
-        self._is_settled = all_present and self.uses_streams and not may_lose_ranks
+        self._is_settled = all_present and self.uses_streams and not self._group.is_elastic
 
     def reset(self) -> None:
         """End the step: a rank may join before the next collective."""
@@ -66,3 +64,13 @@ class StepAgreement:
 
     def _skips(self, call: CallSignature) -> bool:
         return self.is_settled and self._group.skip_agreement(f"{call.name} {call.scale}")
+
+
+def step_call(group: Group) -> str:
+    """Return what a call of a step is for ``CallSignature``.
+
+    Ranks that have joined take part in it, but over Horovod, which has to serve them itself.
+    """
+    if group.is_elastic:
+        return "update"  # which has a vote of its own
+    return "gather" if group.comm.negotiates else "reduce"

@@ -18,8 +18,8 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import is_host_device
 from hpc_dl.errors import HpcDlError, UnsupportedError
+from hpc_dl.torch.zero.agreement import step_call
 from hpc_dl.torch.zero.parameters import ShardedParameters
-from hpc_dl.torch.zero.weights import step_call
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.group import JoinedStep
 
@@ -293,6 +293,6 @@ class OpenGradients:
                     p.grad = proxy
 
 
-def _call(method: "weakref.WeakMethod[Callable[[], None]]", _: torch.Tensor) -> None:
+def _call(method: weakref.WeakMethod[Callable[[], None]], _: torch.Tensor) -> None:
     if (alive := method()) is not None:
         alive()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -13,7 +13,7 @@ from torch.utils._pytree import tree_map
 from hpc_dl.core.arrays import StoredTensor, host_view, is_host_device, torch_view
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.parameters import check_parameters
-from hpc_dl.sync.zero.partition import RowShard, divide
+from hpc_dl.sync.zero.partition import RowShard, divide, shard_of
 from hpc_dl.sync.zero.scope import Scope
 from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import check_devices, describe
@@ -21,144 +21,6 @@ from hpc_dl.torch.zero.device_layout import divide_evenly
 from hpc_dl.torch.zero.scope import refusal
 from hpc_dl.torch.zero.weights import Weights
 from hpc_dl.world import Group
-
-# FOLD IN:
-# Let ranks that have joined update their rows with the gradients that the others have.
-#
-# Between the reduction and the step a script may clip gradients or unscale them, of which a rank that
-# has run out of batches sees nothing.
-
-
-class GradientsForJoined(Protocol):
-    """Gives ranks that have joined what the others have, in a call that all have agreed on."""
-
-    def prepare(self) -> Callable[[], None]:
-        """Return what the other ranks call for the gradients that they have now."""
-
-    def receive(self) -> None:
-        """Take it, on a rank that has joined."""
-
-
-class WholeGradients:
-    """Sends gradients that each rank has as a whole."""
-
-    def __init__(self, sharded: ShardedParameters):
-        """Serve the ranks that have divided these parameters."""
-        self._sharded = sharded
-
-    def prepare(self) -> Callable[[], None]:
-        """Return what sends the present gradients, if a rank has joined."""
-        gradients = [p.grad for _, p in self._sharded.numbered()]
-
-        def send() -> None:
-            if (root := self._sharded.group.first_present) is not None:
-                self._exchange(gradients, root)
-
-        return send
-
-    def receive(self) -> None:
-        """Give the pieces of this rank their rows."""
-        root = self._sharded.group.first_present
-        assert root is not None
-        self._sharded.set_gradients(self._exchange([], root))
-
-    def _exchange(
-        self, own: list[torch.Tensor | None], root: int
-    ) -> dict[torch.Tensor, torch.Tensor | None]:
-        comm, found = self._sharded.group.comm, dict[torch.Tensor, torch.Tensor | None]()
-        parameters = [p for _, p in self._sharded.numbered()]
-        exist = np.array([g is not None for g in own] or [False] * len(parameters), np.uint8)
-        for number, exists in enumerate(comm.broadcast(exist, root).tolist()):
-            p = parameters[number]
-            found[p] = None
-            if exists:
-                data = np.empty(p.nbytes, np.uint8)
-                if comm.rank == root and (gradient := own[number]) is not None:
-                    dense = to_dense(gradient)
-                    data = host_view(dense.detach().cpu().contiguous().view(-1).view(torch.uint8))
-                data = comm.broadcast(data, root)
-                if not own and self._sharded.held(p):
-                    values: torch.Tensor = torch_view(data)
-                    found[p] = torch.empty_like(p).copy_(values.view(p.dtype).view(p.shape))
-        return found
-
-
-class _Change(NamedTuple):
-    """A call that has changed gradients in place, on all ranks alike."""
-
-    parameter: torch.Tensor
-    call: Any
-    """One of torch's operators; None: a whole gradient is added, see ``add_gradient``."""
-    args: tuple[Any, ...]
-    options: dict[str, Any]
-
-
-class ChangedGradients:
-    """Sends what was done with gradients of which each rank has some rows.
-
-    Ranks that have joined do the same with theirs.
-    """
-
-    def __init__(self, sharded: ShardedParameters):
-        """Begin with nothing changed."""
-        self._sharded = sharded
-        self._changes: list[_Change] = []
-
-    def __bool__(self) -> bool:
-        """Return whether there are changes that have not been sent."""
-        return bool(self._changes)
-
-    def forget(self) -> None:
-        """Begin anew, with other gradients."""
-        self._changes = []
-
-    def note(self, p: torch.Tensor, call: Any, *args: Any, **options: Any) -> None:
-        """Note that a gradient is changed by one of torch's operators."""
-        if self._sharded.agreement.is_settled:  # No rank has joined, so save the copies.
-            return
-        kept = tuple(x.clone() if isinstance(x, torch.Tensor) else x for x in args)
-        self._changes.append(_Change(p, call, kept, options))
-
-    def note_added(self, p: torch.Tensor, gradient: torch.Tensor, adds: bool) -> None:
-        """Note that a whole gradient is added, or takes the place of the one before."""
-        self._changes.append(_Change(p, None, (gradient, adds), {}))
-
-    def prepare(self) -> Callable[[], None]:
-        """Return what sends the changes since the last call, if a rank has joined."""
-        changes, self._changes = self._changes, []
-        absent = [number for number, p in self._sharded.numbered() if p.grad is None]
-        return partial(self._send, changes, absent)
-
-    def _send(self, changes: list[_Change], absent: list[int]) -> None:
-        group = self._sharded.group
-        if group.first_present is not None:
-            numbers = {p: number for number, p in self._sharded.numbered()}
-            sent = [
-                (
-                    numbers[p],
-                    "" if call is None else call.name().removeprefix("aten::"),
-                    [x.cpu() if isinstance(x, torch.Tensor) else x for x in args],
-                    options,
-                )
-                for p, call, args, options in changes
-            ]
-            group.tell_joined((absent, sent))
-
-    def receive(self) -> None:
-        """Change this rank's rows as the others have changed theirs."""
-        absent, changes = self._sharded.group.tell_joined()
-        parameters = [p for _, p in self._sharded.numbered()]
-        for number in absent:  # The script has removed it.
-            self._sharded.drop_gradient(parameters[number])
-        for number, name, sent, options in changes:
-            device = parameters[number].device
-            args: list[Any] = [x.to(device) if isinstance(x, torch.Tensor) else x for x in sent]
-            if not name:
-                self._sharded.add_gradient(parameters[number], *args)
-                continue
-            operator, _, overload = name.partition(".")
-            call = getattr(getattr(torch.ops.aten, operator), overload or "default")
-            self._sharded.change_gradient(parameters[number], call, args, options)
 
 
 class ParameterShard(NamedTuple):
@@ -172,7 +34,7 @@ class ParameterShard(NamedTuple):
 class StateOfRows(dict[torch.Tensor, Any]):
     """The state of an optimizer by piece, in which a parameter finds that of this rank's piece."""
 
-    sharded: "ShardedParameters"
+    sharded: ShardedParameters
 
     def _key(self, p: Any) -> Any:
         """Return this rank's piece of a parameter, or else a copy that it has of another's."""
@@ -325,9 +187,8 @@ class ShardedParameters:
     def _cut(self, rows: Mapping[torch.Tensor, Sequence[RowShard]]) -> None:
         """Make this rank's pieces."""
         for p, parts in rows.items():
-            for part in parts:
-                if part.rank == self.group.comm.rank:
-                    self.pieces[p] = cut(p, part)
+            if (shard := shard_of(parts, self.group.comm.rank)) is not None:
+                self.pieces[p] = cut(p, shard)
 
     def held(self, p: torch.Tensor) -> Sequence[ParameterShard]:
         """Return the pieces of a parameter that this rank updates."""
@@ -384,14 +245,6 @@ class ShardedParameters:
     def forget_state(self) -> None:
         """Prepare to load another state; all ranks call this."""
 
-    def state_here(self) -> dict[str, Any]:
-        """Return the state that this rank has; only where it ``is_replicated``."""
-        raise NotImplementedError
-
-    def load_state_here(self, saved: dict[str, Any]) -> None:
-        """Return to what ``state_here`` has returned on this rank; only as that."""
-        raise NotImplementedError
-
     # --- gradients ------------------------------------------------------------------
 
     def set_gradients(self, gradients: Mapping[torch.Tensor, torch.Tensor | None]) -> None:
@@ -426,13 +279,13 @@ class ShardedParameters:
         for piece in self.held(p):
             piece.values.grad = None
 
-    def gradient_rows(self, p: torch.Tensor, rows: RowShard) -> torch.Tensor:
+    def gradient_rows(self, p: torch.Tensor, rows: slice) -> torch.Tensor:
         """Return the memory for the gradient of rows that this rank has."""
         piece = self.pieces[p]
         if p not in self._gradients:
             self._gradients[p] = torch.empty_like(piece.values, requires_grad=False)
         first = piece.rows.start
-        return take_rows(self._gradients[p], slice(rows.first - first, rows.stop - first))
+        return take_rows(self._gradients[p], slice(rows.start - first, rows.stop - first))
 
     def move_gradient(self, p: torch.Tensor, memory: torch.Tensor) -> None:
         """Keep the gradient of this rank's rows in other memory from now on."""
@@ -451,7 +304,7 @@ class ShardedParameters:
     def add_gradient(self, p: torch.Tensor, gradient: torch.Tensor, adds: bool) -> None:
         """Add a whole gradient to what is in that memory, or replace it."""
         if (piece := self.pieces.get(p)) is not None:
-            own = self.gradient_rows(p, RowShard(0, piece.rows.start, piece.rows.stop))
+            own = self.gradient_rows(p, piece.rows)
             rows = take_rows(gradient, piece.rows)
             if adds:
                 own.add_(rows)
@@ -475,6 +328,138 @@ class ShardedParameters:
     def numbered(self) -> Iterator[tuple[int, torch.Tensor]]:
         """Yield all parameters with their numbers in ``state_dict()``."""
         yield from enumerate(p for group in self.wholes for p in group)
+
+
+class GradientsForJoined(Protocol):
+    """Gives ranks that have joined what the others have, in a call that all have agreed on."""
+
+    def prepare(self) -> Callable[[], None]:
+        """Return what the other ranks call for the gradients that they have now."""
+
+    def receive(self) -> None:
+        """Take it, on a rank that has joined."""
+
+
+class WholeGradients:
+    """Sends gradients that each rank has as a whole."""
+
+    def __init__(self, sharded: ShardedParameters):
+        """Serve the ranks that have divided these parameters."""
+        self._sharded = sharded
+
+    def prepare(self) -> Callable[[], None]:
+        """Return what sends the present gradients, if a rank has joined."""
+        gradients = [p.grad for _, p in self._sharded.numbered()]
+
+        def send() -> None:
+            if (root := self._sharded.group.first_present) is not None:
+                self._exchange(gradients, root)
+
+        return send
+
+    def receive(self) -> None:
+        """Give the pieces of this rank their rows."""
+        root = self._sharded.group.first_present
+        assert root is not None
+        self._sharded.set_gradients(self._exchange([], root))
+
+    def _exchange(
+        self, own: list[torch.Tensor | None], root: int
+    ) -> dict[torch.Tensor, torch.Tensor | None]:
+        comm, found = self._sharded.group.comm, dict[torch.Tensor, torch.Tensor | None]()
+        parameters = [p for _, p in self._sharded.numbered()]
+        exist = np.array([g is not None for g in own] or [False] * len(parameters), np.uint8)
+        for number, exists in enumerate(comm.broadcast(exist, root).tolist()):
+            p = parameters[number]
+            found[p] = None
+            if exists:
+                data = np.empty(p.nbytes, np.uint8)
+                if comm.rank == root and (gradient := own[number]) is not None:
+                    dense = to_dense(gradient)
+                    data = host_view(dense.detach().cpu().contiguous().view(-1).view(torch.uint8))
+                data = comm.broadcast(data, root)
+                if not own and self._sharded.held(p):
+                    values: torch.Tensor = torch_view(data)
+                    found[p] = torch.empty_like(p).copy_(values.view(p.dtype).view(p.shape))
+        return found
+
+
+class _Change(NamedTuple):
+    """A call that has changed gradients in place, on all ranks alike."""
+
+    parameter: torch.Tensor
+    call: Any
+    """One of torch's operators; None: a whole gradient is added, see ``add_gradient``."""
+    args: tuple[Any, ...]
+    options: dict[str, Any]
+
+
+class ChangedGradients:
+    """Sends what was done with gradients of which each rank has some rows.
+
+    Ranks that have joined do the same with theirs.
+    """
+
+    def __init__(self, sharded: ShardedParameters):
+        """Begin with nothing changed."""
+        self._sharded = sharded
+        self._changes: list[_Change] = []
+
+    def __bool__(self) -> bool:
+        """Return whether there are changes that have not been sent."""
+        return bool(self._changes)
+
+    def forget(self) -> None:
+        """Begin anew, with other gradients."""
+        self._changes = []
+
+    def note(self, p: torch.Tensor, call: Any, *args: Any, **options: Any) -> None:
+        """Note that a gradient is changed by one of torch's operators."""
+        if self._sharded.agreement.is_settled:  # No rank has joined, so save the copies.
+            return
+        kept = tuple(x.clone() if isinstance(x, torch.Tensor) else x for x in args)
+        self._changes.append(_Change(p, call, kept, options))
+
+    def note_added(self, p: torch.Tensor, gradient: torch.Tensor, adds: bool) -> None:
+        """Note that a whole gradient is added, or takes the place of the one before."""
+        self._changes.append(_Change(p, None, (gradient, adds), {}))
+
+    def prepare(self) -> Callable[[], None]:
+        """Return what sends the changes since the last call, if a rank has joined."""
+        changes, self._changes = self._changes, []
+        absent = [number for number, p in self._sharded.numbered() if p.grad is None]
+        return partial(self._send, changes, absent)
+
+    def _send(self, changes: list[_Change], absent: list[int]) -> None:
+        group = self._sharded.group
+        if group.first_present is not None:
+            numbers = {p: number for number, p in self._sharded.numbered()}
+            sent = [
+                (
+                    numbers[p],
+                    "" if call is None else call.name().removeprefix("aten::"),
+                    [x.cpu() if isinstance(x, torch.Tensor) else x for x in args],
+                    options,
+                )
+                for p, call, args, options in changes
+            ]
+            group.tell_joined((absent, sent))
+
+    def receive(self) -> None:
+        """Change this rank's rows as the others have changed theirs."""
+        absent, changes = self._sharded.group.tell_joined()
+        parameters = [p for _, p in self._sharded.numbered()]
+        for number in absent:  # The script has removed it.
+            self._sharded.drop_gradient(parameters[number])
+        for number, name, sent, options in changes:
+            device = parameters[number].device
+            args: list[Any] = [x.to(device) if isinstance(x, torch.Tensor) else x for x in sent]
+            if not name:
+                self._sharded.add_gradient(parameters[number], *args)
+                continue
+            operator, _, overload = name.partition(".")
+            call = getattr(getattr(torch.ops.aten, operator), overload or "default")
+            self._sharded.change_gradient(parameters[number], call, args, options)
 
 
 def cut(p: torch.Tensor, part: RowShard) -> ParameterShard:

@@ -1,81 +1,49 @@
-"""Reduce-scatter gradients inside a node, without buffers.
+"""Reduce-scatter the gradient buckets of a sharded optimizer.
 
-The rows of the gradients that each rank keeps lie in shared memory, and all ranks add theirs to
-them there. They do so in their order, which gives the bits of an all-reduce, and chunk by chunk, so
-that a rank works on one chunk while the next rank works on the one before.
+``ShardedReduction`` schedules the buckets, and one of three exchanges moves their data:
+
+* ``DeviceExchange`` calls the native reduce-scatter of NCCL or another device backend.
+* ``InPlaceExchange`` accumulates in shared memory, if all ranks are on one CPU node.
+* ``BufferedExchange`` serves all other cases, with the ``BufferRing`` that Keras also uses.
 """
 
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import accumulate
+from itertools import groupby
 from typing import Any, NamedTuple, Protocol, cast
 
 import numpy as np
 import torch
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.sharded_buffers import Buffer, HostShards, Shards
-from hpc_dl.core.arrays import host_view, is_device_tensor, is_host_device
+from hpc_dl.comm.sharded_buffers import Buffer, HostShards
+from hpc_dl.core.arrays import host_view, is_host_device
 from hpc_dl.sync.chunks import filled
 from hpc_dl.sync.reducer_cache import BUCKET_BYTES, DEVICE_BUCKET_BYTES
 from hpc_dl.sync.zero.partition import BUFFER_ALIGNMENT, RowShard
+from hpc_dl.sync.zero.reduce_scatter import BufferRing, ScatterBucket
 from hpc_dl.torch.sync.buckets import as_tensor
 from hpc_dl.torch.zero.device_layout import Block, ChunkLayout, copy_all
 from hpc_dl.torch.zero.parameters import ShardedParameters, take_rows
 
-
-class Segment(NamedTuple):
-    """RowShard of a parameter that are in one bucket, and belong to one rank."""
-
-    parameter: torch.Tensor
-    rows: RowShard
-
-    @property
-    def size(self) -> int:
-        """The number of elements."""
-        p = self.parameter
-        return (self.rows.stop - self.rows.first) * (p.numel() // (p.shape[0] if p.ndim else 1))
-
-    def of(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Return these rows of a tensor of the parameter's shape."""
-        return tensor[self.rows.first : self.rows.stop] if tensor.ndim else tensor
+#: The number of buffers in the ring: one is filled while another is reduced, and a slower rank may
+#: still be reading a third.
+SLOTS = 3
+#: The size at which ``InPlaceExchange`` closes a bucket. Smaller gradients share one agreement.
+FULL_BYTES = 4 << 20
+#: The size of its chunks, unless a row is longer. A chunk is scaled while it is in the cache.
+CHUNK_BYTES = 1 << 19
 
 
 class Bucket(NamedTuple):
-    """What is reduced in one go: gradients on one device, the parts of each rank together."""
+    """The gradients of one collective, as far as scheduling is concerned."""
 
-    segments: tuple[Segment, ...]
-    """Ordered by rank."""
-    bounds: tuple[int, ...]
-    """The elements of rank r are ``bounds[r]:bounds[r + 1]``."""
-    dtype: torch.dtype
-    """Of what is sent."""
-    last: tuple[torch.Tensor, ...]
-    """The parameters of which this bucket has the last rows."""
     parameters: tuple[torch.Tensor, ...]
-    """The parameters of which it has any rows."""
-
-    @property
-    def nbytes(self) -> int:
-        """The bytes that are reduced."""
-        return self.bounds[-1] * self.dtype.itemsize
-
-
-class PlannedBucket(Protocol):
-    """What the reduction needs to know about a bucket to schedule it."""
-
-    @property
-    def parameters(self) -> tuple[torch.Tensor, ...]:
-        """The parameters whose gradients must be complete before the bucket is sent."""
-
-    @property
-    def last(self) -> tuple[torch.Tensor, ...]:
-        """The parameters whose gradients no later bucket needs."""
-
-    @property
-    def nbytes(self) -> int:
-        """The number of bytes that are reduced."""
+    """The parameters whose gradients must be complete before the bucket is sent."""
+    last: tuple[torch.Tensor, ...]
+    """The parameters whose gradients no later bucket needs."""
+    nbytes: int
 
 
 class BucketExchange(Protocol):
@@ -89,7 +57,7 @@ class BucketExchange(Protocol):
     def buffer_bytes(self) -> int:
         """The memory that gradients pass through."""
 
-    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[PlannedBucket]:
+    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:
         """Lay out buckets, which the other calls name by their numbers.
 
         Args:
@@ -109,201 +77,6 @@ class BucketExchange(Protocol):
         """
 
 
-def plan_buckets(
-    parameters: Sequence[torch.Tensor],
-    rows: Mapping[torch.Tensor, Sequence[RowShard]],
-    sent: Mapping[torch.Tensor, torch.dtype],
-    ranks: int,
-    capacity: int,
-) -> list[Bucket]:
-    """Fill buckets in the order in which gradients become complete.
-
-    A parameter that is larger than a bucket goes into several, of which each has a part for each
-    rank: so all ranks reduce equally much at a time.
-
-    Args:
-        parameters: none is empty.
-        rows: those that the ranks update.
-        sent: the type in which each gradient is sent.
-        capacity: the most bytes of a bucket, if a row is not longer.
-    """
-    buckets: list[Bucket] = []
-    filled: list[Segment] = []
-    complete: list[torch.Tensor] = []
-    nbytes = 0
-
-    def close() -> None:
-        nonlocal nbytes
-        if filled:
-            segments = tuple(sorted(filled, key=lambda segment: segment.rows.rank))
-            sizes = [0] * ranks
-            for segment in segments:
-                sizes[segment.rows.rank] += segment.size
-            bounds = tuple(accumulate(sizes, initial=0))
-            members = tuple(dict.fromkeys(segment.parameter for segment in segments))
-            buckets.append(Bucket(segments, bounds, sent[members[0]], tuple(complete), members))
-        filled.clear()
-        complete.clear()
-        nbytes = 0
-
-    kind = None
-    for p in parameters:
-        size = p.numel() * sent[p].itemsize
-        if (p.device, sent[p]) != kind or nbytes + size > capacity:
-            close()
-        kind = p.device, sent[p]
-        pieces = list(_chunks(rows[p], math.ceil(size / capacity)))
-        for number, chunk in enumerate(pieces):
-            if number:
-                close()
-            filled.extend(Segment(p, part) for part in chunk)
-        complete.append(p)
-        nbytes += size // len(pieces)
-    close()
-    return buckets
-
-
-def _chunks(rows: Sequence[RowShard], count: int) -> Iterator[list[RowShard]]:
-    """Divide the rows of each rank into so many chunks; yield those of all ranks together."""
-    for number in range(count):
-        chunk = [
-            RowShard(
-                part.rank,
-                part.first + (part.stop - part.first) * number // count,
-                part.first + (part.stop - part.first) * (number + 1) // count,
-            )
-            for part in rows
-        ]
-        chunk = [part for part in chunk if part.stop > part.first]
-        if chunk:
-            yield chunk
-
-
-#: Buffers that buckets use in turn: one is filled while another is reduced, and a third may still
-#: be read by a slower rank.
-SLOTS = 3
-
-
-class PlacedBucket(NamedTuple):
-    """A bucket, and the memory that it uses."""
-
-    bucket: Bucket
-    shards: Shards
-    buffer: Buffer
-    views: list[torch.Tensor]
-    """The part of the buffer that each segment has."""
-    results: list[torch.Tensor]
-    """Where the segments of this rank belong."""
-    outs: list[Any]
-    """The same as flat buffers, if the results have the type and the order of the bucket."""
-
-
-class BufferedExchange:
-    """A ``BucketExchange`` for any devices, types and nodes."""
-
-    in_background = True
-
-    def __init__(self, sharded: ShardedParameters, before: float, after: float):
-        """Begin without buffers.
-
-        Args:
-            before: a factor on the gradients of each rank.
-            after: a factor on their sum.
-        """
-        self._sharded, self._before, self._after = sharded, before, after
-        self._comm = sharded.group.comm
-        self._slots: dict[torch.device, list[Buffer]] = {}
-        self._placed: list[PlacedBucket] = []
-
-    @property
-    def buffer_bytes(self) -> int:
-        """The memory that gradients pass through."""
-        return sum(one.own.nbytes for slots in self._slots.values() for one in slots)
-
-    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:
-        """Lay out buckets; see ``BucketExchange``."""
-        buckets = plan_buckets([*sent], self._sharded.rows, sent, self._comm.size, BUCKET_BYTES)
-        for device in dict.fromkeys(p.device for p in sent):
-            here = [b for b in buckets if b.segments[0].parameter.device == device]
-            self._allocate(device, max(bucket.nbytes for bucket in here))
-        self._placed = [self._place(number, bucket) for number, bucket in enumerate(buckets)]
-        return buckets
-
-    def _allocate(self, device: torch.device, nbytes: int) -> None:
-        slots = self._slots.get(device)
-        if slots is None or slots[0].own.nbytes < nbytes:
-            allocate = partial(self._shards(device).allocate, nbytes)
-            self._slots[device] = [self._comm.run(allocate) for _ in range(SLOTS)]
-
-    def _place(self, number: int, bucket: Bucket) -> PlacedBucket:
-        device = bucket.segments[0].parameter.device
-        buffer = _typed(self._slots[device][number % SLOTS], bucket.nbytes, bucket.dtype)
-        parts = as_tensor(buffer.own).split([segment.size for segment in bucket.segments])
-        views = [
-            part.view(segment.of(segment.parameter.detach()).shape)
-            for part, segment in zip(parts, bucket.segments, strict=True)
-        ]
-        results = [
-            self._sharded.gradient_rows(segment.parameter, segment.rows)
-            for segment in bucket.segments
-            if segment.rows.rank == self._comm.rank
-        ]
-        direct = all(x.is_contiguous() and x.dtype is bucket.dtype for x in results)
-        flats = [x.view(-1) for x in results] if direct else []
-        outs = [x if is_device_tensor(x) else host_view(x) for x in flats]
-        return PlacedBucket(bucket, self._shards(device), buffer, views, results, outs)
-
-    def _shards(self, device: torch.device) -> Shards:
-        return cast(Shards, self._sharded.weights.shards[device])
-
-    @torch.no_grad()
-    def load(self, number: int, gradients: Mapping[torch.Tensor, torch.Tensor]) -> None:
-        """Copy gradients into the buffer of a bucket; see ``BucketExchange``."""
-        placed, views, rows = self._placed[number], [], []
-        for segment, view in zip(placed.bucket.segments, placed.views, strict=True):
-            if (gradient := gradients.get(segment.parameter)) is None:
-                view.zero_()
-            else:
-                views.append(view)
-                rows.append(segment.of(gradient))
-        if views:
-            torch._foreach_copy_(views, rows)
-            if self._before != 1.0:
-                torch._foreach_mul_(views, self._before)
-
-    def reduce(self, number: int, added: Collection[torch.Tensor]) -> None:
-        """Combine the buffers of all ranks; see ``BucketExchange``."""
-        placed, rank = self._placed[number], self._comm.rank
-        adds = [s.parameter in added for s in placed.bucket.segments if s.rows.rank == rank]
-        if placed.outs and not any(adds):
-            self._reduce_into(placed, placed.outs)
-            return
-        # It has another type than its results, or is added to these.
-        lo, hi = placed.bucket.bounds[rank : rank + 2]
-        out = placed.buffer.own[lo:hi]
-        out = out.clone() if isinstance(out, torch.Tensor) else out.copy()
-        self._reduce_into(placed, [out])
-        parts = as_tensor(out).split([result.numel() for result in placed.results])
-        for result, part, is_added in zip(placed.results, parts, adds, strict=True):
-            values = part.view(result.shape)
-            if is_added:
-                result.add_(values)
-            else:
-                result.copy_(values)
-
-    def _reduce_into(self, placed: PlacedBucket, outs: Sequence[Any]) -> None:
-        placed.shards.reduce_scatter(placed.buffer, placed.bucket.bounds, outs, Op.SUM, self._after)
-
-
-def _typed(buffer: Buffer, nbytes: int, dtype: torch.dtype) -> Buffer:
-    """View the front of a buffer of bytes as another type."""
-    kind: Any = dtype
-    if isinstance(buffer.own, np.ndarray):
-        kind = host_view(torch.empty(0, dtype=dtype)).dtype
-    views = [view[:nbytes].view(kind) for view in buffer.views]
-    return Buffer(buffer.own[:nbytes].view(kind), views)
-
-
 class DeviceBucket(NamedTuple):
     """The gradients of one collective."""
 
@@ -313,11 +86,6 @@ class DeviceBucket(NamedTuple):
     layout: ChunkLayout
     is_scattered: bool
     """False if the bucket has no padding and is all-reduced; see ``ChunkLayout.is_wasteful``."""
-
-    @property
-    def last(self) -> tuple[torch.Tensor, ...]:
-        """The parameters that no later bucket needs: all, since none is split over buckets."""
-        return self.parameters
 
     @property
     def nbytes(self) -> int:
@@ -364,7 +132,7 @@ class DeviceExchange:
         self._buffers: list[_Buffers] = []
         self.buffer_bytes = 0
 
-    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[DeviceBucket]:
+    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:
         """Lay out the buckets; see ``BucketExchange``."""
         self._buffers = []  # Free the old slots before allocating new ones.
         self._buckets = [self._lay_out(members, sent[members[0]]) for members in _fill(sent)]
@@ -376,7 +144,7 @@ class DeviceExchange:
         slots = [torch.zeros(nbytes, dtype=torch.uint8, device=device) for nbytes in sizes]
         self._buffers = [self._place(b, slots[n % SLOTS]) for n, b in enumerate(self._buckets)]
         self.buffer_bytes = sum(sizes)
-        return self._buckets
+        return [Bucket(b.parameters, b.parameters, b.nbytes) for b in self._buckets]
 
     def _lay_out(self, parameters: Sequence[torch.Tensor], dtype: torch.dtype) -> DeviceBucket:
         layout = ChunkLayout({p: self._sharded.rows[p] for p in parameters}, self._comm.size, dtype)
@@ -399,8 +167,7 @@ class DeviceExchange:
                 if block.parameter in pieces
             ]
         results = [
-            self._sharded.gradient_rows(b.parameter, RowShard(0, b.first, b.first + b.rows))
-            for b in own
+            self._sharded.gradient_rows(b.parameter, slice(b.first, b.first + b.rows)) for b in own
         ]
         return _Buffers(flat, views, own, results)
 
@@ -460,16 +227,11 @@ def _narrow(whole: Block, rows: slice) -> Block:
     return whole._replace(first=rows.start, rows=rows.stop - rows.start, offset=offset)
 
 
-#: Bytes at which a bucket is closed: smaller gradients wait for others, to meet the ranks once.
-FULL_BYTES = 4 << 20
-#: Bytes of a chunk, if a row is not longer: it is scaled while it is in the cache.
-CHUNK_BYTES = 1 << 19
-
-
 class Chunk(NamedTuple):
     """RowShard of a gradient, and the memory of the rank that has them."""
 
-    segment: Segment
+    parameter: torch.Tensor
+    rows: slice
     total: torch.Tensor
 
 
@@ -509,44 +271,37 @@ class InPlaceExchange:
     def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:
         """Lay out buckets of whole parameters; see ``BucketExchange``."""
         rows = self._sharded.rows
-        segments = [Segment(p, part) for p in sent for part in rows[p]]
-        self._allocate([s for s in segments if (s.parameter, s.rows.rank) not in self._totals])
-        buckets = [
-            bucket
-            for parameters in filled(sent, lambda p: p.nbytes, FULL_BYTES)
-            for bucket in plan_buckets(parameters, rows, sent, self._comm.size, 1 << 62)
-        ]
-        self._chunks = [
-            [one for s in bucket.segments for one in self._cut(s)] for bucket in buckets
-        ]
+        self._allocate([(p, s) for p in sent for s in rows[p] if (p, s.rank) not in self._totals])
+        buckets, self._chunks = [], []
+        for parameters in map(tuple, filled(sent, lambda p: p.nbytes, FULL_BYTES)):
+            shards = sorted(((p, s) for p in parameters for s in rows[p]), key=lambda x: x[1].rank)
+            self._chunks.append([chunk for p, shard in shards for chunk in self._cut(p, shard)])
+            buckets.append(Bucket(parameters, parameters, sum(p.nbytes for p in parameters)))
         return buckets
 
-    def _allocate(self, segments: Sequence[Segment]) -> None:
-        """Give rows of gradients a place in the shared memory of their ranks."""
-        if not segments:
+    def _allocate(self, shards: Sequence[tuple[torch.Tensor, RowShard]]) -> None:
+        """Allocate gradient shards in the shared memory of the ranks that own them."""
+        if not shards:
             return
         ends, places = [0] * self._comm.size, []
-        for segment in segments:
-            start, nbytes = ends[segment.rows.rank], segment.size * segment.parameter.itemsize
-            places.append(slice(start, start + nbytes))
-            ends[segment.rows.rank] += math.ceil(nbytes / BUFFER_ALIGNMENT) * BUFFER_ALIGNMENT
+        for p, (rank, first, stop) in shards:
+            weights = take_rows(p.detach(), slice(first, stop))
+            places.append((p, rank, slice(ends[rank], ends[rank] + weights.nbytes), weights.shape))
+            ends[rank] += math.ceil(weights.nbytes / BUFFER_ALIGNMENT) * BUFFER_ALIGNMENT
         buffer = self._comm.run(partial(self._shards.allocate, max(ends), ends[self._comm.rank]))
-        for segment, place in zip(segments, places, strict=True):
-            p, rank = segment.parameter, segment.rows.rank
+        for p, rank, place, shape in places:
             flat = as_tensor(buffer.views[rank][place]).view(p.dtype)
-            # Fused optimizers need gradients in the order of the weights.
-            total = flat.as_strided(segment.of(p.detach()).shape, p.stride())
-            self._totals[p, rank] = total
+            # Fused optimizers need gradients with the strides of the weights.
+            total = self._totals[p, rank] = flat.as_strided(shape, p.stride())
             if rank == self._comm.rank:
                 self._sharded.move_gradient(p, total)
 
-    def _cut(self, segment: Segment) -> Iterator[Chunk]:
-        p, (rank, first, stop) = segment
-        step = max(1, CHUNK_BYTES * (stop - first) // (segment.size * p.itemsize))
+    def _cut(self, p: torch.Tensor, shard: RowShard) -> Iterator[Chunk]:
+        first, stop, total = shard.first, shard.stop, self._totals[p, shard.rank]
+        step = max(1, CHUNK_BYTES * (stop - first) // total.nbytes)
         for begin in range(first, stop, step):
             end = min(begin + step, stop)
-            total = take_rows(self._totals[p, rank], slice(begin - first, end - first))
-            yield Chunk(Segment(p, RowShard(rank, begin, end)), total)
+            yield Chunk(p, slice(begin, end), take_rows(total, slice(begin - first, end - first)))
 
     def load(self, number: int, gradients: Mapping[torch.Tensor, torch.Tensor]) -> None:
         """Keep gradients until they are added; see ``BucketExchange``."""
@@ -556,7 +311,7 @@ class InPlaceExchange:
         """Add this rank's gradients; see ``BucketExchange``."""
         chunks, gradients, self._gradients = self._chunks[number], self._gradients, {}
         add = partial(self._add, chunks, gradients, added)
-        self._sharded.group.watch("reduce_scatter", chunks[0].segment.parameter, add)
+        self._sharded.group.watch("reduce_scatter", chunks[0].parameter, add)
 
     @torch.no_grad()
     def _add(
@@ -566,10 +321,10 @@ class InPlaceExchange:
         added: Collection[torch.Tensor],
     ) -> None:
         is_first, is_last = self._comm.rank == 0, self._comm.rank == self._comm.size - 1
-        for segment, total in self._shards.in_rank_order(chunks):
-            gradient = gradients.get(segment.parameter)
-            own = None if gradient is None else segment.of(gradient)
-            if segment.parameter in added:
+        for p, rows, total in self._shards.in_rank_order(chunks):
+            gradient = gradients.get(p)
+            own = None if gradient is None else take_rows(gradient, rows)
+            if p in added:
                 if own is not None:
                     total.add_(own, alpha=self._before * self._after)
                 continue
@@ -581,3 +336,132 @@ class InPlaceExchange:
                 (total.copy_ if is_first else total.add_)(own)
             if is_last and self._after != 1.0:
                 total.mul_(self._after)
+
+
+class PlacedBucket(NamedTuple):
+    """A bucket of ``BufferedExchange``, and the memory that it uses."""
+
+    layout: ScatterBucket[torch.Tensor]
+    ring: BufferRing
+    buffer: Buffer
+    views: list[torch.Tensor]
+    """The view of each slice in the buffer."""
+    results: list[torch.Tensor]
+    """The gradient shards that receive this rank's slices."""
+    outs: list[Any]
+    """Flat views of ``results``; empty unless they are contiguous and of the bucket's dtype."""
+
+
+class BufferedExchange:
+    """A ``BucketExchange`` for any devices, types and nodes."""
+
+    in_background = True
+
+    def __init__(self, sharded: ShardedParameters, before: float, after: float):
+        """Begin without buffers.
+
+        Args:
+            before: a factor on the gradients of each rank.
+            after: a factor on their sum.
+        """
+        self._sharded, self._before, self._after = sharded, before, after
+        self._comm = sharded.group.comm
+        self._rings: dict[torch.device, BufferRing] = {}
+        self._placed: list[PlacedBucket] = []
+
+    @property
+    def buffer_bytes(self) -> int:
+        """The memory that gradients pass through."""
+        return sum(ring.nbytes for ring in self._rings.values())
+
+    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:
+        """Lay out buckets; see ``BucketExchange``."""
+        planned: list[tuple[ScatterBucket[torch.Tensor], torch.device, torch.dtype]] = []
+        for parameters, count in _runs(sent):
+            device, sizes = parameters[0].device, {p: p.numel() for p in parameters}
+            if device not in self._rings:
+                shards = self._sharded.weights.shards[device]
+                self._rings[device] = BufferRing(self._comm, shards, SLOTS)
+            layouts = self._rings[device].plan(sizes, self._sharded.rows, count)
+            planned += [(layout, device, sent[parameters[0]]) for layout in layouts]
+        for device in dict.fromkeys(p.device for p in sent):
+            nbytes = max(x.size * dtype.itemsize for x, where, dtype in planned if where == device)
+            self._comm.run(partial(self._rings[device].reserve, nbytes))
+        self._placed = [self._place(number, *bucket) for number, bucket in enumerate(planned)]
+        last = {part.key: n for n, (layout, _, _) in enumerate(planned) for part in layout.slices}
+        buckets = []
+        for number, (layout, _, dtype) in enumerate(planned):
+            members = tuple(dict.fromkeys(part.key for part in layout.slices))
+            ending = tuple(p for p in members if last[p] == number)
+            buckets.append(Bucket(members, ending, layout.size * dtype.itemsize))
+        return buckets
+
+    def _place(
+        self,
+        number: int,
+        layout: ScatterBucket[torch.Tensor],
+        device: torch.device,
+        dtype: torch.dtype,
+    ) -> PlacedBucket:
+        ring, on_host = self._rings[device], is_host_device(device)
+        kind = host_view(torch.empty(0, dtype=dtype, device=device)).dtype if on_host else dtype
+        buffer = ring.buffer(number, layout, kind)
+        flat = as_tensor(buffer.own)
+        views = [
+            part.within(flat).view(take_rows(part.key.detach(), part.rows).shape)
+            for part in layout.slices
+        ]
+        results = [self._sharded.gradient_rows(part.key, part.rows) for part in layout.own]
+        direct = all(x.is_contiguous() and x.dtype is dtype for x in results)
+        flats = [x.view(-1) for x in results] if direct else []
+        outs = [host_view(x) if on_host else x for x in flats]
+        return PlacedBucket(layout, ring, buffer, views, results, outs)
+
+    @torch.no_grad()
+    def load(self, number: int, gradients: Mapping[torch.Tensor, torch.Tensor]) -> None:
+        """Copy gradients into the buffer of a bucket; see ``BucketExchange``."""
+        placed, views, rows = self._placed[number], [], []
+        for part, view in zip(placed.layout.slices, placed.views, strict=True):
+            if (gradient := gradients.get(part.key)) is None:
+                view.zero_()
+            else:
+                views.append(view)
+                rows.append(take_rows(gradient, part.rows))
+        if views:
+            torch._foreach_copy_(views, rows)
+            if self._before != 1.0:
+                torch._foreach_mul_(views, self._before)
+
+    def reduce(self, number: int, added: Collection[torch.Tensor]) -> None:
+        """Reduce a bucket, and keep this rank's shards; see ``BucketExchange``."""
+        layout, ring, buffer, _, results, outs = self._placed[number]
+        adds = [part.key in added for part in layout.own]
+        if outs and not any(adds):
+            ring.reduce(buffer, layout, outs, self._after)
+            return
+        # The sum must be converted, or accumulated, so it passes through temporary memory.
+        sizes = [part.size for part in layout.own]
+        empty_like: Any = np.empty_like if isinstance(buffer.own, np.ndarray) else torch.empty_like
+        out = empty_like(buffer.own[: sum(sizes)])
+        ring.reduce(buffer, layout, [out], self._after)
+        for result, part, is_added in zip(results, as_tensor(out).split(sizes), adds, strict=True):
+            (result.add_ if is_added else result.copy_)(part.view(result.shape))
+
+
+def _runs(sent: Mapping[torch.Tensor, torch.dtype]) -> Iterator[tuple[list[torch.Tensor], int]]:
+    """Yield consecutive parameters that share buckets, and the number of these buckets.
+
+    Only a run that starts with a parameter larger than a bucket has more than one.
+    """
+    for (_, dtype), parameters in groupby(sent, lambda p: (p.device, sent[p])):
+        run, free, count = list[torch.Tensor](), 0, 0
+        for p in parameters:
+            nbytes = p.numel() * dtype.itemsize
+            if nbytes > free:
+                if run:
+                    yield run, count
+                run, count = [], math.ceil(nbytes / BUCKET_BYTES)
+                free = count * BUCKET_BYTES
+            run.append(p)
+            free -= nbytes
+        yield run, count

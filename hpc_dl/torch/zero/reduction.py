@@ -2,43 +2,60 @@
 
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
+import xxhash
 
 from hpc_dl.comm import Op, Work
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
-from hpc_dl.comm.queue import QueuedWork
 from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.comm.streams import submit_on_device
 from hpc_dl.core.arrays import torch_view
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync import Traffic
+from hpc_dl.sync.ordered_calls import OrderedCalls, run_now
 from hpc_dl.sync.parameters import check_parameters
 from hpc_dl.sync.reducer import OVERLAP_BYTES
 from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import NamedParameters, describe, from_rank_0
 from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction, described
 from hpc_dl.torch.sync.reduction import Reduction, UnfusedReduction
+from hpc_dl.torch.zero.agreement import step_call
 from hpc_dl.torch.zero.gradient import ShardedGradient, VisibleGradients
 from hpc_dl.torch.zero.parameters import ShardedParameters
 from hpc_dl.torch.zero.reduce_scatter import (
     SLOTS,
+    Bucket,
     BucketExchange,
     BufferedExchange,
     DeviceExchange,
     InPlaceExchange,
-    PlannedBucket,
     can_add_in_place,
     can_scatter_on_device,
 )
-from hpc_dl.torch.zero.weights import step_call
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.group import JoinedStep
+
+
+def sharded_reduction(
+    named: NamedParameters, group: Group, options: BucketOptions, sharded: ShardedParameters
+) -> Reduction:
+    """Return the reduction that serves a compression; all ranks call this alike."""
+    policy = options.policy
+    formats = [policy.wire_format(*described(name, p)) for name, p in named]
+    if group.is_elastic:
+        return FullBucketReduction(named, group, options, sharded)
+    if policy.auto is None and all(form.scheme is None for form in formats):
+        return ShardedReduction(named, group, options, sharded)
+    if sharded.keeps_rows_only:
+        raise OptionError(
+            "shard='gradients' goes with compression='none' and casts such as 'fp16': the others "
+            "compress whole gradients. Use shard='optimizer', or another compression"
+        )
+    return FullBucketReduction(named, group, options, sharded)
 
 
 class ShardedReduction(UnfusedReduction):
@@ -59,18 +76,20 @@ class ShardedReduction(UnfusedReduction):
         self._options, self._sharded, self._agreement = options, sharded, sharded.agreement
         self._order = [p for _, p in reversed(named) if p.numel()]
         """In which gradients become complete, as far as known."""
-        self._buckets: Sequence[PlannedBucket] = ()
+        self._buckets: Sequence[Bucket] = ()
         self._numbers: dict[torch.Tensor, list[int]] = {}
         """The buckets of each parameter that needs a gradient."""
         after = options.predivide / (group.comm.size if options.op is Op.AVERAGE else 1)
         self._factors = 1.0 / options.predivide, after
         """On the gradients of each rank, and on their sum."""
         self.exchange: BucketExchange = BufferedExchange(sharded, *self._factors)
-        self._overlap = self._has_order = self._failed = False
+        self._overlap = self._has_order = False
+        self._flags_differed = False
+        """Whether the ranks had gradients for different parameters in the last pass."""
         self._plans, self._waited, self._rates = 0, 0.0, ""
         self._visible = VisibleGradients(self._order, sharded, group, self._label)
         """What scripts find as gradients."""
-        self._joined = [self._register("flags", lambda _: self._exchange_flags([]))]
+        self._joined = [self._register("flags", lambda _: self._exchange_flags(present=()))]
         """What a rank does in the steps of others after ``join``."""
         self._added = set[torch.Tensor]()
         """Parameters of which earlier passes of this step have given the pieces a gradient."""
@@ -82,7 +101,7 @@ class ShardedReduction(UnfusedReduction):
         """For each bucket, how many of its gradients are not complete."""
         self._next = 0
         """The first bucket that was not sent."""
-        self._works: list[Work] = []
+        self._calls = OrderedCalls()
         self._complete: dict[torch.Tensor, None] = {}
         self._present = set[torch.Tensor]()
         """Parameters of which this rank has sent a gradient."""
@@ -178,25 +197,27 @@ class ShardedReduction(UnfusedReduction):
     def _send(self) -> float:
         """Start to reduce the next bucket; return the seconds that this has waited for."""
         number, begin = self._next, time.perf_counter()
-        if self._works and number >= SLOTS:
+        if number >= SLOTS:
             # In shared memory, other ranks read a buffer until they start on the next bucket.
             is_private = isinstance(self.exchange, DeviceExchange)
-            with suppress(Exception):  # It is raised at the end of backward, on all ranks.
-                self._works[number - SLOTS + (0 if is_private else 1)].wait()
+            self._calls.wait_for(number - SLOTS + (0 if is_private else 1))
         waited = time.perf_counter() - begin
         self.exchange.load(number, self._take(self._buckets[number]))
         self._next += 1
-        run, comm, begin = partial(self._reduce, number), self._group.comm, time.perf_counter()
-        if self._agreement.uses_streams:
-            self._works.append(submit_on_device(comm, run, self._agreement.device))
-        elif self._overlap and self.exchange.in_background:
-            self._works.append(comm.submit(run))
-        else:  # An error comes at the end, as from the background.
-            self._works.append(work := QueuedWork(partial(comm.run, run)))
-            work.run()
+        begin = time.perf_counter()
+        self._calls.submit(self._start, partial(self._reduce, number))
         return waited + time.perf_counter() - begin
 
-    def _take(self, bucket: PlannedBucket) -> dict[torch.Tensor, torch.Tensor]:
+    def _start(self, call: Callable[[], object]) -> Work:
+        """Run a collective in a side stream, on the communication thread, or right away."""
+        comm = self._group.comm
+        if self._agreement.uses_streams:
+            return submit_on_device(comm, call, self._agreement.device)
+        if self._overlap and self.exchange.in_background:
+            return comm.submit(call)
+        return run_now(partial(comm.run, call))
+
+    def _take(self, bucket: Bucket) -> dict[torch.Tensor, torch.Tensor]:
         """Return the gradients of a bucket, and remove those of which it has the last rows."""
         gradients = {}
         for p in bucket.parameters:
@@ -220,9 +241,6 @@ class ShardedReduction(UnfusedReduction):
 
     def _reduce(self, number: int) -> None:
         """Reduce a bucket, unless an earlier one has failed, as on all ranks."""
-        if self._failed:
-            return
-        self._failed = True
         name = f"{self._label}.{self._plans}.{number}"
         what = step_call(self._group)
         self._agreement.agree(CallSignature(what, name, op=self._op.value, rates=self._rates))
@@ -230,7 +248,6 @@ class ShardedReduction(UnfusedReduction):
             self._agreement.settle()
             self._group.tell_joined([name for name, p in self._named if p in self._added])
         self.exchange.reduce(number, self._added)
-        self._failed = False
 
     def _reduce_zeros(self, number: int, _: JoinedStep) -> None:
         """Reduce a bucket of the others, and take what belongs to this rank."""
@@ -250,8 +267,7 @@ class ShardedReduction(UnfusedReduction):
         begin = time.perf_counter()
         self._finish_buckets()
         learning = list(self._numbers)
-        flags = [*(p in self._present for p in learning), incomplete]
-        any_incomplete = self._agree_on_flags(flags)
+        any_incomplete = self._agree_on_flags(incomplete)
         self._waited += time.perf_counter() - begin
         self._visible.is_pending = False
         for p in learning:
@@ -261,28 +277,47 @@ class ShardedReduction(UnfusedReduction):
         self._begin_pass()
         return any_incomplete
 
-    def _agree_on_flags(self, own: Sequence[bool], joins: bool = False) -> bool:
-        call = CallSignature(step_call(self._group), f"{self._label}.flags", (len(own),))
-        return self._agreement.run(call, lambda: self._exchange_flags(own, joins))
+    def _agree_on_flags(self, incomplete: bool, joins: bool = False) -> bool:
+        call = CallSignature(step_call(self._group), f"{self._label}.flags", (len(self._numbers),))
+        exchange = partial(self._exchange_flags, self._present, incomplete, joins)
+        return self._agreement.run(call, exchange)
 
-    def _exchange_flags(self, own: Sequence[bool], joins: bool = False) -> bool:
-        """Learn which gradients any rank has, and show them to the optimizer.
+    def _exchange_flags(
+        self, present: Collection[torch.Tensor], incomplete: bool = False, joins: bool = False
+    ) -> bool:
+        """Find out which gradients exist on any rank, and expose those to the optimizer.
+
+        The ranks compare a hash, and exchange one flag per parameter only if they differ. This
+        cannot be part of the first bucket's agreement: only afterward can backward raise an error,
+        and a rank that then calls ``join()`` must stop the others from clipping and all-gathering
+        without an agreement, which it could not follow.
 
         Args:
-            own: whether this rank has that of each parameter, and may have more; empty: none.
-            joins: whether this rank is about to join, so that the next calls need agreements.
+            present: The parameters for which this rank has sent a gradient.
+            incomplete: Whether further backward passes may add gradients on this rank.
+            joins: Whether this rank is about to call ``join()``.
 
         Returns:
-            Whether any rank may have more.
+            Whether any rank is incomplete.
         """
-        flags = np.zeros(len(self._numbers) + 2, np.int64)
-        flags[: len(own)], flags[-1] = own, joins
-        self._group.comm.allreduce(flags, Op.MAX)
-        if flags[-1]:
+        comm = self._group.comm
+        flags = np.array([p in present for p in self._numbers], np.int64)
+        digest = xxhash.xxh3_64_intdigest(flags.tobytes()) >> 1
+        row = np.array([digest, -digest, incomplete, joins], np.int64)
+        if self._flags_differed:  # They probably differ again, as with a mixture of experts.
+            row, flags = np.split(comm.allreduce(np.concatenate([row, flags]), Op.MAX), [len(row)])
+        else:
+            comm.allreduce(row, Op.MAX)
+        largest, negated_smallest, any_incomplete, any_joins = row.tolist()
+        differ = largest != -negated_smallest
+        if differ and not self._flags_differed:
+            comm.allreduce(flags, Op.MAX)
+        self._flags_differed = differ
+        if any_joins:
             self._agreement.reset()
-        self._added.update(p for p, exists in zip(self._numbers, flags, strict=False) if exists)
+        self._added.update(p for p, exists in zip(self._numbers, flags, strict=True) if exists)
         self._sharded.show_gradients(self._added)
-        return bool(flags[-2])
+        return bool(any_incomplete)
 
     def finish_with_zeros(self) -> None:
         """Before ``join``, complete a pass that an error has interrupted; see ``UnagreedStep``."""
@@ -290,28 +325,21 @@ class ShardedReduction(UnfusedReduction):
             for p in self._numbers:
                 p.grad = None
             self._finish_buckets()
-            flags = [p in self._present for p in self._numbers]
-            self._agree_on_flags([*flags, False], joins=True)
+            self._agree_on_flags(incomplete=False, joins=True)
             self._begin_pass()
         self._agreement.reset()
 
     def _finish_buckets(self) -> None:
         """Send the remaining buckets, and wait for all."""
-        errors = []
         try:
-            while self._next < len(self._buckets):
-                self._send()
-        except Exception as error:
-            errors.append(error)
-        for work in self._works:
             try:
-                work.wait()
-            except Exception as error:
-                errors.append(error)
-        self._failed = False
-        if errors:
+                while self._next < len(self._buckets):
+                    self._send()
+            finally:
+                self._calls.wait()
+        except Exception:
             self._begin_pass()
-            raise errors[0]
+            raise
 
     def _adopt_order(self) -> None:
         """Fill buckets from now on in the order in which rank 0 has got its first gradients."""
@@ -373,37 +401,6 @@ class ShardedReduction(UnfusedReduction):
         return Traffic(self._steps, bytes_of * sent, self._waited, 2 * bytes_of * whole)
 
 
-def _record_stream(gradients: Iterable[torch.Tensor]) -> None:
-    """Keep the memory of gradients from being reused until the current stream has copied them.
-
-    They are freed right away, and a branch of the model may have allocated them in another stream.
-    """
-    stream = None
-    for gradient in gradients:
-        if not gradient.is_cpu:
-            if stream is None:
-                stream = torch.get_device_module(gradient.device).current_stream(gradient.device)
-            gradient.record_stream(stream)
-
-
-def sharded_reduction(
-    named: NamedParameters, group: Group, options: BucketOptions, sharded: ShardedParameters
-) -> Reduction:
-    """Return the reduction that serves a compression; all ranks call this alike."""
-    policy = options.policy
-    formats = [policy.wire_format(*described(name, p)) for name, p in named]
-    if isinstance(group.comm, ElasticCommunicator):
-        return FullBucketReduction(named, group, options, sharded)
-    if policy.auto is None and all(form.scheme is None for form in formats):
-        return ShardedReduction(named, group, options, sharded)
-    if sharded.keeps_rows_only:
-        raise OptionError(
-            "shard='gradients' goes with compression='none' and casts such as 'fp16': the others "
-            "compress whole gradients. Use shard='optimizer', or another compression"
-        )
-    return FullBucketReduction(named, group, options, sharded)
-
-
 class FullBucketReduction(BucketReduction):
     """All-reduces gradients, where compressors need whole ones, or ranks may be lost.
 
@@ -434,3 +431,16 @@ class FullBucketReduction(BucketReduction):
         """Add gradients that are reduced already."""
         super().add(results)
         self._sharded.set_gradients({p: p.grad for p in results})
+
+
+def _record_stream(gradients: Iterable[torch.Tensor]) -> None:
+    """Keep the memory of gradients from being reused until the current stream has copied them.
+
+    They are freed right away, and a branch of the model may have allocated them in another stream.
+    """
+    stream = None
+    for gradient in gradients:
+        if not gradient.is_cpu:
+            if stream is None:
+                stream = torch.get_device_module(gradient.device).current_stream(gradient.device)
+            gradient.record_stream(stream)

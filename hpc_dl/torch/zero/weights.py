@@ -8,15 +8,12 @@ from typing import Any
 import torch
 
 from hpc_dl.comm import Communicator, Work
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.sharded_buffers import (
+    AllReduceShards,
     Buffer,
-    DeviceShards,
     GatheredBuffers,
-    HostShards,
     PrivateHostBuffers,
-    Ranges,
-    fill,
+    host_shards,
 )
 from hpc_dl.comm.streams import keep_alive
 from hpc_dl.core.arrays import host_view, is_host_device, torch_view
@@ -25,52 +22,43 @@ from hpc_dl.errors import HpcDlError
 from hpc_dl.sync.zero.partition import (
     RowShard,
     Senders,
+    SentRanges,
     by_buffer,
     lay_out,
     ranges_by_rank,
-    sent_ranges,
 )
 from hpc_dl.torch.sync.buckets import as_tensor
-from hpc_dl.torch.zero.agreement import StepAgreement
+from hpc_dl.torch.zero.agreement import StepAgreement, step_call
 from hpc_dl.torch.zero.device_layout import ChunkLayout, DeviceGather
 from hpc_dl.world import CallSignature, Group
-from hpc_dl.world.group import JoinedStep
-
-
-class PrivateBuffers:
-    """Implements ``GatheredBuffers`` by calls that the ranks which are left can make again."""
-
-    def __init__(self, comm: ElasticCommunicator, device: torch.device):
-        """Take the communicator, and where the buffers are."""
-        self._comm, self._device = comm, device
-
-    def allocate(self, nbytes: int) -> Buffer:
-        """Return buffers of bytes; see ``GatheredBuffers``."""
-        own = torch.zeros(nbytes, dtype=torch.uint8, device=self._device)
-        return Buffer(own, [own])
-
-    def allgather(self, buffer: Buffer, ranges: Sequence[Ranges]) -> None:
-        """Exchange the ranges; see ``GatheredBuffers``."""
-        if not any(ranges):
-            return
-        comm, own = self._comm, buffer.own
-        sent: Any = torch.cat([own[:0], *(own[lo:hi] for lo, hi in ranges[comm.rank])])
-        if comm.gathers_device_tensors:
-            received = comm.allgather(sent)
-        else:
-            received = [torch_view(x) for x in comm.allgather(host_view(sent.cpu()))]
-        for rank, values in enumerate(received):
-            if rank != comm.rank:
-                fill(own, ranges[rank], values)
+from hpc_dl.world.group import JoinedStep, as_elastic
 
 
 def shards_for(comm: Communicator, device: torch.device) -> GatheredBuffers:
     """Return the collectives for buffers on a device; all ranks call this."""
-    if isinstance(comm, ElasticCommunicator):
+    if as_elastic(comm) is not None:
         return PrivateHostBuffers(comm) if is_host_device(device) else PrivateBuffers(comm, device)
     if is_host_device(device):
-        return HostShards(comm)
-    return DeviceShards(comm, lambda n: torch.zeros(n, dtype=torch.uint8, device=device))
+        return host_shards(comm)
+    return AllReduceShards(comm, lambda n: torch.zeros(n, dtype=torch.uint8, device=device))
+
+
+class PrivateBuffers(PrivateHostBuffers):
+    """The all-gather of an elastic job for buffers on an accelerator."""
+
+    def __init__(self, comm: Communicator, device: torch.device):
+        super().__init__(comm)
+        self._device = device
+
+    def allocate(self, nbytes: int) -> Buffer:
+        """Return a zeroed byte buffer on the device."""
+        own = torch.zeros(nbytes, dtype=torch.uint8, device=self._device)
+        return Buffer(own, [own])
+
+    def _allgather(self, sent: Any) -> Sequence[Any]:
+        if getattr(self._comm, "gathers_device_tensors", False):
+            return self._comm.allgather(sent)
+        return [torch_view(x) for x in self._comm.allgather(host_view(sent.cpu()))]
 
 
 class WeightBuffer:
@@ -91,7 +79,7 @@ class WeightBuffer:
             ranks: how many there are.
             native: a communicator whose all-gather of device tensors may be used.
         """
-        self._shards, self._senders = shards, senders
+        self._shards, self._senders, self._sent = shards, senders, SentRanges()
         sizes = {p: (p.nbytes, p.shape[0] if p.ndim and p.numel() else 1) for p in rows}
         layout = lay_out(sizes, rows, ranks)
         self._buffer, self._ranges = shards.allocate(layout.nbytes), layout.ranges
@@ -120,7 +108,7 @@ class WeightBuffer:
         if self._gather_natively is not None:
             self._gather_natively()
         else:
-            self._shards.allgather(self._buffer, sent_ranges(self._ranges, self._senders))
+            self._shards.allgather(self._buffer, self._sent(self._ranges, self._senders))
 
     def check_places(self, names: Mapping[torch.Tensor, str]) -> None:
         """Refuse parameters that the script has moved or converted.
@@ -135,6 +123,14 @@ class WeightBuffer:
                     "with shard=..., as model.to(), half() and `p.data = ...` do; convert and move "
                     "the model before, and change weights in place"
                 )
+
+
+def _strides(p: torch.Tensor) -> tuple[int, ...]:
+    """Return the strides in the buffer: with channels last as they are, else those of C order."""
+    form = {4: torch.channels_last, 5: torch.channels_last_3d}.get(p.ndim)
+    if form is not None and p.is_contiguous(memory_format=form):
+        return p.stride()
+    return torch.empty(p.shape, device="meta").stride()
 
 
 class Weights:
@@ -185,7 +181,8 @@ class Weights:
                 self.agreement.device = device
             shards, comm = self.shards[device], self._group.comm
             gathers = getattr(comm, "gathers_device_tensors", False)
-            native = comm if gathers and isinstance(shards, DeviceShards) else None
+            is_native = gathers and not is_host_device(device) and not self._group.is_elastic
+            native = comm if is_native else None
             here = [p for p in rows if (p.device, p.dtype) == (device, dtype) and rows[p]]
             for parameters in by_buffer(here, lambda p: p.nbytes):
                 members = {p: rows[p] for p in parameters}
@@ -268,7 +265,7 @@ class Weights:
 
         def step(joined: JoinedStep) -> None:
             take_step(joined)
-            joined.is_taken = isinstance(self._group.comm, ElasticCommunicator)
+            joined.is_taken = self._group.is_elastic
             if self.in_background:  # The others make a call for each buffer.
                 self._buffers[0].gather()
             else:
@@ -305,24 +302,6 @@ class Weights:
             with clock.reducing():
                 for number in [n for n in pending if numbers is None or n in numbers]:
                     pending.pop(number).wait()
-
-
-def step_call(group: Group) -> str:
-    """Return what a call of a step is for ``CallSignature``.
-
-    Ranks that have joined take part in it, but over Horovod, which has to serve them itself.
-    """
-    if isinstance(group.comm, ElasticCommunicator):
-        return "update"  # which has a vote of its own
-    return "gather" if group.comm.negotiates else "reduce"
-
-
-def _strides(p: torch.Tensor) -> tuple[int, ...]:
-    """Return the strides in the buffer: with channels last as they are, else those of C order."""
-    form = {4: torch.channels_last, 5: torch.channels_last_3d}.get(p.ndim)
-    if form is not None and p.is_contiguous(memory_format=form):
-        return p.stride()
-    return torch.empty(p.shape, device="meta").stride()
 
 
 class ForwardWaits:
