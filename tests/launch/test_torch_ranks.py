@@ -55,4 +55,4 @@ def test_a_failed_rank_ends_the_other(tmp_path: Path) -> None:
     errors = [rank.communicate(timeout=120)[1] for rank in ranks]
     assert [rank.returncode for rank in ranks] == [1, 1]
     assert "ZeroDivisionError: on purpose" in errors[1]
-    assert "rank 0 ends, as rank 1 has failed" in errors[0]
+    assert "rank 0 is exiting because rank 1 has failed" in errors[0]

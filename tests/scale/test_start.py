@@ -1,16 +1,34 @@
 """``hvd.init()`` over torch: what a rank asks of the store, and what it opens."""
 
 import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
 from datetime import timedelta
 
 import pytest
 import torch.distributed as dist
+from waiting import wait_until
 
+from hpc_dl.comm import Choice
 from hpc_dl.comm.torch import store as torch_store
 from hpc_dl.comm.torch.communicator import Ranks, TorchCommunicator
 from hpc_dl.comm.torch.store import Job, announce, gather
+from hpc_dl.core.network import check_address
+from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import LaunchError
-from scale.harness import CountingStore, measured, node_of, ranks_on_nodes, roles
+from hpc_dl.world import World, process_sets
+from hpc_dl.world.timeline import Timeline
+from scale.harness import (
+    CountingStore,
+    MirrorCommunicator,
+    measured,
+    node_of,
+    ranks_on_nodes,
+    roles,
+)
 
 
 def announce_others(store, rank, size):
@@ -52,3 +70,84 @@ def test_any_text_is_gathered_unchanged():
     announce(Job(store, 2, 3), "label", texts[2])
     announce(Job(store, 0, 3), "label", texts[0])
     assert gather(Job(store, 1, 3), "label", texts[1]) == texts
+
+
+def test_a_rank_has_one_connection_to_the_store():
+    server, size = torch_store.listen("127.0.0.1", 0, 64), 64
+    announce_others(server, 9, size)
+    with ranks_on_nodes() as claim, measured() as used:
+        claim(node_of(9))
+        store = torch_store.open_store("127.0.0.1", server.port, size, False)
+        comm = TorchCommunicator(Ranks(Job(store, 9, size)), range(size), "world")
+    comm.close()
+    assert used.sockets == 3  # both ends of that connection, and the listener for other ranks
+
+
+RANK_0 = """
+import os, sys, time
+from hpc_dl.comm.torch.store import dist, find_job, gather
+from scale.harness import open_sockets
+before = open_sockets()
+job = find_job()
+print("listening", flush=True)
+gather(job, "ranks", "0")
+print(open_sockets() - before, flush=True)
+# This is how init_process_group() hosts its store.
+dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), None, True, multi_tenant=True)
+if os.fork() == 0:  # like a DataLoader's worker, which outlives its rank for a while
+    sys.stdin.read()
+    os._exit(0)
+print("done", flush=True)
+time.sleep(600)
+"""
+
+
+@pytest.mark.slow
+def test_a_child_process_hosts_the_store_of_a_large_job_and_exits_with_rank_0():
+    size = 256
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    environ = {
+        "RANK": "0",
+        "WORLD_SIZE": str(size),
+        "PYTHONPATH": os.pathsep.join(sys.path),
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(port),
+    }
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", RANK_0], env=environ, **pipes) as rank_0:
+        try:
+            assert rank_0.stdout.readline() == "listening\n"
+            connect = torch_store._tcp_store.__wrapped__
+            stores = [connect("127.0.0.1", port, rank, size) for rank in range(1, size)]
+            for rank, store in enumerate(stores, 1):
+                announce(Job(dist.PrefixStore("hpc_dl/0", store), rank, size), "ranks", "")
+            assert int(rank_0.stdout.readline()) <= 8
+            assert rank_0.stdout.readline() == "done\n"
+        finally:
+            rank_0.kill()
+        rank_0.wait()
+        assert wait_until(lambda: not check_address("127.0.0.1", str(stores[0].port)), 30)
+
+
+def test_rank_0_hosts_the_store_if_the_server_process_fails(monkeypatch, caplog):
+    monkeypatch.setattr(sys, "executable", shutil.which("false"))
+    monkeypatch.setattr(torch_store, "raise_open_file_limit", lambda needed: None)
+    assert torch_store.host_store("127.0.0.1", 64).add("key", 1) == 1
+    assert "rank 0 hosts the store itself" in caplog.text
+
+
+def test_the_cost_of_a_timeline_start_and_of_a_process_set_does_not_grow(tmp_path):
+    def start(size):
+        comm = MirrorCommunicator(size - 1, size)
+        world = World(comm, Choice("mirror", ""), None)
+        try:
+            with measured(lines=True) as used:
+                Timeline(world, tmp_path / "timeline.json", mark_cycles=False)
+                process_sets.start(world, [[0, 1]])
+        finally:
+            clock.events = None
+            comm.close()
+        return comm.received, dict(comm.calls), used.lines
+
+    assert start(64) == start(512) == start(8192)

@@ -34,7 +34,8 @@ from hpc_dl.comm.tcp.roster import Peer
 from hpc_dl.comm.torch.device_backends import check_backend, make_backend
 from hpc_dl.comm.torch.device_collectives import DeviceCollectives
 from hpc_dl.comm.torch.devices import DeviceTensors
-from hpc_dl.comm.torch.store import FOREVER, FailureListener, Job, dist, find_job, gather, job_of
+from hpc_dl.comm.torch.failures import FailureListener
+from hpc_dl.comm.torch.store import FOREVER, Job, dist, find_job, gather, job_of
 from hpc_dl.comm.torch.tree import Bytes, Tree, as_bytes
 from hpc_dl.core.arrays import is_device_tensor, torch_view
 from hpc_dl.core.launcher_env import find_place
@@ -99,8 +100,9 @@ class Ranks:
                 for rank, (address, node) in enumerate(zip(addresses, self.nodes, strict=True))
             }
         )
-        can_listen = job.size > 1 and hasattr(job.store, "clone")  # not in older releases of torch
-        self._failures = FailureListener(job) if can_listen else None
+        self._failures = (
+            FailureListener(self.connections, job.rank, self.nodes) if job.size > 1 else None
+        )
 
     def connect(self, members: Sequence[int], label: str, backend: str) -> Any:
         """Make a process group of some ranks; all of them call this.

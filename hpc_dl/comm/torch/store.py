@@ -1,29 +1,33 @@
 """The store of ``torch.distributed``, by which the ranks of a job find each other."""
 
+import atexit
 import functools
 import json
+import logging
 import os
 import socket
+import subprocess
 import sys
 import threading
-import time
 import zlib
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from itertools import count
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch.distributed
 
-from hpc_dl.comm import abort
 from hpc_dl.core.framework_variables import framework_variables
-from hpc_dl.core.launcher_env import find_launcher, find_place, rank_label, start_timeout
+from hpc_dl.core.launcher_env import find_launcher, find_place, start_timeout
 from hpc_dl.core.network import check_address
+from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.errors import LaunchError, OptionError
 
+log = logging.getLogger("hpc_dl.comm")
 #: Its own type hints leave out most of what is needed here.
 dist: Any = torch.distributed
 #: How long ranks wait for each other at the start: some load their libraries slowly.
@@ -33,14 +37,15 @@ _NAMED = 16
 #: Longer than a job: what waits for too long is reported by the watchdog for stalls. Torch counts
 #: milliseconds in 32 bits.
 FOREVER = timedelta(days=24)
-#: For a rank that fails, and has to tell the others.
-_SEND_TIMEOUT = timedelta(seconds=5)
-#: Seconds between checks of a store that is a file; also how long torch waits for a missing one.
-_FILE_SECONDS = 0.5
-#: Seconds that the launcher has to end the other ranks when one fails, before they end themselves.
-LAUNCHER_GRACE = 5.0
+#: Above this many ranks, a child process of rank 0 hosts the store and its socket for each rank.
+#: Smaller jobs do not wait for another process to import torch.
+MAX_RANKS_OF_LOCAL_STORE = 32
+#: The key under which the store at ``MASTER_PORT`` publishes the port of that process.
+_SERVER_PORT = "hpc_dl/server port"
 _LOOPBACK = ("127.0.0.1", "localhost", "::1")
 _worlds = count()
+#: Stores that this process keeps open until it exits.
+_kept_stores: list[Any] = []
 _groups: Counter[tuple[int, ...]] = Counter()
 
 
@@ -121,13 +126,15 @@ def _meet_over_mpi() -> Job:
     host = "127.0.0.1" if node.size == comm.size else socket.gethostname()
     node.Free()
     if comm.rank == 0:
-        store = listen(host, 0, comm.size)
+        store = host_store(host, comm.size)
         text = f"{host}:{store.port}".encode()
         place[: len(text)] = np.frombuffer(text, np.uint8)
     comm.Bcast(place, 0)
     if comm.rank > 0:
         address, _, port = place.tobytes().rstrip(b"\0").decode().rpartition(":")
-        store = _tcp_store(address, int(port), comm.rank, comm.size)
+        with _readable_errors(address, int(port)):
+            store = open_store(address, int(port), comm.size, False)
+    _kept_stores.append(store)  # Other ranks may be slower to shut down.
     return Job(store, comm.rank, comm.size)
 
 
@@ -139,30 +146,110 @@ def _tcp_store(address: str, port: int, rank: int, size: int) -> Any:
     another one.
     """
     with _readable_errors(address, port):
-        if rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
-            return listen(address, port, size)
-        return dist.TCPStore(address, port, size, False, START_TIMEOUT, False)
+        if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
+            return open_store(address, port, size, False)
+        if size <= MAX_RANKS_OF_LOCAL_STORE:
+            return open_store(address, port, size, False) if rank else listen(address, port, size)
+        # A later init_process_group() makes rank 0 listen on MASTER_PORT, which torch can share
+        # only within a process. So the server has another port, which ranks look up here.
+        if rank == 0:
+            store = host_store(address, size)
+            # Opened last, so that no rank keeps a connection to it while the server starts.
+            _kept_stores.append(listen(address, port, size))
+            _kept_stores[-1].set(_SERVER_PORT, str(store.port))
+            return store
+        server_port = int(open_store(address, port, size, False).get(_SERVER_PORT))
+        return open_store(address, server_port, size, False)
+
+
+def host_store(address: str, size: int) -> Any:
+    """Create a store on a free port of this node, hosted by a child process if the job is large."""
+    if size > MAX_RANKS_OF_LOCAL_STORE:
+        raise_open_file_limit(2 * size)
+        try:
+            return open_store(address, _start_server(address), size, False)
+        except OSError as error:
+            log.warning("rank 0 hosts the store itself, with a socket for each rank: %s", error)
+    return listen(address, 0, size)
+
+
+def _start_server(address: str) -> int:
+    """Start ``store_server.py`` and return its port.
+
+    Raises:
+        OSError: The process could not be started, exited, or timed out.
+    """
+    port, options = _server_options(address, 0)
+    options |= {"host_name": address, "port": port, "is_master": True, "wait_for_workers": False}
+    inherited = [options["master_listen_fd"]] if "master_listen_fd" in options else []
+    script = Path(__file__).with_name("store_server.py")
+    environ = {
+        **os.environ,
+        "PYTHONPATH": os.pathsep.join(map(str, sys.path)),
+        "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",
+        "OMP_NUM_THREADS": "1",
+    }
+    try:
+        server = subprocess.Popen(
+            [sys.executable, "-P", script, str(os.getpid()), json.dumps(options)],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            env=environ,
+            pass_fds=inherited,
+        )
+    finally:
+        for descriptor in inherited:
+            os.close(descriptor)
+    atexit.register(_stop_server, server, os.getpid())
+    timer = threading.Timer(START_TIMEOUT.total_seconds() / 2, server.kill)
+    timer.start()
+    assert server.stdout is not None
+    try:
+        with server.stdout as lines:
+            for line in lines:  # Importing torch may print other lines.
+                if line.startswith(b"port "):
+                    return int(line.split()[1])
+    finally:
+        timer.cancel()
+    raise OSError(f"the store's server process exited with code {server.wait()}")
+
+
+def _stop_server(server: "subprocess.Popen[bytes]", parent: int) -> None:
+    if os.getpid() == parent:  # not in a forked child
+        server.kill()
+        server.wait()
 
 
 def listen(address: str, port: int, size: int) -> Any:
-    """Make the store, for this machine only where the address is.
+    """Host a store in this process. With a loopback address, other machines cannot reach it.
 
-    As a multi-tenant one it also serves a process group that the script makes later.
+    The store is multi-tenant, so it also serves a process group that the script creates later.
     """
-    options: dict[str, Any] = {}
+    port, options = _server_options(address, port)
+    return open_store(address, port, size, True, multi_tenant=True, **options)
+
+
+def _server_options(address: str, port: int) -> tuple[int, dict[str, Any]]:
+    """Return the port and the options that keep a store with a loopback address private."""
     if address in _LOOPBACK:
-        # The port may be that of a store of this process, which then serves this one, too.
+        # The port may belong to a store of this process, which then serves this one too.
         with suppress(OSError):
             listener = socket.create_server(("127.0.0.1", port))
-            port = listener.getsockname()[1]
-            options["master_listen_fd"] = listener.detach()
-    return open_store(address, port, size, True, multi_tenant=True, **options)
+            return listener.getsockname()[1], _on_socket(listener.detach())
+    return port, {}
+
+
+def _on_socket(descriptor: int) -> dict[str, Any]:
+    """Return the options of a store that takes over a listening socket."""
+    # Older libuv servers cannot take over a socket.
+    backend = {"use_libuv": False} if torch.__version__ < "2.9" else {}
+    return {"master_listen_fd": descriptor, **backend}
 
 
 def open_store(address: str, port: int, size: int | None, is_server: bool, **options: Any) -> Any:
     """Return a ``TCPStore`` without waiting for the other ranks."""
-    if "master_listen_fd" in options and torch.__version__ < "2.9":
-        options["use_libuv"] = False  # Older libuv servers cannot take over a socket.
+    if "master_listen_fd" in options:
+        options |= _on_socket(options["master_listen_fd"])
     return dist.TCPStore(address, port, size, is_server, START_TIMEOUT, False, **options)
 
 
@@ -240,75 +327,3 @@ def broadcast_options(root: int) -> Any:
     options = dist.BroadcastOptions()
     options.rootRank, options.rootTensor = root, 0
     return options
-
-
-# --- a rank that fails ----------------------------------------------------------------
-
-
-class FailureListener:
-    """Ends this rank when another one fails, as no ``MPI_Abort`` does it here.
-
-    A thread waits for a key of this rank, over a connection of its own. The first rank that fails
-    writes the keys of all others.
-
-    Where the store is a file the thread polls instead: once that is removed, as some scripts
-    do after their training, no key could end a wait.
-    """
-
-    def __init__(self, job: Job):
-        self._rank, self._size, self._closed = job.rank, job.size, False
-        self._process = os.getpid()
-        self._sending, self._waiting = job.store.clone(), job.store.clone()
-        self._sending.set_timeout(_SEND_TIMEOUT)
-        self._polls, self._closing = _is_file(job.store), threading.Event()
-        if self._polls:
-            self._waiting.set_timeout(timedelta(seconds=_FILE_SECONDS))
-        self._thread = threading.Thread(target=self._wait, name="hpc_dl.failures", daemon=True)
-        self._thread.start()
-        abort.before_end.append(self._tell_others)
-
-    def _wait(self) -> None:
-        key = f"end/{self._rank}"
-        try:
-            if not self._polls:
-                self._waiting.wait([key], FOREVER)
-            while self._polls and not self._waiting.check([key]):
-                if self._closing.wait(_FILE_SECONDS):
-                    return
-        except RuntimeError:  # The store is gone; if with its process, the launcher ends the job.
-            return
-        reason = "rank 0"  # It has the store, which may be gone by now.
-        with suppress(RuntimeError):
-            reason = self._waiting.get(key).decode()
-        if reason and not self._closed:
-            time.sleep(LAUNCHER_GRACE)
-            self._closed = True  # This rank has nothing to tell.
-            sys.stderr.write(f"hpc_dl: {rank_label()} ends, as {reason} has failed\n")
-            abort.end_job(1)
-
-    def _tell_others(self) -> None:
-        if not self._closed and os.getpid() == self._process:  # not in a forked child
-            self._closed = True
-            with suppress(RuntimeError):
-                # Often all ranks fail at once, and would write n * n keys.
-                if self._sending.add("failed", 1) == 1:
-                    keys = [f"end/{rank}" for rank in range(self._size) if rank != self._rank]
-                    self._sending.multi_set(keys, [rank_label()] * len(keys))
-                    self._sending.check(keys)  # The answer comes when the keys are set.
-
-    def close(self) -> None:
-        """End the thread."""
-        if not self._closed:
-            self._closed = True
-            abort.before_end.remove(self._tell_others)
-            self._closing.set()
-            if not self._polls:
-                with suppress(RuntimeError):
-                    self._sending.set(f"end/{self._rank}", "")
-            self._thread.join()
-
-
-def _is_file(store: Any) -> bool:
-    while isinstance(store, dist.PrefixStore):
-        store = store.underlying_store
-    return isinstance(store, dist.FileStore)

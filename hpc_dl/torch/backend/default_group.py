@@ -3,7 +3,7 @@
 from functools import partial
 from typing import Any
 
-from hpc_dl.comm.torch.store import START_TIMEOUT, Job, dist, find_job, listen, meeting_address
+from hpc_dl.comm.torch.store import START_TIMEOUT, Job, dist, find_job, host_store, meeting_address
 from hpc_dl.core.launcher_env import find_place
 from hpc_dl.torch_backend import NAME
 from hpc_dl.world import allgather_object, broadcast_object, current, is_initialized
@@ -33,7 +33,7 @@ def _meet() -> Job:
     store, address = None, None
     if comm.rank == 0:
         host = "127.0.0.1" if one_node else meeting_address()
-        store = listen(host, 0, comm.size)
+        store = host_store(host, comm.size)
         address = host, store.port
     host, port = broadcast_object(address)
     if store is None:

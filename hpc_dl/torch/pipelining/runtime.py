@@ -15,7 +15,8 @@ from torch.utils._pytree import tree_leaves
 
 from hpc_dl.comm import Op, ThreadsCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
-from hpc_dl.comm.torch.store import LAUNCHER_GRACE, dist
+from hpc_dl.comm.torch.failures import LAUNCHER_GRACE
+from hpc_dl.comm.torch.store import dist
 from hpc_dl.errors import (
     CheckpointError,
     HpcDlError,
@@ -26,11 +27,12 @@ from hpc_dl.errors import (
 )
 from hpc_dl.torch.backend.default_group import make_default_group
 from hpc_dl.torch.collectives import allreduce
+from hpc_dl.torch.patches import share_overflows
 from hpc_dl.torch.pipelining.batch_means import BatchMeans
 from hpc_dl.torch.pipelining.forward_pass import ForwardPass, Inputs
 from hpc_dl.torch.pipelining.layout import StageLayout, batch_size, check_target, divide, tensors_in
 from hpc_dl.torch.pipelining.outputs import computed, join
-from hpc_dl.torch.pipelining.stages import Loss, RandomStreams, Rank, Stages, share_overflows
+from hpc_dl.torch.pipelining.stages import Loss, RandomStreams, Rank, Stages
 from hpc_dl.world import Mesh, allgather_object, broadcast_object, current
 
 
@@ -233,7 +235,8 @@ class Pipeline:
         """
         check_target(x, target)
         if scaler is not None:
-            share_overflows(scaler, self.mesh, self._device)
+            maximum = partial(allreduce, op=Op.MAX, process_set=self.mesh.pipeline)
+            share_overflows(scaler, self._device, maximum if self.mesh.pipeline_size > 1 else None)
         with self._pass(divide(x, self.microbatches)[0], self.microbatches) as stages:
             self._scheduled = [*(other for other in self._scheduled if other is not stages), stages]
             if len(self._scheduled) > _KEPT_SCHEDULES:
