@@ -1,5 +1,7 @@
 """The base class of communicators, which checks arguments, orders calls and detects stalls."""
 
+import functools
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -8,20 +10,28 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_dl.comm import adasum
-from hpc_dl.comm.checks import Checks, warn_once
 from hpc_dl.comm.kernels import as_int64, as_type, combine, is_integer, scale_integers
-from hpc_dl.comm.protocol import Array, Communicator, Op, Work
+from hpc_dl.comm.protocol import ANY, Array, Communicator, Op, Work
 from hpc_dl.comm.queue import CommQueue
 from hpc_dl.comm.stall import StallWatchdog
 from hpc_dl.comm.streams import keep_alive
-from hpc_dl.core.arrays import concatenate, host_view, is_device_tensor
+from hpc_dl.core.arrays import concatenate, host_view, is_bfloat16, is_device_tensor
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
+
+log = logging.getLogger("hpc_dl.comm")
 
 #: The number of elements for each rank; None stands for equal parts.
 Counts = Sequence[int] | None
 
 
-class BaseCommunicator(Checks, ABC):
+@functools.cache
+def warn_once(rank: int, message: str) -> None:
+    """Log a warning on rank 0, once for each message."""
+    if rank == 0:
+        log.warning("%s", message)
+
+
+class BaseCommunicator(ABC):
     """Turns the calls of users into collectives on flat, contiguous host arrays.
 
     A subclass provides those: the methods with a leading underscore.
@@ -35,6 +45,8 @@ class BaseCommunicator(Checks, ABC):
     """Whether the collectives beside all-reduce and broadcast take tensors on GPUs, too."""
     has_device_streams: bool = False
     """Whether collectives on device tensors are only enqueued, so that ``launch`` never blocks."""
+
+    _by_node: tuple[Communicator, Communicator] | None = None
 
     def __init__(self, rank: int, size: int, *, threaded: bool = True):
         self.rank, self.size = rank, size
@@ -81,6 +93,12 @@ class BaseCommunicator(Checks, ABC):
 
     def _barrier(self) -> None:
         self._allgather_into_array(np.zeros(1, np.uint8))
+
+    def _alltoall_flat(self, x: Array, counts: Array) -> Array:
+        return np.concatenate(self._alltoall(np.split(x, np.cumsum(counts)[:-1])))
+
+    def _allgather_flat(self, x: Array) -> Array:
+        return np.concatenate(self._allgather(x))
 
     def _reduce_parts(self, parts: list[Array], op: Op, scale: float) -> Array:
         return combine(parts, op, scale)
@@ -244,6 +262,25 @@ class BaseCommunicator(Checks, ABC):
             )
         return self._watched("alltoall", ready[0], lambda: self._alltoall(ready))
 
+    def alltoall_flat(self, x: Array, counts: Array) -> Array:
+        """Send the next ``counts[i]`` rows of the contiguous host array ``x`` to rank ``i``.
+
+        Unlike ``alltoall``, this needs no Python loop over the ranks where the library has
+        ``Alltoallv``.
+
+        Returns:
+            The received rows, concatenated in rank order.
+        """
+        call = self._watched("alltoall", x, lambda: self._alltoall_flat(x, counts))
+        result: Array = self._queue.run(call)
+        return result
+
+    def allgather_flat(self, x: Array) -> Array:
+        """Return the rows of every rank's contiguous host array, concatenated in rank order."""
+        call = self._watched("allgather", x, lambda: self._allgather_flat(x))
+        result: Array = self._queue.run(call)
+        return result
+
     def reduce_scatter(self, x: Array, op: Op = Op.SUM, scale: float = 1.0) -> Array:
         """Combine ``x`` over all ranks and return this rank's share along dimension 0.
 
@@ -370,6 +407,24 @@ class BaseCommunicator(Checks, ABC):
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
         """Form sub-groups of the ranks that give the same color, ordered by key, then rank."""
 
+    def split_by_node(self) -> tuple[Communicator, Communicator]:
+        """Return communicators of this node's ranks, and of the ranks with this local rank.
+
+        The first call is collective. All nodes must have the same number of ranks, and the ranks
+        must not change. Both communicators are closed with this one.
+        """
+        if self._by_node is None:
+            local = self.split(self.cross_rank, self.local_rank)
+            cross = self.split(self.local_rank, self.cross_rank)
+            assert local is not None
+            assert cross is not None
+            for part in (local, cross):
+                if isinstance(part, BaseCommunicator):
+                    part.watchdog.warn_seconds = self.watchdog.warn_seconds
+                    part.watchdog.abort_seconds = self.watchdog.abort_seconds
+            self._by_node = local, cross
+        return self._by_node
+
     def allocate(self, nbytes: int) -> NDArray[np.uint8]:
         """Return zeroed memory in which ``allreduce`` is fastest. All ranks call it alike."""
         return np.zeros(nbytes, np.uint8)
@@ -379,15 +434,22 @@ class BaseCommunicator(Checks, ABC):
         self._queue.close()
         self.watchdog.close()
 
-    def wait_for_devices(self) -> None:
+    def wait_for_devices(self) -> None:  # noqa: B027
         """Return when this rank's GPU has the results of all calls so far."""
 
     def close(self) -> None:
         """Finish pending calls, and free what was allocated. All ranks call it."""
         self.quiesce()
+        parts, self._by_node = self._by_node or (), None
+        for part in parts:
+            part.close()
 
     def abandon(self) -> None:
         """Free what can be freed without the other ranks, of which some are lost."""
+        parts, self._by_node = self._by_node or (), None
+        for part in parts:
+            if isinstance(part, BaseCommunicator):
+                part.abandon()
         self.watchdog.close()
 
     def _watched(self, collective: str, x: Array, call: Callable[[], Any]) -> Callable[[], Any]:
@@ -406,3 +468,140 @@ class BaseCommunicator(Checks, ABC):
 
     def _rescale(self, total: Array, op: Op, scale: float) -> None:
         scale_integers(total, scale, self.size if op is Op.AVERAGE else 1)
+
+    # --- argument checks, made before any rank waits for another ---------------------
+
+    def _resolve(self, x: Array, op: Op, scale: float, call: str) -> tuple[Op, float]:
+        """Check op and scale against the type of ``x``.
+
+        Returns:
+            For AVERAGE a scaled SUM, except of integers; see ``BaseCommunicator._rescale``.
+        """
+        if is_device_tensor(x):
+            dtype: Any = x.dtype
+            real = bool(dtype.is_floating_point or dtype.is_complex)
+            # The checks depend only on the kind of number, and NumPy lacks some of torch's dtypes.
+            kind = np.complex64 if dtype.is_complex else np.float32 if real else np.int64
+            check_number_type(np.dtype(np.bool_ if str(dtype) == "torch.bool" else kind), op)
+        else:
+            self._check_array(x, call)
+            real = check_number_type(x.dtype, op)
+        if op is Op.ADASUM:
+            adasum.check_size(self.size)
+            return (Op.SUM if self.size == 1 else op), scale
+        if op is Op.AVERAGE and real:
+            return Op.SUM, scale / self.size
+        if scale != 1.0 and op in (Op.MIN, Op.MAX, Op.PRODUCT):
+            raise UnsupportedError(
+                f"a scale factor ({scale}) goes with the ops sum and average, not with {op.value}"
+            )
+        return op, scale
+
+    def _check_array(self, x: Array, call: str) -> None:
+        if not isinstance(x, np.ndarray):
+            raise UnsupportedError(
+                f"{call} over {self.name!r} takes NumPy arrays; got {type(x).__name__}. "
+                "hpc_dl.arrays.host_view gives the array of a torch or TensorFlow tensor"
+            )
+        if x.dtype.hasobject:
+            raise UnsupportedError(
+                f"{call} moves the bytes of an array, and one of type object holds addresses; "
+                "use hpc_dl.torch.allgather_object or broadcast_object"
+            )
+
+    def _flat(self, x: Array, call: str) -> Array:
+        """Return a view of one dimension; tensors on GPUs as they are."""
+        if is_device_tensor(x):
+            tensor: Array = self._contiguous_tensor(x, call)
+            return tensor
+        self._check_array(x, call)
+        if not x.flags.c_contiguous:
+            raise UnsupportedError(
+                f"{call} works in place and needs a contiguous array; got strides {x.strides} "
+                f"for shape {x.shape}. Pass numpy.ascontiguousarray(x) and use its result"
+            )
+        if not x.flags.writeable:
+            raise UnsupportedError(f"{call} works in place; got a read-only array. Pass a copy")
+        return x.reshape(-1)
+
+    def _contiguous_tensor(self, x: Any, call: str) -> Any:
+        if x.device.type == "meta":
+            raise UnsupportedError(self._no_device(x, call))
+        if not x.is_contiguous():
+            raise UnsupportedError(
+                f"{call} works in place and needs a contiguous tensor; got strides {x.stride()} "
+                f"for shape {tuple(x.shape)}. Pass x.contiguous() and use its result"
+            )
+        return x
+
+    def _readable(self, x: Array, call: str) -> Array:
+        if is_device_tensor(x):
+            raise UnsupportedError(self._no_device(x, call))
+        self._check_array(x, call)
+        return x if x.flags.c_contiguous else np.ascontiguousarray(x)
+
+    def _no_device(self, x: Any, call: str = "this collective") -> str:
+        if x.device.type == "meta":
+            return (
+                "a tensor on the device 'meta' has no values; let its module have some first, by "
+                "module.to_empty(device='cpu') and what initialises it"
+            )
+        return (
+            f"{call} over {self.name!r} cannot take a tensor on {x.device}; use the "
+            "communicator 'torch', which has NCCL from torch's wheel (hvd.init('torch')), a CUDA-"
+            "aware MPI (mpi:cuda=aware), or let it be copied through the host (mpi:cuda=stage)"
+        )
+
+    def _check_rank(self, rank: int, argument: str) -> None:
+        if not 0 <= rank < self.size:
+            raise OptionError(
+                f"{argument} {rank} is no rank of this group; valid: 0..{self.size - 1}"
+            )
+
+    def _check_address(self, rank: int, argument: str, tag: int) -> None:
+        allows_any = argument == "source"
+        if not (allows_any and rank == ANY):
+            self._check_rank(rank, argument)
+        if tag < 0 and not (allows_any and tag == ANY):
+            raise OptionError(f"tag {tag} of a message; valid: 0 or more")
+
+    def _check_color(self, color: int | None) -> None:
+        if color is not None and color < 0:
+            raise OptionError(f"split: color {color}; valid: 0 or more, or None to stay outside")
+
+
+def check_number_type(dtype: np.dtype[Any], op: Op) -> bool:
+    """Refuse a type that ``op`` is not defined for, before any rank waits for another.
+
+    Returns:
+        Whether values of this type can be divided: whether they have an average.
+
+    Raises:
+        UnsupportedError: the message lists what is defined.
+    """
+    if dtype.kind == "b":
+        if op not in (Op.MIN, Op.MAX):
+            raise UnsupportedError(
+                f"{op.value} is not defined for bool; valid ops: min (all), max (any). To count, "
+                "convert to an integer type"
+            )
+        return False
+    if dtype.kind not in "iufc" and not is_bfloat16(dtype):
+        raise UnsupportedError(
+            f"{op.value} is not defined for {dtype}; valid types: bool (min, max), integers, "
+            "floats, bfloat16, complex (sum, average, product)"
+        )
+    if not dtype.isnative:
+        raise UnsupportedError(
+            f"{dtype.str} is not in this machine's byte order; pass "
+            "x.astype(x.dtype.newbyteorder('='))"
+        )
+    if dtype.kind == "c" and op not in (Op.SUM, Op.AVERAGE, Op.PRODUCT):
+        raise UnsupportedError(
+            f"{op.value} is not defined for {dtype}; valid ops: sum, average, product"
+        )
+    if dtype.kind in "iu" and op is Op.ADASUM:
+        raise UnsupportedError(
+            f"adasum is not defined for {dtype}; valid ops: sum, average, min, max, product"
+        )
+    return dtype.kind not in "iu"

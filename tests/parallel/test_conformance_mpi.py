@@ -48,6 +48,14 @@ class Mpi(CommunicatorConformance, PointToPointConformance):
         comm.allreduce(x, Op.AVERAGE)
         np.testing.assert_array_equal(x, smallest)
 
+    @pytest.mark.parametrize("row", [(), (3,), (0,)])
+    def test_flat_collectives_equal_those_on_lists(self, comm, row) -> None:
+        counts = (np.arange(comm.size) + comm.rank) % 3
+        x = np.random.default_rng(comm.rank).random((counts.sum(), *row)).astype(np.float16)
+        parts = comm.alltoall(np.split(x, np.cumsum(counts)[:-1]))
+        np.testing.assert_array_equal(comm.alltoall_flat(x, counts), np.concatenate(parts))
+        np.testing.assert_array_equal(comm.allgather_flat(x), np.concatenate(comm.allgather(x)))
+
 
 class TestOneNode(Mpi):
     node_size = 0

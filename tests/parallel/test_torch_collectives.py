@@ -405,7 +405,7 @@ def test_cuda_aware_mpi_reduces_tensors_directly(dtype, monkeypatch):
     """Tensors on the host replace those of a GPU: to MPI they are the same."""
     if current().comm.name != "mpi":
         pytest.skip("this is for plain MPI")
-    monkeypatch.setattr("hpc_dl.comm.mpi.cuda._synchronize", lambda x: None)
+    monkeypatch.setattr("hpc_dl.comm.mpi.communicator._synchronize", lambda x: None)
     monkeypatch.setattr("hpc_dl.comm.mpi.large_count.MAX_COUNT", 10)
     comm, _ = make("mpi:cuda=aware")
     tensor = mine(dtype)

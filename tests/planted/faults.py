@@ -25,14 +25,14 @@ FAULTS = (
     ),
     Fault(
         "barrier skipped",
-        "hpc_dl/comm/mpi/communicator.py",
+        "hpc_dl/comm/shm/collectives.py",
         """\
-            self._reduce_views(views, op, scale)
-            self._node_barrier.wait()
-        else:""",
+            self.barrier.wait()
+            self._reduce_share(views, op, scale)
+            self.barrier.wait()""",
         """\
-            self._reduce_views(views, op, scale)
-        else:""",
+            self.barrier.wait()
+            self._reduce_share(views, op, scale)""",
         "parallel/test_conformance_mpi.py",
     ),
     Fault(

@@ -7,6 +7,8 @@ every rank sent its own buffer.
 """
 
 import functools
+import math
+import sys
 from typing import Any
 
 import numpy as np
@@ -14,20 +16,28 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpc_dl.comm.allreduce_by_shares import split_scale
-from hpc_dl.comm.kernels import reduce_in_place, scale_in_place, share_bounds
+from hpc_dl.comm.kernels import scale_in_place
 from hpc_dl.comm.mpi import internode_allreduce, large_count, pairwise
-from hpc_dl.comm.mpi.cuda import CudaTensors, choose_cuda_mode
+from hpc_dl.comm.mpi.cuda import CudaMode, choose_cuda_mode
 from hpc_dl.comm.mpi.internode_allreduce import LinkSpeed
-from hpc_dl.comm.mpi.messages import MpiMessages, MpiRingNeighbours, wait_beside_training
+from hpc_dl.comm.mpi.messages import (
+    MpiMessage,
+    MpiRingNeighbours,
+    read_status,
+    receive,
+    wait_beside_training,
+    wildcards,
+)
 from hpc_dl.comm.mpi.native_allreduce import MPI_OPS, mpi_reduces
-from hpc_dl.comm.protocol import Array, Op
+from hpc_dl.comm.protocol import ANY, FEW_RANKS, Array, Op, Status, Work
 from hpc_dl.comm.shm import memory as node_memory
-from hpc_dl.comm.shm.collectives import SMALL_BYTES, STAGE_BYTES
-from hpc_dl.comm.shm.memory import CACHE_LINE, NodeBarrier, SmallSums
-from hpc_dl.comm.shm.staging import Staging
+from hpc_dl.comm.shm.collectives import SMALL_BYTES, STAGE_BYTES, NodeCollectives
+from hpc_dl.comm.shm.memory import CACHE_LINE
 from hpc_dl.comm.small_sums import QuickSums, is_small
 from hpc_dl.comm.stall import ArrivalCounters
-from hpc_dl.errors import OptionError
+from hpc_dl.comm.through_host import ThroughHost
+from hpc_dl.core.arrays import gpu_module
+from hpc_dl.errors import OptionError, UnsupportedError
 
 #: Below this MPI's own all-reduce takes less than the Python code of any other.
 SMALLEST_BYTES = 8 * 1024
@@ -38,7 +48,7 @@ STAGE_BYTES_BETWEEN_NODES = 16 << 20
 _SUM, _IN_PLACE, _MPI_SUM = Op.SUM, MPI.IN_PLACE, MPI.SUM
 
 
-class MpiCommunicator(QuickSums, MpiMessages, CudaTensors):
+class MpiCommunicator(QuickSums, ThroughHost):
     """Collectives and messages over an MPI communicator."""
 
     name = "mpi"
@@ -75,16 +85,13 @@ class MpiCommunicator(QuickSums, MpiMessages, CudaTensors):
             whole.Free()
         self._node = MPI.Intracomm(node)
         self._cross = self._comm.Split(node.rank, comm.rank)
-        self._reduce_between_nodes = functools.partial(
-            internode_allreduce.allreduce, self._cross, LinkSpeed(self._cross), algorithm=allreduce
-        )
         self.local_rank, self.local_size = node.rank, node.size
         self.cross_rank, self.cross_size = self._cross.rank, self._cross.size
         sizes = self._allgather_into_array(np.array([node.size], np.int64))
         self.homogeneous = bool(sizes.min() == sizes.max())
-        # Every node cuts a buffer into the same shares, one for each of its first ranks.
-        self._shares = int(sizes.min())
-        self._largest_node = int(sizes.max())
+        self._reduce_between_nodes = functools.partial(
+            _reduce_between_nodes, self._cross, LinkSpeed(self._cross), allreduce, int(sizes.max())
+        )
         self._one_rank_nodes = bool(sizes.max() == 1)
         self._one_node = bool(sizes.min() == comm.size)
         # For the messages of collectives between nodes, which must not meet those of the user.
@@ -92,18 +99,20 @@ class MpiCommunicator(QuickSums, MpiMessages, CudaTensors):
         self.eager_bytes = 0 if self._one_node else pairwise.PIECE_BYTES
         """Of a message that goes to another node without asking the receiver; 0: there is none."""
         self._node_group = MpiNode(self._node)
-        self._node_barrier = NodeBarrier(self._node_group)
-        self._small_sums = (
-            SmallSums(self._node_group, self._node_barrier, SMALL_BYTES)
-            if self._one_node and self.size > 1
-            else None
+        self._shm = NodeCollectives(
+            self._node_group,
+            None if self._one_node else self._reduce_between_nodes,
+            shares=int(sizes.min()),
+            stage_bytes=STAGE_BYTES if self._one_node else STAGE_BYTES_BETWEEN_NODES,
+            lazy_staging=True,  # Gradients are in windows, so many communicators never need it.
+            maps_files=False,
         )
+        self._shm.agree = functools.partial(_holds_on_all, self._cross)
+        self._sum_in_node = self._shm.sum_small if self._one_node and self.size > 1 else None
         self._share_arrivals()
         self._neighbours: MpiRingNeighbours | None = None
         if self._pairs is not None and threaded:
             self.watchdog.neighbours = self._neighbours = MpiRingNeighbours(self._pairs)
-        self._windows = node_memory.Windows()
-        self._staging: Staging | None = None
 
     def _share_arrivals(self) -> None:
         """Let the watchdog see which ranks of this node are late."""
@@ -117,10 +126,10 @@ class MpiCommunicator(QuickSums, MpiMessages, CudaTensors):
     # --- all-reduce ---------------------------------------------------------------
 
     def _quick_sum(self, x: Array) -> None:
-        if self._small_sums is None or x.nbytes < SMALLEST_BYTES:
+        if self._sum_in_node is None or x.nbytes < SMALLEST_BYTES:
             self._comm.Allreduce(_IN_PLACE, x, _MPI_SUM)
         else:
-            self._small_sums.sum(x)
+            self._sum_in_node(x)
 
     def _allreduce(self, flat: Array, op: Op, scale: float) -> None:
         if self.size == 1 or flat.size == 0:
@@ -129,45 +138,20 @@ class MpiCommunicator(QuickSums, MpiMessages, CudaTensors):
             self._quick_sum(flat)
             scale_in_place(flat, scale)
         elif flat.nbytes <= SMALL_BYTES and mpi_reduces(flat, op):
-            self._mpi_allreduce(flat, op)
+            if op is Op.MAX and self.local_size == self.size > FEW_RANKS:
+                # The agreement of so many ranks, in which they wait for the slowest.
+                wait_beside_training(self._comm.Iallreduce(_IN_PLACE, flat, MPI.MAX))
+            else:
+                self._mpi_allreduce(flat, op)
             scale_in_place(flat, scale)
         elif self._one_rank_nodes:
-            self._reduce_between_nodes([flat], op, between=scale)
-        elif (views := self._windows.views(flat)) is not None:
-            self._node_barrier.wait()
-            self._reduce_views(views, op, scale)
-            self._node_barrier.wait()
+            self._reduce_between_nodes([flat], op, scale)
         else:
-            self._allreduce_staged(flat, op, scale)
+            self._shm.allreduce(flat, op, scale)
 
     def _mpi_allreduce(self, flat: Any, op: Op) -> None:
         for piece in large_count.pieces(flat):
             self._comm.Allreduce(MPI.IN_PLACE, piece, MPI_OPS[op])
-
-    def _reduce_views(self, views: list[Array], op: Op, scale: float) -> None:
-        """Reduce this rank's share of all local buffers, over all nodes, in place."""
-        if self.local_rank >= self._shares:
-            return
-        align = CACHE_LINE // views[0].itemsize
-        lo, hi = share_bounds(len(views[0]), self.local_rank, self._shares, align)
-        if self._one_node:
-            reduce_in_place(views, lo, hi, op, scale)
-        elif hi > lo:
-            inside, between = split_scale(views[0].dtype, scale, self._largest_node)
-            shares = [view[lo:hi] for view in views]
-            self._reduce_between_nodes(shares, op, inside, between)
-
-    def _allreduce_staged(self, flat: Array, op: Op, scale: float) -> None:
-        """Pass a buffer that is not in a window through one."""
-        if self._staging is None:
-            nbytes = STAGE_BYTES if self._one_node else STAGE_BYTES_BETWEEN_NODES
-            self._staging = Staging(self._node_group, self._node_barrier, nbytes)
-        if self._one_node:
-            self._staging.allreduce(flat, op, scale)
-        else:
-            self._staging.allreduce_between(
-                flat, lambda views: self._reduce_views(views, op, scale)
-            )
 
     # --- the other collectives ----------------------------------------------------
 
@@ -192,6 +176,30 @@ class MpiCommunicator(QuickSums, MpiMessages, CudaTensors):
         counts, longest = received[:, 0], int(received[:, 1].max())
         return pairwise.alltoall_rows(self._comm, self._pairs, parts, counts, longest)
 
+    def _alltoall_flat(self, x: Array, counts: Array) -> Array:
+        sent = np.ascontiguousarray(counts, np.int64)
+        received = np.empty_like(sent)
+        self._comm.Alltoall(sent, received)
+        result = np.empty((int(received.sum()), *x.shape[1:]), x.dtype)
+        with large_count.bytes_type(x.itemsize * math.prod(x.shape[1:])) as row:
+            if row is not None:
+                self._comm.Alltoallv(
+                    [x, (sent, np.cumsum(sent) - sent), row],
+                    [result, (received, np.cumsum(received) - received), row],
+                )
+        return result
+
+    def _allgather_flat(self, x: Array) -> Array:
+        counts = self._allgather_into_array(np.array([len(x)], np.int64)).ravel()
+        if counts.sum() > large_count.MAX_COUNT:
+            return super()._allgather_flat(x)
+        result = np.empty((int(counts.sum()), *x.shape[1:]), x.dtype)
+        with large_count.bytes_type(x.itemsize * math.prod(x.shape[1:])) as row:
+            if row is not None:
+                starts = np.cumsum(counts) - counts
+                self._comm.Allgatherv([x, len(x), row], [result, (counts, starts), row])
+        return result
+
     def _allgather_into_array(self, row: Array) -> Array:
         table = np.empty((self.size, len(row)), row.dtype)
         buffers = [row, row.nbytes, MPI.BYTE], [table, row.nbytes, MPI.BYTE]
@@ -204,6 +212,72 @@ class MpiCommunicator(QuickSums, MpiMessages, CudaTensors):
 
     def _barrier(self) -> None:
         self._comm.Barrier()
+
+    # --- device tensors -----------------------------------------------------------
+
+    def check_device(self, x: Any) -> None:
+        if self.cuda is CudaMode.ERROR:
+            raise UnsupportedError(self._no_device(x))
+        super().check_device(x)
+
+    def _why_host(self) -> str:
+        if self.cuda is CudaMode.STAGE:
+            return "the communicator is mpi:cuda=stage"
+        return "MPI takes device tensors only in broadcasts and in all-reduces of 32 bits or more"
+
+    def _allreduce_device(self, x: Any, op: Op, scale: float) -> None:
+        self.check_device(x)
+        # This may be the communication thread, whose streams are not those of the caller.
+        _synchronize(x)
+        if self.cuda is CudaMode.STAGE or x.dtype.itemsize <= 2:  # see mpi_reduces
+            super()._allreduce_device(x, op, scale)
+        else:
+            self._mpi_allreduce(x.view(-1), op)
+            if scale != 1.0:
+                x.mul_(scale)
+        _synchronize(x)
+
+    def _broadcast_device(self, x: Any, root: int) -> None:
+        self.check_device(x)
+        _synchronize(x)
+        if self.cuda is CudaMode.STAGE:
+            super()._broadcast_device(x, root)
+        else:
+            # As bytes, since MPI has no 16-bit floats.
+            self._mpi_broadcast(x.view(-1).view(sys.modules["torch"].uint8), root)
+        _synchronize(x)
+
+    # --- point-to-point messages --------------------------------------------------
+
+    def send(self, x: Array, dest: int, tag: int = 0) -> None:
+        self.isend(x, dest, tag).wait()
+
+    def recv(self, x: Array, source: int = ANY, tag: int = ANY) -> Status:
+        self._check_address(source, "source", tag)
+        return receive(self._comm, self._flat(x, "recv"), source, tag)
+
+    def isend(self, x: Array, dest: int, tag: int = 0) -> Work:
+        self._check_address(dest, "dest", tag)
+        flat = self._readable(x, "isend").reshape(-1)
+        with large_count.as_bytes(flat) as buffer:
+            return MpiMessage(self._comm.Isend(buffer, dest, tag), flat)
+
+    def irecv(self, x: Array, source: int = ANY, tag: int = ANY) -> Work:
+        """Start to receive into ``x``, which must have room for the message.
+
+        Where the size is not known ask ``iprobe``, or use ``recv``, which probes first: MPI notices
+        too late that a message is longer.
+        """
+        self._check_address(source, "source", tag)
+        flat = self._flat(x, "irecv")
+        with large_count.as_bytes(flat) as buffer:
+            return MpiMessage(self._comm.Irecv(buffer, *wildcards(source, tag)), flat)
+
+    def iprobe(self, source: int = ANY, tag: int = ANY) -> Status | None:
+        self._check_address(source, "source", tag)
+        status = MPI.Status()
+        found = self._comm.Iprobe(*wildcards(source, tag), status)
+        return read_status(status) if found else None
 
     # --- groups and memory --------------------------------------------------------
 
@@ -224,9 +298,7 @@ class MpiCommunicator(QuickSums, MpiMessages, CudaTensors):
         """
         if nbytes == 0 or self._one_rank_nodes:
             return np.zeros(nbytes, np.uint8)
-        memory: NDArray[np.uint8] = self._queue.run(
-            lambda: self._windows.allocate(self._node_group, nbytes)
-        )
+        memory: NDArray[np.uint8] = self._queue.run(lambda: self._shm.allocate(nbytes))
         return memory
 
     def shared(self, nbytes: int) -> NDArray[np.uint8]:
@@ -237,7 +309,7 @@ class MpiCommunicator(QuickSums, MpiMessages, CudaTensors):
 
     def owns(self, x: Array) -> bool:
         """Tell whether ``x`` lies in a shared window."""
-        return self._windows.views(x) is not None
+        return self._shm.windows.views(x) is not None
 
     def close(self) -> None:
         """Finish pending calls and free communicators. All ranks call it.
@@ -247,8 +319,7 @@ class MpiCommunicator(QuickSums, MpiMessages, CudaTensors):
         super().close()
         if self._comm == MPI.COMM_NULL:
             return
-        self._windows.clear()
-        self._staging = None
+        self._shm.free()
         if self._neighbours is not None:
             self._neighbours.free()
         elif self._pairs is not None:
@@ -273,6 +344,29 @@ class MpiNode:
         return received.tobytes()
 
     def all(self, succeeded: bool) -> bool:
-        everyone = np.array([succeeded], np.int8)
-        self._comm.Allreduce(MPI.IN_PLACE, everyone, MPI.MIN)
-        return bool(everyone[0])
+        return _holds_on_all(self._comm, succeeded)
+
+
+def _synchronize(x: Any) -> None:
+    """Wait for the kernels that use ``x``: MPI knows no streams."""
+    gpu_module(x.device).synchronize(x.device)
+
+
+def _holds_on_all(comm: MPI.Comm, holds: bool) -> bool:
+    everyone = np.array([holds], np.int8)
+    comm.Allreduce(MPI.IN_PLACE, everyone, MPI.MIN)
+    return bool(everyone[0])
+
+
+def _reduce_between_nodes(
+    cross: MPI.Comm,
+    speed: LinkSpeed,
+    algorithm: str,
+    largest_node: int,
+    views: list[Array],
+    op: Op,
+    scale: float,
+) -> None:
+    """Reduce the arrays of this node's ranks with those of all other nodes, in place."""
+    inside, between = split_scale(views[0].dtype, scale, largest_node)
+    internode_allreduce.allreduce(cross, speed, views, op, inside, between, algorithm)

@@ -7,50 +7,13 @@ from collections.abc import Callable
 import numpy as np
 from mpi4py import MPI
 
-from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.mailbox import message_too_long
 from hpc_dl.comm.mpi.large_count import as_bytes
-from hpc_dl.comm.protocol import ANY, Array, Status, Work
+from hpc_dl.comm.protocol import ANY, Array, Status
 from hpc_dl.errors import OptionError
 
 #: Seconds for which a thread beside the training polls without a pause, and its longest pause.
 _SPIN_SECONDS, _LONGEST_SLEEP = 5e-5, 2.5e-4
-
-
-class MpiMessages(BaseCommunicator):
-    """The messages between two ranks of an MPI communicator."""
-
-    _comm: MPI.Intracomm
-
-    def send(self, x: Array, dest: int, tag: int = 0) -> None:
-        self.isend(x, dest, tag).wait()
-
-    def recv(self, x: Array, source: int = ANY, tag: int = ANY) -> Status:
-        self._check_address(source, "source", tag)
-        return receive(self._comm, self._flat(x, "recv"), source, tag)
-
-    def isend(self, x: Array, dest: int, tag: int = 0) -> Work:
-        self._check_address(dest, "dest", tag)
-        flat = self._readable(x, "isend").reshape(-1)
-        with as_bytes(flat) as buffer:
-            return MpiMessage(self._comm.Isend(buffer, dest, tag), flat)
-
-    def irecv(self, x: Array, source: int = ANY, tag: int = ANY) -> Work:
-        """Start to receive into ``x``, which must have room for the message.
-
-        Where the size is not known ask ``iprobe``, or use ``recv``, which probes first: MPI notices
-        too late that a message is longer.
-        """
-        self._check_address(source, "source", tag)
-        flat = self._flat(x, "irecv")
-        with as_bytes(flat) as buffer:
-            return MpiMessage(self._comm.Irecv(buffer, *wildcards(source, tag)), flat)
-
-    def iprobe(self, source: int = ANY, tag: int = ANY) -> Status | None:
-        self._check_address(source, "source", tag)
-        status = MPI.Status()
-        found = self._comm.Iprobe(*wildcards(source, tag), status)
-        return read_status(status) if found else None
 
 
 class MpiMessage:

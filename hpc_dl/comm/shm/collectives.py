@@ -38,6 +38,8 @@ class NodeCollectives:
         timeout: float = math.inf,
         stage_bytes: int = STAGE_BYTES,
         barrier: NodeBarrier | None = None,
+        lazy_staging: bool = False,
+        maps_files: bool = True,
     ):
         """Allocate shared memory; all ranks of the node call this.
 
@@ -48,6 +50,8 @@ class NodeCollectives:
             timeout: seconds after which a rank that waits for others raises an error.
             stage_bytes: of each rank's staging area. With other nodes each piece has a latency.
             barrier: the barrier to use instead of a plain one.
+            lazy_staging: Allocate the staging area at its first use.
+            maps_files: Check whether large arrays are in ``BufferFile``s, which costs a barrier.
         """
         self.rank, self.size = node.rank, node.size
         self._group = node
@@ -59,8 +63,8 @@ class NodeCollectives:
         self.barrier.timeout = timeout
         self.sum_small = SmallSums(node, self.barrier, SMALL_BYTES).sum
         """Sums an array of up to SMALL_BYTES and one of QUICK_TYPES, in place."""
-        self._staging = Staging(node, self.barrier, stage_bytes)
-        self._files = MappedFiles(self.barrier)
+        self._staging = Staging(node, self.barrier, stage_bytes, lazy_staging)
+        self._files = MappedFiles(self.barrier) if maps_files else None
         self.windows = Windows()
         """Memory whose arrays are combined where they lie."""
 
@@ -93,7 +97,8 @@ class NodeCollectives:
             self._reduce_share(views, op, scale)
             self.barrier.wait()
         elif (
-            flat.nbytes >= FILE_BYTES
+            self._files is not None
+            and flat.nbytes >= FILE_BYTES
             and (views := self._files.views(flat, file or find_file(flat))) is not None
         ):
             self._reduce_share(views, op, scale)
@@ -175,6 +180,11 @@ class NodeCollectives:
     def reduce_scatter(self, parts: Sequence[Array], result: Array, op: Op, scale: float) -> None:
         """Combine ``parts[r]`` of all ranks into ``result`` of rank r."""
         self._staging.reduce_scatter(parts, result, op, scale)
+
+    def free(self) -> None:
+        """Release the staging area and the windows, except memory that callers still refer to."""
+        self.windows.clear()
+        self._staging.free()
 
     def close(self) -> None:
         """Leave the others; the memory goes with the last reference to it."""

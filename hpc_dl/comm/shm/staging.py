@@ -18,16 +18,25 @@ class Staging:
     so have all ranks after they had read this one. Small slots stay in cache.
     """
 
-    def __init__(self, node: NodeGroup, barrier: NodeBarrier, nbytes: int):
-        """Allocate slots of ``nbytes``; all ranks of the node call this."""
+    def __init__(self, node: NodeGroup, barrier: NodeBarrier, nbytes: int, lazy: bool = False):
+        """Allocate slots of ``nbytes``, at first use if ``lazy``. Collective within the node."""
         self._rank, self._size, self.nbytes = node.rank, node.size, nbytes
-        self._barrier = barrier
-        parts = allocate(node, 2 * nbytes).parts
-        self._slots = [[part[at : at + nbytes] for part in parts] for at in (0, nbytes)]
+        self._node, self._barrier = node, barrier
+        self._slots = [] if lazy else self._allocate()
         self._turn = 0
+
+    def _allocate(self) -> list[list[Array]]:
+        parts = allocate(self._node, 2 * self.nbytes).parts
+        return [[part[at : at + self.nbytes] for part in parts] for at in (0, self.nbytes)]
+
+    def free(self) -> None:
+        """Release the slots."""
+        self._slots = []
 
     def _next_slots(self, dtype: np.dtype[np.generic]) -> list[Array]:
         """Return the slots of all ranks for the next piece."""
+        if not self._slots:
+            self._slots = self._allocate()
         self._turn ^= 1
         return [slot.view(dtype) for slot in self._slots[self._turn]]
 

@@ -190,6 +190,29 @@ def test_stall_that_lasts_ends_the_job(run: Run) -> None:
     assert int(found[1]) >= 2  # 1.5 s, rounded
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("thread", ["run", "submit"])
+def test_a_stall_in_the_agreement_of_many_ranks_is_reported_and_ends_the_job(
+    run: Run, thread: str
+) -> None:
+    """Above 16 ranks, the agreement is an all-reduce instead of an all-gather."""
+    agree = f"""
+        from hpc_dl.comm import small_collectives
+        from hpc_dl.comm.mpi import communicator
+        small_collectives.FEW_RANKS = communicator.FEW_RANKS = 2
+        group, call = world.current().group, world.CallSignature("barrier", "late")
+        group.agree(call)
+        if comm.rank == 2:
+            time.sleep(1000)
+        comm.{thread}(lambda: group.agree(call))
+        time.sleep(1000)
+    """
+    code = textwrap.dedent(agree)
+    outcome = run(code, code, ranks=3, HPC_DL_STALL_ABORT_SECONDS="4")
+    assert outcome.code != 0
+    assert re.search(r"in barrier 'late' .* rank\(s\) 2 have not.*stall abort", outcome.text)
+
+
 def test_a_stall_between_nodes(run: Run) -> None:
     """With one rank on each node the report cannot name the late ones."""
     outcome = run(
