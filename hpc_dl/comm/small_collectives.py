@@ -46,7 +46,7 @@ def max_over_ranks(comm: Communicator, row: Array) -> Array:
     """Return the elementwise maximum of every rank's integers. Collective."""
 
     def maximum() -> Array:
-        if comm.size > FEW_RANKS:
+        if not prefers_allgather(comm):
             return comm.allreduce(row.astype(np.int64), Op.MAX)
         largest: Array = comm.allgather_into_array(row).max(axis=0)
         return largest

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.core.launcher_env import find_place
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.world.calls import CallSignature
@@ -55,7 +54,7 @@ def mesh(pipeline: int = 1) -> Mesh:
             f"{pipeline}; give a divisor of {comm.size} ({', '.join(map(str, divisors))}), or "
             "start another number of ranks"
         )
-    if pipeline > 1 and isinstance(comm, ElasticCommunicator):
+    if pipeline > 1 and group.is_elastic:
         raise UnsupportedError(
             f"mesh(pipeline={pipeline}): each rank of a pipeline has layers that no other has, so "
             "an elastic job cannot go on without it. Start the job with a fixed number of ranks, "
@@ -85,8 +84,10 @@ def arrange(nodes: Sequence[str], length: int) -> list[list[int]]:
     [[0, 1], [2, 5], [3, 4]]
     """
     pipelines, left = [], []
-    for node in dict.fromkeys(nodes):
-        ranks = [rank for rank, other in enumerate(nodes) if other == node]
+    ranks_of: dict[str, list[int]] = {}
+    for rank, node in enumerate(nodes):
+        ranks_of.setdefault(node, []).append(rank)
+    for ranks in ranks_of.values():
         whole = len(ranks) // length * length
         pipelines += [ranks[i : i + length] for i in range(0, whole, length)]
         left += ranks[whole:]

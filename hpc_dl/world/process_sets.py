@@ -7,9 +7,9 @@ import numpy as np
 
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.base import BaseCommunicator
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+from hpc_dl.comm.small_collectives import differs_across_ranks
 from hpc_dl.errors import MismatchError, NotInitializedError, OptionError
-from hpc_dl.world.calls import CallSignature
+from hpc_dl.world.calls import CALLS, CallSignature, row_of
 from hpc_dl.world.group import Group
 from hpc_dl.world.state import World, current, is_mpi_communicator
 
@@ -74,7 +74,7 @@ class ProcessSet:
     @property
     def may_grow(self) -> bool:
         """Whether new ranks may be added later, as in an elastic job."""
-        return self.process_set_id == 0 and isinstance(current().comm, ElasticCommunicator)
+        return self.process_set_id == 0 and current().group.is_elastic
 
     def is_single(self) -> bool:
         """Return whether the set has a single rank and cannot grow."""
@@ -207,14 +207,13 @@ def _register(world: World, process_set: ProcessSet, part: Communicator | None) 
 
 
 def _agree_on(world: World, ranks: Sequence[int]) -> None:
+    if not differs_across_ranks(world.comm, row_of(CALLS, str(list(ranks)))).any():
+        return
     mask = np.zeros(world.comm.size, np.uint8)
     mask[list(ranks)] = 1
     masks = world.comm.allgather_into_array(mask)
-    if (masks != masks[0]).any():
-        sets = [np.flatnonzero(row).tolist() for row in masks]
-        raise MismatchError(
-            f"add_process_set: ranks 0..{len(sets) - 1} gave different sets: {sets}"
-        )
+    sets = [np.flatnonzero(row).tolist() for row in masks]
+    raise MismatchError(f"add_process_set: ranks 0..{len(sets) - 1} gave different sets: {sets}")
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 from hpc_dl.comm import ThreadsCommunicator
 from hpc_dl.comm import abort as job_abort
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR, find_place
 from hpc_dl.errors import Interrupted
 from hpc_dl.world.membership import name_run_folder
@@ -87,8 +86,8 @@ def _close(process: int) -> None:
     if os.getpid() != process:  # a forked child
         return
     failed = job_abort.fails() or getattr(sys, "last_value", None) is not None
-    comm = current().comm if is_initialized() else None
-    if isinstance(comm, ElasticCommunicator) and comm.rank_is_retired:
+    elastic = current().group.elastic if is_initialized() else None
+    if elastic is not None and elastic.rank_is_retired:
         failed = True  # The others go on.
     close(complete=not failed and not Interrupted.raised)
 

@@ -20,7 +20,7 @@ from hpc_dl.comm import (
 )
 from hpc_dl.comm import abort as job_abort
 from hpc_dl.comm.base import BaseCommunicator
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator, stays_alone
+from hpc_dl.comm.elastic.communicator import stays_alone
 from hpc_dl.core.launcher_env import mark_rank
 from hpc_dl.errors import NotInitializedError, OptionError
 from hpc_dl.world.group import Group
@@ -62,7 +62,7 @@ class World:
         """Calls that all ranks make before they leave, by a name that is the same on all."""
         self.optimizers: weakref.WeakSet[InterruptedOptimizer] = weakref.WeakSet()
         """Those that take part in steps of all ranks."""
-        self.sets_view = comm.met_view if isinstance(comm, ElasticCommunicator) else 0
+        self.sets_view = 0 if self.group.elastic is None else self.group.elastic.met_view
         """The membership view whose ranks process sets name: others are numbered otherwise."""
         self.state_saver: StateSaver | None = None
         self.elastic_calls, self.in_elastic_call = 0, False
@@ -216,8 +216,8 @@ def _finish_at_exit() -> None:
     """Make the calls for which other ranks wait, unless this rank fails, which ends them, too."""
     if _process_world is None or job_abort.fails():
         return
-    comm = _process_world.comm
-    if isinstance(comm, ElasticCommunicator) and comm.rank_is_retired:
+    elastic = _process_world.group.elastic
+    if elastic is not None and elastic.rank_is_retired:
         return  # the others go on with their training
     try:
         _process_world.finish()

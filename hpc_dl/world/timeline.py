@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import FaultTolerant
+from hpc_dl.comm.small_collectives import max_over_ranks, sum_over_ranks
 from hpc_dl.core.launcher_env import TIMELINE, node_name
 from hpc_dl.core.step_clock import clock
 from hpc_dl.core.trace_events import EventLog
@@ -49,7 +49,11 @@ def start_timeline(file_path: str | os.PathLike[str], mark_cycles: bool = False)
         NotInitializedError: ``init`` has not been called.
     """
     world = current()
-    if isinstance(world.comm, ElasticCommunicator | FaultTolerant) or world.comm.name == "threads":
+    if (
+        world.group.is_elastic
+        or isinstance(world.comm, FaultTolerant)
+        or world.comm.name == "threads"
+    ):
         raise UnsupportedError(
             f"start_timeline() over {world.comm.name!r}: a time line needs ranks that are "
             "processes and stay to its end; start this job without --elastic and --servers"
@@ -96,7 +100,7 @@ class Timeline:
         problem = "" if world.comm.rank else _problem(path)
         problems = np.array([bool(problem)], np.int64)
         comm = world.comm
-        if self._run("start", lambda: comm.allgather_into_array(problems)).any():
+        if self._run("start", partial(sum_over_ranks, comm, problems)).any():
             raise OptionError(
                 problem or f"start_timeline({str(path)!r}): rank 0 cannot write this file"
             )
@@ -114,9 +118,9 @@ class Timeline:
         """Stop, and let rank 0 write the file; all ranks call this."""
         clock.events, comm = None, self._group.comm
         end = self._run("stop", partial(measure_offset, comm))
-        own = np.array([self._began, end.error])
-        table = self._run("clocks", lambda: comm.allgather_into_array(own))
-        first = float(table[0, 0])  # The file's times begin when rank 0 has started.
+        # Timestamps in the file are relative to the start on rank 0.
+        own = (np.array([0.0 if comm.rank else self._began, end.error]) * 1e9).astype(np.int64)
+        first, error = (self._run("clocks", partial(max_over_ranks, comm, own)) / 1e9).tolist()
 
         def to_microseconds(seconds: float) -> float:
             return (to_first_clock(seconds, self._start, end) - first) * 1e6
@@ -126,7 +130,7 @@ class Timeline:
         horovod = b"" if self._horovod is None else self._horovod.stop(self._began_time)
         if comm.rank == 0:
             begin = trace_file.encode([trace_file.started(self._began_time)])
-            self._write([begin, horovod, *map(zlib.decompress, parts)], float(table[:, 1].max()))
+            self._write([begin, horovod, *map(zlib.decompress, parts)], error)
         if self._log.left_out:
             log.warning(
                 "the time line lacks the last %d events of rank %d: stop it after fewer steps",
