@@ -12,7 +12,7 @@ import time
 import click
 from printing import Results, show
 
-from hpc_dl.core.trace_events import EventLog
+from hpc_dl.core.step_clock import EventLog
 from hpc_dl.tracing import clock, timed
 
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from hpc_dl.core.arrays import (
     NAME_IN_MODEL,
     Bucket,
-    Layout,
+    BucketLayout,
     Parameter,
     StoredTensor,
     TensorShard,
@@ -36,7 +36,7 @@ __all__ = [
     "HALF_TYPES",
     "NAME_IN_MODEL",
     "Bucket",
-    "Layout",
+    "BucketLayout",
     "Parameter",
     "StoredTensor",
     "TensorShard",

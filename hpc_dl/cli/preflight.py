@@ -23,7 +23,7 @@ import numpy as np
 
 from hpc_dl.comm.factory import quieten_mpi
 from hpc_dl.core import resources
-from hpc_dl.core.launcher_env import Place, find_place, start_timeout
+from hpc_dl.core.launcher_env import RankPlacement, find_place, start_timeout
 from hpc_dl.core.network import neighbour_pairs
 from hpc_dl.core.programs import run_program
 from hpc_dl.errors import LaunchError
@@ -373,7 +373,7 @@ def _time_allreduce(pair: Any, count: int) -> float:
     return sum(taken) + (PIECES - len(taken)) * min(taken)
 
 
-def _wrong_size(size: int, ranks: int, place: Place) -> str:
+def _wrong_size(size: int, ranks: int, place: RankPlacement) -> str:
     wrong = f"{ranks} ranks were requested, but there are {size}"
     if size > 1:
         return f"{wrong}: the launcher was given other options than the job"

@@ -10,7 +10,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from hpc_dl.core.launcher_env import EXPECTED_SIZE, Place
+from hpc_dl.core.launcher_env import EXPECTED_SIZE, RankPlacement
 
 #: Set by launchers: where the ranks run, as ``host:ranks,host:ranks``, and a free port there.
 LAUNCH_HOSTS, LAUNCH_PORT = "HPC_DL_LAUNCH_HOSTS", "HPC_DL_LAUNCH_PORT"
@@ -59,7 +59,7 @@ class Position(NamedTuple):
     local_size: int
 
 
-def framework_variables(place: Place, environ: Mapping[str, str]) -> dict[str, str]:
+def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dict[str, str]:
     """Return what frameworks read in the rank at this place.
 
     Args:
@@ -93,7 +93,7 @@ def framework_variables(place: Place, environ: Mapping[str, str]) -> dict[str, s
     return found
 
 
-def is_too_large_for_tf_config(place: Place, environ: Mapping[str, str]) -> bool:
+def is_too_large_for_tf_config(place: RankPlacement, environ: Mapping[str, str]) -> bool:
     """Return whether ``TF_CONFIG`` is omitted only because the list of workers is too long."""
     found = framework_variables(place, environ)
     if not found or "TF_CONFIG" in found:
@@ -116,7 +116,9 @@ def _network_variables(
     return {name: value for name, value in found.items() if not environ.get(name)}
 
 
-def _jax_variables(place: Place, position: Position, environ: Mapping[str, str]) -> dict[str, str]:
+def _jax_variables(
+    place: RankPlacement, position: Position, environ: Mapping[str, str]
+) -> dict[str, str]:
     """Return what ``jax.distributed.initialize()`` needs to find the rank and its devices.
 
     JAX has variables for the address alone, and reads the rest from those of Slurm or Open MPI 4.
@@ -140,7 +142,7 @@ def _jax_variables(place: Place, position: Position, environ: Mapping[str, str])
 # --- where the ranks are --------------------------------------------------------------
 
 
-def find_nodes(place: Place, environ: Mapping[str, str]) -> list[Node]:
+def find_nodes(place: RankPlacement, environ: Mapping[str, str]) -> list[Node]:
     """Return the nodes in the order of their ranks; nothing if they are not known.
 
     Ranks on one machine find each other by the loopback address.
@@ -171,7 +173,7 @@ def _order_ranks(nodes: Sequence[Node], environ: Mapping[str, str]) -> list[tupl
     return in_blocks if order.startswith(("block", "*")) else []
 
 
-def find_position(place: Place, nodes: Sequence[Node]) -> Position:
+def find_position(place: RankPlacement, nodes: Sequence[Node]) -> Position:
     """Return where a rank is, given the nodes; without them all are taken to hold equally many."""
     if not nodes:
         local_size = place.local_size or 1
@@ -187,7 +189,7 @@ def find_position(place: Place, nodes: Sequence[Node]) -> Position:
     return Position(number, local_rank, nodes[number].ranks)
 
 
-def find_other_node(place: Place, environ: Mapping[str, str]) -> str:
+def find_other_node(place: RankPlacement, environ: Mapping[str, str]) -> str:
     """Return the name of a node where other ranks run; "" if none is known."""
     nodes = find_nodes(place, environ)
     if len(nodes) < 2:

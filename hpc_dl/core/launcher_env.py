@@ -149,7 +149,7 @@ def find_outer_launchers(environ: Mapping[str, str] = os.environ) -> list[Launch
 
 
 @dataclass(frozen=True)
-class Place:
+class RankPlacement:
     """The rank and the node of a process.
 
     Args:
@@ -174,7 +174,7 @@ class Place:
         return 0 if self.launcher in _WITHOUT_MPI else self.size or 0
 
 
-def find_place(environ: Mapping[str, str] = os.environ) -> Place:
+def find_place(environ: Mapping[str, str] = os.environ) -> RankPlacement:
     """Return the place of this process; rank 0 of 1 if it was started by hand."""
     host = socket.gethostname().partition(".")[0]
     for launcher in _fitting(environ):
@@ -183,8 +183,8 @@ def find_place(environ: Mapping[str, str] = os.environ) -> Place:
         if rank is not None:
             # Other launchers may hand the environment of the first node to all ranks.
             node = environ.get("SLURMD_NODENAME") if launcher.name == "srun" else None
-            return Place(launcher.name, rank, size, local_rank, local_size, node or host)
-    return Place("", 0, 1, 0, 1, host)
+            return RankPlacement(launcher.name, rank, size, local_rank, local_size, node or host)
+    return RankPlacement("", 0, 1, 0, 1, host)
 
 
 def _first_number(names: str, environ: Mapping[str, str]) -> int | None:

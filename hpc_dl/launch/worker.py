@@ -34,7 +34,7 @@ from hpc_dl.core.launcher_env import (
     ELASTIC,
     EXPECTED_SIZE,
     ROSTER,
-    Place,
+    RankPlacement,
     assign_rank,
     find_place,
     mark_rank,
@@ -164,7 +164,7 @@ def use_local_kernel_caches(node: str, environ: MutableMapping[str, str]) -> str
     return ""
 
 
-def _set_framework_variables(place: Place, environ: MutableMapping[str, str]) -> None:
+def _set_framework_variables(place: RankPlacement, environ: MutableMapping[str, str]) -> None:
     """Set what frameworks read to find the other ranks, and warn if that cannot work."""
     for name in environ.pop(LAUNCH_VARIABLES, "").split():  # of a rank that has started this job
         environ.pop(name, None)
@@ -193,7 +193,7 @@ def _set_framework_variables(place: Place, environ: MutableMapping[str, str]) ->
             )
 
 
-def _find_obstacle(place: Place, environ: Mapping[str, str]) -> str:
+def _find_obstacle(place: RankPlacement, environ: Mapping[str, str]) -> str:
     """Return why frameworks will not find rank 0, which this one is; "" if they will."""
     if place.size is None:
         return (

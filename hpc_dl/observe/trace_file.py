@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hpc_dl.core.files import replace_file
-from hpc_dl.core.trace_events import TRAINING, EventLog
+from hpc_dl.core.step_clock import TRAINING, EventLog
 
 #: Processes of Horovod's own events begin with this number; those before are ranks.
 HOROVOD_PROCESS = 1_000_000

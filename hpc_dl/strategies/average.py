@@ -14,7 +14,7 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.elastic.communicator import members_of
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
-from hpc_dl.core.arrays import Layout, Parameter
+from hpc_dl.core.arrays import BucketLayout, Parameter
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies import flat
 from hpc_dl.strategies.base import Setting
@@ -124,7 +124,7 @@ class WeightedAverage:
             )
             self._places = dict(zip(self._order, self._buckets.places, strict=True))
 
-    def _make_buffers(self, layout: Layout) -> list[Flat]:
+    def _make_buffers(self, layout: BucketLayout) -> list[Flat]:
         return [flat.zeros(bucket.size, bucket.dtype, self._device) for bucket in layout.buckets]
 
     def _exchange(self, call: CallSignature, own: Sequence[float], touched: Array | None) -> Array:

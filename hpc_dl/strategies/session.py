@@ -11,8 +11,7 @@ from typing import Any, NoReturn
 import numpy as np
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.base import BaseCommunicator
-from hpc_dl.comm.checks import warn_once
+from hpc_dl.comm.base import BaseCommunicator, warn_once
 from hpc_dl.comm.elastic.communicator import stays_alone
 from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.compress import Policy

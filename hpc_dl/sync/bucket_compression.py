@@ -6,10 +6,10 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from hpc_dl.comm import Communicator, Op
-from hpc_dl.comm.checks import warn_once
+from hpc_dl.comm.base import warn_once
 from hpc_dl.compress import Array, Limits, Scheme, Segment, Unit
 from hpc_dl.compress.casts import Cast
-from hpc_dl.core.arrays import Bucket, Layout, bfloat16
+from hpc_dl.core.arrays import Bucket, BucketLayout, bfloat16
 from hpc_dl.errors import OptionError
 from hpc_dl.sync.compression_guard import CompressionGuard
 from hpc_dl.sync.exchange import Exchange, make_exchange
@@ -50,7 +50,7 @@ class BucketCompression:
     def __init__(
         self,
         comm: Communicator,
-        layout: Layout,
+        layout: BucketLayout,
         schemes: Sequence[Scheme | None],
         op: Op = Op.AVERAGE,
         scale: float = 1.0,

@@ -19,8 +19,8 @@ from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.streams import has_device_streams, submit_on_device
 from hpc_dl.compress import Policy, Scheme
 from hpc_dl.compress.policy import WireFormat
-from hpc_dl.core.arrays import Layout, Parameter, is_device_tensor, plan
-from hpc_dl.core.arrays.device_timer import DeviceTimer
+from hpc_dl.core.arrays import BucketLayout, Parameter, is_device_tensor, plan
+from hpc_dl.core.arrays.gpus import DeviceTimer
 from hpc_dl.errors import OptionError, RanksJoinedError
 from hpc_dl.former_names import renamed_keywords
 from hpc_dl.sync.bucket_compression import BucketCompression, Clock, Saved
@@ -129,7 +129,7 @@ class Reducer:
     def __init__(
         self,
         comm: Communicator,
-        layout: Layout,
+        layout: BucketLayout,
         op: Op = Op.AVERAGE,
         scale: float = 1.0,
         buffers: Sequence[Any] | None = None,
@@ -358,7 +358,7 @@ def make_reducer(
     groups: Sequence[Sequence[str]] = (),
     plain: Collection[str] = (),
     scale: float = 1.0,
-    make_buffers: Callable[[Layout], list[Any]] | None = None,
+    make_buffers: Callable[[BucketLayout], list[Any]] | None = None,
     agree: Callable[[], object] | None = None,
     confirm: Callable[[bool], bool] | None = None,
     name: str | None = None,
@@ -418,7 +418,7 @@ def check_op(op: Op) -> None:
 class BucketPlan(NamedTuple):
     """The buckets of a set of gradients, and how each is sent."""
 
-    layout: Layout
+    layout: BucketLayout
     schemes: tuple[Scheme | None, ...]
     """For each bucket; None for an all-reduce."""
     casts: tuple[bool, ...]

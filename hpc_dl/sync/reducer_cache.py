@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from hpc_dl.comm import Op
 from hpc_dl.compress import Policy
-from hpc_dl.core.arrays import Layout, Parameter
+from hpc_dl.core.arrays import BucketLayout, Parameter
 from hpc_dl.sync import Reducer
 from hpc_dl.sync.chunks import ChunkedReduction, Chunks
 from hpc_dl.sync.optimizer_compression import Compression
@@ -70,7 +70,7 @@ class ReducerCache:
         parameters: tuple[Parameter, ...],
         groups: tuple[Names, ...] = (),
         device: Any = None,
-        make_buffers: Callable[[Layout], list[Any]] | None = None,
+        make_buffers: Callable[[BucketLayout], list[Any]] | None = None,
     ) -> "Buckets":
         """Return the buckets for these gradients; all ranks call this alike.
 
@@ -156,7 +156,7 @@ class ReducerCache:
         parameters: tuple[Parameter, ...],
         groups: tuple[Names, ...],
         device: Any,
-        make_buffers: Callable[[Layout], list[Any]] | None,
+        make_buffers: Callable[[BucketLayout], list[Any]] | None,
     ) -> "Buckets":
         digest = self.agree(parameters)
         number = len(self._known)
@@ -200,7 +200,7 @@ class Buckets:
     reducer: Reducer
     places: tuple[BucketView, ...]
     compression: Compression
-    make_buffers: Callable[[Layout], list[Any]] | None
+    make_buffers: Callable[[BucketLayout], list[Any]] | None
 
     def reduce_zeros(self) -> None:
         """Reduce the next bucket with zeros: for a rank that has joined."""

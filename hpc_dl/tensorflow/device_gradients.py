@@ -17,7 +17,7 @@ import numpy as np
 import tensorflow as tf
 import torch
 
-from hpc_dl.core.arrays import Layout, Parameter, torch_view
+from hpc_dl.core.arrays import BucketLayout, Parameter, torch_view
 from hpc_dl.sync.chunks import Chunks
 from hpc_dl.sync.reducer_cache import DEVICE_BUCKET_BYTES
 from hpc_dl.tensorflow import dlpack, host
@@ -39,7 +39,7 @@ def bucket_options() -> dict[str, Any]:
     """Return the arguments of ``AllReduceStep`` for buckets on the current device."""
     device = torch_device()
 
-    def make_buffers(layout: Layout) -> list[torch.Tensor]:
+    def make_buffers(layout: BucketLayout) -> list[torch.Tensor]:
         return [
             torch_view(np.empty(0, bucket.dtype)).new_zeros(bucket.size, device=device)
             for bucket in layout.buckets

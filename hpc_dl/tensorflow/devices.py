@@ -8,7 +8,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from hpc_dl.comm.checks import warn_once
+from hpc_dl.comm.base import warn_once
 from hpc_dl.errors import LaunchError
 from hpc_dl.world import Group, ProcessSet, current, init_framework, is_initialized
 from hpc_dl.world.calls import allgather_text

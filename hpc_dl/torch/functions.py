@@ -7,8 +7,7 @@ from typing import Any
 
 import torch
 
-from hpc_dl.comm.base import BaseCommunicator
-from hpc_dl.comm.checks import warn_once
+from hpc_dl.comm.base import BaseCommunicator, warn_once
 from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.parameters import check_parameters

@@ -27,12 +27,12 @@ from hpc_dl.comm.stall import REMEDY
 from hpc_dl.comm.streams import has_device_streams, submit_on_device
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import MismatchError, OptionError, RanksJoinedError, UnsupportedError
-from hpc_dl.world.call_order import CallOrder
 from hpc_dl.world.calls import (
     AS_BYTES,
     CALLS,
     JOINABLE,
     JOINED,
+    CallOrder,
     CallSignature,
     allgather_text,
     broadcast_bytes,

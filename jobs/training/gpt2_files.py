@@ -16,7 +16,7 @@ from torch import Tensor
 
 from hpc_dl.checkpoint.tensors import TensorFile, write_tensors
 from hpc_dl.core.arrays import StoredTensor, host_view
-from hpc_dl.core.arrays.shard import read_box
+from hpc_dl.core.arrays.tensor_shard import read_box
 from hpc_dl.core.files import replace_file
 from hpc_dl.data import Bytes, Tokenizer, TokenizerFile
 from hpc_dl.data.text.tokenizer_file import bytes_as_json

@@ -7,7 +7,7 @@ import torch
 from keras_training import equal_on_all_ranks
 
 import hpc_dl.keras as hvd
-from hpc_dl.comm.checks import warn_once
+from hpc_dl.comm.base import warn_once
 from hpc_dl.compress import unchecked
 from hpc_dl.sync import chunks
 from hpc_dl.sync.auto.selector import CHOICE_KEY

@@ -10,8 +10,8 @@ import torch
 import hpc_dl.torch as hvd
 from hpc_dl.arrays import torch_view
 from hpc_dl.comm import Op, make
-from hpc_dl.comm.checks import warn_once
-from hpc_dl.comm.torch.device_collectives import DeviceCollectives
+from hpc_dl.comm.base import warn_once
+from hpc_dl.comm.torch.devices import DeviceCollectives
 from hpc_dl.errors import LaunchError, MismatchError, UnsupportedError
 from hpc_dl.testing.conformance.suite import ALL, BOOL, COMPLEX, expected, inputs, values
 from hpc_dl.world import current

@@ -16,8 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch_training import equal_on_all_ranks, furthest
 
 import hpc_dl.torch as hvd
-from hpc_dl.comm.checks import warn_once
-from hpc_dl.comm.torch.device_collectives import DeviceCollectives
+from hpc_dl.comm.base import warn_once
+from hpc_dl.comm.torch.devices import DeviceCollectives
 from hpc_dl.compress import Auto, Limits, policy_of, unchecked
 from hpc_dl.compress.device import _warn_once
 from hpc_dl.sync import step_end as step_meter

@@ -73,7 +73,7 @@ def test_buckets_are_reduced_while_compiled_blocks_run_backward(device, counted,
 
 def test_shares_follow_the_times_of_the_device(device, monkeypatch):
     """The hosts of all ranks take equally long, as they do when they only enqueue kernels."""
-    from hpc_dl.core.arrays.device_timer import DeviceTimer
+    from hpc_dl.core.arrays.gpus import DeviceTimer
 
     ticks, completed = iter(range(10**6)), DeviceTimer.completed
     seconds = 3.0 if hvd.rank() == 0 else 1.0

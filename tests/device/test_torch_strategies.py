@@ -9,7 +9,7 @@ import torch
 from torch_training import OPTIMIZERS, batch, equal_on_all_ranks, furthest, loss_of, model
 
 import hpc_dl.torch as hvd
-from hpc_dl.comm.checks import warn_once
+from hpc_dl.comm.base import warn_once
 from hpc_dl.strategies import flat
 from hpc_dl.strategies.local_sgd import LocalSgd
 from hpc_dl.strategies.periodic import Periodic

@@ -18,8 +18,8 @@ import pytest
 from waiting import wait_until
 
 from hpc_dl.comm import Communicator, Op, make
+from hpc_dl.comm.mpi.communicator import read_status
 from hpc_dl.comm.mpi.cuda import mpi_library
-from hpc_dl.comm.mpi.messages import read_status
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.testing.conformance import CommunicatorConformance, PointToPointConformance
 from hpc_dl.testing.conformance.allreduce import AllreduceConformance

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpc_dl.arrays import Layout, Parameter, plan
+from hpc_dl.arrays import BucketLayout, Parameter, plan
 from hpc_dl.comm import Communicator, Op, make
 from hpc_dl.errors import ReplicaDivergenceError
 from hpc_dl.reduce import Reducer
@@ -47,7 +47,7 @@ def _check(reducer: Reducer, ranks: list[int], size: int, step: int) -> None:
 
 
 @pytest.mark.parametrize("layout", [LAYOUT, plan([Parameter("p0", (9,), F32)], 1 << 20)])
-def test_steps(comm: Communicator, layout: Layout) -> None:
+def test_steps(comm: Communicator, layout: BucketLayout) -> None:
     reducer = Reducer(comm, layout)
     for step in range(4):
         _deliver(reducer, comm.rank, step)

@@ -5,7 +5,7 @@ import tensorflow as tf
 from tensorflow_gpus import pretend_gpus
 
 import hpc_dl.tensorflow as hvd
-from hpc_dl.comm.checks import warn_once
+from hpc_dl.comm.base import warn_once
 from hpc_dl.errors import LaunchError
 from hpc_dl.tensorflow import devices
 from hpc_dl.world import current

@@ -13,8 +13,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from hpc_dl.comm.base import BaseCommunicator
-from hpc_dl.comm.checks import warn_once
+from hpc_dl.comm.base import BaseCommunicator, warn_once
 from hpc_dl.comm.kernels import combine
 from hpc_dl.comm.protocol import Array, Op, Work
 from hpc_dl.comm.stall import REMEDY

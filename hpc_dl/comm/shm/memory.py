@@ -12,14 +12,65 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hpc_dl.comm.protocol import Array
-from hpc_dl.comm.shm.group import NodeGroup
 from hpc_dl.errors import HpcDlError
+
+
+class NodeGroup(Protocol):
+    """Some ranks that can reach the same memory; all of them call the methods alike."""
+
+    rank: int
+    size: int
+
+    def broadcast(self, text: bytes) -> bytes:
+        """Return the text of rank 0."""
+
+    def all(self, succeeded: bool) -> bool:
+        """Tell whether all ranks have succeeded, once all of them have called this."""
+
+
+class Store(Protocol):
+    """Values that processes give each other by name, as a ``Store`` of ``torch.distributed``."""
+
+    def set(self, key: str, value: str) -> None: ...
+    def get(self, key: str) -> bytes:
+        """Return a value, once there is one."""
+
+    def add(self, key: str, amount: int) -> int:
+        """Add to a number, and return the sum."""
+
+
+class StoreGroup:
+    """Ranks that meet in a store."""
+
+    def __init__(self, store: Store, label: str, rank: int, size: int):
+        """Take part in the group that no other of this store shares the ``label`` with."""
+        self.rank, self.size = rank, size
+        self._store, self._label, self._calls = store, label, 0
+
+    def broadcast(self, text: bytes) -> bytes:
+        key = self._next_key()
+        if self.rank == 0:
+            self._store.set(key, text.decode())
+            return text
+        return self._store.get(key)
+
+    def all(self, succeeded: bool) -> bool:
+        key = self._next_key()
+        self._store.add(f"{key}/failed", not succeeded)
+        if self._store.add(f"{key}/arrived", 1) == self.size:
+            self._store.set(key, str(self._store.add(f"{key}/failed", 0)))
+        return int(self._store.get(key)) == 0
+
+    def _next_key(self) -> str:
+        self._calls += 1
+        return f"{self._label}/{self._calls}"
+
 
 T = TypeVar("T")
 #: Where Linux keeps files in memory.
@@ -28,7 +79,7 @@ SHARED_MEMORY = "/dev/shm"
 CACHE_LINE = 64
 
 
-class Segment(NamedTuple):
+class SharedSegment(NamedTuple):
     """A shared allocation: a part for each rank of the node, all of the same size."""
 
     parts: list[NDArray[np.uint8]]
@@ -54,7 +105,7 @@ class Segment(NamedTuple):
         return [part[start : start + flat.nbytes].view(flat.dtype) for part in self.parts]
 
 
-def allocate(node: NodeGroup, nbytes: int, used: int | None = None) -> Segment:
+def allocate(node: NodeGroup, nbytes: int, used: int | None = None) -> SharedSegment:
     """Allocate ``nbytes`` for each rank of ``node``, zeroed; all of them call it alike.
 
     The memory is a file without a name that every rank maps. Unlike a window of MPI each rank frees
@@ -70,7 +121,7 @@ def allocate(node: NodeGroup, nbytes: int, used: int | None = None) -> Segment:
     """
     if node.size == 1:
         alone = np.zeros(nbytes, np.uint8)
-        return Segment([alone], alone.data, 0, alone.ctypes.data, nbytes)
+        return SharedSegment([alone], alone.data, 0, alone.ctypes.data, nbytes)
     # Parts begin on pages of their own: each rank's pages are then near its core.
     stride = -(-nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
     file = _open_shared(node)
@@ -83,7 +134,7 @@ def allocate(node: NodeGroup, nbytes: int, used: int | None = None) -> Segment:
         os.close(file)
     whole = np.frombuffer(memory, np.uint8)
     parts = [whole[rank * stride :][:nbytes] for rank in range(node.size)]
-    return Segment(parts, memory, node.rank * stride, parts[node.rank].ctypes.data, nbytes)
+    return SharedSegment(parts, memory, node.rank * stride, parts[node.rank].ctypes.data, nbytes)
 
 
 class Windows:
@@ -91,7 +142,7 @@ class Windows:
 
     def __init__(self) -> None:
         # By the number of the allocation.
-        self._segments: dict[int, Segment] = {}
+        self._segments: dict[int, SharedSegment] = {}
         self._allocations = 0
 
     def allocate(self, node: NodeGroup, nbytes: int) -> NDArray[np.uint8]:

@@ -20,20 +20,17 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.comm.checks import warn_once
+from hpc_dl.comm.base import warn_once
 from hpc_dl.comm.kernels import combine, scale_in_place, share_bounds
 from hpc_dl.comm.mailbox import Mailbox, MailboxCommunicator, PeerFailedError
 from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.shm.collectives import NodeCollectives
-from hpc_dl.comm.shm.group import StoreGroup
-from hpc_dl.comm.shm.memory import CACHE_LINE, allocate, shared_memory_of_this_process
+from hpc_dl.comm.shm.memory import CACHE_LINE, StoreGroup, allocate, shared_memory_of_this_process
 from hpc_dl.comm.stall import ArrivalCounters, StallWatchdog
 from hpc_dl.comm.streams import StreamQueue
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.tcp.roster import Peer
-from hpc_dl.comm.torch.device_backends import check_backend, make_backend
-from hpc_dl.comm.torch.device_collectives import DeviceCollectives
-from hpc_dl.comm.torch.devices import DeviceTensors
+from hpc_dl.comm.torch.devices import DeviceCollectives, DeviceTensors, check_backend, make_backend
 from hpc_dl.comm.torch.failures import FailureListener
 from hpc_dl.comm.torch.store import FOREVER, Job, dist, find_job, gather, job_of
 from hpc_dl.comm.torch.tree import Bytes, Tree, as_bytes

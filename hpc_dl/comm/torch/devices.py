@@ -4,23 +4,218 @@ import functools
 import os
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
 from typing import Any
 
 import numpy as np
 import torch
 
 from hpc_dl.comm.adasum import combine_on_device
-from hpc_dl.comm.base import Counts
-from hpc_dl.comm.checks import warn_once
+from hpc_dl.comm.base import Counts, warn_once
+from hpc_dl.comm.choice import default_backend
 from hpc_dl.comm.protocol import Array, Op
+from hpc_dl.comm.streams import device_module
 from hpc_dl.comm.through_host import ThroughHost
-from hpc_dl.comm.torch.device_backends import check_backend as check_backend
-from hpc_dl.comm.torch.device_backends import resolve_backend
-from hpc_dl.comm.torch.device_collectives import NATIVE, DeviceCollectives, combine
+from hpc_dl.comm.torch.store import broadcast_options, dist
 from hpc_dl.core.arrays import gpu_module, gpu_type, host_view, is_device_tensor, torch_view
 from hpc_dl.core.launcher_env import node_name
-from hpc_dl.errors import LaunchError
+from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
+
+
+def check_backend(backend: str) -> None:
+    """Validate the option ``backend`` of the communicator ``torch``.
+
+    Raises:
+        OptionError: it is neither ``auto``, ``gloo`` nor the backend of an accelerator.
+        MissingComponentError: torch was built without it.
+    """
+    known = getattr(dist.Backend, "default_device_backend_map", {})
+    of_accelerators = [name for kind, name in known.items() if kind != "cpu" and name != "fake"]
+    valid = list(dict.fromkeys(("auto", "gloo", *of_accelerators)))
+    if backend not in valid:
+        raise OptionError.unknown("value for option backend", backend, valid)
+    if backend != "auto" and not dist.is_backend_available(backend):
+        there = [name for name in valid[1:] if dist.is_backend_available(name)]
+        raise MissingComponentError(
+            f"this torch ({torch.__version__}) was built without {backend}; it has "
+            f"{', '.join(there)}. Install the build for your GPUs (https://pytorch.org), or use "
+            "torch:backend=gloo, which copies their tensors through the host"
+        )
+
+
+def resolve_backend(backend: str, device_type: str) -> str:
+    """Return the backend that the option ``backend`` selects for a device type."""
+    return default_backend(device_type) if backend == "auto" else backend
+
+
+def make_backend(name: str, store: Any, rank: int, size: int, timeout: timedelta | None) -> Any:
+    """Create an accelerator's backend without registering a process group with torch.
+
+    Args:
+        name: a backend that is built into torch, or one that a vendor's package has registered.
+        store: for the rendezvous of this group alone.
+        timeout: of a collective; None keeps the backend's default.
+    """
+    if (kind := getattr(dist, f"ProcessGroup{name.upper()}", None)) is not None:
+        options = kind.Options()
+        if timeout is not None:
+            options._timeout = timeout
+        return kind(store, rank, size, options)
+    plugin, timeout = dist.Backend._plugins[name.upper()], timeout or dist.default_pg_timeout
+    if not plugin.extended_api:
+        return plugin.creator_fn(store, rank, size, timeout)
+    given = dist.distributed_c10d._DistributedBackendOptions()
+    given.store, given.group_rank, given.group_size, given.timeout = store, rank, size, timeout
+    return plugin.creator_fn(given, None)
+
+
+# FOLD IN:
+# Collectives on tensors in the memory of GPUs, by NCCL, RCCL or XCCL.
+#
+# They are queued in the current stream: no thread waits for the GPU.
+
+Tensor = torch.Tensor
+
+#: The types that NCCL reduces.
+NATIVE = frozenset(
+    {
+        *(torch.float16, torch.bfloat16, torch.float32, torch.float64),
+        *(torch.int8, torch.uint8, torch.int32, torch.int64),
+    }
+)
+
+
+class DeviceCollectives:
+    """The collectives of a process group on its devices."""
+
+    def __init__(self, group: Any, size: int):
+        """Take a backend of ``torch.distributed``, which this communicator alone uses."""
+        self._group, self._size = group, size
+
+    def close(self) -> None:
+        """End the process group, when its collectives are complete."""
+        if (gpus := device_module()) is not None:
+            gpus.synchronize()
+        if hasattr(self._group, "shutdown"):  # not before torch 2.4
+            self._group.shutdown()
+
+    def allreduce(self, x: Tensor, op: Op, scale: float) -> bool:
+        """Reduce the contiguous tensor ``x`` in place.
+
+        Returns:
+            False if nothing was done, because NCCL does not support the dtype.
+        """
+        if not x.numel():
+            return True
+        values = x
+        if x.dtype is torch.bool:
+            values = x.view(torch.uint8)
+        elif x.is_complex() and op is Op.SUM:
+            values = torch.view_as_real(x)
+        if values.dtype not in NATIVE:
+            return False
+        options = dist.AllreduceOptions()
+        options.reduceOp = getattr(dist.ReduceOp, op.name)
+        with _scaled(x, x, scale):
+            self._group.allreduce([values], options).wait()
+        return True
+
+    def reduce_scatter_into(self, out: Tensor, x: Tensor, op: Op, scale: float) -> None:
+        """Reduce ``x``, which may be changed, and write this rank's part to ``out``."""
+        if not x.numel():
+            return
+        options = dist.ReduceScatterOptions()
+        options.reduceOp = getattr(dist.ReduceOp, op.name)
+        with _scaled(x, out, scale):
+            self._group._reduce_scatter_base(out.view(-1), x.view(-1), options).wait()
+
+    def broadcast(self, x: Tensor, root: int) -> None:
+        """Overwrite the contiguous tensor ``x`` with that of rank ``root``."""
+        self._group.broadcast([_as_bytes(x)], broadcast_options(root)).wait()
+
+    def allgather(self, x: Tensor, rows: Sequence[int]) -> list[Tensor]:
+        """Return every rank's tensor; ``rows`` has their lengths."""
+        longest, sent = max(rows), x
+        if len(x) < longest:
+            sent = x.new_empty((longest, *x.shape[1:]))
+            sent[: len(x)] = x
+        whole = x.new_empty((self._size, longest, *x.shape[1:]))
+        self._allgather_into(whole, sent)
+        return [part[:count] for part, count in zip(whole, rows, strict=True)]
+
+    def allgather_into(self, out: Tensor, x: Tensor) -> None:
+        """Concatenate every rank's ``x`` in ``out``."""
+        self._allgather_into(out, x)
+
+    def _allgather_into(self, out: Tensor, x: Tensor) -> None:
+        if out.numel():
+            self._group._allgather_base(_as_bytes(out), _as_bytes(x)).wait()
+
+    def alltoall(self, parts: Sequence[Tensor], rows: Sequence[int]) -> list[Tensor]:
+        """Send ``parts[i]`` to rank ``i``; return the received parts, of lengths ``rows``."""
+        row = parts[0].shape[1:]
+        sent, received = torch.cat(list(parts)), parts[0].new_empty((sum(rows), *row))
+        width = row.numel()
+        self._alltoall_into(
+            received, sent, [width * count for count in rows], [part.numel() for part in parts]
+        )
+        return list(received.split(list(rows)))
+
+    def alltoall_into(self, out: Tensor, x: Tensor, out_counts: Counts, in_counts: Counts) -> None:
+        """Send the parts of ``x`` to the ranks, and receive theirs in ``out``."""
+        self._alltoall_into(out, x, out_counts, in_counts)
+
+    def _alltoall_into(self, out: Tensor, x: Tensor, out_counts: Counts, in_counts: Counts) -> None:
+        self._group.alltoall_base(
+            _as_bytes(out),
+            _as_bytes(x),
+            _in_bytes(out_counts, x.itemsize),
+            _in_bytes(in_counts, x.itemsize),
+            dist.AllToAllOptions(),
+        ).wait()
+
+
+@contextmanager
+def _scaled(x: Tensor, result: Tensor, scale: float) -> Iterator[None]:
+    """Scale a reduction: 16-bit floats before it, since the sum of many ranks would overflow."""
+    early = x.dtype.itemsize == 2
+    if scale != 1.0 and early:
+        x.mul_(scale)
+    yield
+    if scale != 1.0 and not early:
+        result.mul_(scale)
+
+
+def combine(parts: Sequence[Tensor], op: Op, scale: float) -> Tensor:
+    """Combine tensors of one shape, in their order; 16-bit floats are rounded once."""
+    dtype = parts[0].dtype
+    half = dtype.is_floating_point and dtype.itemsize == 2
+    total = parts[0].float() if half else parts[0].clone()
+    function: Any = {
+        Op.SUM: torch.add,
+        Op.PRODUCT: torch.mul,
+        Op.MIN: torch.minimum,
+        Op.MAX: torch.maximum,
+    }[op]
+    for part in parts[1:]:
+        function(total, part.to(total.dtype), out=total)
+    return (total if scale == 1.0 else total.mul_(scale)).to(dtype)
+
+
+def _in_bytes(counts: Counts, itemsize: int) -> list[int]:
+    """Convert the split sizes of an all-to-all to bytes; an empty list stands for equal parts."""
+    if counts is None or itemsize == 1:  # Compressed buckets need no loop over the ranks.
+        return list(counts or ())
+    return [count * itemsize for count in counts]
+
+
+def _as_bytes(x: Tensor) -> Tensor:
+    """View a contiguous tensor as flat bytes, which every backend moves."""
+    # as_strided, because a tensor of at most one element is contiguous whatever its strides are.
+    return x.as_strided((x.numel(),), (1,)).view(torch.uint8)
+
 
 #: torch stores these dtypes, but has almost no kernels for them.
 _WITHOUT_ARITHMETIC = (torch.uint16, torch.uint32, torch.uint64)

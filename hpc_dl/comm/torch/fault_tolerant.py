@@ -5,10 +5,13 @@ stopped or cut off, and cannot be interrupted.
 """
 
 import atexit
+import os
 import socket
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -16,18 +19,214 @@ import torch
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.elastic.new_rank import WarmupCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
-from hpc_dl.comm.protocol import Array
-from hpc_dl.comm.streams import StreamQueue
+from hpc_dl.comm.protocol import Array, Work
+from hpc_dl.comm.queue import CommQueue, QueuedWork, completed
+from hpc_dl.comm.streams import StreamQueue, device_module
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member, local_member
 from hpc_dl.comm.tcp.roster import MIN_TIMEOUT
 from hpc_dl.comm.torch.communicator import make_process_group
-from hpc_dl.comm.torch.device_backends import check_backend
-from hpc_dl.comm.torch.device_collectives import DeviceCollectives
-from hpc_dl.comm.torch.devices import DeviceTensors
-from hpc_dl.comm.torch.recoverable_collectives import RecoverableCollectives
+from hpc_dl.comm.torch.devices import DeviceCollectives, DeviceTensors, check_backend
 from hpc_dl.comm.torch.store import open_store
-from hpc_dl.core.arrays import is_device_tensor
+from hpc_dl.core.arrays import gpu_module, is_device_tensor
+from hpc_dl.errors import HpcDlError
+
+T = TypeVar("T")
+#: The method that ends all collectives: in torch 2.8 and later, from 2.5 on, and before.
+_ABORT_METHODS = ("abort", "_abort", "_shutdown")
+#: Seconds in which a GPU has to be free after that.
+_ABORT_TIMEOUT = 30.0
+#: Seconds in which an aborted call returns, unless it is stuck connecting the ranks.
+_RETURN_TIMEOUT = 2.0
+#: By default NCCL's process group ends the whole process when another rank is gone.
+_SURVIVE = {
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    "TORCH_NCCL_ENABLE_MONITORING": "0",
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+}
+
+
+class RecoverableCollectives(DeviceCollectives):
+    """The collectives of a process group, issued through a helper thread that can be abandoned.
+
+    NCCL's collectives usually wait on the GPU, where they can be aborted. But to connect the ranks
+    NCCL blocks the host, in the first call and in some later ones, and cannot be interrupted there.
+    The helper thread is then left behind until NCCL notices the loss by itself. The caller waits
+    until each collective is enqueued, so they are still issued in program order.
+    """
+
+    def __init__(self, size: int, explain: Callable[[RuntimeError], RuntimeError]):
+        """Prepare the collectives of ``size`` ranks.
+
+        Args:
+            explain: returns the error to raise instead of one of torch's, whose cause may be the
+                loss of a rank.
+        """
+        super().__init__(_GroupProxy(self._issue), size)
+        self._backend: Any = None
+        self._explain, self._queue = explain, CommQueue("hpc_dl.devices")
+        self._lock, self._lost = threading.Lock(), ""
+        self._under_way: QueuedWork | None = None
+        self._busy_streams: set[Any] = set()
+        """The streams with collectives that the host has not waited for."""
+        self._device: int | None = None
+        self._aborting: threading.Thread | None = None
+
+    def connect(self, make_group: Callable[[], Any]) -> None:
+        """Create the process group. Collective: every rank must call it."""
+        if (gpus := device_module()) is not None:
+            self._device = gpus.current_device()
+        with _variables(_SURVIVE):
+            self._backend = self._run(make_group)
+
+    def _issue(self, name: str, *args: Any) -> None:
+        """Enqueue a collective of the backend in this thread's stream and inference mode."""
+        device = (args[0][0] if isinstance(args[0], list) else args[0]).device
+        gpus, inference = gpu_module(device), torch.is_inference_mode_enabled()
+        backend, stream, self._device = self._backend, gpus.current_stream(device), device.index
+
+        def issue() -> None:
+            with torch.inference_mode() if inference else torch.no_grad(), gpus.stream(stream):
+                getattr(backend, name)(*args).wait()
+
+        self._busy_streams.add(stream)
+        self._run(issue)
+
+    def _select_device(self) -> None:
+        """Leave device 0, on which a new thread starts and would create a context."""
+        if self._device is not None:
+            gpu_module().set_device(self._device)
+
+    def _run(self, call: Callable[[], T]) -> T:
+        """Make a call on the helper thread, and wait until it returns or a rank is lost.
+
+        Raises:
+            PeerFailedError: a rank is lost.
+        """
+
+        def run() -> T:
+            self._select_device()
+            return call()
+
+        with self._lock:
+            if self._lost:
+                raise PeerFailedError(self._lost)
+            work = self._under_way = self._queue.submit(run)
+        work.finished.wait()
+        if self._lost:
+            raise PeerFailedError(self._lost)
+        try:
+            result: T = work.wait()
+        except RuntimeError as error:
+            if (explained := self._explain(error)) is error:
+                raise
+            raise explained from error
+        return result
+
+    def interrupt(self, reason: str) -> None:
+        """Raise an error in the call under way and in later ones, and end what GPUs wait for."""
+        with self._lock:
+            if self._lost:
+                return
+            self._lost = reason
+            if self._backend is not None:
+                self._aborting = threading.Thread(
+                    target=self._free_gpu, name="hpc_dl.abort", daemon=True
+                )
+                self._aborting.start()
+            if self._under_way is not None:
+                self._under_way.finished.set()
+
+    def _free_gpu(self) -> None:
+        self._select_device()
+        _abort(self._backend)
+        # The helper thread may be enqueuing a collective, which the synchronization must cover.
+        self._queue.submit(lambda: None).finished.wait(_RETURN_TIMEOUT)
+        if self._device is not None:
+            gpu_module().synchronize()
+
+    def abandon(self) -> None:
+        """Free what can be freed without the other ranks.
+
+        Raises:
+            HpcDlError: the GPU still waits for a lost rank.
+        """
+        self.interrupt("the ranks have formed a new group since")
+        if self._aborting is not None:
+            self._aborting.join(_ABORT_TIMEOUT)
+        if self._aborting is not None and self._aborting.is_alive():
+            raise HpcDlError(
+                f"a rank is lost, and {_ABORT_TIMEOUT:.0f} s later this rank's GPU still waits for "
+                f"it: {type(self._backend).__name__} of torch {torch.__version__} cannot abort its "
+                "collectives. Start the job again from its checkpoint (--max-restarts)"
+            )
+        self._free_group()
+
+    def synchronize(self) -> None:
+        """Wait until all collectives so far are complete, with at most one synchronization."""
+        if self._busy_streams:
+            stream, *others = self._busy_streams
+            for other in others:
+                stream.wait_stream(other)
+            self._run(stream.record_event().synchronize)
+            self._busy_streams.clear()
+
+    def close(self) -> None:
+        if self._backend is not None:
+            with suppress(PeerFailedError):
+                self._run(DeviceCollectives(self._backend, self._size).close)
+        self._free_group()
+
+    def _free_group(self) -> None:
+        """Let the other thread free the process group, which may wait for threads of its own."""
+        group, self._backend, self._under_way = self._backend, None, None
+        if self._lost:
+            # A call that was left behind may have begun after all had been aborted.
+            self._queue.submit(partial(_abort, group))
+            self._queue.abandon()
+        else:
+            self._queue.close()
+
+
+class _GroupProxy:
+    """Stands in for the backend in ``DeviceCollectives``, and redirects its collectives.
+
+    The kernels around a collective, such as the scaling of an average, stay with the caller. From a
+    thread that was left behind they could change a tensor whose reduction is being repeated.
+    """
+
+    def __init__(self, issue: Callable[..., None]):
+        self._issue = issue
+
+    def __getattr__(self, name: str) -> Callable[..., Work]:
+        def collective(*args: Any) -> Work:
+            self._issue(name, *args)
+            return completed()
+
+        return collective
+
+
+def _abort(group: Any) -> None:
+    for method in _ABORT_METHODS:
+        if hasattr(group, method):
+            getattr(group, method)()
+            return
+
+
+@contextmanager
+def _variables(changed: dict[str, str]) -> Iterator[None]:
+    """Change variables of the environment for a moment."""
+    before = {name: os.environ.get(name) for name in changed}
+    os.environ.update(changed)
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            if value is None:
+                del os.environ[name]
+            else:
+                os.environ[name] = value
+
 
 #: Seconds in which the roster knows of a loss that has broken a collective.
 _ROSTER_TIMEOUT = MIN_TIMEOUT + 5
@@ -46,7 +245,7 @@ def make_world(backend: str = "auto") -> ElasticCommunicator:
 def connect_elastic(member: Member, backend: str = "auto") -> ElasticCommunicator:
     """Connect the workers of the job that ``member`` is in."""
     connect = partial(ElasticGroup, member, backend)
-    return ElasticCommunicator(member, connect, JoiningGroup, StreamQueue("hpc_dl.torch"))
+    return ElasticCommunicator(member, connect, WarmupGroup, StreamQueue("hpc_dl.torch"))
 
 
 class ElasticGroup(DeviceTensors, TcpCommunicator):
@@ -136,7 +335,7 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
         self._recoverable.close()
 
 
-class JoiningGroup(DeviceTensors, WarmupCommunicator):
+class WarmupGroup(DeviceTensors, WarmupCommunicator):
     """A rank that was started later, which copies tensors of GPUs through the host."""
 
     name = "torch"

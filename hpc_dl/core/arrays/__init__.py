@@ -16,8 +16,8 @@ from hpc_dl.core.arrays.convert import (
     type_named,
 )
 from hpc_dl.core.arrays.gpus import gpu_module, gpu_type
-from hpc_dl.core.arrays.layout import Bucket, Layout, Parameter, plan
-from hpc_dl.core.arrays.shard import NAME_IN_MODEL, StoredTensor, TensorShard, read_box
+from hpc_dl.core.arrays.layout import Bucket, BucketLayout, Parameter, plan
+from hpc_dl.core.arrays.tensor_shard import NAME_IN_MODEL, StoredTensor, TensorShard, read_box
 
 if TYPE_CHECKING:
     from hpc_dl.core.arrays.convert import BFLOAT16, HALF_TYPES
@@ -29,7 +29,7 @@ __all__ = [
     "HALF_TYPES",
     "NAME_IN_MODEL",
     "Bucket",
-    "Layout",
+    "BucketLayout",
     "Parameter",
     "StoredTensor",
     "TensorShard",

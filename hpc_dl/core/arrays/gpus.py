@@ -1,6 +1,8 @@
 """The accelerator that torch reports on this machine, whatever its vendor."""
 
 import sys
+from collections import deque
+from collections.abc import Iterator
 from typing import Any
 
 
@@ -38,3 +40,50 @@ def gpu_module(device: Any = None) -> Any:
 def has_streams(device: Any) -> bool:
     """Return whether a ``torch.device`` runs its work asynchronously, in streams."""
     return device.type not in ("cpu", "meta") and hasattr(gpu_module(device), "current_stream")
+
+
+#: Intervals that the device has not finished yet; while there are so many, new ones are dropped.
+MOST_PENDING = 64
+
+
+class DeviceTimer:
+    """Measures intervals in the current stream of a device; their lengths are known later."""
+
+    def __init__(self, device: Any):
+        self._device, self._module = device, gpu_module(device)
+        self._start: Any = None
+        self._pending = deque[tuple[Any, Any, Any]]()
+
+    def start(self) -> None:
+        """Start an interval after the work that has been enqueued so far."""
+        self._start = self._record()
+
+    def stop(self, note: Any = None) -> None:
+        """End the interval, if one was started; ``completed`` returns ``note`` with its length."""
+        start, self._start = self._start, None
+        has_room = len(self._pending) < MOST_PENDING
+        if start is not None and has_room and (end := self._record()) is not None:
+            self._pending.append((start, end, note))
+
+    def completed(self) -> Iterator[tuple[float, Any]]:
+        """Yield the seconds and the note of each interval that the device has finished since."""
+        while self._pending and not self._is_capturing() and self._pending[0][1].query():
+            start, end, note = self._pending.popleft()
+            if start.query():  # It is not, if it was recorded in another stream.
+                yield start.elapsed_time(end) / 1e3, note
+
+    def wait(self) -> None:
+        """Make the host wait until the device has finished all intervals that were stopped."""
+        if self._pending:
+            self._pending[-1][1].synchronize()
+
+    def _record(self) -> Any:
+        if self._is_capturing():
+            return None
+        event = self._module.Event(enable_timing=True)
+        event.record(self._module.current_stream(self._device))
+        return event
+
+    def _is_capturing(self) -> bool:
+        """Return whether a graph is being captured, during which events cannot be timed."""
+        return bool(getattr(self._module, "is_current_stream_capturing", bool)())

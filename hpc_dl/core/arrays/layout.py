@@ -46,7 +46,7 @@ class Bucket(NamedTuple):
         return self.size * self.dtype.itemsize
 
 
-class Layout(NamedTuple):
+class BucketLayout(NamedTuple):
     """All buckets, in the order in which they are reduced."""
 
     buckets: tuple[Bucket, ...]
@@ -81,7 +81,7 @@ def plan(
     groups: Sequence[Sequence[str]] = (),
     kinds: Mapping[str, Hashable] = MappingProxyType({}),
     overfill: bool = False,
-) -> Layout:
+) -> BucketLayout:
     """Divide parameters into buckets.
 
     Args:
@@ -116,4 +116,4 @@ def plan(
         sizes[key] = filled + parameter.nbytes
     closed.extend(open_buckets.values())
     closed.sort(key=lambda members: members[-1])
-    return Layout(tuple(_bucket([parameters[i] for i in members]) for members in closed))
+    return BucketLayout(tuple(_bucket([parameters[i] for i in members]) for members in closed))

@@ -14,8 +14,7 @@ import numpy as np
 
 from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.shm.collectives import QUICK_TYPES
-from hpc_dl.comm.shm.group import NodeGroup
-from hpc_dl.comm.shm.memory import NodeBarrier, allocate
+from hpc_dl.comm.shm.memory import NodeBarrier, NodeGroup, allocate
 from hpc_dl.errors import MismatchError
 
 _DIGEST_BYTES = 8

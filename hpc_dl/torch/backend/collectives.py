@@ -14,9 +14,8 @@ from hpc_dl.comm.factory import start_mpi
 from hpc_dl.comm.kernels import combine, reduce_in_place, scale_in_place
 from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.shm.collectives import NodeCollectives
-from hpc_dl.comm.shm.group import StoreGroup
 from hpc_dl.comm.shm.mapped_files import BufferFile
-from hpc_dl.comm.shm.memory import shared_memory_of_this_process
+from hpc_dl.comm.shm.memory import StoreGroup, shared_memory_of_this_process
 from hpc_dl.comm.torch.store import Job, broadcast_options, dist, gather
 from hpc_dl.core.arrays import torch_view
 from hpc_dl.core.launcher_env import find_launcher

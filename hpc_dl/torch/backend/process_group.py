@@ -25,7 +25,7 @@ from hpc_dl.comm.choice import gpu_backend
 from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.queue import CommQueue
 from hpc_dl.comm.shm.mapped_files import BufferFile
-from hpc_dl.comm.torch.device_backends import make_backend
+from hpc_dl.comm.torch.devices import make_backend
 from hpc_dl.comm.torch.store import dist
 from hpc_dl.core.arrays import gpu_type
 from hpc_dl.errors import OptionError

@@ -14,8 +14,8 @@ from hpc_dl.comm import Communicator, Op, SerialCommunicator
 from hpc_dl.comm.streams import has_device_streams, submit_on_device
 from hpc_dl.compress import Policy
 from hpc_dl.compress.device import stays_on_device
-from hpc_dl.core.arrays import Bucket, Layout, Parameter, host_view, is_host_device
-from hpc_dl.core.arrays.device_timer import DeviceTimer
+from hpc_dl.core.arrays import Bucket, BucketLayout, Parameter, host_view, is_host_device
+from hpc_dl.core.arrays.gpus import DeviceTimer
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Reducer, Saved, Traffic
 from hpc_dl.sync.auto.selector import CHOICE_KEY
@@ -118,13 +118,13 @@ class DdpBucket:
         ]
         compression.add_reducer(self.name, self.reducer)
 
-    def _in_place(self, layout: Layout, number: int) -> Layout:
+    def _in_place(self, layout: BucketLayout, number: int) -> BucketLayout:
         """Let one bucket of a layout be that of DDP."""
         buckets = list(layout.buckets)
         dtype, parameters, _, _ = buckets[number]
         offsets = tuple(self._places[p.name].start for p in parameters)
         buckets[number] = Bucket(dtype, parameters, offsets, sum(p.size for p in self.parameters))
-        return Layout(tuple(buckets))
+        return BucketLayout(tuple(buckets))
 
     def agree(self) -> None:
         """Check that the ranks have states of the same step, of this model.

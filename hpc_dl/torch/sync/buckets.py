@@ -21,7 +21,7 @@ from hpc_dl.compress import Policy
 from hpc_dl.compress.device import stays_on_device
 from hpc_dl.core.arrays import (
     Bucket,
-    Layout,
+    BucketLayout,
     Parameter,
     bfloat16,
     host_view,
@@ -334,7 +334,7 @@ def _numpy_dtype(dtype: torch.dtype) -> np.dtype[np.generic]:
     return torch.empty(0, dtype=dtype, device="cpu").numpy().dtype
 
 
-def device_buffers(device: torch.device, layout: Layout) -> list[torch.Tensor]:
+def device_buffers(device: torch.device, layout: BucketLayout) -> list[torch.Tensor]:
     """Allocate the buckets of a layout on a GPU."""
     return [device_buffer(device, bucket) for bucket in layout.buckets]
 

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.checks import warn_once
+from hpc_dl.comm.base import warn_once
 from hpc_dl.compress import Policy
 from hpc_dl.compress.rows import SparseRows, row_format
 from hpc_dl.core.arrays import host_view, is_device_tensor, torch_view

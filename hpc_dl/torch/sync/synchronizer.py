@@ -33,8 +33,7 @@ from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import host_view
-from hpc_dl.core.arrays.device_timer import DeviceTimer
-from hpc_dl.core.arrays.gpus import gpu_module, has_streams
+from hpc_dl.core.arrays.gpus import DeviceTimer, gpu_module, has_streams
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError
 from hpc_dl.sync import ReplicaGuard, Saved, Traffic

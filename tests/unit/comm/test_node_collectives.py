@@ -13,8 +13,8 @@ import pytest
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.shm.collectives import NodeCollectives
-from hpc_dl.comm.shm.group import StoreGroup
 from hpc_dl.comm.shm.mapped_files import FILE_BYTES, BufferFile
+from hpc_dl.comm.shm.memory import StoreGroup
 from hpc_dl.errors import HpcDlError
 
 T = TypeVar("T")

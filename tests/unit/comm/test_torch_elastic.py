@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from hpc_dl.comm.mailbox import PeerFailedError
-from hpc_dl.comm.torch import recoverable_collectives
-from hpc_dl.comm.torch.recoverable_collectives import RecoverableCollectives
+from hpc_dl.comm.torch import fault_tolerant as recoverable_collectives
+from hpc_dl.comm.torch.fault_tolerant import RecoverableCollectives
 from hpc_dl.errors import HpcDlError
 
 

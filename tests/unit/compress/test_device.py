@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import hpc_dl.torch as hvd
-from hpc_dl.arrays import Layout, Parameter, host_view
+from hpc_dl.arrays import BucketLayout, Parameter, host_view
 from hpc_dl.comm import Communicator, Op
 from hpc_dl.compress import (
     Array,
@@ -483,7 +483,7 @@ PARAMETERS = [
 def _reduced(
     spec: str, op: Op, device: torch.device | None, start: list[Saved] | None
 ) -> list[tuple[list[bytes], Saved]]:
-    def buffers(layout: Layout) -> list[torch.Tensor]:
+    def buffers(layout: BucketLayout) -> list[torch.Tensor]:
         return [torch.zeros(bucket.size, device=device) for bucket in layout.buckets]
 
     def main(comm: Communicator) -> tuple[list[bytes], Saved]:

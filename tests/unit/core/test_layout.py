@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpc_dl.arrays import BFLOAT16, Layout, Parameter, plan
+from hpc_dl.arrays import BFLOAT16, BucketLayout, Parameter, plan
 from hpc_dl.core.arrays.layout import ALIGNMENT
 
 DTYPES = [np.dtype(np.float32), np.dtype(np.float64), np.dtype(np.float16), BFLOAT16]
@@ -20,7 +20,7 @@ def parameters(draw: st.DrawFn) -> list[Parameter]:
     return [Parameter(f"p{i}", shape, dtype) for i, (shape, dtype) in enumerate(drawn)]
 
 
-def _spans(layout: Layout) -> dict[str, tuple[int, int, int]]:
+def _spans(layout: BucketLayout) -> dict[str, tuple[int, int, int]]:
     """Map each name to (bucket, first element, one past the last)."""
     sizes = {p.name: p.size for bucket in layout.buckets for p in bucket.parameters}
     return {name: (b, at, at + sizes[name]) for name, (b, at) in layout.place().items()}
@@ -77,7 +77,7 @@ def test_groups_have_buckets_of_their_own(
 
 
 def test_nothing_to_reduce() -> None:
-    assert plan([], 100) == Layout(())
+    assert plan([], 100) == BucketLayout(())
     assert plan([], 100).nbytes == 0
 
 

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from hpc_dl.core.trace_events import TRAINING, EventLog
+from hpc_dl.core.step_clock import TRAINING, EventLog
 from hpc_dl.observe import trace_file
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpc_dl.arrays import Layout, Parameter, plan
+from hpc_dl.arrays import BucketLayout, Parameter, plan
 from hpc_dl.comm import Communicator, Op
 from hpc_dl.compress import (
     Floats,
@@ -67,7 +67,7 @@ class Run:
     """Steps of one rank."""
 
     def __init__(
-        self, comm: Communicator, scheme: Scheme, layout: Layout = ONE, op: Op = Op.AVERAGE
+        self, comm: Communicator, scheme: Scheme, layout: BucketLayout = ONE, op: Op = Op.AVERAGE
     ):
         self.comm, self.layout = comm, layout
         self.compression = BucketCompression(comm, layout, [scheme] * len(layout.buckets), op)
@@ -89,7 +89,7 @@ class Run:
         return found
 
 
-def saved_after(scheme: Scheme, size: int, steps: int, layout: Layout = ONE) -> list[Saved]:
+def saved_after(scheme: Scheme, size: int, steps: int, layout: BucketLayout = ONE) -> list[Saved]:
     """Return each rank's state after some steps."""
 
     def main(comm: Communicator) -> Saved:
@@ -147,7 +147,7 @@ def test_state_is_by_parameter(spec: str) -> None:
 
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize(("there", "back"), [(ONE, SEVERAL), (SEVERAL, ONE)])
-def test_survives_other_buckets(spec: str, there: Layout, back: Layout) -> None:
+def test_survives_other_buckets(spec: str, there: BucketLayout, back: BucketLayout) -> None:
     """The residuals, the momentum, the step and each parameter's state are the same."""
     states = saved_after(make(spec), 1, 3, there)
 

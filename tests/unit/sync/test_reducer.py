@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from waiting import wait_until
 
-from hpc_dl.arrays import BFLOAT16, Layout, Parameter, plan
+from hpc_dl.arrays import BFLOAT16, BucketLayout, Parameter, plan
 from hpc_dl.comm import Communicator, Op
 from hpc_dl.compress import make
 from hpc_dl.reduce import Reducer
@@ -24,7 +24,7 @@ F32 = np.dtype(np.float32)
 LARGE, SMALL = (4 * OVERLAP_BYTES) // 16, 300
 
 
-def _layout(elements: int, parameters: int = 8, buckets: int = 4) -> Layout:
+def _layout(elements: int, parameters: int = 8, buckets: int = 4) -> BucketLayout:
     """Lay out equal parameters in so many buckets."""
     names = [Parameter(f"p{i}", (elements // parameters,), F32) for i in range(parameters)]
     return plan(names, names[0].nbytes * parameters // buckets)

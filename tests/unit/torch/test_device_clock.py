@@ -3,7 +3,8 @@
 import pytest
 import torch
 
-from hpc_dl.core.arrays import device_timer, gpus
+from hpc_dl.core.arrays import gpus
+from hpc_dl.core.arrays import gpus as device_timer
 from hpc_dl.torch.sync import synchronizer as device_clock
 from hpc_dl.torch.sync.synchronizer import DeviceClock
 

@@ -8,8 +8,8 @@ import pytest
 
 from hpc_dl.comm import Communicator
 from hpc_dl.testing import run_threads
-from hpc_dl.world import clocks
-from hpc_dl.world.clocks import ClockOffset, measure_offset, to_first_clock
+from hpc_dl.world import timeline as clocks
+from hpc_dl.world.timeline import ClockOffset, measure_offset, to_first_clock
 
 
 @pytest.mark.timeout(120)
