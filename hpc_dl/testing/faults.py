@@ -64,7 +64,7 @@ POINTS: dict[str, tuple[type, str]] = {
     "confirm": (Group, "confirm"),
     "save": (RankShare, "write"),
     "regroup": (Member, "meet"),
-    "join": (Member, "join_as_worker"),
+    "join": (Member, "request_admission"),
 }
 
 

@@ -21,7 +21,7 @@ from hpc_dl.comm import Communicator, Op, Work
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
-from hpc_dl.comm.protocol import FEW_RANKS, Array, with_current_names
+from hpc_dl.comm.protocol import Array, with_current_names
 from hpc_dl.comm.small_collectives import differs_across_ranks, prefers_allgather
 from hpc_dl.comm.stall import REMEDY
 from hpc_dl.comm.streams import has_device_streams, submit_on_device
@@ -42,7 +42,6 @@ from hpc_dl.world.calls import (
 )
 
 T = TypeVar("T")
-GATHERED_RANKS = FEW_RANKS
 
 
 def as_elastic(comm: Communicator | None) -> ElasticCommunicator | None:

@@ -71,11 +71,6 @@ def make_backend(name: str, store: Any, rank: int, size: int, timeout: timedelta
     return plugin.creator_fn(given, None)
 
 
-# FOLD IN:
-# Collectives on tensors in the memory of GPUs, by NCCL, RCCL or XCCL.
-#
-# They are queued in the current stream: no thread waits for the GPU.
-
 Tensor = torch.Tensor
 
 #: The types that NCCL reduces.

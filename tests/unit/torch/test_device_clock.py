@@ -4,7 +4,6 @@ import pytest
 import torch
 
 from hpc_dl.core.arrays import gpus
-from hpc_dl.core.arrays import gpus as device_timer
 from hpc_dl.torch.sync import synchronizer as device_clock
 from hpc_dl.torch.sync.synchronizer import DeviceClock
 
@@ -42,8 +41,7 @@ class Event:
 
 def test_what_the_gpu_still_computes_is_no_reduction(monkeypatch: pytest.MonkeyPatch) -> None:
     gpu, moved = Gpu(), list[float]()
-    for module in (gpus, device_timer):
-        monkeypatch.setattr(module, "gpu_module", lambda device: gpu)
+    monkeypatch.setattr(gpus, "gpu_module", lambda device: gpu)
     monkeypatch.setattr(device_clock.clock, "move_to_compute", moved.append)
     timer = DeviceClock(torch.device("cuda"))
     for step in range(4):

@@ -8,7 +8,7 @@ import pytest
 
 from hpc_dl.comm import Communicator
 from hpc_dl.testing import run_threads
-from hpc_dl.world import timeline as clocks
+from hpc_dl.world import timeline
 from hpc_dl.world.timeline import ClockOffset, measure_offset, to_first_clock
 
 
@@ -17,7 +17,7 @@ def test_the_offset_from_rank_0_is_found_within_its_error(monkeypatch: pytest.Mo
     ahead, own, ticks = (5000, 7000, 1000), threading.local(), itertools.count()
     # Time passes only when a rank reads its clock, however long the threads wait for a core.
     time = SimpleNamespace(perf_counter=lambda: own.ahead + next(ticks))
-    monkeypatch.setattr(clocks, "time", time)
+    monkeypatch.setattr(timeline, "time", time)
 
     def measure(comm: Communicator) -> ClockOffset:
         own.ahead = ahead[comm.rank]
