@@ -12,7 +12,7 @@ import json
 import operator
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -28,14 +28,13 @@ from hpc_dl.world import CallSignature, Group, current, is_initialized
 _LENGTH, _DATA = 1, 2
 #: Seconds between two polls for a message: short at first, then longer.
 _FIRST_PAUSE, _LONGEST_PAUSE = 5e-5, 2e-3
-#: Above this many ranks, small shards are packed, and ranks pass on what they restore. Up to it,
-#: the file system serves all ranks at least as fast as they could serve each other.
-FEW_RANKS = 16
 #: An error message lists at most this many of the ranks that failed.
 _RANKS_SHOWN = 8
 
 #: Merges two values into one. It must be associative and commutative, and may modify the first.
 Combine = Callable[[Any, Any], Any]
+#: The rank that serves a request, followed by integers and strings that identify the data.
+Request = tuple[Any, ...]
 
 
 def _unchanged(value: Any) -> Any:
@@ -82,9 +81,46 @@ class Ranks(ABC):
         common, parts = self.broadcast([common, parts])
         return common, None if parts is None else parts[self.rank]
 
-    def allgather_bytes(self, data: Bytes, lengths: Array) -> Bytes:
-        """Concatenate the bytes of all ranks, whose ``lengths`` every rank knows."""
-        return data if self.comm is None else np.concatenate(self.comm.allgather(data))
+    def shift(self, data: Bytes, distance: int) -> Bytes:
+        """Send ``data`` to rank ``rank + distance``, and return that of ``rank - distance``.
+
+        Ranks wrap around. The caller must not modify ``data`` afterwards.
+        """
+        assert self.comm is not None
+        sent = [data[:0]] * self.size
+        sent[(self.rank + distance) % self.size] = data
+        return self.comm.alltoall(sent)[(self.rank - distance) % self.size]
+
+    def fetch(
+        self, requests: Iterable[Request], serve: Callable[[Request], Bytes]
+    ) -> dict[Request, Bytes]:
+        """Return the reply to each request, from the rank that it names.
+
+        Requests are routed as in Bruck's all-to-all, so a rank has O(log n) peers. Equal requests
+        are merged where they meet: each is served once, and its reply is multicast on the way back.
+
+        Args:
+            serve: Answers the requests for this rank, in sorted order. It must not raise.
+        """
+        pending, route = set(requests), []
+        for hop in (1 << bit for bit in range((self.size - 1).bit_length())):
+            leaving = [r for r in pending if ((r[0] - self.rank) % self.size) & hop]
+            arrived = list(map(tuple, _decoded(self.shift(_encoded(leaving), hop))))
+            staying = pending.difference(leaving)
+            pending = staying.union(arrived)
+            route.append((hop, leaving, arrived, staying))
+        replies = {request: serve(request) for request in sorted(pending)}
+        for hop, leaving, arrived, staying in reversed(route):
+            message = _concatenate([replies[request] for request in arrived])
+            replies = {request: replies[request] for request in staying}
+            message = self.shift(message, -hop)
+            replies.update(zip(leaving, _split(message, len(leaving)), strict=True))
+        return replies
+
+    def multicast(self, text: str, is_wanted: bool) -> str:
+        """Return rank 0's ``text`` on the ranks that want it, and "" on the others."""
+        replies = self.fetch([(0,)] * is_wanted, lambda _: np.frombuffer(text.encode(), np.uint8))
+        return replies[0,].tobytes().decode() if is_wanted else ""
 
     def sum_in_place(self, flat: Array) -> None:
         """Replace a 1-D array by its sum over all ranks."""
@@ -269,10 +305,11 @@ class RanksOverMessages(Ranks):
         own = json.loads(line_of[self.rank]) if line_of else None
         return json.loads(lines[0]) if self.rank else common, own
 
-    def allgather_bytes(self, data: Bytes, lengths: Array) -> Bytes:
-        whole = self._tree.allgather_bytes(data, lengths)
+    def shift(self, data: Bytes, distance: int) -> Bytes:
+        self._send(data, (self.rank + distance) % self.size)
+        received = self.receive((self.rank - distance) % self.size)
         self._finish_sends()
-        return whole
+        return received
 
     def sum_in_place(self, flat: Array) -> None:
         self._tree.allreduce(flat, Op.SUM)
@@ -348,6 +385,16 @@ def _encoded(value: Any) -> Array:
 
 def _decoded(data: Array) -> Any:
     return json.loads(data.tobytes())
+
+
+def _concatenate(arrays: Sequence[Bytes]) -> Bytes:
+    """Pack byte arrays into one message, preceded by their lengths."""
+    return np.concatenate([np.array(list(map(len, arrays)), np.int64).view(np.uint8), *arrays])
+
+
+def _split(message: Bytes, count: int) -> list[Bytes]:
+    ends = np.frombuffer(message[: 8 * count].tobytes(), np.int64).cumsum()
+    return np.split(message[8 * count :], ends)[:count]
 
 
 def _by_rank(pairs: Sequence[Any]) -> list[Any]:

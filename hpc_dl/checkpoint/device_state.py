@@ -9,7 +9,7 @@ import functools
 import math
 import queue
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
 
@@ -17,7 +17,9 @@ import numpy as np
 import xxhash
 
 from hpc_dl.checkpoint.tensors import PART_BYTES, Array, ChunkedTensor, Type, bytes_of, type_of
-from hpc_dl.core.arrays import gpu_module, host_view
+from hpc_dl.checkpoint.tree import Flat
+from hpc_dl.core.arrays import gpu_module, host_view, is_device_tensor, torch_view
+from hpc_dl.core.arrays.layout import ALIGNMENT
 from hpc_dl.errors import CheckpointError
 
 #: Words that are summed into one 64-bit hash value on the device.
@@ -233,3 +235,97 @@ class Transfer:
                 CheckpointError("interrupted before the state was copied from the device")
             )
             raise
+
+
+class HostBuffer:
+    """Host memory for one copy of a state, reused from one checkpoint to the next."""
+
+    def __init__(self) -> None:
+        self._memory = np.empty(0, np.uint8)
+
+    @property
+    def nbytes(self) -> int:
+        """The allocated size."""
+        return self._memory.nbytes
+
+    def reserve(self, tensors: Mapping[str, Any]) -> None:
+        """Allocate memory for tensors like these."""
+        self._allocate_for(list(map(memory_of, tensors.values())))
+
+    def copy(self, flat: Flat) -> Flat:
+        """Copy all tensors; the result holds arrays in this memory until the next call."""
+        sources = {path: memory_of(tensor) for path, tensor in flat.tensors.items()}
+        self._allocate_for(sources.values())
+        arrays: dict[str, Array] = {}
+        offset = 0
+        for path, source in sources.items():
+            nbytes = int(source.nbytes)
+            target = self._memory[offset : offset + nbytes].view(_dtype(source))
+            target = target.reshape(source.shape)
+            if is_device_tensor(source):
+                torch_view(target).copy_(source, non_blocking=True)
+            else:
+                np.copyto(target, source)
+            arrays[path] = target
+            offset += _aligned(nbytes)
+        _wait_for_devices(sources.values())
+        return flat._replace(tensors=arrays)
+
+    def _allocate_for(self, sources: Iterable[Any]) -> None:
+        sources = list(sources)
+        needed = sum(_aligned(int(source.nbytes)) for source in sources)
+        if needed > self._memory.nbytes:
+            self._memory = np.empty(0, np.uint8)  # never two of them at once
+            self._memory = _allocate(needed, pinned=any(map(is_device_tensor, sources)))
+
+
+def as_host_arrays(flat: Flat) -> Flat:
+    """Return the same state with host arrays; tensors in host memory are not copied."""
+    return flat._replace(tensors={path: host_array(x) for path, x in flat.tensors.items()})
+
+
+def host_array(tensor: Any) -> Array:
+    """Return the value of a tensor or variable; it is copied only if an accelerator holds it."""
+    source = memory_of(tensor)
+    return view_on_host(source.cpu() if is_device_tensor(source) else source)
+
+
+def memory_of(tensor: Any) -> Any:
+    """Return a host array without a copy, or the tensor itself if an accelerator holds it."""
+    tensor = backend_tensor(tensor)
+    return tensor.detach() if is_device_tensor(tensor) else view_on_host(tensor)
+
+
+def backend_tensor(tensor: Any) -> Any:
+    """Return the backend's tensor inside a Keras variable, or any other tensor itself."""
+    keras = sys.modules.get("keras")
+    return tensor.value if keras is not None and isinstance(tensor, keras.Variable) else tensor
+
+
+def split_by_memory(tensors: Mapping[str, Any]) -> tuple[dict[str, Array], dict[str, Any]]:
+    """Return the arrays in host memory and the tensors on accelerators, by path."""
+    sources = {path: memory_of(tensor) for path, tensor in tensors.items()}
+    on_device = {path: x for path, x in sources.items() if is_device_tensor(x)}
+    return {path: x for path, x in sources.items() if path not in on_device}, on_device
+
+
+def _dtype(source: Any) -> np.dtype[Any]:
+    return numpy_dtype(source) if is_device_tensor(source) else np.dtype(source.dtype)
+
+
+def _aligned(nbytes: int) -> int:
+    return -(-nbytes // ALIGNMENT) * ALIGNMENT
+
+
+def _allocate(nbytes: int, *, pinned: bool) -> Array:
+    if pinned:  # accelerators copy into pinned memory by themselves
+        torch = sys.modules["torch"]
+        return np.asarray(torch.zeros(nbytes, dtype=torch.uint8, pin_memory=True).numpy())
+    memory = np.empty(nbytes, np.uint8)
+    memory.fill(0)  # the system hands out pages when they are first written to
+    return memory
+
+
+def _wait_for_devices(sources: Iterable[Any]) -> None:
+    for device in {source.device for source in sources if is_device_tensor(source)}:
+        gpu_module(device).current_stream(device).synchronize()

@@ -7,12 +7,7 @@ from typing import Any, NamedTuple
 import xxhash
 
 from hpc_dl.checkpoint.manifest import DividedRecord, TensorRecord
-from hpc_dl.checkpoint.tree import Json
-
-#: Key of a state for what belongs to each rank alone, such as its random numbers.
-OF_RANK = "of rank"
-#: Key of a saved state for the generators of random numbers.
-GENERATORS = "generators"
+from hpc_dl.checkpoint.tree import OF_RANK, Json
 
 
 class Division(NamedTuple):

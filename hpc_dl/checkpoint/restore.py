@@ -6,15 +6,16 @@ from itertools import starmap
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.checkpoint.coordination import FEW_RANKS, Ranks
+from hpc_dl.checkpoint.coordination import Ranks
 from hpc_dl.checkpoint.files import disk_error
 from hpc_dl.checkpoint.levels.nodes import Level
 from hpc_dl.checkpoint.levels.restore import NodeCheckpoint, checkpoints_on_node, read_from_nodes
 from hpc_dl.checkpoint.manifest import Manifest
-from hpc_dl.checkpoint.shared_reading import Needs, read_together
+from hpc_dl.checkpoint.shared_reading import Needs, assign_shards, read_together
 from hpc_dl.checkpoint.store import MANIFEST, Entry, Store
 from hpc_dl.checkpoint.stored import CheckpointFiles
 from hpc_dl.checkpoint.tree import Flat, unflatten
+from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.errors import CheckpointError, MissingComponentError
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -151,15 +152,15 @@ def _read_from_store(
 ) -> Restored:
     entry, files = _verify(store, ranks, folder)
     own, what = entry.manifest.size == ranks.size, f"reading {folder.name}"
-    whose: Sequence[int] = [ranks.rank] if own else range(entry.manifest.size)
-    rank_states = None
     if _is_large(entry.manifest, ranks):
-        rank_states, whose = read_together(what, files, ranks, needs), whose[:1]
+        state, union, rank_states = read_together(what, files, ranks, needs)
+        return Restored(entry.step, own, [state], union, rank_states)
+    whose: Sequence[int] = [ranks.rank] if own else range(entry.manifest.size)
     found: list[Restored] = []
 
     def read() -> None:
         states = [files.state(rank) for rank in whose]
-        found.append(Restored(entry.step, own, states, files.union(), rank_states))
+        found.append(Restored(entry.step, own, states, files.union()))
 
     ranks.run_and_reduce(what, read)
     return found[0]
@@ -182,7 +183,7 @@ def _verify(store: Store, ranks: Ranks, folder: Path) -> tuple[Entry, Checkpoint
     def verify() -> None:
         entry = store.entry(folder, text.encode())
         files = CheckpointFiles(folder, entry.manifest)
-        mine = range(ranks.rank, entry.manifest.size, ranks.size)
+        mine = assign_shards(files, ranks)
         store.verify(entry, mine, files if _is_large(entry.manifest, ranks) else None)
         found.append((entry, files))
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import xxhash
 
-from hpc_dl.checkpoint.coordination import FEW_RANKS, Ranks
+from hpc_dl.checkpoint.coordination import Ranks
 from hpc_dl.checkpoint.device_state import DeviceTensor, to_host
 from hpc_dl.checkpoint.division import Division
 from hpc_dl.checkpoint.files import digest_of
@@ -21,6 +21,7 @@ from hpc_dl.checkpoint.shards import Assignment, encode_shard, pieces_to_write, 
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.checkpoint.tensors import Array, bytes_of
 from hpc_dl.checkpoint.tree import Flat
+from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence
 

@@ -14,11 +14,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
-from hpc_dl.checkpoint.division import OF_RANK
+from hpc_dl.checkpoint.device_state import HostBuffer, as_host_arrays, memory_of
 from hpc_dl.checkpoint.shards import SMALL, divide
 from hpc_dl.checkpoint.tensors import Array, bytes_of, type_name, type_of
-from hpc_dl.checkpoint.tree import Flat, Json, flatten, unflatten
-from hpc_dl.checkpoint.writer import HostBuffer, as_host_arrays, memory_of
+from hpc_dl.checkpoint.tree import OF_RANK, Flat, Json, flatten, unflatten
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import Receive
 from hpc_dl.core.arrays import gpu_module, is_device_tensor

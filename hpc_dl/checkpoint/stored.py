@@ -1,5 +1,6 @@
 """Tensors in the files of a checkpoint, of which only the parts that are needed are read."""
 
+import math
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
@@ -13,7 +14,7 @@ from hpc_dl.checkpoint.manifest import Manifest
 from hpc_dl.checkpoint.shards import OWN, open_shard, part_name, piece_name, read_structure
 from hpc_dl.checkpoint.tensors import Array, TensorFile, Type, type_of
 from hpc_dl.checkpoint.tree import Flat, tensor_of, tensor_paths, unflatten
-from hpc_dl.core.arrays import StoredTensor, read_box
+from hpc_dl.core.arrays import StoredTensor, TensorShard
 from hpc_dl.errors import CheckpointError
 
 #: So many files stay open.
@@ -41,6 +42,29 @@ class Box(NamedTuple):
     segments: Sequence[Segment]
 
 
+class WantedBox(NamedTuple):
+    """A box of a stored tensor that this rank is going to read."""
+
+    tensor: "TensorInFiles"
+    offsets: tuple[int, ...]
+    shape: tuple[int, ...]
+
+    @property
+    def key(self) -> tuple[Any, ...]:
+        """Identifies the box on every rank."""
+        return *self.tensor.key, self.offsets, self.shape
+
+
+class PendingRead(NamedTuple):
+    """Fill the flat ``target`` from element ``first`` of an entry in a file, then call ``then``."""
+
+    file: int
+    name: str
+    first: int
+    target: Array
+    then: Callable[[], object] = tuple
+
+
 class CheckpointFiles:
     """Opens the files of a checkpoint when something is read from them."""
 
@@ -48,14 +72,17 @@ class CheckpointFiles:
         """Prepare to read the checkpoint in ``folder``."""
         self.manifest, self._folder = manifest, folder
         self._open: OrderedDict[int, TensorFile] = OrderedDict()
-        self.in_memory: dict[str, Array] = {}
-        """Replicated tensors that the ranks have read together, by path."""
+        self.max_open = OPEN_FILES
+        self.prefetched: dict[tuple[Any, ...], list[Array]] = {}
+        """The boxes that the ranks have read collectively, once for each expected read."""
+        self.headers: dict[tuple[str, int], tuple[Type, tuple[int, ...]]] = {}
+        """The dtype and shape of per-rank tensors by path and rank, which saves opening a file."""
         weakref.finalize(self, _close, self._open)
 
     def file(self, number: int) -> TensorFile:
         """Return a file; it may be closed when another is asked for."""
         if number not in self._open:
-            if len(self._open) >= OPEN_FILES:
+            if len(self._open) >= self.max_open:
                 self._open.popitem(last=False)[1].close()
             self._open[number] = open_shard(self._folder, self.manifest, number)
         self._open.move_to_end(number)
@@ -94,7 +121,9 @@ class CheckpointFiles:
                     for at, own, pieces in table.overlapping(offsets, lengths)
                 ]
 
-            return TensorInFiles(shape, type_of(dtype), parts, self, is_divided=len(table) > 1)
+            return TensorInFiles(
+                shape, type_of(dtype), parts, self, "array", len(table) > 1, (path, 0)
+            )
         if path in manifest.equal:
             record = manifest.equal[path]
 
@@ -104,12 +133,12 @@ class CheckpointFiles:
                 ]
                 return [_whole(record.shape, pieces)]
 
-            loaded = self.in_memory.get(path)
-            return TensorInFiles(record.shape, type_of(record.dtype), whole, self, loaded=loaded)
-        found = self.file(rank).location(OWN + path)
-        elements = found.nbytes // found.dtype.itemsize
-        box = _whole(found.shape, [Segment(rank, OWN + path, 0, elements)] if elements else [])
-        return TensorInFiles(found.shape, found.dtype, lambda *_: [box], self)
+            return TensorInFiles(record.shape, type_of(record.dtype), whole, self, key=(path, 0))
+        key = path, rank
+        own_type, shape = self.headers.get(key) or self.file(rank).location(OWN + path)[:2]
+        elements = math.prod(shape)
+        box = _whole(shape, [Segment(rank, OWN + path, 0, elements)] if elements else [])
+        return TensorInFiles(shape, own_type, lambda *_: [box], self, key=key)
 
 
 def read_states(
@@ -176,8 +205,8 @@ class TensorInFiles(StoredTensor):
     kind: str = "array"
     is_divided: bool = False
     """Whether ranks had parts of it."""
-    loaded: Array | None = None
-    """The whole tensor, if it has been read already."""
+    key: tuple[str, int] = ("", 0)
+    """The tensor's path, and the rank that saved it unless it is replicated or sharded."""
 
     def of_kind(self, kind: str) -> "TensorInFiles":
         """Return the same, to be restored as an "array" or as a tensor of "torch"."""
@@ -200,9 +229,18 @@ class TensorInFiles(StoredTensor):
                 f"a tensor of shape {list(self.shape)} has no part of shape {list(lengths)} from "
                 f"{list(begin)} on"
             )
-        if self.loaded is not None:
-            return np.array(read_box(self.loaded, begin, lengths), self.dtype, order="C")
+        if expected := self.files.prefetched.get(WantedBox(self, begin, lengths).key):
+            result = expected.pop()
+            return result.copy() if expected else result
         result = np.empty(lengths, self.dtype)
+        for file, name, first, target, then in self.plan_reads(begin, result):
+            self.files.file(file).read_elements(name, first, target)
+            then()
+        return result
+
+    def plan_reads(self, begin: Sequence[int], result: Array) -> Iterator[PendingRead]:
+        """Yield the reads that, done in order, fill ``result`` with the box at ``begin``."""
+        lengths = result.shape
         for box in self.boxes(begin, lengths):
             low = [max(a, b) for a, b in zip(begin, box.offsets, strict=True)]
             high = [
@@ -214,40 +252,39 @@ class TensorInFiles(StoredTensor):
                 inner = tuple(slice(a - first, b - first) for a, b, first in pairs)
                 target = result[inner] if inner else result  # not a number, but an array
                 start = [a - b for a, b in zip(low, box.offsets, strict=True)]
-                self._fill(box, start, target)
-        return result
+                yield from self._plan_box(box, start, target)
 
-    def _fill(self, box: Box, start: Sequence[int], target: Array) -> None:
-        """Fill ``target`` with the part of a box that begins at ``start``."""
+    def _plan_box(self, box: Box, start: Sequence[int], target: Array) -> Iterator[PendingRead]:
+        """Yield the reads that fill ``target`` with the block at ``start`` in a stored box."""
         steps = _steps(box.shape)
         first = sum(at * step for at, step in zip(start, steps, strict=True))
         ends = ((n - 1) * step for n, step in zip(target.shape, steps, strict=True))
         span = 1 + sum(ends)
         nbytes = span * target.itemsize
         if span == target.size and target.flags.c_contiguous:
-            self._read_elements(box, first, target.reshape(-1))
+            yield from _plan_range(box, first, target.reshape(-1))
         elif nbytes <= SHORT_SPAN_BYTES or (nbytes <= SPAN_BYTES and span <= 2 * target.size):
             found = np.empty(span, self.dtype)
-            self._read_elements(box, first, found)
             strides = tuple(step * target.itemsize for step in steps)
-            target[...] = np.ndarray(target.shape, self.dtype, found, 0, strides)
+            block = np.ndarray(target.shape, self.dtype, found, 0, strides)
+            *reads, last = _plan_range(box, first, found)
+            yield from reads
+            yield last._replace(then=lambda: np.copyto(target, block))
         else:
             axis = next(axis for axis, length in enumerate(target.shape) if length > 1)
             middle = target.shape[axis] // 2
             low, high = np.split(target, [middle], axis)
-            self._fill(box, start, low)
+            yield from self._plan_box(box, start, low)
             after = [at + middle * (number == axis) for number, at in enumerate(start)]
-            self._fill(box, after, high)
+            yield from self._plan_box(box, after, high)
 
-    def _read_elements(self, box: Box, first: int, target: Array) -> None:
-        for segment in box.segments:
-            low = max(first, segment.first)
-            high = min(first + len(target), segment.first + segment.elements)
-            if low < high:
-                file = self.files.file(segment.file)
-                file.read_elements(
-                    segment.name, low - segment.first, target[low - first : high - first]
-                )
+
+def _plan_range(box: Box, first: int, target: Array) -> Iterator[PendingRead]:
+    """Yield the reads that fill the flat ``target`` from element ``first`` of a stored box."""
+    for file, name, begin, elements in box.segments:
+        low, high = max(first, begin), min(first + len(target), begin + elements)
+        if low < high:
+            yield PendingRead(file, name, low - begin, target[low - first : high - first])
 
 
 def _steps(shape: Sequence[int]) -> tuple[int, ...]:
@@ -258,15 +295,41 @@ def _steps(shape: Sequence[int]) -> tuple[int, ...]:
     return tuple(steps[: len(shape)])
 
 
-def restored(state: Any) -> Any:
+def full_boxes(state: Any) -> Iterator[WantedBox]:
+    """Yield a box for each stored tensor in a nested state, covering all of it."""
+    if isinstance(state, TensorInFiles):
+        yield WantedBox(state, (0,) * len(state.shape), state.shape)
+    elif isinstance(state, dict | list | tuple):
+        for value in state.values() if isinstance(state, dict) else state:
+            yield from full_boxes(value)
+
+
+def matching_boxes(saved: Any, own: Any) -> Iterator[WantedBox]:
+    """Yield the boxes of a saved state that correspond to this rank's current state, ``own``."""
+    if isinstance(own, TensorShard):
+        shape = tuple(map(int, own.values.shape))
+        if isinstance(saved, TensorInFiles) and saved.shape == tuple(own.shape):
+            yield WantedBox(saved, tuple(map(int, own.offsets)), shape)
+    elif isinstance(own, dict) and isinstance(saved, dict):
+        for key in own.keys() & saved.keys():
+            yield from matching_boxes(saved[key], own[key])
+    elif isinstance(own, list | tuple) and isinstance(saved, list | tuple):
+        for pair in zip(saved, own, strict=False):
+            yield from matching_boxes(*pair)
+    elif own is not None:
+        yield from full_boxes(saved)
+
+
+def restored(state: Any, by_path: bool = False) -> Any:
     """Return a nested state with its tensors read; one that occurs several times is read once."""
-    made: dict[int, Any] = {}
+    made: dict[Any, Any] = {}
 
     def read(node: Any) -> Any:
         if isinstance(node, TensorInFiles):
-            if id(node) not in made:
-                made[id(node)] = node.restore()
-            return made[id(node)]
+            key = (id(node.files), node.key) if by_path else id(node)
+            if key not in made:
+                made[key] = node.restore()
+            return made[key]
         if type(node) is dict:
             return {key: read(value) for key, value in node.items()}
         if type(node) in (list, tuple):

@@ -1,13 +1,9 @@
 """The objects of a training that are saved together, by name."""
 
-import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from types import MappingProxyType
 from typing import Any
 
-from hpc_dl.checkpoint.division import GENERATORS, OF_RANK
-from hpc_dl.checkpoint.finiteness import local_parameters
 from hpc_dl.checkpoint.parts import generators, part_of
 from hpc_dl.checkpoint.parts.base import (
     LOAD_NEXT,
@@ -20,13 +16,9 @@ from hpc_dl.checkpoint.parts.base import (
 )
 from hpc_dl.checkpoint.parts.union import state_for, unknown_names, without_names
 from hpc_dl.checkpoint.shared_reading import Needs
-from hpc_dl.checkpoint.stored import restored
-from hpc_dl.checkpoint.tree import flatten
+from hpc_dl.checkpoint.stored import WantedBox, restored
+from hpc_dl.checkpoint.tree import GENERATORS, OF_RANK, flatten
 from hpc_dl.errors import OptionError, UnsupportedError
-
-#: A replicated training state has at most about this many times the bytes of its parameters:
-#: 16-bit weights with float32 master weights and two moments have 7.
-_STATE_PER_PARAMETER = 8
 
 
 class TrackedObjects:
@@ -59,18 +51,17 @@ class TrackedObjects:
 
     def needs(self) -> Needs:
         """Describe the objects for the ranks that read a checkpoint together."""
-        averaged = [
-            name
+        averaged = {
+            name + path: getattr(thing, "select_rank_state", lambda state: state)
             for name, part in self._leaves
-            if getattr(getattr(part, "thing", part), "averages_residuals", False)
-        ]
-        if not any(reads_parts(part) for _, part in self._leaves):
-            return Needs(math.inf, averaged)
-        nbytes = 0
-        with suppress(RuntimeError, TypeError, ValueError):  # Each rank then reads for itself.
-            parameters = local_parameters(self.named_parameters(), blocking=True) or []
-            nbytes = sum(_nbytes(parameter.values) for parameter in parameters)
-        return Needs(_STATE_PER_PARAMETER * nbytes, averaged)
+            for path, thing in getattr(part, "averaging_objects", lambda p=part: {"": p})().items()
+            if getattr(thing, "averages_residuals", False)
+        }
+
+        def boxes(own: dict[str, Any], union: Any, alike: bool) -> Iterator[WantedBox]:
+            return self._part().boxes_to_load(self.merge(own, union, alike))
+
+        return Needs(boxes, averaged)
 
     def check_whole(self) -> None:
         """Check that each rank has all that the ranks have in common, as those that join need it.
@@ -166,8 +157,3 @@ class TrackedObjects:
         part = part_of("", {**self.by_name, GENERATORS: generators()})
         assert isinstance(part, NamedParts)
         return part
-
-
-def _nbytes(tensor: Any) -> int:
-    """Return the size of a tensor of any framework; TensorFlow's have no ``nbytes``."""
-    return int(getattr(tensor, "nbytes", None) or math.prod(tensor.shape) * 4)

@@ -23,6 +23,10 @@ from hpc_dl.errors import CheckpointError
 
 Json: TypeAlias = Any
 
+#: The key of the per-rank entries in a state, such as RNG states and residuals.
+OF_RANK = "of rank"
+#: The key of the process's RNG states.
+GENERATORS = "generators"
 #: Every reader of JSON reads integers up to this one exactly; larger ones are written in hex.
 _EXACT = 2**53
 

@@ -7,92 +7,31 @@ so that each rank copies only the pieces that it writes; see ``device_state``.
 
 import atexit
 import logging
-import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
-import numpy as np
-
-from hpc_dl.checkpoint.coordination import Ranks
 from hpc_dl.checkpoint.device_state import (
+    HostBuffer,
     PinnedBuffer,
     Transfer,
-    numpy_dtype,
-    view_on_host,
+    backend_tensor,
+    split_by_memory,
     wrap_device_tensors,
 )
-from hpc_dl.checkpoint.divergence import DivergenceMonitor, earliest_divergence
-from hpc_dl.checkpoint.levels.nodes import Level
-from hpc_dl.checkpoint.levels.save import save_on_nodes_first
-from hpc_dl.checkpoint.manifest import DIVERGED_KEY
-from hpc_dl.checkpoint.planner import Planner
-from hpc_dl.checkpoint.save import Saved, read_back, save
-from hpc_dl.checkpoint.store import Store
+from hpc_dl.checkpoint.divergence import DivergenceMonitor
+from hpc_dl.checkpoint.levels.save import Destination, Retention
+from hpc_dl.checkpoint.save import Saved
 from hpc_dl.checkpoint.tree import Flat, flatten
-from hpc_dl.comm.protocol import Array
-from hpc_dl.core.arrays import gpu_module, is_device_tensor, torch_view
-from hpc_dl.core.arrays.layout import ALIGNMENT
+from hpc_dl.core.arrays import gpu_module
 from hpc_dl.observe.divergence import Divergence
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
 #: Seconds after which a wait for the disk is logged, and again after twice as many.
 WARN_AFTER = 60.0
-
-
-class Retention(NamedTuple):
-    """Which checkpoints are kept."""
-
-    newest: int | None
-    """Those of so many steps; None: of all."""
-    every: int | None
-    """Those of multiples of so many steps are never removed."""
-
-
-class Destination(NamedTuple):
-    """Where some ranks write together."""
-
-    store: Store
-    """The folder that all of them see."""
-    ranks: Ranks
-    facts: Mapping[str, Any]
-    """What manifests say of the run."""
-    level: Level | None = None
-    """The nodes' own disks, which are written first."""
-    planner: Planner | None = None
-    """Keeps the plan from one save to the next."""
-
-    def save(
-        self, step: int, state: Callable[[], Flat], divergence: Divergence | None = None
-    ) -> Saved:
-        """Write one checkpoint, marked as diverged if any rank passes a ``divergence``.
-
-        Collective: every rank must call it.
-        """
-        found = self.ranks.run_and_reduce(
-            f"checking step {step}", lambda: divergence, lambda *both: earliest_divergence(both)
-        )
-        agreed = None if found is None else Divergence(*found)
-        facts = self.facts if agreed is None else {**self.facts, DIVERGED_KEY: agreed._asdict()}
-        if self.level is None:
-            saved = save(step, state, self.store, self.ranks, facts, planner=self.planner)
-        else:
-            saved = save_on_nodes_first(
-                step, state, self.store, self.ranks, facts, self.level, self.planner
-            )
-        return saved._replace(divergence=agreed)
-
-    def remove_old(self, saved: Saved, retention: Retention) -> None:
-        """Remove old checkpoints once the new one has been read back."""
-        newest, every = retention
-        self.ranks.run_and_reduce(
-            f"reading back step {saved.step}",
-            lambda: read_back(saved),
-            finish=lambda _: len(self.store.prune(newest, keep_every=every)),
-        )
 
 
 class Writer:
@@ -194,7 +133,7 @@ class Writer:
     def _snapshot(self, state: Any, transfer: Transfer | None) -> Flat:
         """Flatten a state for saving; with ``transfer``, for saving in the background."""
         flat = flatten(state)
-        on_host, on_device = _split_by_memory(flat.tensors)
+        on_host, on_device = split_by_memory(flat.tensors)
         if transfer is not None:
             on_host = self._buffer.copy(Flat(None, on_host)).tensors
             transfer.is_needed = bool(on_device)
@@ -230,11 +169,11 @@ class Writer:
             return
         self._has_reserved, size = True, self.destination.ranks.size
         # In this thread: reading a sharded Keras variable may have to wait for its all-gather.
-        tensors = {path: _unwrapped(x) for path, x in flatten(state()).tensors.items()}
+        tensors = {path: backend_tensor(x) for path, x in flatten(state()).tensors.items()}
 
         def allocate() -> None:
             with suppress(Exception):  # the first save reports it on all ranks
-                on_host, on_device = _split_by_memory(tensors)
+                on_host, on_device = split_by_memory(tensors)
                 self._buffer.reserve(on_host)
                 if on_device:
                     device = next(iter(on_device.values())).device
@@ -326,97 +265,3 @@ class SaveTask:
             self._call()
         except Exception as error:
             self.error = error
-
-
-class HostBuffer:
-    """Host memory for one copy of a state, reused from one checkpoint to the next."""
-
-    def __init__(self) -> None:
-        self._memory = np.empty(0, np.uint8)
-
-    @property
-    def nbytes(self) -> int:
-        """The allocated size."""
-        return self._memory.nbytes
-
-    def reserve(self, tensors: Mapping[str, Any]) -> None:
-        """Allocate memory for tensors like these."""
-        self._allocate_for(list(map(memory_of, tensors.values())))
-
-    def copy(self, flat: Flat) -> Flat:
-        """Copy all tensors; the result holds arrays in this memory until the next call."""
-        sources = {path: memory_of(tensor) for path, tensor in flat.tensors.items()}
-        self._allocate_for(sources.values())
-        arrays: dict[str, Array] = {}
-        offset = 0
-        for path, source in sources.items():
-            nbytes = int(source.nbytes)
-            target = self._memory[offset : offset + nbytes].view(_dtype(source))
-            target = target.reshape(source.shape)
-            if is_device_tensor(source):
-                torch_view(target).copy_(source, non_blocking=True)
-            else:
-                np.copyto(target, source)
-            arrays[path] = target
-            offset += _aligned(nbytes)
-        _wait_for_devices(sources.values())
-        return flat._replace(tensors=arrays)
-
-    def _allocate_for(self, sources: Iterable[Any]) -> None:
-        sources = list(sources)
-        needed = sum(_aligned(int(source.nbytes)) for source in sources)
-        if needed > self._memory.nbytes:
-            self._memory = np.empty(0, np.uint8)  # never two of them at once
-            self._memory = _allocate(needed, pinned=any(map(is_device_tensor, sources)))
-
-
-def as_host_arrays(flat: Flat) -> Flat:
-    """Return the same state with host arrays; tensors in host memory are not copied."""
-    return flat._replace(tensors={path: host_array(x) for path, x in flat.tensors.items()})
-
-
-def host_array(tensor: Any) -> Array:
-    """Return the value of a tensor or variable; it is copied only if an accelerator holds it."""
-    source = memory_of(tensor)
-    return view_on_host(source.cpu() if is_device_tensor(source) else source)
-
-
-def memory_of(tensor: Any) -> Any:
-    """Return a host array without a copy, or the tensor itself if an accelerator holds it."""
-    tensor = _unwrapped(tensor)
-    return tensor.detach() if is_device_tensor(tensor) else view_on_host(tensor)
-
-
-def _unwrapped(tensor: Any) -> Any:
-    """Return the backend's tensor inside a Keras variable, or any other tensor itself."""
-    keras = sys.modules.get("keras")
-    return tensor.value if keras is not None and isinstance(tensor, keras.Variable) else tensor
-
-
-def _split_by_memory(tensors: Mapping[str, Any]) -> tuple[dict[str, Array], dict[str, Any]]:
-    """Return the arrays in host memory and the tensors on accelerators, by path."""
-    sources = {path: memory_of(tensor) for path, tensor in tensors.items()}
-    on_device = {path: x for path, x in sources.items() if is_device_tensor(x)}
-    return {path: x for path, x in sources.items() if path not in on_device}, on_device
-
-
-def _dtype(source: Any) -> np.dtype[Any]:
-    return numpy_dtype(source) if is_device_tensor(source) else np.dtype(source.dtype)
-
-
-def _aligned(nbytes: int) -> int:
-    return -(-nbytes // ALIGNMENT) * ALIGNMENT
-
-
-def _allocate(nbytes: int, *, pinned: bool) -> Array:
-    if pinned:  # accelerators copy into pinned memory by themselves
-        torch = sys.modules["torch"]
-        return np.asarray(torch.zeros(nbytes, dtype=torch.uint8, pin_memory=True).numpy())
-    memory = np.empty(nbytes, np.uint8)
-    memory.fill(0)  # the system hands out pages when they are first written to
-    return memory
-
-
-def _wait_for_devices(sources: Iterable[Any]) -> None:
-    for device in {source.device for source in sources if is_device_tensor(source)}:
-        gpu_module(device).current_stream(device).synchronize()

@@ -2,6 +2,7 @@
 
 import random
 import shutil
+from collections import Counter
 from pathlib import Path
 
 import numpy as np
@@ -11,15 +12,17 @@ from hpc_dl.arrays import TensorShard
 from hpc_dl.checkpoint import Checkpointer, coordination, packs, planner
 from hpc_dl.checkpoint.coordination import RanksOverCollectives, RanksOverMessages, ranks_of
 from hpc_dl.checkpoint.divergence import DivergenceMonitor
-from hpc_dl.checkpoint.division import GENERATORS, OF_RANK
+from hpc_dl.checkpoint.levels.nodes import open_level
 from hpc_dl.checkpoint.manifest import Manifest
 from hpc_dl.checkpoint.parts.generators import PythonGenerator, state_for_rank
 from hpc_dl.checkpoint.restore import restore
 from hpc_dl.checkpoint.save_scheduler import MeasuredTimes, RankStatus
 from hpc_dl.checkpoint.shared_reading import Needs
 from hpc_dl.checkpoint.store import MANIFEST, Store
-from hpc_dl.checkpoint.stored import CheckpointFiles, restored
-from hpc_dl.checkpoint.tree import flatten, unflatten
+from hpc_dl.checkpoint.stored import CheckpointFiles, matching_boxes, restored
+from hpc_dl.checkpoint.tensors import TensorFile
+from hpc_dl.checkpoint.tracked import TrackedObjects
+from hpc_dl.checkpoint.tree import GENERATORS, OF_RANK, flatten, unflatten
 from hpc_dl.checkpoint.writer import Destination, Retention
 from hpc_dl.comm import Op, run_threads
 from hpc_dl.errors import CheckpointError
@@ -63,6 +66,11 @@ def rows_of(whole, part, parts):
     return TensorShard(whole[first:end], (first, *[0] * (whole.ndim - 1)), whole.shape)
 
 
+def needs_of(own):
+    """Declare the boxes of the state ``own``, and that "optimizer" averages its residuals."""
+    return lambda: Needs(lambda state, *_: matching_boxes(state, own), {"optimizer": dict})
+
+
 def rank_state(rank):
     values = np.random.default_rng(rank).normal(size=(2, 50)).astype(np.float32)
     dice = {"own": random.Random(rank), "common": random.Random(0)}
@@ -90,8 +98,9 @@ def test_real_ranks_save_few_files_and_restore_with_few_opens(tmp_path, monkeypa
     expected = reshard([state["optimizer"] for state in saved], op=Op.SUM, size=later)
 
     def main(ranks):
-        found = restore(Store(tmp_path), ranks, needs=lambda: Needs(averaged=["optimizer"]))
-        (state,), box = found.states, rows_of(TABLE, ranks.rank, later)
+        box = rows_of(TABLE, ranks.rank, later)
+        found = restore(Store(tmp_path), ranks, needs=needs_of({"w": WEIGHTS, "table": box}))
+        (state,) = found.states
         assert np.array_equal(state["w"].read(), WEIGHTS)
         assert np.array_equal(state["table"].read(box.offsets, box.values.shape), box.values)
         if later == size:
@@ -117,16 +126,187 @@ def test_real_ranks_save_few_files_and_restore_with_few_opens(tmp_path, monkeypa
     assert usage.files["open"] <= (size + 2 if later == size else 4 * max(size, later))
 
 
-def test_a_sharded_job_does_not_hold_a_replicated_state(tmp_path, monkeypatch):
-    monkeypatch.setattr("hpc_dl.checkpoint.shared_reading._AFFORDABLE", 0)
-    save_steps(tmp_path, 17, lambda rank, _: {"w": WEIGHTS, "lr": np.array(0.5)})
+LAYERS = {
+    f"layer{n}": np.arange(n, n + 120 * 1200, dtype=np.float32).reshape(120, -1) for n in range(8)
+}
+
+
+class Layers:
+    """One rank's layers and residuals, in a job of pipeline stages x shards x replicas."""
+
+    reads_parts = averages_residuals = True
+
+    def __init__(self, rank, stages, shards, replicas, axis=0, residuals=False):
+        self.stage, shard, self.replica = np.unravel_index(rank, (stages, shards, replicas))
+        self.own, self.residuals = {}, residuals
+        for name in list(LAYERS)[self.stage :: stages]:
+            values = np.split(LAYERS[name], shards, axis)[shard]
+            offsets = tuple(int(shard) * values.shape[axis] * (axis == n) for n in range(2))
+            self.own[name] = TensorShard(values, offsets, LAYERS[name].shape)
+        self.nbytes = sum(x.values.nbytes for x in self.own.values()) * (1 + residuals)
+
+    def state(self):
+        return self.own
+
+    def rank_state(self):
+        kept = self.own if self.residuals else ()
+        return {name: {"residual": LAYERS[name] * int(self.replica)} for name in kept} or None
+
+    def select_rank_state(self, state):
+        return {name: entry for name, entry in state.items() if name in self.own}
+
+    def load(self, state):
+        for name, (values, offsets, _) in self.own.items():
+            assert np.array_equal(state[name].read(offsets, values.shape), values)
+
+    def load_rank_states(self, states, rank, size):
+        self.loaded = states
+
+
+def resume(folder, before, after, **options):
+    """Save one layout of `Layers` and load another; return the objects and the load's usage."""
+
+    def tracked(rank, layout):
+        objects = TrackedObjects()
+        objects.add({"model": Layers(rank, *layout, **options)})
+        return objects
 
     def main(ranks):
-        (state,) = restore(Store(tmp_path), ranks, needs=lambda: Needs(1000)).states
-        assert (state["w"].loaded, state["lr"].loaded) == (None, 0.5)
-        assert state["w"].read([ranks.rank], [1]) == ranks.rank
+        objects = loading[ranks.rank]
+        found = restore(Store(folder), ranks, needs=objects.needs)
+        first = objects.merge(found.states[0], found.union, found.own)
+        place = (0, 1) if found.own else (ranks.rank, ranks.size)
+        objects.load([first], *place, {}, found.rank_states)
 
-    on_ranks(17, main)
+    save_steps(folder, int(np.prod(before)), lambda rank, _: tracked(rank, before).state())
+    loading = [tracked(rank, after) for rank in range(np.prod(after))]
+    with measured(folder, memory=True) as usage:
+        on_ranks(len(loading), main)
+    return [objects.by_name["model"] for objects in loading], usage
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "axis"),
+    [
+        pytest.param((1, 4, 5), (1, 4, 5), 0, id="hsdp", marks=pytest.mark.slow),
+        pytest.param((4, 1, 5), (2, 1, 9), 0, id="pipeline", marks=pytest.mark.slow),
+        pytest.param((1, 1, 18), (1, 4, 5), 0, id="replicated-to-hsdp", marks=pytest.mark.slow),
+        pytest.param((1, 1, 17), (1, 2, 2), 1, id="replicated-to-columns"),
+        pytest.param((1, 20, 1), (1, 1, 3), 0, id="sharded-to-replicated"),
+        pytest.param((2, 4, 32), (4, 3, 8), 0, id="256-to-96", marks=pytest.mark.slow),
+    ],
+)
+def test_any_layout_is_read_once_with_few_opens_and_little_memory(
+    tmp_path, monkeypatch, before, after, axis
+):
+    served, read = [], TensorFile.read_elements
+
+    def count(file, name, first, array):
+        served.append(array.nbytes * ("layer" in name))
+        read(file, name, first, array)
+
+    monkeypatch.setattr(TensorFile, "read_elements", count)
+    models, usage = resume(tmp_path, before, after, axis=axis)
+    assert usage.files["open"] <= 4 * max(np.prod(before), np.prod(after))
+    # Columns are read with the gaps between their rows.
+    assert sum(served) <= (1 + axis) * sum(x.nbytes for x in LAYERS.values())
+    assert usage.memory <= 2 * sum(model.nbytes for model in models)
+
+
+def test_each_pipeline_stage_receives_only_the_means_of_its_own_residuals(tmp_path):
+    models, usage = resume(tmp_path, (4, 1, 5), (2, 1, 3), residuals=True)
+    assert usage.files["open"] <= 4 * 20
+    assert usage.memory <= 2 * sum(model.nbytes for model in models)
+    for model in models:
+        means = {name: entry for state in model.loaded for name, entry in state.items()}
+        assert means.keys() == model.own.keys()
+        for name, entry in means.items():
+            assert np.array_equal(entry["residual"], LAYERS[name] * 2)
+
+
+def test_nested_optimizers_average_by_shard_and_keep_one_strategy_state(tmp_path):
+    def states(rank, _):
+        optimizer = {
+            "of shards": {"digest": np.array([rank % 2], np.uint8)},
+            "w": {"residual": np.full(3, rank, np.float32)},
+            "replica": {"anchor": WEIGHTS + rank},
+        }
+        own = {"seeds": [np.array([rank])], "optimizer": optimizer}
+        return {OF_RANK: {"model": own, "user": WEIGHTS * rank}}
+
+    def main(ranks):
+        needs = Needs(averaged={"model/optimizer": dict})
+        found = restore(Store(tmp_path), ranks, needs=lambda: needs).rank_states
+        assert [state["model"]["seeds"][0][0] for state in found] == list(range(18))
+        assert [state["user"][1] for state in found] == list(range(18))
+        optimizers = [state["model"]["optimizer"] for state in found]
+        assert [x["w"]["residual"][0] for x in optimizers] == [8, 9] * 9
+        assert len({id(x["replica"]["anchor"]) for x in optimizers}) == 2
+        assert optimizers[0]["replica"]["anchor"][0] == 0
+
+    save_steps(tmp_path, 18, states)
+    with measured(tmp_path) as usage:
+        on_ranks(5, main)
+    assert usage.files["open"] <= 18 + 5 + 2
+
+
+def test_a_read_error_while_prefetching_is_raised_on_all_ranks(tmp_path, monkeypatch, caplog):
+    def fail(file, name, first, array, read=TensorFile.read_elements):
+        if name.endswith("w@0"):
+            raise CheckpointError("the disk is gone")
+        read(file, name, first, array)
+
+    def main(ranks):
+        with pytest.raises(CheckpointError, match="none of the 1 checkpoints"):
+            restore(Store(tmp_path), ranks)
+
+    save_steps(tmp_path, 17, lambda rank, _: {"w": WEIGHTS})
+    monkeypatch.setattr(TensorFile, "read_elements", fail)
+    on_ranks(5, main)
+    assert "on rank 0 of 5: the disk is gone" in caplog.text
+
+
+@pytest.mark.parametrize("size", [1, 2, 7, 33])
+def test_equal_requests_are_served_once_over_few_peers(size):
+    served = []
+
+    def main(ranks):
+        def serve(request):
+            assert request[0] == ranks.rank
+            served.append(request)
+            return np.full(request[1], ranks.rank, np.uint8)
+
+        peers, send = set(), ranks._send
+        ranks._send = lambda data, dest: peers.add(dest) or send(data, dest)
+        rng = random.Random(ranks.rank)
+        requests = [(0, 9), *((rng.randrange(size), rng.randrange(3)) for _ in range(6))]
+        replies = ranks.fetch(requests, serve)
+        assert {r: x.tolist() for r, x in replies.items()} == {r: [r[0]] * r[1] for r in requests}
+        assert len(peers) <= 2 * (size - 1).bit_length()
+
+    on_ranks(size, main)
+    assert set(Counter(served).values()) == {1}
+
+
+def test_only_node_leaders_receive_a_node_local_manifest(tmp_path):
+    def main(ranks):
+        store = Store(tmp_path / "shared")
+        level = open_level(tmp_path / f"node{ranks.rank // PER_NODE}", "partner", store, ranks)
+        messages, receive = [], ranks.receive
+        ranks.receive = lambda source: messages.append(receive(source)) or messages[-1]
+        Destination(store, ranks, {}, level).save(1, lambda: flatten(job_state(ranks.rank, 24)))
+        return any(b"shard-00000" in message.tobytes() for message in messages)
+
+    def resized(ranks):
+        store = Store(tmp_path / "shared")
+        level = open_level(tmp_path / f"node{ranks.rank}", None, store, ranks)
+        found = restore(store, ranks, level=level, needs=needs_of({"w": WEIGHTS}))
+        assert np.array_equal(found.states[0]["w"].read(), WEIGHTS)
+        assert len(found.rank_states) == 24
+
+    assert np.flatnonzero(on_ranks(24, main)).tolist() == [8, 16]
+    shutil.rmtree(tmp_path / "shared")
+    on_ranks(2, resized)
 
 
 def test_a_damaged_pack_falls_back_to_the_previous_checkpoint(tmp_path):
@@ -159,9 +339,9 @@ def test_ranks_without_messages_restore_together(tmp_path):
     mean = np.mean([rank_state(rank)["optimizer"]["w"]["residual"] for rank in range(17)], axis=0)
 
     def main(comm):
-        needs = Needs(averaged=["optimizer"])
-        found = restore(Store(tmp_path), RanksOverCollectives(comm), needs=lambda: needs)
-        assert np.array_equal(found.states[0]["w"].loaded, WEIGHTS)
+        found = restore(Store(tmp_path), RanksOverCollectives(comm), needs=needs_of({"w": WEIGHTS}))
+        assert found.states[0]["w"].files.prefetched
+        assert np.array_equal(found.states[0]["w"].read(), WEIGHTS)
         residual = found.rank_states[0]["optimizer"]["w"]["residual"]
         np.testing.assert_allclose(residual, mean, atol=1e-6)
 
@@ -185,7 +365,7 @@ def test_a_compressing_optimizer_resumes_with_the_mean_residual(tmp_path):
                 compression=[only("*", "onebit", min_bytes=0, min_ndim=0)],
             )
             with Checkpointer(tmp_path).track(model=model, optimizer=optimizer) as checkpoint:
-                assert checkpoint._tracked.needs() == Needs(8 * 40 * 8 * 4, ["optimizer"])
+                assert list(checkpoint._tracked.needs().averaged) == ["optimizer"]
                 if checkpoint.restore() is None:
                     model(torch.arange(40.0).sin() * comm.rank).sum().backward()
                     optimizer.step()
@@ -201,6 +381,41 @@ def test_a_compressing_optimizer_resumes_with_the_mean_residual(tmp_path):
         assert torch.equal(weight, weights[0])
         for key, value in expected.items():
             np.testing.assert_allclose(state["weight"][key], value, rtol=1e-5, atol=1e-6)
+
+
+@pytest.mark.parametrize("shard", [None, "optimizer"])
+def test_a_torch_job_reads_only_what_it_has_prefetched(tmp_path, monkeypatch, shard):
+    import torch
+
+    import hpc_dl.torch as hvd
+
+    def main(comm, shard=None):
+        hvd.init(comm)
+        try:
+            model = torch.nn.Linear(400, 300)
+            hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+            adam = torch.optim.Adam(model.parameters())
+            optimizer = hvd.DistributedOptimizer(adam, model.named_parameters(), shard=shard)
+            with Checkpointer(tmp_path).track(model=model, optimizer=optimizer) as checkpoint:
+                for step in range(checkpoint.restore() or 0, 2):
+                    optimizer.zero_grad()
+                    model(torch.arange(400.0).sin()).square().sum().backward()
+                    optimizer.step()
+                    if step == 0:
+                        checkpoint.save(1)
+                return model.weight.detach()
+        finally:
+            hvd.shutdown()
+
+    def count(file, name, first, array, read=TensorFile.read_elements):
+        if "/model/" in name or "/optimizer/" in name:
+            assert array.dtype == np.uint8, f"{name} was not prefetched"
+        read(file, name, first, array)
+
+    monkeypatch.setattr("hpc_dl.checkpoint.restore.FEW_RANKS", 1)
+    expected = run_threads(3, main)[0]
+    monkeypatch.setattr(TensorFile, "read_elements", count)
+    torch.testing.assert_close(run_threads(2, lambda comm: main(comm, shard))[1], expected)
 
 
 def test_coordination_reuses_the_connections_of_the_training():

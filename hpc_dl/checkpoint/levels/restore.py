@@ -19,6 +19,7 @@ from hpc_dl.checkpoint.shards import allocate_shared, pieces_by_file, read_own
 from hpc_dl.checkpoint.store import MANIFEST, Store
 from hpc_dl.checkpoint.tensors import Array, TensorFile, bytes_of, type_name, type_of
 from hpc_dl.checkpoint.tree import Flat
+from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.errors import CheckpointError, MissingComponentError
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -89,7 +90,8 @@ def read_from_nodes(
     available = _find_intact(folder, manifest, layout, level, ranks)
     _rebuild_lost(folder, manifest, layout, available, level, ranks)
     readers = _readers(layout, available, level)
-    if manifest.union is not None:
+    is_large = max(manifest.size, ranks.size) > FEW_RANKS
+    if manifest.union is not None or (is_large and manifest.size != ranks.size):
         target = shared.folder(checkpoint.step, checkpoint.attempt)
         _complete(target, folder, manifest, readers, ranks, shared)
         return target

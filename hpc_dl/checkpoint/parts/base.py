@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
-from hpc_dl.checkpoint.stored import restored
+from hpc_dl.checkpoint.stored import WantedBox, full_boxes, matching_boxes, restored
 from hpc_dl.errors import CheckpointError
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -60,6 +60,10 @@ class LibraryPart:
 
     def rank_state(self) -> Any:
         return self.thing.rank_state() if isinstance(self.thing, PerRank) else None
+
+    def averaging_objects(self) -> dict[str, Any]:
+        """Return the objects that may have ``averages_residuals``, by path in `rank_state`."""
+        return {"": self.thing}
 
     def replicated(self) -> list[Any]:
         """Return the object if ranks have divided its state, with copies for the case of a loss."""
@@ -131,6 +135,11 @@ class NamedParts:
         for key, part in self._in_load_order():
             part.load(state[key] if reads_parts(part) else restored(state[key]))
 
+    def boxes_to_load(self, state: Mapping[str, Any]) -> Iterator[WantedBox]:
+        """Yield the boxes that `load` is going to read."""
+        for key, part in self._in_load_order():
+            yield from boxes_to_load(part, state.get(key))
+
     def rank_state(self) -> dict[str, Any] | None:
         states = {key: part.rank_state() for key, part in self.parts.items()}
         return {key: state for key, state in states.items() if state is not None} or None
@@ -153,6 +162,16 @@ class NamedParts:
 def reads_parts(part: Part) -> bool:
     """Return whether a part reads by itself what it needs of the tensors in files."""
     return bool(getattr(part, "reads_parts", False))
+
+
+def boxes_to_load(part: Part, state: Any) -> Iterable[WantedBox]:
+    """Predict what ``part.load(state)`` reads: by default, the shards that the part has now."""
+    if not reads_parts(part):
+        return full_boxes(state)
+    if hasattr(part, "boxes_to_load"):
+        boxes: Iterable[WantedBox] = part.boxes_to_load(state)
+        return boxes
+    return matching_boxes(state, part.state())
 
 
 def replicated_objects(part: Part) -> list[Any]:

@@ -14,8 +14,8 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from hpc_dl.checkpoint.device_state import host_array
 from hpc_dl.checkpoint.parts.base import LOAD_LAST, entries_of_all
-from hpc_dl.checkpoint.writer import host_array
 from hpc_dl.core.arrays import gpu_module, gpu_type
 
 log = logging.getLogger("hpc_dl.checkpoint")

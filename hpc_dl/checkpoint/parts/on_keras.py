@@ -19,8 +19,13 @@ from hpc_dl.checkpoint.parts.base import (
 )
 from hpc_dl.checkpoint.parts.generators import KerasSeedGenerator, state_for_rank
 from hpc_dl.checkpoint.parts.keras_layers import read_layers, write_layers
-from hpc_dl.checkpoint.parts.keras_variables import check_distribution, own_parts, set_variable
-from hpc_dl.checkpoint.stored import restored
+from hpc_dl.checkpoint.parts.keras_variables import (
+    check_distribution,
+    is_model_parallel,
+    own_parts,
+    set_variable,
+)
+from hpc_dl.checkpoint.stored import WantedBox, full_boxes, matching_boxes, restored
 from hpc_dl.errors import CheckpointError
 
 #: The name of the variable in which a layer such as Dropout has its seed.
@@ -144,6 +149,16 @@ class Optimizer(LibraryPart):
         else:
             assign(self.name, saved, by_path(self.thing.variables))
 
+    def boxes_to_load(self, state: Mapping[str, Any]) -> Iterator[WantedBox]:
+        """Yield the boxes that `load` is going to read."""
+        if not isinstance(self.thing, ShardedOptimizer) and not is_model_parallel():
+            return full_boxes(state)
+        saved, own = (
+            {path: x.get(PART) if isinstance(x, dict) else x for path, x in variables.items()}
+            for variables in (state, self.state())
+        )
+        return _variable_boxes(saved, own)
+
     def _build(self) -> None:
         if self.thing.built or len(self.models) != 1:
             return
@@ -180,6 +195,10 @@ class ModelOptimizer(LibraryPart):
         if state["trains"]:
             build_optimizer(self.thing, self._model, state["trains"])
         Optimizer(self.name, self.thing).load(state["variables"])
+
+    def boxes_to_load(self, state: Mapping[str, Any]) -> Iterator[WantedBox]:
+        """Yield the boxes that `load` is going to read."""
+        return Optimizer(self.name, self.thing).boxes_to_load(state["variables"])
 
 
 class Model(LibraryPart):
@@ -247,6 +266,25 @@ class Model(LibraryPart):
             if name in state.get("optimizers", {}):
                 part.load(state["optimizers"][name])
 
+    def boxes_to_load(self, state: Mapping[str, Any]) -> Iterator[WantedBox]:
+        """Yield the boxes that `load` is going to read."""
+        yield from full_boxes(state.get("learned"))
+        if is_model_parallel():
+            yield from _variable_boxes(state["variables"], own_parts(self.name, self._variables()))
+        else:
+            yield from full_boxes(state["variables"])
+        optimizer = self._optimizer()
+        if optimizer is not None and "optimizer" in state:
+            yield from optimizer.boxes_to_load(state["optimizer"])
+        for name, part in self._own_optimizers().items():
+            if name in state.get("optimizers", {}):
+                yield from part.boxes_to_load(state["optimizers"][name])
+
+    def averaging_objects(self) -> dict[str, Any]:
+        """Return the optimizers by their paths in `rank_state`."""
+        found = {f"/optimizers/{name}": x.thing for name, x in self._own_optimizers().items()}
+        return {**found, "/optimizer": getattr(self.thing, "optimizer", None)}
+
     def rank_state(self) -> dict[str, Any] | None:
         """Return the seeds of layers such as Dropout, and the rank states of the optimizers."""
         optimizer = self._optimizer()
@@ -292,6 +330,13 @@ class Model(LibraryPart):
             for name, optimizer in model_optimizers(self.thing).items()
             if not any(optimizer is other for other in self.others)
         }
+
+
+def _variable_boxes(saved: Mapping[str, Any], own: Mapping[str, Any]) -> Iterator[WantedBox]:
+    """Match variables as `assign` does: by path, or by position if the paths differ."""
+    if saved.keys() == own.keys():
+        return matching_boxes(dict(saved), dict(own))
+    return matching_boxes(list(saved.values()), list(own.values()))
 
 
 def _plain(config: Any) -> Any:

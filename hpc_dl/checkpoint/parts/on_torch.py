@@ -19,12 +19,12 @@ from hpc_dl.checkpoint.parts.base import (
     check_names,
     check_types,
 )
-from hpc_dl.checkpoint.parts.dtensors import as_shards, is_dtensor, read_into
+from hpc_dl.checkpoint.parts.dtensors import as_shards, is_dtensor, read_into, shard_of
 from hpc_dl.checkpoint.parts.layers import BY_NAME, NAMES, by_name, by_number
 from hpc_dl.checkpoint.parts.subclasses import is_wrapper, map_inner, rebuild_wrappers
-from hpc_dl.checkpoint.stored import restored
+from hpc_dl.checkpoint.stored import WantedBox, full_boxes, matching_boxes, restored
 from hpc_dl.checkpoint.tree import torch_type
-from hpc_dl.core.arrays import NAME_IN_MODEL, StoredTensor
+from hpc_dl.core.arrays import NAME_IN_MODEL, StoredTensor, TensorShard
 from hpc_dl.errors import CheckpointError
 
 
@@ -185,6 +185,24 @@ class Optimizer(LibraryPart):
                 p = parameters[number]
                 thing.state[p] = _copy_exactly(saved, thing.state[p], p)
 
+    def boxes_to_load(self, state: Mapping[str, Any]) -> Iterator[WantedBox]:
+        """Yield the boxes that `load` is going to read; a new optimizer has no state to go by."""
+        if BY_NAME in state or self._has_some_layers():
+            state = by_number(self.name, state, self._names())
+        yield from full_boxes({key: value for key, value in state.items() if key != "state"})
+        parameters = [p for group in self._parameters() for p in group]
+        owned = getattr(self.thing, "owned_numbers", lambda: None)()
+        rows = getattr(self.thing, "local_rows", lambda: None)()
+        for number, entry in state["state"].items():
+            if not isinstance(number, int):
+                yield from full_boxes(entry)
+            elif owned is None or number in owned:
+                p = parameters[number]
+                for shard in _local_shards(p, None if rows is None else rows[number]):
+                    for box in full_boxes(entry):
+                        is_sharded = shard is not None and box.shape == tuple(p.shape)
+                        yield from matching_boxes(box.tensor, shard) if is_sharded else [box]
+
     def constant_tensors(self) -> Iterator[torch.Tensor]:
         """Yield trained parameters and their state, if this optimizer is one of all ranks.
 
@@ -255,6 +273,19 @@ class Optimizer(LibraryPart):
                         f"the checkpoint and {new} here; give the optimizer the same parameters in "
                         "the same order as the run that saved it"
                     )
+
+
+def _local_shards(p: torch.Tensor, rows: Sequence[slice] | None) -> list[TensorShard | None]:
+    """Return the shards of a parameter whose state this rank holds; None is the full tensor."""
+    if is_dtensor(p):
+        return [shard_of("a parameter", p)]
+    if rows is None:
+        return [None]
+    rest = (0,) * (p.ndim - 1)
+    return [
+        TensorShard(p.detach()[own], (own.start, *rest), tuple(p.shape)) if p.ndim else None
+        for own in rows
+    ]
 
 
 class ZeroRedundancyState:
