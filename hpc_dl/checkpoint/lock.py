@@ -20,7 +20,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from hpc_dl.checkpoint.files import (
+from hpc_dl.checkpoint.format.files import (
     disk_error,
     make_folder,
     remove_file,

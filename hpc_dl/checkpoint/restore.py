@@ -6,15 +6,19 @@ from itertools import starmap
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hpc_dl.checkpoint.collective_read import Needs, assign_shards, read_together
 from hpc_dl.checkpoint.coordination import Ranks
-from hpc_dl.checkpoint.files import disk_error
-from hpc_dl.checkpoint.levels.nodes import Level
-from hpc_dl.checkpoint.levels.restore import NodeCheckpoint, checkpoints_on_node, read_from_nodes
-from hpc_dl.checkpoint.manifest import Manifest
-from hpc_dl.checkpoint.shared_reading import Needs, assign_shards, read_together
+from hpc_dl.checkpoint.format.files import disk_error
+from hpc_dl.checkpoint.format.manifest import Manifest
+from hpc_dl.checkpoint.format.reader import CheckpointFiles
+from hpc_dl.checkpoint.format.tree import Flat, unflatten
+from hpc_dl.checkpoint.node_local.nodes import Level
+from hpc_dl.checkpoint.node_local.restore import (
+    NodeCheckpoint,
+    checkpoints_on_node,
+    read_from_nodes,
+)
 from hpc_dl.checkpoint.store import MANIFEST, Entry, Store
-from hpc_dl.checkpoint.stored import CheckpointFiles
-from hpc_dl.checkpoint.tree import Flat, unflatten
 from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.errors import CheckpointError, MissingComponentError
 

@@ -4,26 +4,101 @@
 file from each, and complete the checkpoint by its manifest.
 """
 
+import base64
+import json
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import xxhash
 
-from hpc_dl.checkpoint.coordination import Ranks
-from hpc_dl.checkpoint.device_state import DeviceTensor, to_host
-from hpc_dl.checkpoint.division import Division
-from hpc_dl.checkpoint.files import digest_of
-from hpc_dl.checkpoint.manifest import FileRecord, Manifest
-from hpc_dl.checkpoint.packs import SMALL_SHARD, write_shards
-from hpc_dl.checkpoint.planner import Planner
-from hpc_dl.checkpoint.shards import Assignment, encode_shard, pieces_to_write, write_shard
+from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
+from hpc_dl.checkpoint.divergence import earliest_divergence
+from hpc_dl.checkpoint.format.files import digest_of, pieces_of, write_durably
+from hpc_dl.checkpoint.format.manifest import DIVERGED_KEY, FileRecord, Manifest
+from hpc_dl.checkpoint.format.shards import Assignment, encode_shard, pieces_to_write, write_shard
+from hpc_dl.checkpoint.format.tensors import Array, bytes_of
+from hpc_dl.checkpoint.format.tree import Flat
+from hpc_dl.checkpoint.node_local.nodes import Level
+from hpc_dl.checkpoint.node_local.redundancy import LAYOUT_KEY, NodeLayout, write_parity
+from hpc_dl.checkpoint.planner import Division, Planner
+from hpc_dl.checkpoint.snapshot import DeviceTensor, to_host
 from hpc_dl.checkpoint.store import Store
-from hpc_dl.checkpoint.tensors import Array, bytes_of
-from hpc_dl.checkpoint.tree import Flat
 from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence
+
+# FOLD IN:
+# Concatenate the small shards of a large job into a few files.
+#
+# Creating and syncing thousands of tiny files in one directory loads the metadata server of a
+# parallel file system more than anything else in a save. Small shards therefore travel towards rank
+# 0, and the rank at which enough of them have accumulated writes them as one pack.
+
+#: A shard is packed if its tensors have fewer bytes than this.
+SMALL_SHARD = 1 << 20
+#: A pack is written as soon as this many bytes have accumulated.
+PACK_BYTES = 8 << 20
+
+
+def write_shards(
+    what: str,
+    folder: Path,
+    ranks: Ranks,
+    write: Callable[[], FileRecord | bytes],
+    commit: Callable[[Sequence[FileRecord], Sequence[int | None]], None],
+) -> list[FileRecord]:
+    """Write the shards of all ranks, and return the files that this rank wrote.
+
+    Collective: every rank must call it.
+
+    Args:
+        what: Describes the work in errors.
+        write: Writes this rank's shard as a file, or returns its content to have it packed.
+        commit: Called on rank 0 once all files are durable, with each rank's record and its offset
+            in a pack, or None.
+
+    Raises:
+        CheckpointError: It failed on some rank. Raised on every rank.
+    """
+    own: list[FileRecord] = []
+
+    def start() -> Any:
+        shard = write()
+        if isinstance(shard, FileRecord):
+            own.append(shard)
+            return {"written": [[ranks.rank, shard, None]], "waiting": [], "bytes": 0}
+        entry = [ranks.rank, xxhash.xxh3_128_hexdigest(shard), base64.b64encode(shard).decode()]
+        return {"written": [], "waiting": [entry], "bytes": len(shard)}
+
+    def flush(found: dict[str, Any]) -> None:
+        waiting = sorted(found["waiting"])
+        name = f"pack-{waiting[0][0]:05d}-of-{ranks.size:05d}.bin"
+        shards, offset = [base64.b64decode(text) for _, _, text in waiting], 0
+        for (rank, digest, _), shard in zip(waiting, shards, strict=True):
+            if xxhash.xxh3_128_hexdigest(shard) != digest:
+                raise CheckpointError(f"the shard of rank {rank} was corrupted in the network")
+            found["written"].append([rank, (name, len(shard), digest), offset])
+            offset += len(shard)
+        own.append(FileRecord(name, *write_durably(folder / name, [b"".join(shards)])))
+        found.update(waiting=[], bytes=0)
+
+    def combine(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
+        for key, value in second.items():
+            first[key] += value
+        if first["bytes"] >= PACK_BYTES:
+            flush(first)
+        return first
+
+    def finish(found: dict[str, Any]) -> None:
+        if found["waiting"]:
+            flush(found)
+        _, records, offsets = zip(*sorted(found["written"], key=lambda row: row[0]), strict=True)
+        commit([FileRecord(*record) for record in records], offsets)
+
+    ranks.run_and_reduce(what, start, combine, finish)
+    return own
 
 
 class Saved(NamedTuple):
@@ -191,3 +266,181 @@ def common_paths(digests: list[Mapping[str, str]]) -> list[str]:
     """
     first, *others = digests
     return [path for path, own in first.items() if all(d.get(path) == own for d in others)]
+
+
+log = logging.getLogger("hpc_dl.checkpoint")
+
+#: Steps whose checkpoints are kept on the nodes, besides the one that is being written.
+KEEP = 1
+
+
+def save_on_nodes_first(
+    step: int,
+    state: Callable[[], Flat],
+    store: Store,
+    ranks: Ranks,
+    facts: Mapping[str, Any],
+    level: Level,
+    planner: Planner | None = None,
+) -> Saved:
+    """Write one checkpoint to ``level``, then copy it to ``store``; otherwise like `save`.
+
+    If the nodes have no room it goes to ``store`` only, with a warning.
+
+    Raises:
+        CheckpointError: on all ranks: it is not in ``store``. It may be on the nodes.
+    """
+    attempt = next(level.attempts)
+    try:
+        own, manifest = _save_on_nodes(step, attempt, state, ranks, facts, level, planner)
+    except CheckpointError as error:
+        if ranks.rank == 0:
+            log.warning("%s. Step %d goes to %s only", error, step, store.root)
+        return save(step, state, store, ranks, facts, attempt, planner)
+    return _copy_to_shared(step, attempt, own, manifest, store, ranks, level)
+
+
+def _save_on_nodes(
+    step: int,
+    attempt: int,
+    state: Callable[[], Flat],
+    ranks: Ranks,
+    facts: Mapping[str, Any],
+    level: Level,
+    planner: Planner | None,
+) -> tuple[FileRecord, Manifest | None]:
+    """Return this rank's file and, only on the node leaders, the manifest."""
+    leads = level.nodes.leads(ranks.rank)
+    folder = level.store.folder(step, attempt)
+
+    def begin() -> None:
+        if leads:
+            level.store.begin(step, attempt)
+
+    layout = NodeLayout(level.nodes.ranks, level.sets, level.lost)
+    own: list[FileRecord] = []
+    texts, manifests = [""], list[Manifest]()
+
+    def write() -> FileRecord:
+        record = share.write(folder, ranks)
+        assert isinstance(record, FileRecord)
+        own.append(record)
+        return record
+
+    def to_leaders(what: str, call: Callable[[], Any], encode: Callable[[list[Any]], str]) -> str:
+        """Gather results on rank 0; only the node leaders receive their O(n) encoding."""
+        ranks.run_on_all_ranks(what, call, lambda found: texts.append(encode(found)))
+        return ranks.multicast(texts[-1], leads)
+
+    def add_parity() -> FileRecord | None:
+        if not leads or not level.sets:
+            return None
+        assert isinstance(ranks, RanksOverMessages)
+        leaders = [members[0] for members in level.nodes.ranks]
+        return write_parity(folder, files, layout, leaders, ranks)
+
+    def describe(parity: list[Any]) -> str:
+        written = [FileRecord(*record) for record in parity if record is not None]
+        with_layout = {**facts, LAYOUT_KEY: layout._replace(parity=written)._asdict()}
+        return share.manifest(step, files, with_layout).encode().decode()
+
+    def commit() -> None:
+        if leads:
+            manifests.append(Manifest.decode(text.encode()))
+            level.store.commit(folder, manifests[0])
+
+    try:
+        ranks.run_and_reduce(f"beginning step {step} on the nodes", begin)
+        share, _ = divide_state(state, ranks, planner=planner)
+        listed = to_leaders(f"saving step {step} on the nodes", write, json.dumps)
+        files = [FileRecord(*record) for record in json.loads(listed or "[]")]
+        text = to_leaders(f"protecting step {step}", add_parity, describe)
+        ranks.run_and_reduce(f"completing step {step} on the nodes", commit)
+    except CheckpointError:
+        if leads:
+            level.store.discard(folder)
+        raise
+    return own[0], next(iter(manifests), None)
+
+
+def _copy_to_shared(
+    step: int,
+    attempt: int,
+    own: FileRecord,
+    manifest: Manifest | None,
+    store: Store,
+    ranks: Ranks,
+    level: Level,
+) -> Saved:
+    """Copy a checkpoint from the nodes to the folder that all ranks see."""
+    source = level.store.folder(step, attempt) / own.name
+
+    def prune() -> None:
+        if level.nodes.leads(ranks.rank):
+            level.store.prune(KEEP)
+
+    def copy() -> FileRecord:
+        written = write_durably(folder / own.name, pieces_of(source))
+        if written != own[1:]:
+            raise CheckpointError(f"{source} is not what was written a moment ago: the disk fails")
+        return own
+
+    def describe(*_: object) -> Manifest:
+        assert manifest is not None  # Rank 0 leads its node.
+        return manifest
+
+    what = f"copying step {step} from the nodes"
+    folder = Path(ranks.run_on_all_ranks(what, prune, lambda _: str(store.begin(step, attempt))))
+    return write_checkpoint(step, folder, store, ranks, copy, describe)
+
+
+class Retention(NamedTuple):
+    """Which checkpoints are kept."""
+
+    newest: int | None
+    """Those of so many steps; None: of all."""
+    every: int | None
+    """Those of multiples of so many steps are never removed."""
+
+
+class Destination(NamedTuple):
+    """Where some ranks write together."""
+
+    store: Store
+    """The folder that all of them see."""
+    ranks: Ranks
+    facts: Mapping[str, Any]
+    """What manifests say of the run."""
+    level: Level | None = None
+    """The nodes' own disks, which are written first."""
+    planner: Planner | None = None
+    """Keeps the plan from one save to the next."""
+
+    def save(
+        self, step: int, state: Callable[[], Flat], divergence: Divergence | None = None
+    ) -> Saved:
+        """Write one checkpoint, marked as diverged if any rank passes a ``divergence``.
+
+        Collective: every rank must call it.
+        """
+        found = self.ranks.run_and_reduce(
+            f"checking step {step}", lambda: divergence, lambda *both: earliest_divergence(both)
+        )
+        agreed = None if found is None else Divergence(*found)
+        facts = self.facts if agreed is None else {**self.facts, DIVERGED_KEY: agreed._asdict()}
+        if self.level is None:
+            saved = save(step, state, self.store, self.ranks, facts, planner=self.planner)
+        else:
+            saved = save_on_nodes_first(
+                step, state, self.store, self.ranks, facts, self.level, self.planner
+            )
+        return saved._replace(divergence=agreed)
+
+    def remove_old(self, saved: Saved, retention: Retention) -> None:
+        """Remove old checkpoints once the new one has been read back."""
+        newest, every = retention
+        self.ranks.run_and_reduce(
+            f"reading back step {saved.step}",
+            lambda: read_back(saved),
+            finish=lambda _: len(self.store.prune(newest, keep_every=every)),
+        )

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
-from hpc_dl.checkpoint.device_state import HostBuffer, as_host_arrays, memory_of
-from hpc_dl.checkpoint.shards import SMALL, divide
-from hpc_dl.checkpoint.tensors import Array, bytes_of, type_name, type_of
-from hpc_dl.checkpoint.tree import OF_RANK, Flat, Json, flatten, unflatten
+from hpc_dl.checkpoint.format.shards import SMALL, divide
+from hpc_dl.checkpoint.format.tensors import Array, bytes_of, type_name, type_of
+from hpc_dl.checkpoint.format.tree import OF_RANK, Flat, Json, flatten, unflatten
+from hpc_dl.checkpoint.snapshot import HostBuffer, as_host_arrays, memory_of
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import Receive
 from hpc_dl.core.arrays import gpu_module, is_device_tensor
@@ -72,7 +72,7 @@ class ReceivedState(NamedTuple):
     """Those of the other ranks; only the first has what they have in common."""
 
 
-class Part(NamedTuple):
+class TransferSlice(NamedTuple):
     """Elements of a tensor that one rank sends."""
 
     own: bool
@@ -147,7 +147,7 @@ class StateReceiver:
         member.add_listener(self)
         self.remove_members(set(member.view.lost))
 
-    def _targets(self, source: int, parts: Sequence[Part]) -> Iterator[Array]:
+    def _targets(self, source: int, parts: Sequence[TransferSlice]) -> Iterator[Array]:
         """Yield where the parts of a member go."""
         for part in parts:
             array = (self._own[source] if part.own else self._shared)[part.path]
@@ -182,13 +182,13 @@ class StateReceiver:
         )
 
 
-def parts_of(offers: Sequence[Offer]) -> dict[int, list[Part]]:
+def parts_of(offers: Sequence[Offer]) -> dict[int, list[TransferSlice]]:
     """Return what each member sends.
 
     Large tensors are divided among all if these have the same numbers in them; the first member
     sends all others.
     """
-    parts: dict[int, list[Part]] = {offer.member: [] for offer in offers}
+    parts: dict[int, list[TransferSlice]] = {offer.member: [] for offer in offers}
     if not offers:
         return parts
     equal = len({(offer.sample, json.dumps(offer.shared.tensors)) for offer in offers}) == 1
@@ -204,13 +204,16 @@ def parts_of(offers: Sequence[Offer]) -> dict[int, list[Part]]:
     }
     for path, record in divide(large, len(senders)).items():
         for piece in record.pieces:
-            parts[senders[piece.file]].append(Part(False, path, piece.first, piece.elements))
+            parts[senders[piece.file]].append(
+                TransferSlice(False, path, piece.first, piece.elements)
+            )
     for path, (_, shape) in tensors.items():
         if path not in large:
-            parts[senders[0]].append(Part(False, path, 0, _elements(shape)))
+            parts[senders[0]].append(TransferSlice(False, path, 0, _elements(shape)))
     for offer in offers:
         parts[offer.member] += [
-            Part(True, path, 0, _elements(shape)) for path, (_, shape) in offer.own.tensors.items()
+            TransferSlice(True, path, 0, _elements(shape))
+            for path, (_, shape) in offer.own.tensors.items()
         ]
     return parts
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import xxhash
 
-from hpc_dl.checkpoint.files import (
+from hpc_dl.checkpoint.format.files import (
     digest_of,
     disk_error,
     make_folder,
@@ -26,11 +26,11 @@ from hpc_dl.checkpoint.files import (
     remove_folder,
     write_durably,
 )
+from hpc_dl.checkpoint.format.manifest import Manifest
+from hpc_dl.checkpoint.format.reader import CheckpointFiles, read_states
+from hpc_dl.checkpoint.format.shards import read_shards
+from hpc_dl.checkpoint.format.tree import Flat
 from hpc_dl.checkpoint.lock import RESERVE, RESERVE_BYTES, Lock
-from hpc_dl.checkpoint.manifest import Manifest
-from hpc_dl.checkpoint.shards import read_shards
-from hpc_dl.checkpoint.stored import CheckpointFiles, read_states
-from hpc_dl.checkpoint.tree import Flat
 from hpc_dl.errors import CheckpointError
 
 log = logging.getLogger("hpc_dl.checkpoint")

@@ -13,7 +13,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from hpc_dl.checkpoint.device_state import (
+from hpc_dl.checkpoint.divergence import DivergenceMonitor
+from hpc_dl.checkpoint.format.tree import Flat, flatten
+from hpc_dl.checkpoint.save import Destination, Retention, Saved
+from hpc_dl.checkpoint.snapshot import (
     HostBuffer,
     PinnedBuffer,
     Transfer,
@@ -21,10 +24,6 @@ from hpc_dl.checkpoint.device_state import (
     split_by_memory,
     wrap_device_tensors,
 )
-from hpc_dl.checkpoint.divergence import DivergenceMonitor
-from hpc_dl.checkpoint.levels.save import Destination, Retention
-from hpc_dl.checkpoint.save import Saved
-from hpc_dl.checkpoint.tree import Flat, flatten
 from hpc_dl.core.arrays import gpu_module
 from hpc_dl.observe.divergence import Divergence
 

@@ -7,13 +7,13 @@ from typing import Any
 import click
 from rich.table import Table
 
-from hpc_dl.checkpoint.levels.nodes import node_folder
-from hpc_dl.checkpoint.levels.redundancy import LAYOUT_KEY
+from hpc_dl.checkpoint.format.reader import CheckpointFiles, TensorInFiles
+from hpc_dl.checkpoint.format.tensors import type_name, write_tensors
 from hpc_dl.checkpoint.lock import Lock
 from hpc_dl.checkpoint.model_metadata import model_metadata
+from hpc_dl.checkpoint.node_local.nodes import node_folder
+from hpc_dl.checkpoint.node_local.redundancy import LAYOUT_KEY
 from hpc_dl.checkpoint.store import MANIFEST, Contents, Entry, Store
-from hpc_dl.checkpoint.stored import CheckpointFiles, TensorInFiles
-from hpc_dl.checkpoint.tensors import type_name, write_tensors
 from hpc_dl.cli.output import console, plural
 from hpc_dl.errors import CheckpointError, OptionError
 

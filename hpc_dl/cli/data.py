@@ -16,10 +16,9 @@ from hpc_dl.cli.data_output import column_text, counted, printable, progress, si
 from hpc_dl.cli.data_pack import pack_command
 from hpc_dl.cli.output import console
 from hpc_dl.data.image_decoding import require_pillow
-from hpc_dl.data.packed.index import ShardFile
+from hpc_dl.data.packed.index import ShardFile, verify_shard
 from hpc_dl.data.packed.manifest import Column, Manifest, read_manifest
 from hpc_dl.data.packed.tar import Sample
-from hpc_dl.data.packed.verify import verify_shard
 from hpc_dl.data.packing.summary import describe_omissions
 from hpc_dl.errors import DataError, OptionError
 

@@ -13,7 +13,7 @@ from hpc_dl.core.resources import cores
 from hpc_dl.data.packed.manifest import MANIFEST, Manifest
 from hpc_dl.data.packing.destination import LEFT_OUT
 from hpc_dl.data.packing.options import FORMATS, Options
-from hpc_dl.data.packing.pack import Plan, pack
+from hpc_dl.data.packing.pack import PackPlan, pack
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.data.text.files import read_text
 from hpc_dl.errors import OptionError
@@ -201,7 +201,7 @@ def _class_names(path: Path) -> tuple[str, ...]:
     return names
 
 
-def _announce(plan: Plan) -> None:
+def _announce(plan: PackPlan) -> None:
     expected = plan.estimate
     click.echo(f"source   {plan.format}, {size_text(plan.source_bytes)}: {', '.join(plan.splits)}")
     for number, column in enumerate(plan.columns):

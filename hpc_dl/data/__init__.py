@@ -14,11 +14,11 @@ from hpc_dl.data.sampling.blocks import Blocks
 from hpc_dl.data.sampling.order import Remainder, permutation, shard_indices
 from hpc_dl.data.sampling.sampler import ShardedSampler
 from hpc_dl.data.text.files import find_texts, read_text
-from hpc_dl.data.text.tokenizer_file import TokenizerFile
 from hpc_dl.data.text.tokens import (
     Bytes,
     Corpus,
     Tokenizer,
+    TokenizerFile,
     Windows,
     load_tokens,
     split_text,

@@ -14,12 +14,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_dl.checkpoint.tensors import TensorFile, write_tensors
+from hpc_dl.checkpoint.format.tensors import TensorFile, write_tensors
 from hpc_dl.core.arrays import StoredTensor, host_view
 from hpc_dl.core.arrays.tensor_shard import read_box
 from hpc_dl.core.files import replace_file
 from hpc_dl.data import Bytes, Tokenizer, TokenizerFile
-from hpc_dl.data.text.tokenizer_file import bytes_as_json
+from hpc_dl.data.text.tokens import bytes_as_json
 from hpc_dl.errors import CheckpointError, DataError, MissingComponentError, OptionError
 from hpc_dl.jobs.models.gpt_torch import EPSILON, GPT, Sizes
 from hpc_dl.world import Mesh, ProcessSet, allgather_object, broadcast_object, rank

@@ -11,11 +11,11 @@ from typing import Any, NamedTuple, Self
 
 import click
 
-from hpc_dl.checkpoint.levels.redundancy import parse_scheme
+from hpc_dl.checkpoint.node_local.redundancy import parse_scheme
 from hpc_dl.comm.abort import end_job
 from hpc_dl.compress import policy_of
 from hpc_dl.core.launcher_env import RUN_DIR, find_launcher, was_started_before
-from hpc_dl.data.sampling.balance import parse_balance
+from hpc_dl.data.sampling.batch_split import parse_balance
 from hpc_dl.errors import (
     CheckpointError,
     DataError,

@@ -14,7 +14,7 @@ from hpc_dl.core.step_clock import timed
 from hpc_dl.data import Batch, Blocks, Images, ShardedSampler, shard_indices
 from hpc_dl.data.batches import read_batches, split_indices
 from hpc_dl.data.images import Indices
-from hpc_dl.data.sampling.balance import Balance, parse_balance
+from hpc_dl.data.sampling.batch_split import Balance, parse_balance
 from hpc_dl.errors import OptionError, ReplicaDivergenceError
 from hpc_dl.jobs.training import membership
 from hpc_dl.observe import git_commit, versions

@@ -13,7 +13,7 @@ from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer, CheckpointError, Store
 from hpc_dl.checkpoint.coordination import job_group
 from hpc_dl.checkpoint.divergence import DivergenceMonitor, diverged_error
-from hpc_dl.checkpoint.files import remove_file
+from hpc_dl.checkpoint.format.files import remove_file
 from hpc_dl.checkpoint.lock import Lock
 from hpc_dl.checkpoint.model_metadata import write_classes
 from hpc_dl.checkpoint.tracked import TrackedObjects

@@ -7,9 +7,10 @@ import torch
 from saved_state import saved
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import Checkpointer, CheckpointError, device_state
-from hpc_dl.checkpoint.device_state import PinnedBuffer, device_digests
+from hpc_dl.checkpoint import Checkpointer, CheckpointError
+from hpc_dl.checkpoint import snapshot as device_state
 from hpc_dl.checkpoint.parts import generators
+from hpc_dl.checkpoint.snapshot import PinnedBuffer, device_digests
 
 MIB = 1 << 20
 

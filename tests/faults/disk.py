@@ -51,7 +51,7 @@ class FaultyDisk:
         """Let checkpoints be written to this disk."""
         with (
             mock.patch("hpc_dl.core.files.os", self),
-            mock.patch("hpc_dl.checkpoint.files.os", self),
+            mock.patch("hpc_dl.checkpoint.format.files.os", self),
         ):
             yield
 

@@ -13,8 +13,8 @@ import numpy as np
 from checkpoints import KEEP, RANKS, fork, save, state
 from disk import Fault, FaultyDisk
 
+from hpc_dl.checkpoint.format.tree import unflatten
 from hpc_dl.checkpoint.store import Store
-from hpc_dl.checkpoint.tree import unflatten
 from hpc_dl.core.files import PART
 from hpc_dl.errors import CheckpointError
 

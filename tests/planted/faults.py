@@ -101,7 +101,7 @@ FAULTS = (
     ),
     Fault(
         "parity of the wrong kind",
-        "hpc_dl/checkpoint/levels/redundancy.py",
+        "hpc_dl/checkpoint/node_local/redundancy.py",
         "functools.reduce(np.bitwise_xor, blocks)",
         "functools.reduce(np.bitwise_or, blocks)",
     ),
@@ -139,7 +139,7 @@ FAULTS = (
     ),
     Fault(
         "samples again after a restart",
-        "hpc_dl/data/sampling/epoch.py",
+        "hpc_dl/data/sampling/sampler.py",
         "segment, start = self._segment, self._position.consumed",
         "segment, start = self._segment, 0",
         "unit/data/test_sampler*.py",  # with this fault, trainings in other tests never end

@@ -12,12 +12,12 @@ import numpy as np
 
 from hpc_dl.arrays import TensorShard
 from hpc_dl.checkpoint.coordination import RanksOverMessages, _encoded
-from hpc_dl.checkpoint.manifest import Manifest
+from hpc_dl.checkpoint.format.manifest import Manifest
+from hpc_dl.checkpoint.format.reader import CheckpointFiles
+from hpc_dl.checkpoint.format.tree import flatten
 from hpc_dl.checkpoint.planner import Planner
+from hpc_dl.checkpoint.save import Destination, Retention
 from hpc_dl.checkpoint.store import MANIFEST, Store
-from hpc_dl.checkpoint.stored import CheckpointFiles
-from hpc_dl.checkpoint.tree import flatten
-from hpc_dl.checkpoint.writer import Destination, Retention
 from scale.harness import PER_NODE, measured
 
 TENSORS, SHAPES, ROWS = 300, 10, 32

@@ -12,8 +12,7 @@ from rich.console import Console
 
 from hpc_dl.cli.top import make_table
 from hpc_dl.data.sampling import speed
-from hpc_dl.data.sampling.balance import Balance
-from hpc_dl.data.sampling.batch_split import Division
+from hpc_dl.data.sampling.batch_split import Balance, Division
 from hpc_dl.data.sampling.state import Position
 from hpc_dl.observe import heartbeat
 from hpc_dl.observe import step_times as record

@@ -9,21 +9,22 @@ import numpy as np
 import pytest
 
 from hpc_dl.arrays import TensorShard
-from hpc_dl.checkpoint import Checkpointer, coordination, packs, planner
+from hpc_dl.checkpoint import Checkpointer, coordination, planner
+from hpc_dl.checkpoint import save as packs
+from hpc_dl.checkpoint.collective_read import Needs
 from hpc_dl.checkpoint.coordination import RanksOverCollectives, RanksOverMessages, ranks_of
 from hpc_dl.checkpoint.divergence import DivergenceMonitor
-from hpc_dl.checkpoint.levels.nodes import open_level
-from hpc_dl.checkpoint.manifest import Manifest
+from hpc_dl.checkpoint.format.manifest import Manifest
+from hpc_dl.checkpoint.format.reader import CheckpointFiles, matching_boxes, restored
+from hpc_dl.checkpoint.format.tensors import TensorFile
+from hpc_dl.checkpoint.format.tree import GENERATORS, OF_RANK, flatten, unflatten
+from hpc_dl.checkpoint.node_local.nodes import open_level
 from hpc_dl.checkpoint.parts.generators import PythonGenerator, state_for_rank
 from hpc_dl.checkpoint.restore import restore
+from hpc_dl.checkpoint.save import Destination, Retention
 from hpc_dl.checkpoint.save_scheduler import MeasuredTimes, RankStatus
-from hpc_dl.checkpoint.shared_reading import Needs
 from hpc_dl.checkpoint.store import MANIFEST, Store
-from hpc_dl.checkpoint.stored import CheckpointFiles, matching_boxes, restored
-from hpc_dl.checkpoint.tensors import TensorFile
 from hpc_dl.checkpoint.tracked import TrackedObjects
-from hpc_dl.checkpoint.tree import GENERATORS, OF_RANK, flatten, unflatten
-from hpc_dl.checkpoint.writer import Destination, Retention
 from hpc_dl.comm import Op, run_threads
 from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence

@@ -12,8 +12,7 @@ from hpc_dl.cli import logs
 from hpc_dl.cli.run_status import is_running
 from hpc_dl.cli.top import LATE_INTERVALS, OUTLIERS, make_table
 from hpc_dl.compress import Limits
-from hpc_dl.data.sampling.balance import Balance
-from hpc_dl.data.sampling.batch_split import Division
+from hpc_dl.data.sampling.batch_split import Balance, Division
 from hpc_dl.errors import MismatchError, ReplicaDivergenceError
 from hpc_dl.observe import heartbeat
 from hpc_dl.observe import step_times as record

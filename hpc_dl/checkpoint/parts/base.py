@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
-from hpc_dl.checkpoint.stored import WantedBox, full_boxes, matching_boxes, restored
+from hpc_dl.checkpoint.format.reader import WantedBox, full_boxes, matching_boxes, restored
 from hpc_dl.errors import CheckpointError
 
 log = logging.getLogger("hpc_dl.checkpoint")

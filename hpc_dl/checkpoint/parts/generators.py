@@ -14,8 +14,8 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from hpc_dl.checkpoint.device_state import host_array
 from hpc_dl.checkpoint.parts.base import LOAD_LAST, entries_of_all
+from hpc_dl.checkpoint.snapshot import host_array
 from hpc_dl.core.arrays import gpu_module, gpu_type
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -113,7 +113,7 @@ def state_for_rank(states: Sequence[Any], rank: int, generator: SavableGenerator
 def _keras_divides() -> bool:
     if "keras" not in sys.modules:
         return False
-    from hpc_dl.checkpoint.parts.keras_variables import is_model_parallel
+    from hpc_dl.checkpoint.parts.on_keras import is_model_parallel
 
     return is_model_parallel()
 

@@ -6,6 +6,7 @@ header, then the offset at which the last sample ends.
 
 import io
 import os
+from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
 from types import TracebackType
@@ -18,6 +19,35 @@ from numpy.typing import NDArray
 from hpc_dl.data.packed.manifest import Shard
 from hpc_dl.data.packed.tar import Sample, decode_sample, read_sample
 from hpc_dl.errors import DataError
+
+_CHUNK = 4 << 20
+
+
+def verify_shard(
+    folder: Path, shard: Shard, report: Callable[[int], None] = lambda count: None
+) -> list[str]:
+    """Return what is wrong with a shard and its index; ``report`` gets the bytes of each read."""
+    wrong = []
+    for name, size, checksum in (
+        (shard.path, shard.bytes, shard.checksum),
+        (shard.index, shard.index_bytes, shard.index_checksum),
+    ):
+        digest, path = xxhash.xxh3_128(), folder / name
+        try:
+            with open(path, "rb", buffering=0) as file:
+                while chunk := file.read(_CHUNK):
+                    digest.update(chunk)
+                    report(len(chunk))
+                found = file.tell()
+        except OSError as error:
+            wrong.append(f"{path}: cannot be read ({error.strerror})")
+            continue
+        if found != size:
+            wrong.append(f"{path} has {found} bytes instead of {size}")
+        elif digest.hexdigest() != checksum:
+            wrong.append(f"{path} does not match its checksum")
+    return wrong
+
 
 Offsets = NDArray[np.uint64]
 #: Bytes of a sample from which a copy of its members takes longer than system calls for each.

@@ -14,10 +14,9 @@ from typing import Any
 import numpy as np
 
 from hpc_dl.data.images import Indices
-from hpc_dl.data.packed.index import LARGE_SAMPLE, Offsets, ShardFile, read_index
+from hpc_dl.data.packed.index import LARGE_SAMPLE, Offsets, ShardFile, read_index, verify_shard
 from hpc_dl.data.packed.manifest import Shard
 from hpc_dl.data.packed.tar import Sample, split_members
-from hpc_dl.data.packed.verify import verify_shard
 from hpc_dl.errors import DataError
 
 #: In a copy that may lack shards: the path of the original.

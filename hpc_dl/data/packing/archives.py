@@ -18,11 +18,10 @@ from hpc_dl.data.listing import file_system_name
 from hpc_dl.data.packed.manifest import is_packed
 from hpc_dl.data.packing.formats import LABEL_FORMATS, detect_format, format_of
 from hpc_dl.data.packing.media import MEDIA_ENDINGS
-from hpc_dl.data.packing.omissions import leave_out
 from hpc_dl.data.packing.options import Options
-from hpc_dl.data.packing.source import file_state
+from hpc_dl.data.packing.readers.webdataset import Member, is_hidden, tar_members
+from hpc_dl.data.packing.source import file_state, leave_out
 from hpc_dl.data.packing.splits import split_in
-from hpc_dl.data.packing.tars import Member, is_hidden, tar_members
 from hpc_dl.data.packing.workers import Progress
 from hpc_dl.errors import DataError
 

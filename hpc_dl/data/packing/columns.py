@@ -11,8 +11,7 @@ from typing import Any, NamedTuple
 from hpc_dl.data.listing import normalise_name, shortened
 from hpc_dl.data.packed.manifest import Column, ColumnType
 from hpc_dl.data.packing.options import Options, named_types, unknown_column
-from hpc_dl.data.packing.pixels import image_column
-from hpc_dl.data.packing.values import IMAGE_ENDINGS, refuse_pickle
+from hpc_dl.data.packing.values import IMAGE_ENDINGS, image_column, refuse_pickle
 from hpc_dl.errors import DataError, OptionError
 
 log = logging.getLogger("hpc_dl")

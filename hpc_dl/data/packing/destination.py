@@ -22,8 +22,7 @@ from typing import Any, NamedTuple
 from hpc_dl.core.files import replace_file
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packed.manifest import MANIFEST, UNFINISHED, Manifest, Shard, write_manifest
-from hpc_dl.data.packing.omissions import Omission
-from hpc_dl.data.packing.source import file_state
+from hpc_dl.data.packing.source import Omission, file_state
 from hpc_dl.errors import DataError, OptionError
 
 log = logging.getLogger("hpc_dl")

@@ -11,9 +11,8 @@ from hpc_dl.data.listing import ENDINGS, list_files, list_folders, normalise_nam
 from hpc_dl.data.mnist import find_pair
 from hpc_dl.data.packed.manifest import is_packed
 from hpc_dl.data.packing.media import AUDIO, MEDIA_ENDINGS, VIDEO
-from hpc_dl.data.packing.omissions import leave_out
 from hpc_dl.data.packing.options import FORMATS
-from hpc_dl.data.packing.source import file_state
+from hpc_dl.data.packing.source import file_state, leave_out
 from hpc_dl.data.packing.splits import split_of
 from hpc_dl.data.text.files import COMPRESSED, JSON_LINES, marked_encoding
 from hpc_dl.errors import DataError

@@ -10,6 +10,7 @@ import logging
 import os
 import shutil
 import tempfile
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import asdict, replace
@@ -27,31 +28,101 @@ from hpc_dl.data.packed.manifest import (
     is_packed,
     read_manifest,
 )
+from hpc_dl.data.packed.tar import Sample, encode_sample, valid_key
 from hpc_dl.data.packed.writing import shard_name
 from hpc_dl.data.packing import destination, summary
 from hpc_dl.data.packing.archives import extract, is_archive, needs_extraction
-from hpc_dl.data.packing.array_layout import has_sample_files
-from hpc_dl.data.packing.arrays import read_arrays
-from hpc_dl.data.packing.arrow import read_arrow
-from hpc_dl.data.packing.csv_tables import read_csv
 from hpc_dl.data.packing.destination import Receipt
-from hpc_dl.data.packing.estimate import Estimate, estimate
-from hpc_dl.data.packing.folders import main_medium, open_folders
 from hpc_dl.data.packing.formats import detect_format, find_files, list_source, report_unused
-from hpc_dl.data.packing.idx import open_idx
-from hpc_dl.data.packing.json_lines import read_json
 from hpc_dl.data.packing.media import ARRAY
-from hpc_dl.data.packing.omissions import Omission, leave_out, recording
 from hpc_dl.data.packing.options import Options, flag
-from hpc_dl.data.packing.parquet import read_parquet
-from hpc_dl.data.packing.source import Source, deal, digest_of, file_state, state_of
+from hpc_dl.data.packing.readers.arrays import has_sample_files, read_arrays
+from hpc_dl.data.packing.readers.arrow import read_arrow
+from hpc_dl.data.packing.readers.csv_tables import read_csv
+from hpc_dl.data.packing.readers.idx import open_idx
+from hpc_dl.data.packing.readers.image_folders import main_medium, open_folders
+from hpc_dl.data.packing.readers.json_lines import read_json
+from hpc_dl.data.packing.readers.parquet import read_parquet
+from hpc_dl.data.packing.readers.text import TOKENIZER_FILE, open_text
+from hpc_dl.data.packing.readers.webdataset import open_tars
+from hpc_dl.data.packing.source import (
+    Omission,
+    Source,
+    SourcePart,
+    deal,
+    digest_of,
+    file_state,
+    leave_out,
+    recording,
+    state_of,
+)
 from hpc_dl.data.packing.streams import out_of_memory
 from hpc_dl.data.packing.tables import table_source
-from hpc_dl.data.packing.tars import open_tars
 from hpc_dl.data.packing.tasks import Conversion, Mixture, Places, convert, mix
-from hpc_dl.data.packing.text import TOKENIZER_FILE, open_text
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.errors import DataError, HpcDlError, OptionError
+
+#: So many parts are tried, for so many seconds each, and for one part in this many of their bytes.
+_TRIED, _SECONDS, _SHARE = 3, 0.3, 10
+#: Samples that are tried of a part, however slow they are.
+_FEWEST = 8
+#: What is assumed of the disk, in bytes a second, and of mixing, in seconds a sample.
+_DISK, _MIXING = 500e6, 15e-6
+
+
+class Estimate(NamedTuple):
+    """What a pack will write, and what is left to do."""
+
+    samples: int
+    bytes: int
+    space: int
+    """Bytes that must be free."""
+    processor_seconds: float
+    disk_seconds: float
+    tasks: int
+
+    def seconds(self, workers: int) -> float:
+        """Return the time that so many workers need."""
+        return self.processor_seconds / max(1, min(workers, self.tasks)) + self.disk_seconds
+
+
+def estimate(source: Source, left: Sequence[SourcePart]) -> Estimate:
+    """Convert the first samples of some parts, write nothing, and extrapolate.
+
+    Args:
+        source: all that is packed.
+        left: its parts that no earlier try has written.
+
+    Raises:
+        DataError: these samples cannot be packed.
+    """
+    parts = source.parts
+    samples = size = read = 0
+    next(parts[0].read(), None)  # the time of imports must not be multiplied
+    began = time.perf_counter()
+    for part in parts[:: -(-len(parts) // _TRIED)]:
+        end, done = time.perf_counter() + _SECONDS, 0
+        with closing(part.read()) as items:  # type: ignore[type-var]
+            for count, (sample, done) in enumerate(items):
+                if isinstance(sample, Sample):
+                    samples += 1
+                    size += len(encode_sample(Sample(valid_key(sample.key), sample.members)))
+                enough = count > 200 and done > max(1e6, part.bytes / _SHARE)
+                if enough or (count >= _FEWEST and time.perf_counter() > end):
+                    break
+            else:
+                done = part.bytes
+        read += done
+    total = sum(part.bytes for part in parts)
+    scale, rest = total / max(1, read), sum(part.bytes for part in left) / max(1, total)
+    mixed = not source.parts_are_shards
+    written = size * scale * (rest + mixed)
+    seconds = (time.perf_counter() - began) * scale * rest + mixed * samples * scale * _MIXING
+    return Estimate(
+        round(samples * scale), round(size * scale), round(written), seconds, written / _DISK,
+        max(1, len(left)),
+    )  # fmt: skip
+
 
 log = logging.getLogger("hpc_dl")
 
@@ -71,7 +142,7 @@ _NESTING = 2
 _DRY_RUN_BYTES = 200_000_000
 
 
-class Plan(NamedTuple):
+class PackPlan(NamedTuple):
     """What a pack is about to do."""
 
     format: str
@@ -90,7 +161,7 @@ def pack(
     options: Options | None = None,
     workers: Workers | None = None,
     *,
-    announce: Callable[[Plan], None] = lambda plan: None,
+    announce: Callable[[PackPlan], None] = lambda plan: None,
     skip_broken: bool = False,
     dry_run: bool = False,
 ) -> Manifest | None:
@@ -137,7 +208,9 @@ class _Pack:
         """All files in `path`."""
         self.omitted: Iterable[Omission] = ()
 
-    def run(self, announce: Callable[[Plan], None], skip: bool, dry_run: bool) -> Manifest | None:
+    def run(
+        self, announce: Callable[[PackPlan], None], skip: bool, dry_run: bool
+    ) -> Manifest | None:
         try:
             with recording() as self.omitted:
                 self.listed = list_source(self.path)
@@ -157,7 +230,7 @@ class _Pack:
         return text.replace(str(self.path), str(self.given))
 
     def _run_on_archives(
-        self, announce: Callable[[Plan], None], skip: bool, dry_run: bool
+        self, announce: Callable[[PackPlan], None], skip: bool, dry_run: bool
     ) -> Manifest | None:
         fingerprint = digest_of((self.options, self.listed, state_of(self.listed)))
         if (self.out / MANIFEST).exists():
@@ -213,7 +286,7 @@ class _Pack:
             destination.record_arguments(self.out, {"the source": self.given, **chosen})
 
     def _run(
-        self, announce: Callable[[Plan], None], skip: bool, dry_run: bool, fingerprint: str = ""
+        self, announce: Callable[[PackPlan], None], skip: bool, dry_run: bool, fingerprint: str = ""
     ) -> Manifest | None:
         source = self._open()
         tasks = self._conversions(source)
@@ -342,9 +415,9 @@ class _Pack:
             log.info("resuming: %d of %d parts are done", len(kept), len(tasks))
         return kept
 
-    def _plan(self, source: Source, expected: Estimate, large: bool) -> Plan:
+    def _plan(self, source: Source, expected: Estimate, large: bool) -> PackPlan:
         existing = next(path for path in (self.out, *self.out.absolute().parents) if path.exists())
-        return Plan(
+        return PackPlan(
             format=str(self.options.format),
             splits=list(dict.fromkeys(part.split for part in source.parts)),
             columns=summary.merged(source.columns),

@@ -14,8 +14,8 @@ from hpc_dl.data.packed.manifest import EMPTY, Column
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing.columns import Field, class_name, is_unlabeled
 from hpc_dl.data.packing.options import Options
-from hpc_dl.data.packing.source import Item, Part, Skipped, Source
-from hpc_dl.data.packing.text import TOKENS, NamedTokenizer, Piece, windows
+from hpc_dl.data.packing.readers.text import TOKENS, NamedTokenizer, TextFragment, windows
+from hpc_dl.data.packing.source import Item, Skipped, Source, SourcePart
 from hpc_dl.data.packing.values import (
     BrokenSampleError,
     encode_array,
@@ -44,7 +44,7 @@ class Row(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Rows:
+class RowConverter:
     """How the rows of a table become samples."""
 
     fields: Sequence[Field]
@@ -53,7 +53,7 @@ class Rows:
     joined: str | None
     """The column whose texts are joined and cut into samples; None: each row is a sample."""
 
-    def source(self, parts: Sequence[Part]) -> Source:
+    def source(self, parts: Sequence[SourcePart]) -> Source:
         """Return the source that some parts of the table make."""
         details = self.tokenizer.details(self.options) if self.tokenizer else {}
         if self.joined is not None:
@@ -77,12 +77,12 @@ class Rows:
                     raise
             yield found, row.done
 
-    def _texts(self, rows: Iterable[Row], skipped: list[Item]) -> Iterator[Piece]:
+    def _texts(self, rows: Iterable[Row], skipped: list[Item]) -> Iterator[TextFragment]:
         for row in rows:
             if isinstance(row.values, Skipped):
                 skipped.append((row.values, row.done))
             elif text := row.values.get(str(self.joined)):
-                yield Piece(_text(text), True, row.key, row.done)
+                yield TextFragment(_text(text), True, row.key, row.done)
 
     def _sample(self, row: Row) -> Sample:
         assert not isinstance(row.values, Skipped)

@@ -1,8 +1,11 @@
 """What the readers of all formats return: a source, in parts that workers read independently."""
 
+import importlib
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from math import ceil
 from pathlib import Path
@@ -16,6 +19,62 @@ from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing.options import Options
 from hpc_dl.data.sampling.order import permutation
+from hpc_dl.errors import MissingComponentError
+
+
+class Omission(NamedTuple):
+    """A part of the source that is intact but not packed."""
+
+    kind: str
+    """A singular noun: ``file``, ``column``, ``row`` or ``page``."""
+    name: str
+    reason: str
+    number: int = 1
+    """How many items ``name`` stands for, such as the pages of one file."""
+    expected: bool = False
+    """Whether the user asked for it or would not miss it. Other omissions are warnings."""
+
+
+_recorded: ContextVar[dict[Omission, None] | None] = ContextVar("omissions", default=None)
+
+
+def leave_out(kind: str, name: str, reason: str, count: int = 1, expected: bool = False) -> None:
+    """Report an `Omission`, while opening a source or in a worker. Repeated reports count once."""
+    if (recorded := _recorded.get()) is not None:
+        recorded[Omission(kind, name, reason, count, expected)] = None
+
+
+@contextmanager
+def recording() -> Iterator[Iterable[Omission]]:
+    """Collect the omissions reported in this block, and hide them from enclosing blocks."""
+    recorded: dict[Omission, None] = {}
+    token = _recorded.set(recorded)
+    try:
+        yield recorded.keys()
+    finally:
+        _recorded.reset(token)
+
+
+def require(module: str, files: str, extra: str, alternative: str = "") -> Any:
+    """Import and return a module.
+
+    Args:
+        module: Its name.
+        files: What it reads, such as ``"HDF5 files"``.
+        extra: The extra of hpc_dl that installs it.
+        alternative: Appended to the error message.
+
+    Raises:
+        MissingComponentError: It is not installed.
+    """
+    try:
+        return importlib.import_module(module)
+    except ImportError as error:
+        raise MissingComponentError(
+            f"{files} are read by the package {module.partition('.')[0]}, which is not installed; "
+            f"run `pip install 'hpc_dl[{extra}]'`{alternative}"
+        ) from error
+
 
 T = TypeVar("T")
 #: Size and time of the last change; a file that is missing has (0, 0).
@@ -42,7 +101,7 @@ class Reader(Protocol):
         """Yield the samples, the same ones each time."""
 
 
-class Part(NamedTuple):
+class SourcePart(NamedTuple):
     """A task of a worker, and the unit in which a pack is resumed."""
 
     split: str
@@ -60,7 +119,7 @@ class Source:
 
     columns: Sequence[Column]
     """With all suffixes that may occur."""
-    parts: Sequence[Part]
+    parts: Sequence[SourcePart]
     parts_are_shards: bool = False
     """Whether the samples are in their final order already, as where any of them can be read."""
     details: Mapping[str, Any] = field(default_factory=dict)
@@ -95,14 +154,14 @@ def digest_of(value: object) -> str:
 
 
 def state_of(files: Iterable[str]) -> str:
-    """Return the state that a `Part` with these files has now."""
+    """Return the state that a `SourcePart` with these files has now."""
     return digest_of(file_states(list(files)))
 
 
-def make_part(split: str, read: Reader, size: int, files: Iterable[str]) -> Part:
+def make_part(split: str, read: Reader, size: int, files: Iterable[str]) -> SourcePart:
     """Return a part with the present state of its files."""
     names = list(dict.fromkeys(files))
-    return Part(split, read, size, names, state_of(names))
+    return SourcePart(split, read, size, names, state_of(names))
 
 
 def deal(samples: int, size: float, options: Options) -> list[NDArray[np.int64]]:

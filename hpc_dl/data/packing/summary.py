@@ -10,8 +10,7 @@ from hpc_dl.data.listing import decoded_name
 from hpc_dl.data.packed.manifest import EMPTY, Column
 from hpc_dl.data.packing.columns import MOST_CLASSES
 from hpc_dl.data.packing.destination import LEFT_OUT, Receipt
-from hpc_dl.data.packing.omissions import Omission, leave_out
-from hpc_dl.data.packing.source import Source
+from hpc_dl.data.packing.source import Omission, Source, leave_out
 from hpc_dl.errors import DataError
 
 log = logging.getLogger("hpc_dl")

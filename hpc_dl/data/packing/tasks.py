@@ -12,8 +12,7 @@ from hpc_dl.data.packed.manifest import UNFINISHED, Shard
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packed.writing import write_shard
 from hpc_dl.data.packing.destination import Receipt, remove_receipt, write_receipt
-from hpc_dl.data.packing.omissions import recording
-from hpc_dl.data.packing.source import Part, Skipped, state_of
+from hpc_dl.data.packing.source import Skipped, SourcePart, recording, state_of
 from hpc_dl.data.packing.streams import out_of_memory
 from hpc_dl.data.packing.workers import Report
 from hpc_dl.errors import DataError
@@ -26,7 +25,7 @@ class Conversion(NamedTuple):
     folder: Path
     name: str
     made_from: str
-    part: Part
+    part: SourcePart
 
 
 def convert(task: Conversion, report: Report) -> Receipt:

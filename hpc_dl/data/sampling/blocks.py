@@ -16,7 +16,7 @@ import numpy as np
 
 from hpc_dl.data.images import Indices
 from hpc_dl.data.sampling.order import Order, Purpose, random_bits
-from hpc_dl.data.sampling.state import Assignment, Segment
+from hpc_dl.data.sampling.state import Assignment, EpochSegment
 from hpc_dl.errors import OptionError
 
 #: Samples that are handled at a time, which bounds the memory of intermediate arrays.
@@ -99,8 +99,8 @@ class BlockOrder:
         return hashlib.sha256(repr(facts).encode()).hexdigest()[:16]
 
     def assigned(
-        self, segment: Segment, consumed: int, members: Sequence[int], per_step: int
-    ) -> Segment:
+        self, segment: EpochSegment, consumed: int, members: Sequence[int], per_step: int
+    ) -> EpochSegment:
         """Return a segment whose samples, after the consumed ones, suit the nodes of some ranks."""
         left = segment.after(consumed)
         earlier = tuple(a for a in segment.assignments if a.start < left.rest)

@@ -10,8 +10,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from hpc_dl.core.step_clock import clock
-from hpc_dl.data.sampling.balance import Balance, Shares
-from hpc_dl.data.sampling.batch_split import Division
+from hpc_dl.data.sampling.batch_split import Balance, Division, Shares
 from hpc_dl.data.sampling.state import Position
 from hpc_dl.errors import OptionError
 

@@ -11,7 +11,7 @@ from hpc_dl.errors import OptionError
 
 log = logging.getLogger("hpc_dl")
 NO_SAMPLES = np.empty(0, np.int64)
-#: As ``Segment.rest``: the order of the epoch does not continue.
+#: As ``EpochSegment.rest``: the order of the epoch does not continue.
 ALL_USED = 1 << 50
 
 
@@ -43,7 +43,7 @@ class Assignment(NamedTuple):
         return self._replace(start=start, phase=(self.phase + start - self.start) % self.period)
 
 
-class Segment(NamedTuple):
+class EpochSegment(NamedTuple):
     """Samples that are distributed from one point on: returned ones, then those of an epoch."""
 
     epoch: int
@@ -71,17 +71,17 @@ class Segment(NamedTuple):
         rest = consumed if self.rest == ALL_USED else self.after(consumed).rest
         return Position(self.epoch, rest)
 
-    def after(self, consumed: int, returned: Indices = NO_SAMPLES) -> "Segment":
+    def after(self, consumed: int, returned: Indices = NO_SAMPLES) -> "EpochSegment":
         """Return what is left after so many, and others before it."""
         rest = self.rest + max(0, consumed - len(self.returned))
         left = np.concatenate([returned, self.returned[consumed:]])
-        return Segment(self.epoch, 0, left, rest, self.assignments)
+        return EpochSegment(self.epoch, 0, left, rest, self.assignments)
 
 
 class CountedStep(NamedTuple):
     """The samples of a step that is not confirmed: ranks may be lost before it has used them."""
 
-    segment: Segment
+    segment: EpochSegment
     start: int
     samples: int
     members: tuple[int, ...]
@@ -98,7 +98,7 @@ class SamplerState(NamedTuple):
     """What is saved of a sampler, besides the options that determine the order."""
 
     position: Position
-    segment: Segment
+    segment: EpochSegment
     """What the position counts the samples of."""
     looped: bool
     """Steps are counted by a loop, which code may follow in each epoch."""
@@ -155,10 +155,10 @@ def parse_state(
             before,
             position.epoch + 1,
         )
-    segment = Segment(position.epoch)
+    segment = EpochSegment(position.epoch)
     if "returned" in state:
         returned = np.array([i for i in state["returned"] if i < now], np.int64)
-        segment = Segment(position.epoch, 0, returned, int(state.get("rest", ALL_USED)))
+        segment = EpochSegment(position.epoch, 0, returned, int(state.get("rest", ALL_USED)))
     if "assignments" in state:
         assignments = _parse_assignments(
             state, shards, warn and not (changed and position.consumed)

@@ -7,9 +7,8 @@ import numpy as np
 from hpc_dl.data.images import Batch, Indices
 from hpc_dl.data.packed.dataset import PackedDataset
 from hpc_dl.data.packed.manifest import Manifest, read_manifest
-from hpc_dl.data.packing.text import TOKENIZER_FILE, TOKENS, find_tokenizer
-from hpc_dl.data.text.tokenizer_file import TokenizerFile
-from hpc_dl.data.text.tokens import MOST_TESTED, TEST_PART, Bytes, Corpus, Tokenizer
+from hpc_dl.data.packing.readers.text import TOKENIZER_FILE, TOKENS, find_tokenizer
+from hpc_dl.data.text.tokens import MOST_TESTED, TEST_PART, Bytes, Corpus, Tokenizer, TokenizerFile
 from hpc_dl.errors import DataError, HpcDlError, OptionError
 
 

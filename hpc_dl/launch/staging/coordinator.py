@@ -37,8 +37,7 @@ def arrange(source: Path, listing: Listing) -> tuple[Listing, Shares | None]:
         DataError: the data set is not complete, or damaged.
     """
     # Only here: they load NumPy, and a job that stages no data need not wait for it.
-    from hpc_dl.data.packed.manifest import is_packed, read_manifest
-    from hpc_dl.data.packed.shares import home_shards
+    from hpc_dl.data.packed.manifest import home_shards, is_packed, read_manifest
 
     if not is_packed(source):
         return listing, None

@@ -14,9 +14,9 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from hpc_dl.checkpoint.format.tree import flatten
 from hpc_dl.checkpoint.parts import generators, part_of
 from hpc_dl.checkpoint.parts.generators import savable_generator
-from hpc_dl.checkpoint.tree import flatten
 from hpc_dl.torch.lightning.package import is_a
 
 State = Mapping[str, Any]

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpc_dl.checkpoint.tree import flatten
+from hpc_dl.checkpoint.format.tree import flatten
 from hpc_dl.errors import CheckpointError
 
 _CLASS = "hpc_dl.class"

@@ -22,10 +22,10 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import has_length
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint.files import write_durably
-from hpc_dl.checkpoint.tensors import type_name, type_of
-from hpc_dl.checkpoint.tree import flatten, unflatten
-from hpc_dl.checkpoint.writer import host_array
+from hpc_dl.checkpoint.format.files import write_durably
+from hpc_dl.checkpoint.format.tensors import type_name, type_of
+from hpc_dl.checkpoint.format.tree import flatten, unflatten
+from hpc_dl.checkpoint.snapshot import host_array
 from hpc_dl.errors import CheckpointError
 from hpc_dl.torch.transformers import resume as data_order
 

@@ -12,7 +12,8 @@ import numpy as np
 import pytest
 
 from hpc_dl import world
-from hpc_dl.checkpoint import Checkpointer, CheckpointError, Interrupted, run_folder, save
+from hpc_dl.checkpoint import Checkpointer, CheckpointError, Interrupted, save
+from hpc_dl.checkpoint import checkpointer as run_folder
 from hpc_dl.checkpoint.stop import SIGNALS
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.data import ShardedSampler

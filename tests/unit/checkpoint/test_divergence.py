@@ -20,7 +20,7 @@ from torch import nn
 
 from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer, Store, divergence
-from hpc_dl.checkpoint.manifest import Manifest
+from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.stop import SIGNALS
 from hpc_dl.checkpoint.store import MANIFEST
 from hpc_dl.cli.checkpoint import command

@@ -15,12 +15,14 @@ from safetensors.numpy import load_file
 
 from hpc_dl import world
 from hpc_dl.arrays import StoredTensor, TensorShard, read_box
-from hpc_dl.checkpoint import Checkpointer, CheckpointError, stored
+from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.checkpoint.coordination import Ranks
+from hpc_dl.checkpoint.format import reader as stored
+from hpc_dl.checkpoint.format.reader import CheckpointFiles
+from hpc_dl.checkpoint.save import Destination, Retention
 from hpc_dl.checkpoint.store import MANIFEST, Store
-from hpc_dl.checkpoint.stored import CheckpointFiles
 from hpc_dl.checkpoint.tracked import TrackedObjects
-from hpc_dl.checkpoint.writer import Destination, Retention, Writer
+from hpc_dl.checkpoint.writer import Writer
 from hpc_dl.cli import main as cli
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.errors import UnsupportedError

@@ -13,8 +13,9 @@ import numpy as np
 import pytest
 from waiting import wait_until
 
-from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, checkpointer, manifest, writer
-from hpc_dl.checkpoint.elastic import ElasticRanks
+from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, checkpointer, writer
+from hpc_dl.checkpoint.format import manifest
+from hpc_dl.checkpoint.membership import ElasticRanks
 from hpc_dl.checkpoint.state_transfer import StateReceiver
 from hpc_dl.comm import Choice, Op
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator

@@ -10,7 +10,7 @@ import pytest
 from waiting import wait_until
 
 from hpc_dl.checkpoint import Store
-from hpc_dl.checkpoint import files as checkpoint_files
+from hpc_dl.checkpoint.format import files as checkpoint_files
 from hpc_dl.core import files
 from hpc_dl.data import ArrayImages
 from hpc_dl.jobs.training import TrainingPlan, session

@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 from elastic_ranks import Job, kill
 
-from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, run_folder
+from hpc_dl.checkpoint import Checkpointer, Interrupted, Store
+from hpc_dl.checkpoint import checkpointer as run_folder
 from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member

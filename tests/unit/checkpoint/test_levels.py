@@ -19,15 +19,24 @@ from cluster import Cluster, check, straight
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpc_dl.checkpoint import Checkpointer, CheckpointError, run_folder, shards
+from hpc_dl.checkpoint import Checkpointer, CheckpointError, save
+from hpc_dl.checkpoint import checkpointer as run_folder
 from hpc_dl.checkpoint.coordination import RanksOverCollectives, RanksOverMessages
-from hpc_dl.checkpoint.files import disk_error, write_durably
-from hpc_dl.checkpoint.levels import nodes as level
-from hpc_dl.checkpoint.levels import rebuild, restore, save
-from hpc_dl.checkpoint.levels import redundancy as code
-from hpc_dl.checkpoint.levels.rebuild import FileAvailability, rebuild_files, write_parity
-from hpc_dl.checkpoint.levels.redundancy import Layout, Scheme, divide_into_sets
-from hpc_dl.checkpoint.manifest import FileRecord
+from hpc_dl.checkpoint.format import shards
+from hpc_dl.checkpoint.format.files import disk_error, write_durably
+from hpc_dl.checkpoint.format.manifest import FileRecord
+from hpc_dl.checkpoint.node_local import nodes as level
+from hpc_dl.checkpoint.node_local import redundancy as code
+from hpc_dl.checkpoint.node_local import redundancy as rebuild
+from hpc_dl.checkpoint.node_local import restore
+from hpc_dl.checkpoint.node_local.redundancy import (
+    FileAvailability,
+    NodeLayout,
+    Scheme,
+    divide_into_sets,
+    rebuild_files,
+    write_parity,
+)
 from hpc_dl.comm import Communicator, PointToPoint, run_threads
 from hpc_dl.errors import MissingComponentError, OptionError
 
@@ -233,7 +242,7 @@ def _lose(root: Path, comm: Communicator, sizes: list[int], lost: int, gone: Seq
     content = np.random.default_rng(comm.rank).bytes(sizes[comm.rank])
     own = FileRecord(f"own-{comm.rank}", *write_durably(folder / f"own-{comm.rank}", [content]))
     files = [FileRecord(*record) for record in ranks.run_on_all_ranks("", lambda: own)]
-    layout = Layout(
+    layout = NodeLayout(
         [[rank] for rank in range(size)], divide_into_sets(size, Scheme(size, lost)), lost
     )
     parity = write_parity(folder, files, layout, range(size), ranks)

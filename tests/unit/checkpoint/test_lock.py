@@ -93,7 +93,7 @@ def test_a_disk_that_a_killed_job_has_filled_has_room_for_the_next_lock(
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return write(descriptor, data)
 
-    monkeypatch.setattr("hpc_dl.checkpoint.files.os.write", full)
+    monkeypatch.setattr("hpc_dl.checkpoint.format.files.os.write", full)
     Lock(tmp_path).release()
 
 

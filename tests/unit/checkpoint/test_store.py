@@ -11,11 +11,11 @@ from checkpoints import RANKS, save, state
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpc_dl.checkpoint import files
-from hpc_dl.checkpoint.manifest import SCHEMA, Manifest
-from hpc_dl.checkpoint.shards import SMALL, divide
+from hpc_dl.checkpoint.format import files
+from hpc_dl.checkpoint.format.manifest import SCHEMA, Manifest
+from hpc_dl.checkpoint.format.shards import SMALL, divide
+from hpc_dl.checkpoint.format.tree import unflatten
 from hpc_dl.checkpoint.store import MANIFEST, Store
-from hpc_dl.checkpoint.tree import unflatten
 from hpc_dl.errors import CheckpointError
 
 
@@ -151,7 +151,7 @@ def test_an_error_names_the_next_step(
     def fail(*_: object) -> None:
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr("hpc_dl.checkpoint.files.os.write", fail)
+    monkeypatch.setattr("hpc_dl.checkpoint.format.files.os.write", fail)
     with pytest.raises(CheckpointError, match=advice) as raised:
         files.write_durably(tmp_path / "x", [b"content"])
     assert f"cannot write {tmp_path / 'x'}: {os.strerror(number)}" in str(raised.value)

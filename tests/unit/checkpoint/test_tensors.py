@@ -18,8 +18,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
 from hpc_dl.arrays import type_named
-from hpc_dl.checkpoint.files import digest_of
-from hpc_dl.checkpoint.tensors import TYPES, is_ml_dtype, read_tensors, write_tensors
+from hpc_dl.checkpoint.format.files import digest_of
+from hpc_dl.checkpoint.format.tensors import TYPES, is_ml_dtype, read_tensors, write_tensors
 from hpc_dl.errors import CheckpointError
 
 NAMED = [type_named(name) for name in TYPES.values()]
@@ -171,7 +171,7 @@ def test_a_flipped_bit_is_harmless_or_an_error(path: Path, data: st.DataObject) 
 def test_a_header_that_is_too_long_is_not_written(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("hpc_dl.checkpoint.tensors._LONGEST_HEADER", 999)
+    monkeypatch.setattr("hpc_dl.checkpoint.format.tensors._LONGEST_HEADER", 999)
     with pytest.raises(CheckpointError, match="keep long lists of numbers in arrays"):
         write_tensors(tmp_path / "x", {}, {"structure": "1" * 1000})
     assert list(tmp_path.iterdir()) == []

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from hpc_dl.arrays import host_view
-from hpc_dl.checkpoint.tree import flatten, unflatten
+from hpc_dl.checkpoint.format.tree import flatten, unflatten
 from hpc_dl.errors import CheckpointError
 
 TORCH_TYPES = [np.dtype(name) for name in ("bool", "u1", "i2", "i8", "f2", "f4", "f8", "c8")]

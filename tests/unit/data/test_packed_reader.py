@@ -20,8 +20,8 @@ from waiting import wait_until
 from hpc_dl.data import PackedDataset, PackedLoader, ShardedSampler, image_folder, packed_images
 from hpc_dl.data.image_decoding import decode_image_bytes, decode_image_file
 from hpc_dl.data.packed import dataset, index, reader
+from hpc_dl.data.packed.dataset import nodes_of_ranks
 from hpc_dl.data.packed.manifest import Column
-from hpc_dl.data.packed.nodes import nodes_of_ranks
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packed.writing import write_packed
 from hpc_dl.data.sampling.blocks import CHUNK

@@ -15,9 +15,9 @@ import pytest
 import zarr
 
 from hpc_dl.data import PackedDataset
-from hpc_dl.data.packing import arrays
 from hpc_dl.data.packing.options import Options
 from hpc_dl.data.packing.pack import pack
+from hpc_dl.data.packing.readers import arrays
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.errors import DataError, MissingComponentError
 from unit.data.packing_sources import files, packed, write

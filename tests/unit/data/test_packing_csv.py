@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from hpc_dl.data import PackedDataset
-from hpc_dl.data.packing.csv_tables import read_csv
 from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.readers.csv_tables import read_csv
 from hpc_dl.data.packing.source import Skipped
 from hpc_dl.errors import DataError, OptionError
 from unit.data.packing_sources import json_lines, packed, write

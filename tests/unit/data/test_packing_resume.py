@@ -20,10 +20,11 @@ from waiting import wait_until
 
 from hpc_dl.data.packed.manifest import MANIFEST, UNFINISHED, read_manifest
 from hpc_dl.data.packed.tar import Sample
-from hpc_dl.data.packing import destination, estimate
+from hpc_dl.data.packing import destination
+from hpc_dl.data.packing import pack as estimate
 from hpc_dl.data.packing.options import Options
 from hpc_dl.data.packing.pack import pack
-from hpc_dl.data.packing.source import Item, Part, Source
+from hpc_dl.data.packing.source import Item, Source, SourcePart
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.errors import DataError, OptionError
 from unit.data.packing_sources import class_folders, files, json_lines, packed, picture, write
@@ -168,7 +169,7 @@ def test_a_slow_first_sample_does_not_spoil_the_estimate(monkeypatch) -> None:
             yield Sample("a", {"bin": bytes(512)}), number
 
     monkeypatch.setattr(estimate, "time", SimpleNamespace(perf_counter=lambda: clock[0]))
-    parts = [Part("train", read, 1000, (), "")] * 6
+    parts = [SourcePart("train", read, 1000, (), "")] * 6
     found = estimate.estimate(Source((), parts, parts_are_shards=True), parts[:3])
     assert (found.samples, found.bytes, found.space) == (6000, 6000 * 1024, 3000 * 1024)
     assert found.processor_seconds == pytest.approx(30)

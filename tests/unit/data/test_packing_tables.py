@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpc_dl.data.packing.text import Piece, find_tokenizer, windows
+from hpc_dl.data.packing.readers.text import TextFragment, find_tokenizer, windows
 from hpc_dl.errors import DataError, MissingComponentError, OptionError
 from unit.data.packing_sources import array, json_lines, packed, picture, samples, write
 
@@ -177,7 +177,7 @@ def test_pieces_of_a_text_have_the_tokens_of_the_whole(tmp_path: Path) -> None:
     with pytest.raises(OptionError, match="--end-token"):
         find_tokenizer(str(path), None)
     write(tmp_path / "tokenizer_config.json", '{"eos_token": {"content": "$"}}')
-    pieces = [Piece(text, text == "e", "k", 0) for text in ("one th", "ree on", "e")]
+    pieces = [TextFragment(text, text == "e", "k", 0) for text in ("one th", "ree on", "e")]
     ((sample, _),) = windows(pieces, find_tokenizer(str(tmp_path), None), 4)
     assert array(sample.members["npy"]).tolist() == [1, 2, 1, 300]
 

@@ -17,8 +17,7 @@ from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.data import ShardedSampler, permutation
 from hpc_dl.data.sampling import speed
-from hpc_dl.data.sampling.balance import Balance, parse_balance
-from hpc_dl.data.sampling.batch_split import Division
+from hpc_dl.data.sampling.batch_split import Balance, Division, parse_balance
 from hpc_dl.errors import OptionError
 from hpc_dl.testing.members import run_elastic_members, run_members
 from hpc_dl.world.state import World, _thread_worlds

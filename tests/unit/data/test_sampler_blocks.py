@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpc_dl.data import Blocks, ShardedSampler
-from hpc_dl.data.packed.shares import home_shards
+from hpc_dl.data.packed.manifest import home_shards
 from hpc_dl.errors import OptionError
 from unit.data.test_sampler_elastic import EVENT, Job
 

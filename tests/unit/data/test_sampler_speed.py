@@ -3,8 +3,7 @@
 import pytest
 
 from hpc_dl.data.sampling import speed
-from hpc_dl.data.sampling.balance import parse_balance
-from hpc_dl.data.sampling.batch_split import Division
+from hpc_dl.data.sampling.batch_split import Division, parse_balance
 from hpc_dl.data.sampling.state import Position
 
 

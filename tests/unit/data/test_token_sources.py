@@ -11,7 +11,7 @@ import pytest
 from hpc_dl.data import Bytes, TokenizerFile, find_texts, load_tokens
 from hpc_dl.data.text import tokens
 from hpc_dl.data.text.token_shards import packed_context, packed_corpus, packed_tokenizer
-from hpc_dl.data.text.tokenizer_file import bytes_as_json
+from hpc_dl.data.text.tokens import bytes_as_json
 from hpc_dl.errors import DataError, OptionError
 from unit.data.packing_sources import array, json_lines, packed, samples, write
 

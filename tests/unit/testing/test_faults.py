@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hpc_dl.checkpoint import files as checkpoint_files
+from hpc_dl.checkpoint.format import files as checkpoint_files
 from hpc_dl.core import files
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies.messages import MessageChannel

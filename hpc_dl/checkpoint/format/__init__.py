@@ -1,0 +1,1 @@
+"""TODO: say what checkpoint.format is for."""

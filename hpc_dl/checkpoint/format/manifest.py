@@ -1,0 +1,359 @@
+"""The manifest: the file that lists what a checkpoint consists of, and makes it complete."""
+
+import base64
+import functools
+import itertools
+import json
+import math
+import shlex
+import socket
+import sys
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from datetime import UTC, datetime
+from typing import Any, NamedTuple, overload
+
+import numpy as np
+import xxhash
+from numpy.typing import NDArray
+
+from hpc_dl import __version__
+from hpc_dl.checkpoint.format.tensors import type_of
+from hpc_dl.errors import CheckpointError
+from hpc_dl.observe.divergence import Divergence
+from hpc_dl.observe.provenance import git_commit, versions
+
+# FOLD IN:
+# The boxes of a sharded tensor and the files that hold them, as one array of integers.
+#
+# A large job has millions of boxes, so nothing here loops over them in Python.
+
+Integers = NDArray[np.int64]
+
+
+class FilePiece(NamedTuple):
+    """A range of a tensor's elements, in C order, and the number of the file that holds it."""
+
+    file: int
+    first: int
+    elements: int
+
+
+class BoxRecord(NamedTuple):
+    """A part of a tensor, which begins at ``offsets``; its pieces are like those of a tensor."""
+
+    offsets: tuple[int, ...]
+    shape: tuple[int, ...]
+    pieces: tuple[FilePiece, ...]
+
+
+class BoxTable(Sequence[BoxRecord]):
+    """A sequence of non-empty boxes.
+
+    Args:
+        rows: One row per piece: the fields of `FilePiece`, then the offsets and the shape of its box.
+            The pieces of a box are consecutive.
+    """
+
+    def __init__(self, rows: Integers):
+        self.rows = rows
+        self._edges = np.append(np.flatnonzero(rows[:, 1] == 0), len(rows))
+
+    @classmethod
+    def of(cls, boxes: Iterable[Sequence[Any]], ndim: int) -> "BoxTable":
+        """Create a table from `BoxRecord` objects or their JSON."""
+        rows = [[*piece, *offsets, *shape] for offsets, shape, pieces in boxes for piece in pieces]
+        return cls(np.array(rows, np.int64).reshape(len(rows), 3 + 2 * ndim))
+
+    @functools.cached_property
+    def text(self) -> str:
+        """The differences between successive rows, column by column, compressed."""
+        deltas = np.diff(self.rows, axis=0, prepend=0).T.astype("<i8")
+        return base64.b64encode(zlib.compress(deltas.tobytes(), 1)).decode()
+
+    @classmethod
+    def decode(cls, text: str, ndim: int) -> "BoxTable":
+        """Invert `text`; raises ``ValueError`` or ``zlib.error``."""
+        deltas = np.frombuffer(zlib.decompress(base64.b64decode(text, validate=True)), "<i8")
+        table = cls(deltas.reshape(3 + 2 * ndim, -1).T.cumsum(axis=0, dtype=np.int64))
+        table.text = text  # Another version of zlib may compress differently.
+        return table
+
+    def __len__(self) -> int:
+        return len(self._edges) - 1
+
+    @overload
+    def __getitem__(self, index: int) -> BoxRecord: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> list[BoxRecord]: ...
+
+    def __getitem__(self, index: int | slice) -> BoxRecord | list[BoxRecord]:
+        if isinstance(index, slice):
+            return [self[number] for number in range(len(self))[index]]
+        number = range(len(self))[index]
+        rows = self.rows[self._edges[number] : self._edges[number + 1]].tolist()
+        box = tuple(rows[0][3:])
+        ndim = len(box) // 2
+        return BoxRecord(box[:ndim], box[ndim:], tuple(FilePiece(*row[:3]) for row in rows))
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, BoxTable) and np.array_equal(self.rows, other.rows)
+
+    def __hash__(self) -> int:
+        return hash(self.rows.shape)
+
+    def overlapping(self, offsets: Sequence[int], shape: Sequence[int]) -> list[BoxRecord]:
+        """Return the boxes that have elements in common with the given one."""
+        begins, lengths = np.hsplit(self.rows[self._edges[:-1], 3:], 2)
+        meets = (begins < np.add(offsets, shape)) & (begins + lengths > np.array(offsets))
+        return [self[number] for number in np.flatnonzero(meets.all(axis=1)).tolist()]
+
+    def fits(self, shape: Sequence[int], capacities: Integers) -> bool:
+        """Return whether the pieces have each element of a tensor once.
+
+        Args:
+            capacities: The most elements that each file can hold.
+        """
+        (files, first, count), boxes = self.rows[:, :3].T, self.rows[:, 3:]
+        if not ((files >= 0) & (files < len(capacities))).all():
+            return False
+        ends, follows = first + count, first[1:] != 0
+        last = self._edges[1:] - 1
+        return bool(
+            self._edges[0] == 0
+            and ((count > 0) & (count <= capacities[files])).all()
+            and (first[1:] == ends[:-1])[follows].all()
+            and (boxes[1:] == boxes[:-1])[follows].all()
+            and covers(boxes[last], shape)
+            and (ends[last] == boxes[last, len(shape) :].prod(axis=1)).all()
+        )
+
+
+def covers(boxes: Integers, shape: Sequence[int]) -> bool:
+    """Return whether non-empty boxes, each a row of offsets and shape, tile a tensor.
+
+    Each corner of a box counts as +1 or -1, by the number of sides at whose end it lies. The sums
+    at all points determine how many boxes have each element, as differences determine a function.
+
+    >>> covers(np.array([[0, 0, 2, 1], [0, 1, 2, 2]]), (2, 3))
+    True
+    >>> covers(np.array([[0, 0, 2, 1], [0, 0, 2, 2]]), (2, 3))
+    False
+    """
+    if not math.prod(shape) or not len(boxes):
+        return not math.prod(shape) and not len(boxes)
+    whole = np.array(shape, np.int64)
+    begins, lengths = np.hsplit(boxes, 2)
+    if not ((begins >= 0) & (lengths > 0) & (lengths <= whole - begins)).all():
+        return False
+    cut = np.flatnonzero((lengths != whole).any(axis=0))
+    if not len(cut):
+        return len(boxes) == 1
+    # The whole tensor is one more box, with the opposite sign.
+    low = np.vstack([begins, np.zeros_like(whole)])[:, cut]
+    high = np.vstack([begins + lengths, whole])[:, cut]
+    signs = np.append(np.ones(len(boxes), np.int64), -1)
+    points, weights = [], []
+    for at_end in itertools.product((False, True), repeat=len(cut)):
+        points.append(np.ravel_multi_index(tuple(np.where(at_end, high, low).T), whole[cut] + 1))
+        weights.append(signs * (-1) ** sum(at_end))
+    _, numbers = np.unique(np.concatenate(points), return_inverse=True)
+    return not np.bincount(numbers, np.concatenate(weights)).any()
+
+
+#: Newest version of the format; it goes up when older versions of this package could not read it.
+SCHEMA = 3
+#: The version of checkpoints in which all ranks have the same tensors, each of them whole.
+_ALIKE = 1
+#: The version that lists the pieces of sharded tensors as plain JSON, and the most that it is
+#: chosen for. The next one has compressed tables instead, and packs.
+_LISTED, _MOST_LISTED = 2, 10_000
+#: The key in `Manifest.facts` that marks non-finite parameters. Older releases ignore it.
+DIVERGED_KEY = "diverged"
+
+
+class FileRecord(NamedTuple):
+    """A file of a checkpoint: name, length and xxh3-128 in hex."""
+
+    name: str
+    bytes: int
+    xxh3: str
+
+
+class TensorRecord(NamedTuple):
+    """A tensor that ranks share; its pieces follow each other without a gap."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    pieces: tuple[FilePiece, ...]
+
+
+class DividedRecord(NamedTuple):
+    """A tensor that the ranks have divided among them, in boxes that do not overlap."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    boxes: BoxTable
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """Everything about a checkpoint except the data.
+
+    Attributes:
+        step: training steps that are complete.
+        size: ranks that saved; rank r wrote ``files[r]``.
+        equal: the tensors that are equal on all ranks that have them, by path.
+        facts: versions, command and hosts that it was made with; see `facts`.
+        created: when, in UTC.
+        divided: the tensors of which ranks have parts, by path.
+        union: the structure of the state with the entries of all ranks, if these differ. A tensor
+            that is not shared is a list of its path and the rank that has it.
+        offsets: where each rank's shard begins in its pack, or None if it is a file of its own.
+            Empty if there are no packs.
+    """
+
+    step: int
+    size: int
+    files: tuple[FileRecord, ...]
+    equal: Mapping[str, TensorRecord]
+    facts: Mapping[str, Any] = field(default_factory=dict)
+    created: str = field(default_factory=lambda: datetime.now(UTC).isoformat(timespec="seconds"))
+    schema: int = 0
+    """The version of the format; by default the oldest that can hold this."""
+    divided: Mapping[str, DividedRecord] = field(default_factory=dict)
+    union: Any = None
+    offsets: tuple[int | None, ...] = ()
+
+    def __post_init__(self) -> None:
+        if not self.schema:
+            schema = _ALIKE if self.union is None else _LISTED
+            pieces = sum(len(record.boxes.rows) for record in self.divided.values())
+            is_large = bool(self.offsets) or pieces > _MOST_LISTED
+            object.__setattr__(self, "schema", SCHEMA if is_large else schema)
+
+    def span(self, rank: int) -> range | None:
+        """Return the bytes of its pack that a rank's shard occupies, or None if it is in none."""
+        offset = self.offsets[rank] if self.offsets else None
+        return None if offset is None else range(offset, offset + self.files[rank].bytes)
+
+    @property
+    def divergence(self) -> Divergence | None:
+        """When the parameters stopped being finite; None if they are, or were not checked."""
+        mark = self.facts.get(DIVERGED_KEY)
+        return None if mark is None else Divergence(*(mark[name] for name in Divergence._fields))
+
+    def encode(self) -> bytes:
+        """Return the text of the file, with a checksum of itself."""
+        # Every version of the format has these two and "schema".
+        text = {entry.name: getattr(self, entry.name) for entry in fields(self)}
+        text["written_by"] = f"hpc_dl {__version__}"
+        if self.schema == _ALIKE:
+            del text["divided"], text["union"], text["offsets"]
+        elif self.schema == _LISTED:
+            del text["offsets"]
+            text["divided"] = {
+                path: (dtype, shape, list(boxes))
+                for path, (dtype, shape, boxes) in self.divided.items()
+            }
+        else:
+            numbers: dict[str, int] = {}
+            text["divided"] = {
+                path: (dtype, shape, numbers.setdefault(boxes.text, len(numbers)))
+                for path, (dtype, shape, boxes) in self.divided.items()
+            }
+            text["tables"] = list(numbers)
+        text["xxh3"] = _checksum(text)
+        lines = (f"{json.dumps(key)}: {json.dumps(value)}" for key, value in text.items())
+        return ("{\n" + ",\n".join(lines) + "\n}\n").encode()
+
+    @classmethod
+    def decode(cls, text: bytes) -> "Manifest":
+        """Return the manifest that a file holds.
+
+        Raises:
+            CheckpointError: the text is damaged, or a newer version of this package wrote it.
+        """
+        try:
+            read = json.loads(text.decode())
+            checksum, schema, writer = read.pop("xxh3"), read["schema"], read["written_by"]
+            whole = checksum == _checksum(read)
+        except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+            raise CheckpointError("its manifest is damaged: it is no longer JSON") from error
+        if not whole:
+            raise CheckpointError("its manifest is damaged: it does not match its checksum")
+        if schema not in range(_ALIKE, SCHEMA + 1):
+            raise CheckpointError(
+                f"{writer} wrote it in format {schema}, and hpc_dl {__version__} reads "
+                f"formats up to {SCHEMA}; install the version that wrote it, or a newer one"
+            )
+        del read["written_by"]
+        try:
+            return _checked(read)
+        except (ValueError, TypeError, LookupError, OverflowError, zlib.error) as error:
+            raise CheckpointError(f"its manifest is inconsistent: {error}") from error
+
+
+def _checksum(text: Mapping[str, Any]) -> str:
+    canonical = json.dumps(text, sort_keys=True, separators=(",", ":"))
+    return str(xxhash.xxh3_128_hexdigest(canonical.encode()))
+
+
+def _checked(read: dict[str, Any]) -> Manifest:
+    """Return the manifest, if its numbers are consistent."""
+    files = tuple(FileRecord(*record) for record in read["files"])
+    if len(files) != read["size"] or any("/" in record.name for record in files):
+        raise ValueError(f"its files are {[record.name for record in files]}")
+    rooms = [file.bytes for file in files]
+    equal, divided = {}, {}
+    for path, (dtype, shape, pieces) in read["equal"].items():
+        equal[path] = TensorRecord(dtype, tuple(shape), _pieces(path, dtype, shape, pieces, rooms))
+    texts, lengths = read.pop("tables", None), np.array(rooms, np.int64)
+    checked: dict[Any, BoxTable] = {}
+    for path, (dtype, shape, boxes) in read.get("divided", {}).items():
+        key = path if texts is None else (dtype, tuple(shape), boxes)
+        if key not in checked:
+            ndim = len(shape)
+            table = (
+                BoxTable.of(boxes, ndim) if texts is None else BoxTable.decode(texts[boxes], ndim)
+            )
+            if not table.fits(shape, lengths // max(1, type_of(dtype).itemsize)):
+                raise ValueError(f"the parts of {path!r} do not fit")
+            checked[key] = table
+        divided[path] = DividedRecord(dtype, tuple(shape), checked[key])
+    offsets = tuple(read.get("offsets", ()))
+    if len(offsets) not in (0, len(files)) or any((offset or 0) < 0 for offset in offsets):
+        raise ValueError("its offsets do not match its files")
+    records = {"files": files, "equal": equal, "divided": divided, "offsets": offsets}
+    return Manifest(**{**read, **records})
+
+
+def _pieces(
+    path: str, dtype: str, shape: Sequence[int], pieces: Sequence[Any], rooms: Sequence[int]
+) -> tuple[FilePiece, ...]:
+    """Return the pieces of a tensor or a part, if they follow each other and files hold them."""
+    end, found = 0, tuple(FilePiece(*piece) for piece in pieces)
+    for piece in found:
+        room = rooms[piece.file] if 0 <= piece.file < len(rooms) else 0
+        if piece.first != end or not 0 < piece.elements * type_of(dtype).itemsize <= room:
+            raise ValueError(f"the pieces of {path!r} do not fit")
+        end += piece.elements
+    if end != math.prod(shape):
+        raise ValueError(f"{path!r} is not whole")
+    return found
+
+
+def facts(hosts: Sequence[str] = ()) -> dict[str, Any]:
+    """Return what a checkpoint is made with: versions, git commit, command and hosts.
+
+    Args:
+        hosts: of all ranks; by default this one.
+    """
+    return {
+        "versions": {"hpc_dl": __version__, **versions()},
+        "commit": git_commit(sys.argv[0]) if sys.argv[0] else None,
+        "command": shlex.join(sys.argv),
+        "hosts": sorted(set(hosts)) or [socket.gethostname()],
+    }

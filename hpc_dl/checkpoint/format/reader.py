@@ -1,0 +1,341 @@
+"""Tensors in the files of a checkpoint, of which only the parts that are needed are read."""
+
+import math
+import weakref
+from collections import OrderedDict
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpc_dl.checkpoint.format.manifest import Manifest
+from hpc_dl.checkpoint.format.shards import OWN, open_shard, part_name, piece_name, read_structure
+from hpc_dl.checkpoint.format.tensors import Array, TensorFile, Type, type_of
+from hpc_dl.checkpoint.format.tree import Flat, tensor_of, tensor_paths, unflatten
+from hpc_dl.core.arrays import StoredTensor, TensorShard
+from hpc_dl.errors import CheckpointError
+
+#: So many files stay open.
+OPEN_FILES = 32
+#: At most so many bytes are read at a time where a part is picked from them.
+SPAN_BYTES = 8 << 20
+#: Below this length it is faster to read what lies between two rows than to skip it.
+SHORT_SPAN_BYTES = 1 << 16
+
+
+class FileRange(NamedTuple):
+    """Elements of a box that lie in one file, from ``first`` on."""
+
+    file: int
+    name: str
+    first: int
+    elements: int
+
+
+class Box(NamedTuple):
+    """A part of a tensor, in C order; its segments follow each other."""
+
+    offsets: tuple[int, ...]
+    shape: tuple[int, ...]
+    segments: Sequence[FileRange]
+
+
+class WantedBox(NamedTuple):
+    """A box of a stored tensor that this rank is going to read."""
+
+    tensor: "TensorInFiles"
+    offsets: tuple[int, ...]
+    shape: tuple[int, ...]
+
+    @property
+    def key(self) -> tuple[Any, ...]:
+        """Identifies the box on every rank."""
+        return *self.tensor.key, self.offsets, self.shape
+
+
+class PendingRead(NamedTuple):
+    """Fill the flat ``target`` from element ``first`` of an entry in a file, then call ``then``."""
+
+    file: int
+    name: str
+    first: int
+    target: Array
+    then: Callable[[], object] = tuple
+
+
+class CheckpointFiles:
+    """Opens the files of a checkpoint when something is read from them."""
+
+    def __init__(self, folder: Path, manifest: Manifest):
+        """Prepare to read the checkpoint in ``folder``."""
+        self.manifest, self._folder = manifest, folder
+        self._open: OrderedDict[int, TensorFile] = OrderedDict()
+        self.max_open = OPEN_FILES
+        self.prefetched: dict[tuple[Any, ...], list[Array]] = {}
+        """The boxes that the ranks have read collectively, once for each expected read."""
+        self.headers: dict[tuple[str, int], tuple[Type, tuple[int, ...]]] = {}
+        """The dtype and shape of per-rank tensors by path and rank, which saves opening a file."""
+        weakref.finalize(self, _close, self._open)
+
+    def file(self, number: int) -> TensorFile:
+        """Return a file; it may be closed when another is asked for."""
+        if number not in self._open:
+            if len(self._open) >= self.max_open:
+                self._open.popitem(last=False)[1].close()
+            self._open[number] = open_shard(self._folder, self.manifest, number)
+        self._open.move_to_end(number)
+        return self._open[number]
+
+    def state(self, rank: int) -> Any:
+        """Return the nested state of a rank that saved, with a `TensorInFiles` for each tensor."""
+        return unflatten(read_structure(self.file(rank)), _Tensors(self, rank))
+
+    def union(self) -> Any:
+        """Return the nested state with the entries of all ranks; None: all have the same."""
+        return unflatten(self.manifest.union, _Tensors(self, 0))
+
+    def tensors(self) -> dict[tuple[str, ...], tuple[str, "TensorInFiles"]]:
+        """Return the path and the tensor at each place in the state of all ranks.
+
+        Where ranks have different numbers, these are those of the first that has any.
+        """
+        union = self.manifest.union
+        structure = read_structure(self.file(0)) if union is None else union
+        found = {}
+        for place, key in tensor_paths(structure):
+            path, rank = key if isinstance(key, list) else (key, 0)
+            found[place] = path, self.tensor(path, rank)
+        return found
+
+    def tensor(self, path: str, rank: int) -> "TensorInFiles":
+        """Return the tensor at a path in the state of a rank."""
+        manifest = self.manifest
+        if path in manifest.divided:
+            dtype, shape, table = manifest.divided[path]
+
+            def parts(offsets: Sequence[int], lengths: Sequence[int]) -> list[Box]:
+                return [
+                    Box(
+                        at, own, [FileRange(p.file, part_name(path, at, p), *p[1:]) for p in pieces]
+                    )
+                    for at, own, pieces in table.overlapping(offsets, lengths)
+                ]
+
+            return TensorInFiles(
+                shape, type_of(dtype), parts, self, "array", len(table) > 1, (path, 0)
+            )
+        if path in manifest.equal:
+            record = manifest.equal[path]
+
+            def whole(*_: object) -> list[Box]:
+                pieces = [
+                    FileRange(p.file, piece_name(path, record, p), *p[1:]) for p in record.pieces
+                ]
+                return [_whole(record.shape, pieces)]
+
+            return TensorInFiles(record.shape, type_of(record.dtype), whole, self, key=(path, 0))
+        key = path, rank
+        own_type, shape = self.headers.get(key) or self.file(rank).location(OWN + path)[:2]
+        elements = math.prod(shape)
+        box = _whole(shape, [FileRange(rank, OWN + path, 0, elements)] if elements else [])
+        return TensorInFiles(shape, own_type, lambda *_: [box], self, key=key)
+
+
+def read_states(
+    folder: Path, manifest: Manifest, ranks: Sequence[int], paths: Container[str] | None = None
+) -> list[Flat]:
+    """Read the states of ranks that had different tensors, or parts of them; these are made whole.
+
+    Args:
+        folder: the checkpoint's.
+        manifest: that of the checkpoint.
+        ranks: numbers of ranks that saved.
+        paths: of the tensors to read; None: all.
+    """
+    files, shared = CheckpointFiles(folder, manifest), dict[str, Array]()
+    states = []
+    for rank in ranks:
+        structure, tensors = read_structure(files.file(rank)), dict[str, Array]()
+        for _, path in tensor_paths(structure):
+            if paths is None or path in paths:
+                is_own = path not in manifest.equal and path not in manifest.divided
+                found = tensors if is_own else shared
+                if path not in found:
+                    found[path] = files.tensor(path, rank).read()
+                tensors[path] = found[path]
+        states.append(Flat(structure, tensors))
+    return states
+
+
+def _whole(shape: tuple[int, ...], segments: Sequence[FileRange]) -> Box:
+    return Box((0,) * len(shape), shape, segments)
+
+
+def _close(files: "OrderedDict[int, TensorFile]") -> None:
+    for file in files.values():
+        file.close()
+
+
+class _Tensors(Mapping[Any, "TensorInFiles"]):
+    """The tensors of one rank by path; those of others by path and rank."""
+
+    def __init__(self, files: CheckpointFiles, rank: int):
+        self._files, self._rank = files, rank
+
+    def __getitem__(self, key: str | tuple[str, int]) -> "TensorInFiles":
+        path, rank = key if isinstance(key, tuple) else (key, self._rank)
+        return self._files.tensor(path, rank)
+
+    def __iter__(self) -> Iterator[Any]:
+        return (path for _, path in tensor_paths(read_structure(self._files.file(self._rank))))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+@dataclass(frozen=True, eq=False)
+class TensorInFiles(StoredTensor):
+    """A `StoredTensor`: reads those bytes from the files that a part consists of."""
+
+    shape: tuple[int, ...]
+    dtype: Type
+    boxes: Callable[[Sequence[int], Sequence[int]], Sequence[Box]]
+    """Returns at least the boxes that overlap the one with the given offsets and shape."""
+    files: CheckpointFiles
+    kind: str = "array"
+    is_divided: bool = False
+    """Whether ranks had parts of it."""
+    key: tuple[str, int] = ("", 0)
+    """The tensor's path, and the rank that saved it unless it is replicated or sharded."""
+
+    def of_kind(self, kind: str) -> "TensorInFiles":
+        """Return the same, to be restored as an "array" or as a tensor of "torch"."""
+        return replace(self, kind=kind)
+
+    def restore(self) -> Any:
+        """Read the whole tensor, as the kind that was saved."""
+        return tensor_of(self.kind, self.read())
+
+    def read(
+        self, offsets: Sequence[int] | None = None, shape: Sequence[int] | None = None
+    ) -> Array:
+        begin = tuple(offsets) if offsets is not None else (0,) * len(self.shape)
+        lengths = tuple(shape) if shape is not None else self.shape
+        if len(begin) != len(self.shape) or any(
+            not 0 <= first <= first + length <= whole
+            for first, length, whole in zip(begin, lengths, self.shape, strict=True)
+        ):
+            raise CheckpointError(
+                f"a tensor of shape {list(self.shape)} has no part of shape {list(lengths)} from "
+                f"{list(begin)} on"
+            )
+        if expected := self.files.prefetched.get(WantedBox(self, begin, lengths).key):
+            result = expected.pop()
+            return result.copy() if expected else result
+        result = np.empty(lengths, self.dtype)
+        for file, name, first, target, then in self.plan_reads(begin, result):
+            self.files.file(file).read_elements(name, first, target)
+            then()
+        return result
+
+    def plan_reads(self, begin: Sequence[int], result: Array) -> Iterator[PendingRead]:
+        """Yield the reads that, done in order, fill ``result`` with the box at ``begin``."""
+        lengths = result.shape
+        for box in self.boxes(begin, lengths):
+            low = [max(a, b) for a, b in zip(begin, box.offsets, strict=True)]
+            high = [
+                min(a + n, b + m)
+                for a, n, b, m in zip(begin, lengths, box.offsets, box.shape, strict=True)
+            ]
+            if all(a < b for a, b in zip(low, high, strict=True)):
+                pairs = zip(low, high, begin, strict=True)
+                inner = tuple(slice(a - first, b - first) for a, b, first in pairs)
+                target = result[inner] if inner else result  # not a number, but an array
+                start = [a - b for a, b in zip(low, box.offsets, strict=True)]
+                yield from self._plan_box(box, start, target)
+
+    def _plan_box(self, box: Box, start: Sequence[int], target: Array) -> Iterator[PendingRead]:
+        """Yield the reads that fill ``target`` with the block at ``start`` in a stored box."""
+        steps = _steps(box.shape)
+        first = sum(at * step for at, step in zip(start, steps, strict=True))
+        ends = ((n - 1) * step for n, step in zip(target.shape, steps, strict=True))
+        span = 1 + sum(ends)
+        nbytes = span * target.itemsize
+        if span == target.size and target.flags.c_contiguous:
+            yield from _plan_range(box, first, target.reshape(-1))
+        elif nbytes <= SHORT_SPAN_BYTES or (nbytes <= SPAN_BYTES and span <= 2 * target.size):
+            found = np.empty(span, self.dtype)
+            strides = tuple(step * target.itemsize for step in steps)
+            block = np.ndarray(target.shape, self.dtype, found, 0, strides)
+            *reads, last = _plan_range(box, first, found)
+            yield from reads
+            yield last._replace(then=lambda: np.copyto(target, block))
+        else:
+            axis = next(axis for axis, length in enumerate(target.shape) if length > 1)
+            middle = target.shape[axis] // 2
+            low, high = np.split(target, [middle], axis)
+            yield from self._plan_box(box, start, low)
+            after = [at + middle * (number == axis) for number, at in enumerate(start)]
+            yield from self._plan_box(box, after, high)
+
+
+def _plan_range(box: Box, first: int, target: Array) -> Iterator[PendingRead]:
+    """Yield the reads that fill the flat ``target`` from element ``first`` of a stored box."""
+    for file, name, begin, elements in box.segments:
+        low, high = max(first, begin), min(first + len(target), begin + elements)
+        if low < high:
+            yield PendingRead(file, name, low - begin, target[low - first : high - first])
+
+
+def _steps(shape: Sequence[int]) -> tuple[int, ...]:
+    """Return how many elements lie between neighbours along each axis, in C order."""
+    steps = [1]
+    for length in reversed(shape[1:]):
+        steps.insert(0, steps[0] * length)
+    return tuple(steps[: len(shape)])
+
+
+def full_boxes(state: Any) -> Iterator[WantedBox]:
+    """Yield a box for each stored tensor in a nested state, covering all of it."""
+    if isinstance(state, TensorInFiles):
+        yield WantedBox(state, (0,) * len(state.shape), state.shape)
+    elif isinstance(state, dict | list | tuple):
+        for value in state.values() if isinstance(state, dict) else state:
+            yield from full_boxes(value)
+
+
+def matching_boxes(saved: Any, own: Any) -> Iterator[WantedBox]:
+    """Yield the boxes of a saved state that correspond to this rank's current state, ``own``."""
+    if isinstance(own, TensorShard):
+        shape = tuple(map(int, own.values.shape))
+        if isinstance(saved, TensorInFiles) and saved.shape == tuple(own.shape):
+            yield WantedBox(saved, tuple(map(int, own.offsets)), shape)
+    elif isinstance(own, dict) and isinstance(saved, dict):
+        for key in own.keys() & saved.keys():
+            yield from matching_boxes(saved[key], own[key])
+    elif isinstance(own, list | tuple) and isinstance(saved, list | tuple):
+        for pair in zip(saved, own, strict=False):
+            yield from matching_boxes(*pair)
+    elif own is not None:
+        yield from full_boxes(saved)
+
+
+def restored(state: Any, by_path: bool = False) -> Any:
+    """Return a nested state with its tensors read; one that occurs several times is read once."""
+    made: dict[Any, Any] = {}
+
+    def read(node: Any) -> Any:
+        if isinstance(node, TensorInFiles):
+            key = (id(node.files), node.key) if by_path else id(node)
+            if key not in made:
+                made[key] = node.restore()
+            return made[key]
+        if type(node) is dict:
+            return {key: read(value) for key, value in node.items()}
+        if type(node) in (list, tuple):
+            return type(node)(map(read, node))
+        return node
+
+    return read(state)

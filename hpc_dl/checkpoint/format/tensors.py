@@ -1,0 +1,339 @@
+"""Write and read files of tensors in the format of the ``safetensors`` library, without a copy.
+
+A file is the length of its header (8 bytes, little-endian), the header in JSON, and the data of
+all tensors without a gap. Source: https://huggingface.co/docs/safetensors, "Format".
+"""
+
+import json
+import math
+import os
+from collections.abc import Callable, Container, Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+import xxhash
+from numpy.typing import NDArray
+
+from hpc_dl.checkpoint.format.files import PIECE, Written, disk_error, write_durably
+from hpc_dl.core.arrays import StoredTensor, type_named
+from hpc_dl.errors import CheckpointError
+
+Array = NDArray[Any]
+Type = np.dtype[Any]
+
+#: Number types, as `type_name` names them, by their names in a file.
+TYPES = {
+    "BOOL": "bool",
+    "U8": "uint8",
+    "I8": "int8",
+    "U16": "uint16",
+    "I16": "int16",
+    "F16": "float16",
+    "BF16": "bfloat16",
+    "U32": "uint32",
+    "I32": "int32",
+    "F32": "float32",
+    "U64": "uint64",
+    "I64": "int64",
+    "F64": "float64",
+    "F8_E4M3": "float8_e4m3fn",
+    "F8_E5M2": "float8_e5m2",
+}
+_NAMES = {dtype: name for name, dtype in TYPES.items()}
+
+#: Arrays of other types are stored as their bytes (U8, one dimension more); their type is in the
+#: header's metadata, under this prefix and the array's name.
+_TYPE_OF = "type of "
+#: A tensor from other files is copied in parts of so many bytes.
+PART_BYTES = 16 << 20
+#: The library refuses longer headers.
+_LONGEST_HEADER = 100_000_000
+
+
+def type_name(dtype: Type) -> str:
+    """Return a text from which `type_of` makes the same type.
+
+    >>> type_name(np.dtype(np.complex64)), type_name(np.dtype(">f4"))
+    ('complex64', '>f4')
+    """
+    named = is_ml_dtype(dtype) or (dtype.isnative and dtype.kind in "biufc")
+    return dtype.name if named else dtype.str
+
+
+def is_ml_dtype(dtype: Type) -> bool:
+    """Return whether a number type is one of ml_dtypes, such as bfloat16."""
+    return dtype.isbuiltin == 2
+
+
+def type_of(name: str) -> Type:
+    """Return the number type for a name from `type_name`.
+
+    Raises:
+        ValueError: there is none, or it has objects or fields.
+    """
+    try:
+        dtype = type_named(name)
+    except TypeError as error:
+        raise ValueError(f"NumPy and ml_dtypes have no {name!r}") from error
+    if dtype.hasobject or dtype.fields is not None:
+        raise ValueError(f"{name!r} is no type of numbers")
+    return dtype
+
+
+def bytes_of(array: Array) -> memoryview:
+    """Return an array's bytes in C order; they are copied only if they lie in another order."""
+    return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+
+
+class ChunkedTensor(NamedTuple):
+    """A tensor whose bytes are not in one array."""
+
+    dtype: Type
+    shape: tuple[int, ...]
+    chunks: Callable[[], Iterator[Array]]
+    """Yields the bytes in row-major order."""
+
+
+def write_tensors(
+    path: Path,
+    tensors: Mapping[str, Array | StoredTensor | ChunkedTensor],
+    metadata: Mapping[str, str],
+) -> Written:
+    """Write arrays into one file, durably.
+
+    Args:
+        path: the file.
+        tensors: by name; of any type but objects and records. Of a `StoredTensor` a part at a time
+            is read and written.
+        metadata: texts by name, for the header.
+
+    Raises:
+        CheckpointError: the file cannot be written, or its header would be too long.
+    """
+    return write_durably(path, encode_tensors(str(path), tensors, metadata))
+
+
+def encode_tensors(
+    what: str,
+    tensors: Mapping[str, Array | StoredTensor | ChunkedTensor],
+    metadata: Mapping[str, str],
+) -> Iterator[bytes | memoryview]:
+    """Return the chunks of the file that `write_tensors` writes; errors call it ``what``."""
+    # With the widest types first, each array is aligned for its type.
+    names = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))
+    texts, header, end = dict(metadata), {}, 0
+    for name in names:
+        array = tensors[name]
+        shape, stored = array.shape, _NAMES.get(type_name(array.dtype))
+        if stored is None:
+            texts[_TYPE_OF + name] = type_name(array.dtype)
+            shape, stored = (*shape, array.dtype.itemsize), "U8"
+        begin, end = end, end + math.prod(array.shape) * array.dtype.itemsize
+        header[name] = {"dtype": stored, "shape": shape, "data_offsets": (begin, end)}
+    text = json.dumps({"__metadata__": texts, **header}, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    if len(text) > _LONGEST_HEADER:
+        raise CheckpointError(
+            f"{what} would need a header of {len(text) / 1e6:.0f} MB, and readers take at most "
+            f"{_LONGEST_HEADER / 1e6:.0f}; keep long lists of numbers in arrays"
+        )
+
+    def chunks() -> Iterator[bytes | memoryview]:
+        yield len(text).to_bytes(8, "little") + text
+        for name in names:
+            yield from map(bytes_of, _parts(tensors[name]))
+
+    return chunks()
+
+
+def _parts(tensor: Array | StoredTensor | ChunkedTensor) -> Iterator[Array]:
+    """Yield a tensor in C order, as one array or as several that are short enough to be read."""
+    if isinstance(tensor, np.ndarray):
+        yield tensor
+    elif isinstance(tensor, ChunkedTensor):
+        yield from tensor.chunks()
+    else:
+        for offsets, shape in _boxes(tensor.shape, PART_BYTES // tensor.dtype.itemsize):
+            yield tensor.read(offsets, shape)
+
+
+def _boxes(
+    shape: tuple[int, ...], longest: int
+) -> Iterator[tuple[tuple[int, ...], tuple[int, ...]]]:
+    """Divide a tensor into boxes of at most ``longest`` elements that follow each other.
+
+    >>> list(_boxes((3, 2), 4))
+    [((0, 0), (2, 2)), ((2, 0), (1, 2))]
+    """
+    row = math.prod(shape[1:])
+    if not shape or row * shape[0] <= longest:
+        yield (0,) * len(shape), shape
+    elif row <= longest:
+        for first in range(0, shape[0], longest // row):
+            length = min(longest // row, shape[0] - first)
+            yield (first, *(0 for _ in shape[1:])), (length, *shape[1:])
+    else:
+        for first in range(shape[0]):
+            for offsets, inner in _boxes(shape[1:], longest):
+                yield (first, *offsets), (1, *inner)
+
+
+class TensorLocation(NamedTuple):
+    """The position of an array in a file, from byte ``begin`` on."""
+
+    dtype: Type
+    shape: tuple[int, ...]
+    begin: int
+    nbytes: int
+
+
+class TensorFile:
+    """A file of arrays, open for reading; all numbers in its header are checked first.
+
+    Args:
+        span: The bytes of ``path`` that are read as the file; by default all.
+
+    Attributes:
+        locations: the arrays in the file, by name.
+        metadata: the header's texts.
+
+    Raises:
+        CheckpointError: the file cannot be read, or is damaged.
+    """
+
+    def __init__(self, path: Path, span: range | None = None):
+        self._path, self._span = path, span
+        try:
+            self._file = open(path, "rb", buffering=0)  # noqa: SIM115
+        except OSError as error:
+            raise disk_error("read", path, error) from error
+        try:
+            self.locations, self.metadata = self._header()
+        except BaseException:
+            self.close()
+            raise
+
+    def read(self, name: str) -> Array:
+        """Return a new array."""
+        location = self.location(name)
+        array = np.empty(location.shape, location.dtype)
+        self.read_into(name, array)
+        return array
+
+    def read_into(self, name: str, array: Array) -> None:
+        """Fill a contiguous ``array`` of the same length in bytes and any shape."""
+        location = self.location(name)
+        if array.nbytes != location.nbytes:
+            raise self.damaged(f"{name!r} has {location.nbytes} bytes instead of {array.nbytes}")
+        self._fill(array.reshape(-1).view(np.uint8).data, location.begin)
+
+    def read_elements(self, name: str, first: int, array: Array) -> None:
+        """Fill a flat ``array`` of the tensor's type with its elements from ``first`` on."""
+        location = self.location(name)
+        begin = first * array.itemsize
+        if begin + array.nbytes > location.nbytes:
+            raise self.damaged(f"{name!r} has only {location.nbytes} bytes")
+        self._fill(array.view(np.uint8).data, location.begin + begin)
+
+    def location(self, name: str) -> TensorLocation:
+        """Return where an array lies; a missing one is an error."""
+        if name not in self.locations:
+            raise self.damaged(f"it lacks {name!r}")
+        return self.locations[name]
+
+    def digest(self) -> Written:
+        """Return the length and hash of the whole file, without opening it again."""
+        digest, buffer = xxhash.xxh3_128(), memoryview(bytearray(min(PIECE, self._size)))
+        for begin in range(0, self._size, PIECE):
+            piece = buffer[: self._size - begin]
+            self._fill(piece, begin)
+            digest.update(piece)
+        return Written(self._size, digest.hexdigest())
+
+    def _fill(self, target: memoryview, begin: int) -> None:
+        begin += 0 if self._span is None else self._span.start
+        try:
+            while target:
+                count = os.preadv(self._file.fileno(), [target], begin)
+                if not count:
+                    raise self.damaged("it ends too early")
+                target, begin = target[count:], begin + count
+        except OSError as error:
+            raise disk_error("read", self._path, error) from error
+
+    def _header(self) -> tuple[dict[str, TensorLocation], dict[str, str]]:
+        size = os.fstat(self._file.fileno()).st_size if self._span is None else len(self._span)
+        self._size = size
+        first = bytearray(8)
+        self._fill(memoryview(first), 0)
+        length = int.from_bytes(first, "little")
+        if length > min(size - 8, _LONGEST_HEADER):
+            raise self.damaged(f"its header cannot be {length} bytes long")
+        text = bytearray(length)
+        self._fill(memoryview(text), 8)
+        try:
+            header = json.loads(text.decode())
+            metadata = {
+                str(key): str(value) for key, value in header.pop("__metadata__", {}).items()
+            }
+            locations = {
+                name: _location(entry, metadata.get(_TYPE_OF + name), 8 + length)
+                for name, entry in header.items()
+            }
+        except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+            raise self.damaged(f"its header is inconsistent ({error})") from error
+        end = 8 + length
+        for location in sorted(locations.values(), key=lambda found: (found.begin, found.nbytes)):
+            if location.begin != end:
+                raise self.damaged("its tensors overlap, or leave gaps")
+            end += location.nbytes
+        if end != size:
+            raise self.damaged(f"it has {size} bytes instead of {end}")
+        return locations, metadata
+
+    def damaged(self, why: str) -> CheckpointError:
+        """Return the error for a damaged file."""
+        return CheckpointError(f"{self._path} is damaged: {why}; restore an older checkpoint")
+
+    def close(self) -> None:
+        """Close the file; again does nothing."""
+        self._file.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+
+def _location(entry: Mapping[str, Any], true_type: str | None, data: int) -> TensorLocation:
+    """Return a checked entry of a header; raises ``ValueError``, ``TypeError`` or ``KeyError``."""
+    dtype, shape = type_named(TYPES[entry["dtype"]]), tuple(entry["shape"])
+    begin, end = entry["data_offsets"]
+    if not all(type(number) is int and 0 <= number < 2**63 for number in (*shape, begin, end)):
+        raise ValueError("a size is not a number")
+    if math.prod(shape) * dtype.itemsize != end - begin:
+        raise ValueError(f"{shape} and {dtype} do not fit {end - begin} bytes")
+    if true_type is not None:
+        dtype = type_of(true_type)
+        if entry["dtype"] != "U8" or shape[-1:] != (dtype.itemsize,):
+            raise ValueError(f"{shape} cannot be {dtype}")
+        shape = shape[:-1]
+    # For an empty array NumPy limits the product of its other lengths.
+    if math.prod(number for number in shape if number) * dtype.itemsize >= 2**63:
+        raise ValueError(f"{shape} is too large")
+    return TensorLocation(dtype, shape, data + begin, end - begin)
+
+
+def read_tensors(
+    path: Path, names: Container[str] | None = None
+) -> tuple[dict[str, Array], dict[str, str]]:
+    """Read the arrays of a file, all or those in ``names``, and the texts of its header.
+
+    Raises:
+        CheckpointError: the file cannot be read, or is damaged.
+    """
+    with TensorFile(path) as file:
+        chosen = [name for name in file.locations if names is None or name in names]
+        return {name: file.read(name) for name in chosen}, file.metadata

@@ -1,0 +1,301 @@
+"""Convert a nested state to JSON and tensors by path, and back; unlike pickle, without code.
+
+Values that JSON has are stored as they are. All others are objects with one key, their type::
+
+    {"lr": 0.1, "betas": (0.9, nan), 0: tensor}
+    {"dict": [["lr", 0.1], ["betas", {"tuple": [0.9, {"float": "000000000000f87f"}]}],
+              [0, {"torch": "0"}]]}
+"""
+
+import base64
+import math
+import struct
+import sys
+from collections.abc import Iterator, Mapping
+from types import MappingProxyType
+from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
+
+import numpy as np
+
+from hpc_dl.checkpoint.format.tensors import Array, is_ml_dtype, type_name, type_of
+from hpc_dl.core.arrays import TensorShard, torch_view
+from hpc_dl.errors import CheckpointError
+
+Json: TypeAlias = Any
+
+#: The key of the per-rank entries in a state, such as RNG states and residuals.
+OF_RANK = "of rank"
+#: The key of the process's RNG states.
+GENERATORS = "generators"
+#: Every reader of JSON reads integers up to this one exactly; larger ones are written in hex.
+_EXACT = 2**53
+
+
+class ShardPosition(NamedTuple):
+    """Where the part of a tensor that a rank has lies in the whole."""
+
+    offsets: tuple[int, ...]
+    shape: tuple[int, ...]
+    """Of the whole."""
+
+
+class Flat(NamedTuple):
+    """A state, divided into structure and tensors.
+
+    Attributes:
+        structure: everything except the tensors, as JSON.
+        tensors: by path, such as ``model/layers.0.weight``.
+        places: of those tensors of which this is a part.
+    """
+
+    structure: Json
+    tensors: dict[str, Any]
+    places: Mapping[str, ShardPosition] = MappingProxyType({})
+
+
+def flatten(state: Any) -> Flat:
+    """Divide a nested state into structure and tensors.
+
+    Args:
+        state: dicts, lists, tuples, None, bool, int, float, str, bytes, NumPy scalars and arrays,
+            torch tensors, types and sizes, TensorFlow tensors, Keras variables, and parts of
+            tensors as ``TensorShard``.
+
+    Returns:
+        The tensors themselves, not copies. One that occurs several times has one path.
+
+    Raises:
+        CheckpointError: the state holds something else; the error names its path.
+    """
+    flattening = _Flattening()
+    try:
+        structure = flattening.node(state, "")
+        return Flat(structure, flattening.tensors, flattening.places)
+    except RecursionError:
+        raise CheckpointError("the state contains itself; it must be a tree") from None
+
+
+class _Flattening:
+    """One walk over a state."""
+
+    def __init__(self) -> None:
+        self.tensors: dict[str, Any] = {}
+        self.places: dict[str, ShardPosition] = {}
+        self._paths: dict[Any, str] = {}
+
+    def node(self, x: Any, path: str) -> Json:
+        kind = type(x)
+        if x is None or kind is bool or kind is str:
+            return x
+        if kind is int:
+            return x if abs(x) <= _EXACT else {"int": hex(x)}
+        if kind is float:
+            return x if math.isfinite(x) else {"float": struct.pack("<d", x).hex()}
+        if kind is bytes:
+            return {"bytes": base64.b64encode(x).decode()}
+        if isinstance(x, np.generic) and not x.dtype.hasobject:
+            return {"scalar": [type_name(x.dtype), x.tobytes().hex()]}
+        if isinstance(x, TensorShard):
+            place = _place_of(x, path)
+            is_whole = place.shape == tuple(x.values.shape)
+            return self._tensor(x.values, path.removeprefix("/"), None if is_whole else place)
+        if isinstance(x, list | tuple):
+            items = [self.node(item, f"{path}/{i}") for i, item in enumerate(x)]
+            if isinstance(x, list):
+                return items
+            return {"size" if _is_torch(x, "Size") else "tuple": items}
+        if isinstance(x, Mapping):
+            return {"dict": [self._item(key, value, path) for key, value in x.items()]}
+        if _is_torch(x, "dtype"):
+            return {"dtype": str(x).removeprefix("torch.")}
+        return self._tensor(x, path.removeprefix("/"))
+
+    def _item(self, key: Any, value: Any, path: str) -> Json:
+        path = f"{path}/{key}"
+        if isinstance(key, Mapping | list) or _is_tensor(key):
+            raise _unsupported(path, key, "a key")
+        return [self.node(key, path), self.node(value, path)]
+
+    def _tensor(self, x: Any, path: str, place: ShardPosition | None = None) -> Json:
+        kind = _is_tensor(x)
+        if not kind:
+            raise _unsupported(path, x, "a state")
+        memory = _memory_key(x), place
+        if memory not in self._paths:
+            # A tensor's name is text that every reader can show; keys such as 1 and "1" are apart.
+            path = path.encode(errors="replace").decode()
+            while path in self.tensors:
+                path += "'"
+            self.tensors[path] = x
+            self._paths[memory] = path
+            if place is not None:
+                self.places[path] = place
+        return {kind: self._paths[memory]}
+
+
+def _unsupported(path: str, x: object, role: str) -> CheckpointError:
+    return CheckpointError(
+        f"{path.strip('/') or 'the state'} is of type {type(x).__name__}, which {role} cannot "
+        "hold; give numbers, strings, bytes, None, dense tensors, or dicts, lists, tuples of them"
+    )
+
+
+def _place_of(shard: TensorShard, path: str) -> ShardPosition:
+    place = ShardPosition(*(tuple(map(int, numbers)) for numbers in shard[1:]))
+    own = tuple(map(int, shard.values.shape))
+    if not (len(own) == len(place.offsets) == len(place.shape)) or any(
+        not 0 <= first <= first + length <= whole
+        for first, length, whole in zip(place.offsets, own, place.shape, strict=True)
+    ):
+        raise CheckpointError(
+            f"{path.strip('/')}: a part of shape {list(own)} from {list(place.offsets)} on does "
+            f"not lie in a tensor of shape {list(place.shape)}; give offsets and shape of the whole"
+        )
+    return place
+
+
+def _is_torch(x: object, name: str) -> bool:
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(x, getattr(torch, name))
+
+
+def _is_tensor(x: Any) -> str:
+    """Return the kind as which a tensor is restored, "torch" or "array"; "" for other objects."""
+    if _is_torch(x, "Tensor"):
+        dense = x.layout is sys.modules["torch"].strided and not hasattr(x, "__tensor_flatten__")
+        stored = dense and x.device.type != "meta"
+        return "torch" if stored else ""
+    if isinstance(x, np.ndarray):
+        return "" if x.dtype.hasobject or x.dtype.fields is not None else "array"
+    tf, keras = sys.modules.get("tensorflow"), sys.modules.get("keras")
+    if tf is not None and isinstance(x, tf.Tensor | tf.Variable):
+        return "" if np.dtype(x.dtype.as_numpy_dtype).hasobject else "array"
+    return "array" if keras is not None and isinstance(x, keras.Variable) else ""
+
+
+def _memory_key(x: Any) -> Any:
+    """Return a key that is equal for two tensors if they are the same numbers in memory."""
+    if _is_torch(x, "Tensor") and x.numel() and x.data_ptr():
+        return (x.device, x.data_ptr(), x.dtype, x.shape, x.stride(), x.is_conj(), x.is_neg())
+    if isinstance(x, np.ndarray) and x.size:
+        return (x.ctypes.data, x.dtype, x.shape, x.strides)
+    return id(x)
+
+
+def tensor_paths(
+    structure: Json, place: tuple[str, ...] = ()
+) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yield (keys, path) of each tensor in a structure, also of those that share their memory."""
+    if isinstance(structure, list):
+        for number, item in enumerate(structure):
+            yield from tensor_paths(item, (*place, str(number)))
+    elif isinstance(structure, dict):
+        ((kind, value),) = structure.items()
+        if kind == "dict":
+            for key, item in value:
+                yield from tensor_paths(item, (*place, str(key)))
+        elif kind == "tuple":
+            yield from tensor_paths(value, place)
+        elif kind in ("array", "torch"):
+            yield place, value
+
+
+def unflatten(
+    structure: Json,
+    tensors: Mapping[Any, Any],
+    places: Mapping[str, ShardPosition] = MappingProxyType({}),
+) -> Any:
+    """Rebuild a nested state: the inverse of `flatten`.
+
+    Args:
+        structure: from `flatten`.
+        tensors: NumPy arrays by path; they are not copied. A `LazyTensor` stays one.
+        places: of those of which the arrays are parts.
+
+    Returns:
+        The state; torch's tensors on the CPU, those of TensorFlow and Keras as NumPy arrays.
+
+    Raises:
+        CheckpointError: a tensor is missing, or the structure is not from `flatten`.
+    """
+    made: dict[Any, Any] = {}  # a tensor that occurs several times is made once
+
+    def tensor(path: Any, kind: str) -> Any:
+        path = tuple(path) if isinstance(path, list) else path
+        if path not in made:
+            found = tensors[path]
+            made[path] = (
+                found.of_kind(kind) if isinstance(found, LazyTensor) else tensor_of(kind, found)
+            )
+            if path in places:
+                made[path] = TensorShard(made[path], *places[path])
+        return made[path]
+
+    def build(node: Json) -> Any:
+        if isinstance(node, list):
+            return [build(item) for item in node]
+        if not isinstance(node, dict):
+            return node
+        ((kind, value),) = node.items()
+        match kind, value:
+            case "dict", items:
+                return {build(key): build(value) for key, value in items}
+            case "tuple", items:
+                return tuple(build(items))
+            case "int", text:
+                return int(text, 16)
+            case "float", text:
+                return struct.unpack("<d", bytes.fromhex(text))[0]
+            case "bytes", text:
+                return base64.b64decode(text, validate=True)
+            case "scalar", (name, text):
+                return np.ndarray((), type_of(name), bytes.fromhex(text))[()]
+            case "array" | "torch", path:
+                return tensor(path, kind)
+            case "size", items:
+                return _torch().Size(items)
+            case "dtype", name:
+                return torch_type(name)
+        raise ValueError(f"{node} is unknown")
+
+    try:
+        return build(structure)
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+        raise CheckpointError(f"the state cannot be put together again: {error!r}") from error
+
+
+@runtime_checkable
+class LazyTensor(Protocol):
+    """A tensor that is not read yet."""
+
+    def of_kind(self, kind: str) -> Any:
+        """Return the same, to be restored as an "array" or as a tensor of "torch"."""
+
+
+def tensor_of(kind: str, array: Array) -> Any:
+    """Return an array as a tensor of the kind that was saved, "torch" or "array"."""
+    return _torch_tensor(array) if kind == "torch" else np.asarray(array)
+
+
+def _torch() -> Any:
+    if "torch" not in sys.modules:
+        raise CheckpointError("the checkpoint is one of torch; import torch before it is read")
+    return sys.modules["torch"]
+
+
+def torch_type(dtype: Any) -> Any:
+    """Return torch's type of numbers for its name, or for a type of NumPy or ml_dtypes."""
+    torch, name = _torch(), str(dtype).removeprefix("torch.")
+    found = getattr(torch, name)
+    if not isinstance(found, torch.dtype):
+        raise ValueError(f"torch.{name} is no type of numbers")
+    return found
+
+
+def _torch_tensor(array: Array) -> Any:
+    """Return an array as a tensor of torch, which names the types of ml_dtypes as that does."""
+    _torch()
+    if not is_ml_dtype(array.dtype):
+        return torch_view(array)
+    bits = array.view(f"i{array.dtype.itemsize}")
+    return torch_view(bits).view(torch_type(array.dtype.name))

@@ -1,0 +1,557 @@
+"""Redundancy between nodes: sets of nodes, their parity files, and the code that repairs blocks.
+
+A `Scheme` says how many nodes form a set, and how many of them may be lost. Each of the S nodes of
+a set has S blocks of one length: its own files, one after the other, fill the first S - k, and the
+last k are parity, from which other nodes are repaired. Block i of the p-th node belongs to stripe
+p - i (mod S). So each stripe has one block of every node, which is its i-th, and with k nodes it
+loses k blocks. For k = 1 this is the layout of SCR (Moody et al., "Design, Modeling, and
+Evaluation of a Scalable Multi-level Checkpointing System", SC 2010).
+"""
+
+import functools
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import chain, pairwise
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages, wait_polling
+from hpc_dl.checkpoint.format.files import disk_error, write_durably
+from hpc_dl.checkpoint.format.manifest import FileRecord, Manifest
+from hpc_dl.comm.protocol import Array, Work
+from hpc_dl.core.spec import Value, check_options, parse
+from hpc_dl.errors import CheckpointError, MissingComponentError, OptionError
+
+#: Name -> its options and their defaults: nodes in a set, and how many of them may be lost.
+SCHEMES: dict[str, dict[str, Value]] = {
+    "partner": {},
+    "xor": {"set": 8},
+    "rs": {"k": 2, "set": 8},
+}
+#: Sets get up to twice as many nodes, and Reed-Solomon codes of bytes have at most 256 blocks.
+LARGEST = 128
+#: Key of the `NodeLayout` among the facts of a manifest.
+LAYOUT_KEY = "nodes"
+
+
+class Scheme(NamedTuple):
+    """Nodes form sets of ``set`` or more, and ``lost`` nodes of each may be lost."""
+
+    set: int
+    lost: int
+
+
+def parse_scheme(text: str) -> Scheme:
+    """Parse ``partner``, ``xor:set=4`` or ``rs:k=2,set=8``.
+
+    Raises:
+        OptionError: an unknown scheme or option, or a number out of range.
+
+    >>> parse_scheme("partner"), parse_scheme("rs:k=3")
+    (Scheme(set=2, lost=1), Scheme(set=8, lost=3))
+    """
+    spec = parse(text)
+    if spec.name not in SCHEMES:
+        raise OptionError.unknown("redundancy", spec.name, SCHEMES)
+    check_options(spec, "redundancy", SCHEMES[spec.name])
+    options = {"set": 2, "k": 1, **SCHEMES[spec.name], **spec.options}
+    size, lost = options["set"], options["k"]
+    for name, value, least in (("set", size, 2), ("k", lost, 1)):
+        if type(value) is not int or not least <= value <= LARGEST:
+            raise OptionError(f"redundancy {text!r}: {name} is a number from {least} to {LARGEST}")
+    assert isinstance(size, int)
+    assert isinstance(lost, int)
+    if lost >= size:
+        raise OptionError(
+            f"redundancy {text!r}: of a set of {size} nodes at most {size - 1} can be lost; give a "
+            "smaller k or a larger set"
+        )
+    return Scheme(size, lost)
+
+
+def divide_into_sets(nodes: int, scheme: Scheme) -> list[list[int]]:
+    """Divide nodes into sets of nearly equal size.
+
+    Nodes that follow each other often share a chassis or a switch, and go into different sets.
+
+    Raises:
+        OptionError: there are too few nodes.
+
+    >>> divide_into_sets(5, Scheme(set=2, lost=1))
+    [[0, 2, 4], [1, 3]]
+    """
+    if nodes <= scheme.lost:
+        raise OptionError(
+            f"redundancy against the loss of {scheme.lost} needs {scheme.lost + 1} nodes or more, "
+            f"and this job has {nodes}; leave it out, or start more nodes"
+        )
+    count = max(1, nodes // scheme.set)
+    return [list(range(first, nodes, count)) for first in range(count)]
+
+
+class NodeLayout(NamedTuple):
+    """Where a checkpoint was written, as its manifest says; nodes are numbered as in that job.
+
+    Attributes:
+        ranks: those on each node.
+        sets: the nodes that repair each other; none without redundancy.
+        lost: how many of a set may be lost.
+        parity: the parity file of each node.
+    """
+
+    ranks: Sequence[Sequence[int]]
+    sets: Sequence[Sequence[int]] = ()
+    lost: int = 0
+    parity: Sequence[FileRecord] = ()
+
+    @classmethod
+    def of(cls, manifest: Manifest) -> "NodeLayout":
+        """Read the layout from a manifest.
+
+        Raises:
+            CheckpointError: it has none.
+        """
+        try:
+            layout = cls(**manifest.facts[LAYOUT_KEY])
+        except (KeyError, TypeError) as error:
+            raise CheckpointError("it does not say what each node has written") from error
+        return layout._replace(parity=[FileRecord(*record) for record in layout.parity])
+
+    def own(self, node: int, files: Sequence[FileRecord]) -> list[FileRecord]:
+        """Return those files that a node has written."""
+        return [files[rank] for rank in self.ranks[node]]
+
+    def node_sets(self, files: Sequence[FileRecord]) -> dict[int, "NodeSet"]:
+        """Return the set of each node, with blocks that are large enough for its files."""
+        result = {}
+        for members in self.sets:
+            sizes = [sum(file.bytes for file in self.own(node, files)) for node in members]
+            node_set = NodeSet(members, self.lost, -(-max(sizes) // (len(members) - self.lost)))
+            result.update(dict.fromkeys(members, node_set))
+        return result
+
+    def node_files(self, files: Sequence[FileRecord], folder: Path) -> dict[int, "NodeFiles"]:
+        """Return the files of each node, as far as they are in ``folder``."""
+        return {
+            node: NodeFiles(
+                folder,
+                self.own(node, files),
+                parity_name(node),
+                node_set.code.data * node_set.length,
+            )
+            for node, node_set in self.node_sets(files).items()
+        }
+
+
+def parity_name(node: int) -> str:
+    """Return the name of a node's parity file."""
+    return f"parity-{node:05d}"
+
+
+class Block(NamedTuple):
+    """A part of a node's data: the number of the node in the job, and that of the block."""
+
+    node: int
+    number: int
+
+
+class NodeSet(NamedTuple):
+    """Nodes that repair each other.
+
+    Attributes:
+        nodes: their numbers in the job.
+        lost: how many of them may be lost.
+        length: bytes of a block.
+    """
+
+    nodes: Sequence[int]
+    lost: int
+    length: int
+
+    @property
+    def code(self) -> "ErasureCode":
+        """The code that computes a block of a stripe from the others."""
+        return ErasureCode(len(self.nodes) - self.lost, self.lost)
+
+    def stripe(self, block: Block) -> list[Block]:
+        """Return the blocks, by number, of the stripe that has this one."""
+        stripe = self.nodes.index(block.node) - block.number
+        size = len(self.nodes)
+        return [Block(self.nodes[(stripe + number) % size], number) for number in range(size)]
+
+
+class NodeFiles:
+    """The files of one node, read as if they were one: its own, then its parity file."""
+
+    def __init__(self, folder: Path, own: Sequence[FileRecord], parity: str, parity_begin: int):
+        """Prepare to read files in ``folder``.
+
+        Args:
+            folder: that of the checkpoint.
+            own: the files that the node wrote.
+            parity: the name of the parity file; it need not exist.
+            parity_begin: the byte at which it begins.
+        """
+        self.error: CheckpointError | None = None
+        """Why something could not be read; it was replaced by zeros, as other ranks wait for it."""
+        self._files: list[tuple[int, int, Path]] = []
+        begin = 0
+        for record in own:
+            self._files.append((begin, begin + record.bytes, folder / record.name))
+            begin += record.bytes
+        self._files.append((parity_begin, 1 << 62, folder / parity))
+
+    def read(self, begin: int, end: int) -> Array:
+        """Return a range of bytes, with zeros between the files."""
+        result = np.zeros(end - begin, np.uint8)
+        for first, last, path in self._files:
+            low, high = max(begin, first), min(end, last)
+            if low < high:
+                try:
+                    _fill(result[low - begin : high - begin].data, path, low - first)
+                except OSError as error:
+                    self.error = self.error or disk_error("read", path, error)
+        return result
+
+
+def _fill(target: memoryview, path: Path, offset: int) -> None:
+    with open(path, "rb", buffering=0) as file:
+        while target:
+            count = os.preadv(file.fileno(), [target], offset)
+            if not count:
+                raise OSError(None, "it ends too early")
+            target, offset = target[count:], offset + count
+
+
+class ErasureCode(NamedTuple):
+    """Blocks 0 to ``data - 1`` of a stripe hold data, the ``parity`` ones after them redundancy.
+
+    Any ``data`` of them determine all (Reed and Solomon, "Polynomial Codes over Certain Finite
+    Fields", 1960). With one parity this is the exclusive or, as in RAID 5.
+    """
+
+    data: int
+    parity: int
+
+    @property
+    def piece(self) -> int:
+        """How many bytes of each block to compute at a time.
+
+        Reed-Solomon keeps Python's lock for some milliseconds then, and the training waits for it.
+        """
+        return 1 << 20 if self.parity == 1 else 1 << 18
+
+    def rebuild(self, wanted: int, numbers: Sequence[int], blocks: Sequence[Array]) -> Any:
+        """Return the bytes of a block.
+
+        Args:
+            wanted: its number.
+            numbers: those of the known blocks: ``data`` others, in ascending order.
+            blocks: the bytes of these, all of one length.
+        """
+        if self.parity == 1:
+            return functools.reduce(np.bitwise_xor, blocks)
+        encoder, decoder = _coders(self.data, self.data + self.parity)
+        if numbers[-1] >= self.data:
+            blocks = decoder.decode(tuple(blocks), tuple(numbers))
+        if wanted < self.data:
+            return blocks[wanted]
+        return encoder.encode(tuple(blocks), (wanted,))[0]
+
+
+@functools.lru_cache(8)
+def _coders(data: int, blocks: int) -> tuple[Any, Any]:
+    import zfec
+
+    return zfec.Encoder(data, blocks), zfec.Decoder(data, blocks)
+
+
+def check_installed(parity: int, ranks: Ranks) -> None:
+    """Check that all ranks can rebuild blocks, as the others would wait for one that cannot.
+
+    Raises:
+        MissingComponentError: on all ranks: a library is missing, or messages beside the training.
+    """
+    if not ranks.concurrent:
+        raise MissingComponentError(
+            "redundancy sends checkpoints between nodes beside the training, and here are no "
+            "messages for that; run `pip install 'hpc_dl[mpi]'` and start the job with "
+            "`hpc-dl launch`, mpirun or srun, or leave redundancy out"
+        )
+    if parity > 1 and not ranks.run_on_all_ranks("looking for zfec", _has_zfec, all):
+        raise MissingComponentError(
+            "redundancy 'rs' needs zfec, which cannot be imported on all nodes; run "
+            "`pip install 'hpc_dl[reed-solomon]'`, or use 'xor', which survives the loss of one"
+        )
+
+
+def _has_zfec() -> bool:
+    try:
+        _coders(1, 3)
+    except ImportError:
+        return False
+    return True
+
+
+# FOLD IN:
+# Write parity files, and rebuild lost blocks and files from those that other nodes have.
+#
+# `FileAvailability` finds which files are lost and how to rebuild them. Blocks are sent and computed
+# piece by piece, beside the training.
+
+_TAG = 3
+
+
+class BlockRebuild(NamedTuple):
+    """A block that ``rank`` computes, and its source blocks, each with a rank that reads it."""
+
+    block: Block
+    rank: int
+    node_set: NodeSet
+    sources: Sequence[tuple[int, Block]]
+
+
+class LostFiles(NamedTuple):
+    """Files of one node that are lost, the rank that writes them again, and their blocks."""
+
+    files: Sequence[FileRecord]
+    rank: int
+    rebuilds: Sequence[BlockRebuild]
+
+
+def write_parity(
+    folder: Path,
+    files: Sequence[FileRecord],
+    layout: NodeLayout,
+    leaders: Sequence[int],
+    ranks: RanksOverMessages,
+) -> FileRecord:
+    """Write the parity file of this node; the leaders of all nodes call it.
+
+    Args:
+        folder: that of the checkpoint, on this node.
+        files: those of all ranks, which are written.
+        layout: which nodes repair each other.
+        leaders: the rank that acts for each node.
+        ranks: those of the job.
+
+    Raises:
+        CheckpointError: it cannot be written, or the node's own files cannot be read.
+    """
+    node_sets = layout.node_sets(files)
+
+    def parity_block(node: int, number: int) -> BlockRebuild:
+        node_set = node_sets[node]
+        block = Block(node, node_set.code.data + number)
+        data = node_set.stripe(block)[: node_set.code.data]
+        return BlockRebuild(block, leaders[node], node_set, [(leaders[b.node], b) for b in data])
+
+    own = leaders.index(ranks.rank)
+    name, length = parity_name(own), layout.lost * node_sets[own].length
+    waves = ([parity_block(node, number) for node in node_sets] for number in range(layout.lost))
+    with rebuilt_bytes(waves, {own: layout.node_files(files, folder)[own]}, ranks) as stream:
+        written = write_durably(folder / name, stream.take(length))
+    return FileRecord(name, *written)
+
+
+def rebuild_files(
+    lost: LostFiles,
+    folder: Path,
+    files: Sequence[FileRecord],
+    layout: NodeLayout,
+    ranks: RanksOverMessages,
+) -> None:
+    """Write lost files into ``folder`` on one node; all ranks that read files call it.
+
+    Raises:
+        CheckpointError: they cannot be written, or do not match their checksums.
+    """
+    waves = [[rebuild] for rebuild in lost.rebuilds]
+    with rebuilt_bytes(waves, layout.node_files(files, folder), ranks) as stream:
+        for file in lost.files if ranks.rank == lost.rank else ():
+            written = write_durably(folder / file.name, stream.take(file.bytes))
+            if written != file[1:]:
+                raise CheckpointError(f"{file.name} was rebuilt and does not match its checksum")
+
+
+class FileAvailability:
+    """Which ranks can read which files of a checkpoint; the same on all ranks."""
+
+    def __init__(
+        self, files: Sequence[FileRecord], layout: NodeLayout, readers: Mapping[str, Sequence[int]]
+    ):
+        """Begin with the files that were found.
+
+        Args:
+            files: those of all ranks that saved.
+            layout: which node has written what.
+            readers: by the name of a file that is intact, the ranks that see it.
+        """
+        self._own = [layout.own(node, files) for node in range(len(layout.ranks))]
+        self._parity = [[file] for file in layout.parity]
+        self._sets = layout.node_sets(files)
+        self._readers = {name: list(ranks) for name, ranks in readers.items()}
+
+    def reader(self, node: int) -> int | None:
+        """Return a rank that can read all that the ranks of a node have written; None: no rank."""
+        return self._reader(self._own[node])
+
+    def add(self, lost: LostFiles) -> None:
+        """Note that these files are rebuilt."""
+        for file in lost.files:
+            self._readers.setdefault(file.name, []).append(lost.rank)
+
+    def next_lost(self, writers: Sequence[int], *, parity: bool) -> LostFiles | None:
+        """Return the lost files of one node; None: no file is lost.
+
+        Args:
+            writers: by node, the rank that writes its files again.
+            parity: look for parity files, not for the nodes' own files.
+
+        Raises:
+            CheckpointError: more is lost than can be rebuilt.
+        """
+        for node, files in enumerate(self._parity if parity else self._own):
+            if self._reader(files) is None:
+                if node not in self._sets:
+                    raise CheckpointError(f"{files[0].name} is lost, and there was no redundancy")
+                node_set = self._sets[node]
+                data, size = node_set.code.data, len(node_set.nodes)
+                numbers = range(data, size) if parity else range(data)
+                rebuilds = [self._rebuild(Block(node, n), writers[node], node_set) for n in numbers]
+                return LostFiles(files, writers[node], rebuilds)
+        return None
+
+    def _rebuild(self, block: Block, rank: int, node_set: NodeSet) -> BlockRebuild:
+        sources = []
+        for other in node_set.stripe(block):
+            by_node = self._own if other.number < node_set.code.data else self._parity
+            reader = self._reader(by_node[other.node])
+            if reader is not None:
+                sources.append((reader, other))
+        if len(sources) < node_set.code.data:
+            raise CheckpointError(
+                f"{self._own[block.node][0].name} is lost with more than {node_set.lost} of the "
+                f"{len(node_set.nodes)} nodes that repair each other"
+            )
+        return BlockRebuild(block, rank, node_set, sources[: node_set.code.data])
+
+    def _reader(self, files: Sequence[FileRecord]) -> int | None:
+        first, *others = [self._readers.get(file.name, []) for file in files]
+        return next((rank for rank in first if all(rank in ranks for ranks in others)), None)
+
+
+@contextmanager
+def rebuilt_bytes(
+    waves: Iterable[Sequence[BlockRebuild]],
+    node_files: Mapping[int, NodeFiles],
+    ranks: RanksOverMessages,
+) -> Iterator["ByteStream"]:
+    """Yield the blocks that this rank computes in all ``waves``, one after the other.
+
+    Args:
+        waves: what is rebuilt at the same time; see `rebuild_blocks`.
+        node_files: the files that this rank reads, by node.
+        ranks: those of the job.
+
+    Raises:
+        CheckpointError: at the end: a file of this rank could not be read.
+    """
+    pieces = chain.from_iterable(rebuild_blocks(wave, node_files, ranks) for wave in waves)
+    try:
+        yield ByteStream(pieces)
+    finally:
+        for _ in pieces:  # the others wait for what this rank sends, even if it has failed
+            pass
+    for files in node_files.values():
+        if files.error is not None:
+            raise files.error
+
+
+class ByteStream:
+    """Pieces of bytes, read in lengths of the caller's choice."""
+
+    def __init__(self, pieces: Iterator[memoryview]):
+        self._pieces = pieces
+        self._rest = memoryview(b"")
+
+    def take(self, count: int) -> Iterator[memoryview]:
+        """Yield the next ``count`` bytes, in pieces."""
+        while count:
+            if not self._rest:
+                self._rest = next(self._pieces).cast("B")
+            piece, self._rest = self._rest[:count], self._rest[count:]
+            count -= len(piece)
+            yield piece
+
+
+def rebuild_blocks(
+    rebuilds: Sequence[BlockRebuild], node_files: Mapping[int, NodeFiles], ranks: RanksOverMessages
+) -> Iterator[memoryview]:
+    """Yield the block that this rank computes, in pieces.
+
+    All ranks that read or compute call it with the same rebuilds, at most one for each rank, and
+    must exhaust the iterator whatever happens to them: others wait for what they send.
+    """
+    own = ranks.rank
+    rebuilds = [r for r in rebuilds if own in (r.rank, *(rank for rank, _ in r.sources))]
+    if not rebuilds:
+        return
+    step = rebuilds[0].node_set.code.piece
+    exchanges = (
+        _PieceExchange(rebuilds, begin, begin + step, node_files, ranks)
+        for begin in range(0, max(rebuild.node_set.length for rebuild in rebuilds), step)
+    )
+    # The next messages are under way while the last ones are worked on.
+    for exchange, _ in pairwise(chain(exchanges, [None])):
+        assert exchange is not None
+        yield from exchange.finish()
+
+
+class _PieceExchange:
+    """The messages for one piece of each block that is being rebuilt."""
+
+    def __init__(
+        self,
+        rebuilds: Sequence[BlockRebuild],
+        begin: int,
+        end: int,
+        node_files: Mapping[int, NodeFiles],
+        ranks: RanksOverMessages,
+    ):
+        """Start to send and receive the bytes from ``begin`` to ``end`` of each block."""
+        self._pending: list[Work] = []
+        self._own: BlockRebuild | None = None
+        self._pieces: list[Array] = []
+        for rebuild in rebuilds:
+            size = min(end, rebuild.node_set.length) - begin
+            if size <= 0:
+                continue
+            computed_here = rebuild.rank == ranks.rank
+            if computed_here:
+                self._own = rebuild
+            for rank, block in rebuild.sources:
+                if rank == ranks.rank:
+                    start = block.number * rebuild.node_set.length + begin
+                    piece = node_files[block.node].read(start, start + size)
+                    if not computed_here:
+                        assert ranks.comm is not None
+                        self._pending.append(ranks.comm.isend(piece, rebuild.rank, _TAG))
+                elif computed_here:
+                    piece = np.empty(size, np.uint8)
+                    assert ranks.comm is not None
+                    self._pending.append(ranks.comm.irecv(piece, rank, _TAG))
+                if computed_here:
+                    self._pieces.append(piece)
+
+    def finish(self) -> Iterator[memoryview]:
+        """Wait for the messages, and yield the piece that this rank computes, if it does."""
+        for work in self._pending:
+            wait_polling(work)
+        if self._own is not None:
+            numbers = [block.number for _, block in self._own.sources]
+            code = self._own.node_set.code
+            yield memoryview(code.rebuild(self._own.block.number, numbers, self._pieces))

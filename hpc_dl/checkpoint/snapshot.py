@@ -1,0 +1,338 @@
+"""Copy only the pieces of a checkpoint that this rank writes from the accelerator to the host.
+
+Replicated tensors are written once, with each rank writing a piece. To find them without copying
+everything, each rank hashes its tensors on the device. The ranks compare the hashes, and each
+then copies its own pieces.
+"""
+
+import functools
+import math
+import queue
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from typing import Any
+
+import numpy as np
+import xxhash
+
+from hpc_dl.checkpoint.format.tensors import (
+    PART_BYTES,
+    Array,
+    ChunkedTensor,
+    Type,
+    bytes_of,
+    type_of,
+)
+from hpc_dl.checkpoint.format.tree import Flat
+from hpc_dl.core.arrays import gpu_module, host_view, is_device_tensor, torch_view
+from hpc_dl.core.arrays.layout import ALIGNMENT
+from hpc_dl.errors import CheckpointError
+
+#: Words that are summed into one 64-bit hash value on the device.
+_WORDS_PER_SUM = 1 << 14
+#: Words that one kernel hashes; each needs 8 bytes of temporary device memory.
+_WORDS_PER_KERNEL = 1 << 22
+#: Pinned memory is allocated in multiples of this many bytes, a power of two.
+_PINNED_UNIT = 1 << 16
+
+
+class DeviceTensor:
+    """A tensor on an accelerator, or a range of its elements, that is to be written to a file."""
+
+    def __init__(
+        self,
+        tensor: Any,
+        digest: str,
+        transfer: "Transfer | None",
+        elements: range | None = None,
+    ):
+        """Wrap a torch tensor.
+
+        Args:
+            tensor: The whole tensor.
+            digest: Its hash, from `device_digests`.
+            transfer: Copies it for a background save. With None, it is copied while it is written.
+            elements: A range of the flattened tensor. By default the whole tensor is written.
+        """
+        self.tensor, self.digest, self.transfer = tensor, digest, transfer
+        self.dtype = numpy_dtype(tensor)
+        self.shape: tuple[int, ...] = tuple(tensor.shape) if elements is None else (len(elements),)
+        self.nbytes = math.prod(self.shape) * self.dtype.itemsize
+        self._offset = 0 if elements is None else elements.start * self.dtype.itemsize
+
+    def piece(self, first: int, count: int) -> "DeviceTensor":
+        """Return ``count`` elements of the flattened tensor, starting at ``first``."""
+        return DeviceTensor(self.tensor, self.digest, self.transfer, range(first, first + count))
+
+    def device_bytes(self) -> Any:
+        """Return the data as a flat uint8 tensor on the device."""
+        data = _flattened(self.tensor).view(sys.modules["torch"].uint8)
+        return data[self._offset : self._offset + self.nbytes]
+
+    def streamed(self) -> ChunkedTensor:
+        """Return the data as chunks that are copied to the host one at a time, when needed."""
+
+        def chunks() -> Iterator[Array]:
+            for chunk in self.device_bytes().split(PART_BYTES):
+                yield host_view(chunk.cpu())
+
+        return ChunkedTensor(self.dtype, self.shape, chunks)
+
+
+def wrap_device_tensors(
+    tensors: Mapping[str, Any], transfer: "Transfer | None", compare: bool
+) -> dict[str, DeviceTensor]:
+    """Wrap tensors on accelerators; they are hashed if there are other ranks to ``compare``."""
+    digests = device_digests(list(tensors.values())) if compare else [""] * len(tensors)
+    return {
+        path: DeviceTensor(tensor, digest, transfer)
+        for (path, tensor), digest in zip(tensors.items(), digests, strict=True)
+    }
+
+
+def to_host(
+    pieces: Mapping[str, Array | DeviceTensor], state: Mapping[str, Any]
+) -> dict[str, Array | ChunkedTensor]:
+    """Return the ``pieces`` of ``state`` that this rank writes, readable by the host."""
+    arrays = {name: x for name, x in pieces.items() if not isinstance(x, DeviceTensor)}
+    on_device = {name: x for name, x in pieces.items() if isinstance(x, DeviceTensor)}
+    # The training thread waits for this request even if the rank writes no device tensor.
+    transfer = next((x.transfer for x in state.values() if isinstance(x, DeviceTensor)), None)
+    if transfer is None:
+        return {**arrays, **{name: x.streamed() for name, x in on_device.items()}}
+    return {**arrays, **transfer.request(on_device)}
+
+
+def device_digests(tensors: Sequence[Any]) -> list[str]:
+    """Hash the bits, dtype and shape of each tensor, with one synchronization per device.
+
+    The device multiplies 32-bit words by random 64-bit keys and sums them modulo 2**64. Different
+    words collide with a probability of at most 2**-32 (Lemire and Kaser, "Strongly universal string
+    hashing is fast", 2014). The host hashes the sums, which are 8 bytes per 64 KiB.
+    """
+    digests = [xxhash.xxh3_128(f"{x.dtype} {tuple(x.shape)}".encode()) for x in tensors]
+    for device in dict.fromkeys(x.device for x in tensors):
+        torch = sys.modules["torch"]
+        keys = np.random.PCG64(0).random_raw(_WORDS_PER_SUM).view(np.int64)
+        on_device = torch.from_numpy(keys).to(device)
+        sums = [
+            (digest, part)
+            for digest, x in zip(digests, tensors, strict=True)
+            if x.device == device
+            for part in _keyed_sums(x, on_device)
+        ]
+        if sums:
+            values = torch.cat([part for _, part in sums]).cpu()
+            for (digest, _), own in zip(sums, values.split([len(p) for _, p in sums]), strict=True):
+                digest.update(bytes_of(host_view(own)))
+    return [digest.hexdigest() for digest in digests]
+
+
+def _keyed_sums(tensor: Any, keys: Any) -> Iterator[Any]:
+    torch = sys.modules["torch"]
+    word = {1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32)
+    words = _flattened(tensor).view(word)
+    whole_rows = len(words) - len(words) % len(keys)
+    for start in range(0, whole_rows, _WORDS_PER_KERNEL):
+        rows = words[start : min(start + _WORDS_PER_KERNEL, whole_rows)].view(-1, len(keys))
+        yield (rows * keys).sum(1)
+    if whole_rows < len(words):
+        yield (words[whole_rows:] * keys[: len(words) - whole_rows]).sum(0, keepdim=True)
+
+
+def _flattened(tensor: Any) -> Any:
+    """Return the elements in row-major order, with the stride that a dtype view requires."""
+    return tensor.resolve_conj().resolve_neg().contiguous().as_strided((tensor.numel(),), (1,))
+
+
+def numpy_dtype(tensor: Any) -> Type:
+    """Return the NumPy dtype of a torch tensor on any device."""
+    return view_on_host(tensor.new_empty(0, device="cpu")).dtype
+
+
+def view_on_host(tensor: Any) -> Array:
+    """Like `host_view`, but also for torch's float8 types, which collectives do not support."""
+    dtype = str(getattr(tensor, "dtype", ""))
+    if not dtype.startswith("torch.float8") or not hasattr(tensor, "detach"):
+        return host_view(tensor)
+    bits = host_view(tensor.detach().view(sys.modules["torch"].uint8))
+    return bits.view(type_of(dtype.removeprefix("torch.")))
+
+
+class PinnedBuffer:
+    """Pinned host memory that is reused by every checkpoint.
+
+    torch rounds each pinned allocation up to a power of two and never returns it to the system.
+    The buffer therefore consists of blocks whose sizes are powers of two, and it only grows.
+    """
+
+    def __init__(self) -> None:
+        self._blocks: list[Any] = []
+
+    @property
+    def nbytes(self) -> int:
+        """The number of bytes that are pinned."""
+        return sum(map(len, self._blocks))
+
+    def reserve(self, nbytes: int) -> None:
+        """Grow to at least ``nbytes``."""
+        missing = -(-(nbytes - self.nbytes) // _PINNED_UNIT) * _PINNED_UNIT
+        while missing > 0:
+            torch, length = sys.modules["torch"], 1 << (missing.bit_length() - 1)
+            # Under inference mode the block could not be written to in a later save outside it.
+            with torch.inference_mode(False):
+                self._blocks.append(
+                    torch.empty(length, dtype=torch.uint8, device="cpu", pin_memory=True)
+                )
+            missing -= length
+
+    def copy(self, pieces: Mapping[str, DeviceTensor]) -> dict[str, ChunkedTensor]:
+        """Copy the pieces and wait for the copies. The result is valid until the next call."""
+        self.reserve(sum(piece.nbytes for piece in pieces.values()))
+        free, copies = self._blocks[::-1], {}
+        for name, piece in pieces.items():
+            source, chunks = piece.device_bytes(), []
+            while len(source):
+                block = free.pop()
+                length = min(len(block), len(source))
+                chunks.append(host_view(block[:length].copy_(source[:length], non_blocking=True)))
+                source = source[length:]
+                if length < len(block):
+                    free.append(block[length:])
+            copies[name] = ChunkedTensor(piece.dtype, piece.shape, functools.partial(iter, chunks))
+        for device in {piece.tensor.device for piece in pieces.values()}:
+            gpu_module(device).current_stream(device).synchronize()
+        return copies
+
+
+class Transfer:
+    """Lets the saving thread ask the training thread for copies of device tensors.
+
+    The training thread has the rank's device and stream selected, and it must not change the
+    tensors before they are copied. The saving thread never touches the device.
+    """
+
+    def __init__(self, copy: Callable[[Mapping[str, DeviceTensor]], dict[str, ChunkedTensor]]):
+        self._copy = copy
+        self.is_needed = False
+        """Whether the state has device tensors, so that the training thread must call `serve`."""
+        self._requests = queue.SimpleQueue[Mapping[str, DeviceTensor] | None]()
+        self._copies = Future[dict[str, ChunkedTensor]]()
+
+    def request(self, pieces: Mapping[str, DeviceTensor]) -> dict[str, ChunkedTensor]:
+        """Return host copies of the pieces. A save that is retried gets the same copies again."""
+        self._requests.put(pieces)
+        copies = self._copies.result()
+        return {name: copies[name] for name in pieces}
+
+    def cancel(self) -> None:
+        """Release the training thread if the save has ended without a request."""
+        self._requests.put(None)
+
+    def serve(self) -> None:
+        """Wait for the request and make the copies. Errors are raised in the saving thread."""
+        try:
+            pieces = self._requests.get()
+            self._copies.set_result({} if pieces is None else self._copy(pieces))
+        except Exception as error:
+            self._copies.set_exception(error)
+        except BaseException:
+            self._copies.set_exception(
+                CheckpointError("interrupted before the state was copied from the device")
+            )
+            raise
+
+
+class HostBuffer:
+    """Host memory for one copy of a state, reused from one checkpoint to the next."""
+
+    def __init__(self) -> None:
+        self._memory = np.empty(0, np.uint8)
+
+    @property
+    def nbytes(self) -> int:
+        """The allocated size."""
+        return self._memory.nbytes
+
+    def reserve(self, tensors: Mapping[str, Any]) -> None:
+        """Allocate memory for tensors like these."""
+        self._allocate_for(list(map(memory_of, tensors.values())))
+
+    def copy(self, flat: Flat) -> Flat:
+        """Copy all tensors; the result holds arrays in this memory until the next call."""
+        sources = {path: memory_of(tensor) for path, tensor in flat.tensors.items()}
+        self._allocate_for(sources.values())
+        arrays: dict[str, Array] = {}
+        offset = 0
+        for path, source in sources.items():
+            nbytes = int(source.nbytes)
+            target = self._memory[offset : offset + nbytes].view(_dtype(source))
+            target = target.reshape(source.shape)
+            if is_device_tensor(source):
+                torch_view(target).copy_(source, non_blocking=True)
+            else:
+                np.copyto(target, source)
+            arrays[path] = target
+            offset += _aligned(nbytes)
+        _wait_for_devices(sources.values())
+        return flat._replace(tensors=arrays)
+
+    def _allocate_for(self, sources: Iterable[Any]) -> None:
+        sources = list(sources)
+        needed = sum(_aligned(int(source.nbytes)) for source in sources)
+        if needed > self._memory.nbytes:
+            self._memory = np.empty(0, np.uint8)  # never two of them at once
+            self._memory = _allocate(needed, pinned=any(map(is_device_tensor, sources)))
+
+
+def as_host_arrays(flat: Flat) -> Flat:
+    """Return the same state with host arrays; tensors in host memory are not copied."""
+    return flat._replace(tensors={path: host_array(x) for path, x in flat.tensors.items()})
+
+
+def host_array(tensor: Any) -> Array:
+    """Return the value of a tensor or variable; it is copied only if an accelerator holds it."""
+    source = memory_of(tensor)
+    return view_on_host(source.cpu() if is_device_tensor(source) else source)
+
+
+def memory_of(tensor: Any) -> Any:
+    """Return a host array without a copy, or the tensor itself if an accelerator holds it."""
+    tensor = backend_tensor(tensor)
+    return tensor.detach() if is_device_tensor(tensor) else view_on_host(tensor)
+
+
+def backend_tensor(tensor: Any) -> Any:
+    """Return the backend's tensor inside a Keras variable, or any other tensor itself."""
+    keras = sys.modules.get("keras")
+    return tensor.value if keras is not None and isinstance(tensor, keras.Variable) else tensor
+
+
+def split_by_memory(tensors: Mapping[str, Any]) -> tuple[dict[str, Array], dict[str, Any]]:
+    """Return the arrays in host memory and the tensors on accelerators, by path."""
+    sources = {path: memory_of(tensor) for path, tensor in tensors.items()}
+    on_device = {path: x for path, x in sources.items() if is_device_tensor(x)}
+    return {path: x for path, x in sources.items() if path not in on_device}, on_device
+
+
+def _dtype(source: Any) -> np.dtype[Any]:
+    return numpy_dtype(source) if is_device_tensor(source) else np.dtype(source.dtype)
+
+
+def _aligned(nbytes: int) -> int:
+    return -(-nbytes // ALIGNMENT) * ALIGNMENT
+
+
+def _allocate(nbytes: int, *, pinned: bool) -> Array:
+    if pinned:  # accelerators copy into pinned memory by themselves
+        torch = sys.modules["torch"]
+        return np.asarray(torch.zeros(nbytes, dtype=torch.uint8, pin_memory=True).numpy())
+    memory = np.empty(nbytes, np.uint8)
+    memory.fill(0)  # the system hands out pages when they are first written to
+    return memory
+
+
+def _wait_for_devices(sources: Iterable[Any]) -> None:
+    for device in {source.device for source in sources if is_device_tensor(source)}:
+        gpu_module(device).current_stream(device).synchronize()

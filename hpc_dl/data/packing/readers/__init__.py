@@ -1,0 +1,1 @@
+"""TODO: say what data.packing.readers is for."""

@@ -1,0 +1,214 @@
+"""Text as samples of equally many tokens: from text files, or from a column of a table."""
+
+import json
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpc_dl.data.packed.manifest import Column
+from hpc_dl.data.packed.tar import Sample
+from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.source import Item, Source, grouped, make_part
+from hpc_dl.data.packing.splits import by_split
+from hpc_dl.data.packing.streams import Span, out_of_memory, read_span, spans_of
+from hpc_dl.data.packing.values import encode_array
+from hpc_dl.data.text.files import find_texts
+from hpc_dl.data.text.tokens import Bytes, ChunkedEncoder, Tokenizer, TokenizerFile, Tokens
+from hpc_dl.errors import MissingComponentError, OptionError
+
+TOKENS = Column("tokens", "tokens", ("npy",))
+TOKENIZER_FILE, _CONFIG = "tokenizer.json", "tokenizer_config.json"
+#: What ends a text, for tokenizers whose configuration does not say it.
+_ENDS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]")
+
+
+class NamedTokenizer(NamedTuple):
+    """What a worker needs to load a tokenizer."""
+
+    path: Path | None
+    """None: the bytes of UTF-8."""
+    checksum: str
+    size: int
+    end: int
+
+    def encode(self, text: str) -> Tokens:
+        """Return the tokens of a text, in the smallest type that holds all tokens."""
+        return self.encoder().encode(text, last=True)
+
+    def encoder(self, before: str = "") -> ChunkedEncoder:
+        """Return an encoder for one text that arrives in pieces."""
+        return ChunkedEncoder(self.load(), before)
+
+    def load(self) -> Tokenizer:
+        """Return the tokenizer, which is loaded once per process."""
+        return _load(self)
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """The type of its tokens."""
+        return np.min_scalar_type(self.size - 1)
+
+    def details(self, options: Options) -> dict[str, Any]:
+        """Return what the manifest says about it."""
+        facts = {"checksum": self.checksum, "size": self.size, "end": self.end}
+        return {"tokenizer": {"name": options.tokenizer, **facts}}
+
+
+@cache
+def _load(named: NamedTokenizer) -> Tokenizer:
+    return Bytes() if named.path is None else TokenizerFile(named.path, named.size, named.end)
+
+
+def find_tokenizer(name: str, end_token: str | None) -> NamedTokenizer:
+    """Find ``bytes``, a ``tokenizer.json``, a folder with one, or a model of Hugging Face's hub.
+
+    Raises:
+        OptionError: there is none, or the token that ends a text is not known.
+        DataError: its file is damaged.
+    """
+    if name == Bytes.name:
+        if end_token is not None:
+            raise OptionError("--tokenizer bytes ends each text with 0; leave out --end-token")
+        return NamedTokenizer(None, Bytes.name, Bytes.size, Bytes.end)
+    path = Path(name) / TOKENIZER_FILE if Path(name).is_dir() else Path(name)
+    path = path.absolute() if Path(name).exists() else _download(name)
+    tokenizer = TokenizerFile(path, 0, 0)
+    vocabulary = tokenizer.vocabulary()
+    ends = [end_token] if end_token is not None else [*_configured_ends(path), *_ENDS]
+    end = next((vocabulary[token] for token in ends if token in vocabulary), None)
+    if end is None:
+        raise OptionError(
+            f"the tokenizer {name} has no token {' or '.join(ends)}; name the one that ends a text "
+            "with --end-token"
+        )
+    found = NamedTokenizer(path, tokenizer.name, max(vocabulary.values()) + 1, end)
+    found.load()  # loaded now, its time is not taken for that of tokenizing
+    return found
+
+
+def _configured_ends(path: Path) -> list[str]:
+    try:
+        config = json.loads(path.with_name(_CONFIG).read_bytes())
+        tokens = [config[key] for key in ("eos_token", "sep_token") if config.get(key)]
+        return [str(token["content"] if isinstance(token, dict) else token) for token in tokens]
+    except (OSError, ValueError, KeyError, AttributeError):  # the usual names are tried
+        return []
+
+
+def _download(name: str) -> Path:
+    try:
+        from huggingface_hub import hf_hub_download
+    except ImportError as error:
+        raise MissingComponentError(
+            f"--tokenizer {name} is no file, and tokenizers are downloaded by the package "
+            "huggingface_hub, which is not installed; run `pip install 'hpc_dl[transformers]'`"
+        ) from error
+    try:
+        path = Path(hf_hub_download(name, TOKENIZER_FILE))
+    except Exception as error:  # many kinds, of the network and of names
+        reason = (str(error).strip() or repr(error)).splitlines()[0]
+        raise OptionError(
+            f"--tokenizer {name} is neither `bytes`, a file, nor a model that can be downloaded "
+            f"({reason}); without internet, give the path of a {TOKENIZER_FILE}"
+        ) from error
+    with suppress(Exception):  # not all have one
+        hf_hub_download(name, _CONFIG)
+    return path
+
+
+class TextFragment(NamedTuple):
+    """A part of a text."""
+
+    text: str
+    last: bool
+    key: str
+    """Of the samples that begin in it."""
+    done: int
+    """See `Item`."""
+
+
+def windows(
+    pieces: Iterable[TextFragment], tokenizer: NamedTokenizer, length: int, before: str = ""
+) -> Iterator[Item]:
+    """Yield samples of ``length`` tokens. The end token follows each text, and pads the last one.
+
+    If the first piece continues a text, ``before`` is what precedes it.
+    """
+    waiting, count, key, number, done = list[Tokens](), 0, "", 0, 0
+    encoder = tokenizer.encoder(before)
+    for piece in pieces:
+        key = key if count else piece.key
+        try:
+            waiting.append(encoder.encode(piece.text, piece.last))
+            count += len(waiting[-1]) + piece.last
+            if piece.last:
+                encoder = tokenizer.encoder()
+                waiting.append(np.array([tokenizer.end], tokenizer.dtype))
+            if count >= length:
+                waiting = [np.concatenate(waiting)]
+        except MemoryError:
+            raise out_of_memory("row {2} of {0}".format(*piece.key.rpartition("-"))) from None
+        if count >= length:
+            tokens, full = waiting[0], count // length
+            for n, window in enumerate(tokens[: full * length].reshape(full, length), 1):
+                read = done + (piece.done - done) * n // full
+                yield Sample(f"{key}-{number}", {"npy": encode_array(window)}), read
+                key, number = piece.key, number + 1
+            waiting, count, done = [tokens[full * length :]], count % length, piece.done
+    tokens = np.concatenate([*waiting, encoder.encode("", last=True)])
+    if len(tokens):
+        filling = np.full(-len(tokens) % length, tokenizer.end, tokenizer.dtype)
+        for n, window in enumerate(np.concatenate([tokens, filling]).reshape(-1, length), number):
+            yield Sample(f"{key}-{n}", {"npy": encode_array(window)}), piece.done
+
+
+class TextReader(NamedTuple):
+    """Reads spans of text files."""
+
+    spans: list[Span]
+    tokenizer: NamedTokenizer
+    length: int
+
+    def __call__(self) -> Iterator[Item]:
+        """Yield the samples."""
+        before = "\n" if self.spans[0].begin else ""  # spans are whole lines
+        return windows(self._pieces(), self.tokenizer, self.length, before)
+
+    def _pieces(self) -> Iterator[TextFragment]:
+        before = 0
+        for span in self.spans:
+            key = f"{Path(span.path).stem}-{span.begin}"
+            for text, done in read_span(span, by_line=False):
+                yield TextFragment(text, False, key, before + done)
+            before += span.bytes
+            if span.last:
+                yield TextFragment("", True, key, before)
+
+
+def open_text(source: Path, options: Options) -> Source:
+    """Find the text files of all splits.
+
+    Raises:
+        DataError: there are none.
+        OptionError: no tokenizer is named.
+    """
+    if options.tokenizer is None:
+        raise OptionError(
+            f"{source} is text; to pack it as tokens, name a tokenizer, such as --tokenizer "
+            "openai-community/gpt2, --tokenizer tokenizer.json or --tokenizer bytes. For one "
+            "sample per .txt file, with directories as classes, pass --format files"
+        )
+    files = list(map(str, find_texts([source], options.encoding)))
+    tokenizer = find_tokenizer(options.tokenizer, options.end_token)
+    parts = []
+    for split, paths in by_split(source, files, options.split, by_majority=True).items():
+        spans = (s for path in paths for s in spans_of(path, options.encoding, options.part_bytes))
+        for group in grouped(spans, lambda span: span.bytes, options.part_bytes):
+            read, size = TextReader(group, tokenizer, options.length), sum(s.bytes for s in group)
+            parts.append(make_part(split, read, size, (span.path for span in group)))
+    details = {**tokenizer.details(options), "length": options.length}
+    return Source([TOKENS], parts, details=details, tokenizer_file=tokenizer.path)
