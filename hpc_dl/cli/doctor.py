@@ -19,8 +19,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from hpc_dl import __version__
-from hpc_dl.cli.horovod_build import installed, wheel_cache
-from hpc_dl.cli.horovod_build import toolchain as environment
+from hpc_dl.cli.horovod_build import installed, toolchain, wheel_cache
 from hpc_dl.core.launcher_env import find_place
 from hpc_dl.core.programs import program_output
 from hpc_dl.core.resources import cores
@@ -109,7 +108,7 @@ def run_checks() -> Iterator[Finding]:
     yield Finding("Python", f"{platform.python_version()} on {platform.platform()}")
     yield Finding("cores", str(cores()))
     yield _check_shared_memory()
-    frameworks = [f for f in (environment.find_torch(), environment.find_tensorflow()) if f]
+    frameworks = [f for f in (toolchain.find_torch(), toolchain.find_tensorflow()) if f]
     yield from _check_frameworks(frameworks)
     yield from _check_gpus(frameworks)
     yield _check_launcher(frameworks[0].name if frameworks else None)
@@ -138,7 +137,7 @@ def _check_shared_memory() -> Finding:
     return Finding("shared memory", f"{megabytes} MB free in /dev/shm")
 
 
-def _check_frameworks(frameworks: list[environment.Framework]) -> Iterator[Finding]:
+def _check_frameworks(frameworks: list[toolchain.Framework]) -> Iterator[Finding]:
     found = {framework.name: framework for framework in frameworks}
     if not found:
         remedy = "one is needed: pip install 'hpc_dl[torch]' or 'hpc_dl[tensorflow]'"
@@ -153,12 +152,12 @@ def _check_frameworks(frameworks: list[environment.Framework]) -> Iterator[Findi
         ("keras", "Keras", "pip install keras"),
         ("numba", "numba", "pip install numba"),
     ):
-        version = environment.module_version(module)
+        version = toolchain.module_version(module)
         if version is None:
             yield Finding(label, "not installed", "absent", remedy)
         else:
             yield Finding(label, version)
-    missing = [name for name in JOB_PACKAGES if environment.module_version(name) is None]
+    missing = [name for name in JOB_PACKAGES if toolchain.module_version(name) is None]
     if missing:
         remedy = "pip install 'hpc_dl[jobs]'"
         yield Finding(
@@ -166,7 +165,7 @@ def _check_frameworks(frameworks: list[environment.Framework]) -> Iterator[Findi
         )
 
 
-def _check_gpus(frameworks: list[environment.Framework]) -> Iterator[Finding]:
+def _check_gpus(frameworks: list[toolchain.Framework]) -> Iterator[Finding]:
     if any(f.name == "torch" and (f.rocm or _has_other_accelerator(f)) for f in frameworks):
         yield _check_other_gpus()
         return
@@ -197,7 +196,7 @@ def _check_gpus(frameworks: list[environment.Framework]) -> Iterator[Finding]:
         yield Finding("GPUs in frameworks", "none: CPU builds", "absent", remedy)
 
 
-def _has_other_accelerator(torch: environment.Framework) -> bool:
+def _has_other_accelerator(torch: toolchain.Framework) -> bool:
     """Return whether torch is Intel's build, or a vendor's package adds a device to it."""
     plugins = metadata.entry_points(group="torch.backends").names - {"hpc_dl"}
     return torch.version.endswith("+xpu") or bool(plugins and not torch.cuda)
@@ -247,7 +246,7 @@ def _mpirun_finding(mpirun: Mpirun) -> Finding:
 
 
 def _check_mpi_library() -> Finding:
-    version = environment.module_version("mpi4py")
+    version = toolchain.module_version("mpi4py")
     if version is None:
         remedy = "pip install 'hpc_dl[mpi]' (nothing to compile)"
         return Finding("mpi4py", "not installed", "absent", remedy)
@@ -292,7 +291,7 @@ def _reinstall_advice(family: Family, mpirun: Mpirun) -> str | None:
     ours, theirs = ("openmpi", "mpich") if family == "openmpi" else ("mpich", "openmpi")
     records = Path(sys.prefix) / "conda-meta"
     by_conda = {name for name in (ours, theirs) if any(records.glob(f"{name}-[0-9]*.json"))}
-    by_pip = {name for name in (ours, theirs) if environment.module_version(name)}
+    by_pip = {name for name in (ours, theirs) if toolchain.module_version(name)}
     if not {ours, theirs} <= by_conda | by_pip:
         return None
     remove = f"pip uninstall {theirs}" if theirs in by_pip else f"conda remove --force {theirs}"
@@ -304,7 +303,7 @@ def _reinstall_advice(family: Family, mpirun: Mpirun) -> str | None:
 
 
 def _check_horovod_and_allreduce(
-    frameworks: list[environment.Framework], can_launch: bool
+    frameworks: list[toolchain.Framework], can_launch: bool
 ) -> Iterator[Finding]:
     # The check on two ranks loads Horovod, too, which takes seconds.
     folder = wheel_cache.default_folder(os.environ)

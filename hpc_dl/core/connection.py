@@ -1,4 +1,10 @@
-"""Authenticated connections between the processes of a job, and the data on them."""
+"""Authenticated TCP connections between the processes of a job.
+
+Both ends prove that they know the job's secret with an HMAC challenge and response, before any
+other data is read. The membership service, the ``tcp`` communicator, the Slurm agents and staging
+all use this handshake. Staging agents run without the job's environment, so this module may import
+only the standard library.
+"""
 
 import contextlib
 import hmac
@@ -15,16 +21,238 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
-
-from hpc_dl.comm.protocol import Array
-from hpc_dl.core import connection
-
+#: Seconds allowed for connecting, and again for the handshake.
+HANDSHAKE_TIMEOUT = 10.0
+#: Maximum number of concurrent handshakes. Further connections wait, so that unauthenticated peers
+#: cannot exhaust this process's threads and file descriptors.
+MAX_HANDSHAKES = 64
+#: All ranks of a job connect to the roster at about the same time.
+_BACKLOG = 8192
+_NONCE_BYTES = _DIGEST_BYTES = 32
+#: The length prefix of a JSON message.
+LENGTH = struct.Struct("<Q")
+#: No process of a job sends a longer JSON message.
+_MAX_JSON_BYTES = 1 << 28
 _READ_BYTES = 1 << 16
+_open_sockets: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
+
+
+class AuthenticatedListener:
+    """Server that authenticates each connection and serves it on its own thread.
+
+    Args:
+        host: Address to listen on, or "" for all addresses of this machine.
+        secret: The job's secret.
+        serve: Called with each connection, which is closed when the call returns.
+        timeout: Seconds allowed for a handshake.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        secret: str,
+        serve: Callable[[socket.socket], object],
+        timeout: float = HANDSHAKE_TIMEOUT,
+    ):
+        self._secret, self._serve, self._timeout = secret.encode(), serve, timeout
+        self._socket = close_after_fork(socket.create_server((host, 0), backlog=_BACKLOG))
+        self.port: int = self._socket.getsockname()[1]
+        self.is_open = True
+        self._handshakes = threading.BoundedSemaphore(MAX_HANDSHAKES)
+        self._connections: set[socket.socket] = set()
+        self._lock = threading.Lock()
+        threading.Thread(target=self._accept, name="hpc_dl.listener", daemon=True).start()
+
+    def stop_accepting(self) -> None:
+        """Refuse new connections, and leave the established ones open."""
+        self.is_open = False
+        shut_down(self._socket)
+
+    def close(self) -> None:
+        """Refuse new connections, and close the established ones."""
+        with self._lock:
+            self.stop_accepting()
+            for link in self._connections:
+                shut_down(link)
+
+    def _accept(self) -> None:
+        while self.is_open:
+            self._handshakes.acquire()
+            try:
+                link = close_after_fork(self._socket.accept()[0])
+            except OSError:  # The listener is closed, or this process has too many open files.
+                self._handshakes.release()
+                time.sleep(0.05)
+                continue
+            threading.Thread(target=self._handle, args=(link,), daemon=True).start()
+
+    def _handle(self, link: socket.socket) -> None:
+        try:
+            try:
+                authenticate(link, self._secret, caller=False, timeout=self._timeout)
+            finally:
+                self._handshakes.release()
+            with self._lock:
+                self._connections.add(link)
+            if self.is_open:
+                self._serve(link)
+        except OSError:  # The peer is gone or not part of the job; `serve` has dealt with that.
+            pass
+        finally:
+            with self._lock:
+                self._connections.discard(link)
+            shut_down(link)
+
+
+def connect(
+    host: str, port: int, secret: bytes, timeout: float = HANDSHAKE_TIMEOUT
+) -> socket.socket:
+    """Open an authenticated connection to an ``AuthenticatedListener``.
+
+    Raises:
+        OSError: No process that knows the secret listens there.
+    """
+    link = close_after_fork(socket.create_connection((host, port), timeout))
+    try:
+        authenticate(link, secret, caller=True, timeout=timeout)
+    except OSError:
+        link.close()
+        raise
+    return link
+
+
+def connect_to_first(addresses: str, secret: str) -> socket.socket:
+    """Connect to the first reachable address in a comma-separated list of ``host:port``.
+
+    Raises:
+        ConnectionError: No address is reachable. The message lists the error of each.
+    """
+    errors = []
+    for address in addresses.split(","):
+        host, _, port = address.rpartition(":")
+        try:
+            return connect(host, int(port), secret.encode())
+        except OSError as error:
+            errors.append(f"{address}: {error}")
+    raise ConnectionError("; ".join(errors))
+
+
+def authenticate(
+    link: socket.socket, secret: bytes, caller: bool, timeout: float = HANDSHAKE_TIMEOUT
+) -> None:
+    """Run the mutual handshake. The secret is never sent: each side signs the other's nonce.
+
+    Args:
+        caller: Whether this side opened the connection. The role is signed too, so that a
+            signature cannot be reflected back to its author.
+
+    Raises:
+        ConnectionError: The peer does not know the secret, or closed the connection.
+        TimeoutError: The handshake took longer than ``timeout`` seconds.
+    """
+    deadline = time.monotonic() + timeout
+    link.settimeout(timeout)
+    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    nonce = secrets.token_bytes(_NONCE_BYTES)
+    link.sendall(nonce)
+    link.sendall(_sign(secret, receive_bytes(link, _NONCE_BYTES, deadline), caller))
+    signature = receive_bytes(link, _DIGEST_BYTES, deadline)
+    if not hmac.compare_digest(signature, _sign(secret, nonce, not caller)):
+        raise ConnectionError("the other side does not know the secret of this job")
+    link.settimeout(None)
+
+
+def _sign(secret: bytes, nonce: bytes | bytearray, caller: bool) -> bytes:
+    return hmac.digest(secret, bytes([caller]) + nonce, "sha256")
+
+
+def receive_into(link: socket.socket, buffer: memoryview, deadline: float | None = None) -> None:
+    """Fill a byte buffer from a connection.
+
+    Args:
+        deadline: The ``time.monotonic`` value by which all bytes must have arrived.
+
+    Raises:
+        ConnectionError: The connection was closed first.
+        TimeoutError: The deadline has passed.
+    """
+    while buffer:
+        if deadline is not None:
+            link.settimeout(max(0.001, deadline - time.monotonic()))
+        count = link.recv_into(buffer)
+        if not count:
+            raise ConnectionError("the connection is closed")
+        buffer = buffer[count:]
+
+
+def receive_bytes(link: socket.socket, nbytes: int, deadline: float | None = None) -> bytearray:
+    """Return the next ``nbytes`` bytes of a connection; see ``receive_into``."""
+    data = bytearray(nbytes)
+    receive_into(link, memoryview(data), deadline)
+    return data
+
+
+def shut_down(link: socket.socket) -> None:
+    """Close a connection, and wake the threads that are blocked on it."""
+    with contextlib.suppress(OSError):  # The peer has closed it already.
+        link.shutdown(socket.SHUT_RDWR)
+    link.close()
+
+
+def close_after_fork(link: socket.socket) -> socket.socket:
+    """Arrange for forked children to close a socket, and return the socket.
+
+    A child that inherits a connection would keep it open after this process is killed.
+    """
+    _open_sockets.add(link)
+    return link
+
+
+def _close_in_child() -> None:
+    for link in list(_open_sockets):
+        link.close()
+
+
+os.register_at_fork(after_in_child=_close_in_child)
+
+
+# --- length-prefixed JSON messages ------------------------------------------------------
+
+
+def encode_json(message: Any) -> bytes:
+    """Encode a message for ``recv_json``."""
+    data = json.dumps(message, separators=(",", ":")).encode()
+    return LENGTH.pack(len(data)) + data
+
+
+def json_length(header: bytes | bytearray) -> int:
+    """Return the length of the message that follows ``header``.
+
+    Raises:
+        ConnectionError: No process of a job sends a message that long.
+    """
+    length: int = LENGTH.unpack(header)[0]
+    if length > _MAX_JSON_BYTES:
+        raise ConnectionError(f"a message of {length} bytes")
+    return length
+
+
+def send_json(link: socket.socket, message: Any) -> None:
+    """Send a message as JSON."""
+    link.sendall(encode_json(message))
+
+
+def recv_json(link: socket.socket) -> Any:
+    """Return the next message sent with ``send_json``.
+
+    Raises:
+        ConnectionError: The connection was closed.
+    """
+    return json.loads(receive_bytes(link, json_length(receive_bytes(link, LENGTH.size))))
 
 
 class Channel:
-    """The serving end of a connection whose other end uses ``send_json`` and ``recv_json``.
+    """Non-blocking end of a JSON connection, so that one thread can serve thousands of peers.
 
     Not thread-safe: the owner holds one lock for all its channels.
 
@@ -35,7 +263,7 @@ class Channel:
     """
 
     def __init__(self, link: socket.socket, selector: selectors.BaseSelector):
-        self._link = connection.close_after_fork(socket.socket(fileno=link.detach()))
+        self._link = close_after_fork(socket.socket(fileno=link.detach()))
         self._link.setblocking(False)
         self._selector = selector
         self._received = bytearray()
@@ -80,9 +308,9 @@ class Channel:
         if not data:
             raise ConnectionError("the connection is closed")
         self._received += data
-        messages, header = [], connection.LENGTH.size
+        messages, header = [], LENGTH.size
         while len(self._received) >= header:
-            end = header + connection.json_length(self._received[:header])
+            end = header + json_length(self._received[:header])
             if len(self._received) < end:
                 break
             messages.append(json.loads(self._received[header:end]))
@@ -95,211 +323,4 @@ class Channel:
             self.closed = True
             self._unsent.clear()
             self._selector.unregister(self._link)
-            connection.shut_down(self._link)
-
-
-#: Seconds that the other side has to authenticate itself.
-HANDSHAKE_TIMEOUT = 10.0
-#: Handshakes at a time. Further connections wait, so that strangers cannot use up this process's
-#: file descriptors.
-MAX_HANDSHAKES = 64
-#: All ranks of a job connect to its roster at about the same time.
-_BACKLOG = 8192
-_NONCE_BYTES = _DIGEST_BYTES = 32
-#: Precedes each JSON message.
-LENGTH = struct.Struct("<Q")
-#: Bytes of the longest JSON message; processes of the job send no longer ones.
-_MAX_JSON_BYTES = 1 << 28
-_open_sockets: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
-
-
-class AuthenticatedListener:
-    """Accepts connections, and serves each in a thread after the handshake.
-
-    Args:
-        host: the address to listen at; empty: all addresses of this machine.
-        secret: of the job.
-        serve: called with each connection, which is closed when it returns.
-    """
-
-    def __init__(self, host: str, secret: str, serve: Callable[[socket.socket], object]):
-        self._secret, self._serve = secret.encode(), serve
-        self._socket = close_after_fork(socket.create_server((host, 0), backlog=_BACKLOG))
-        self.port: int = self._socket.getsockname()[1]
-        self._handshakes = threading.BoundedSemaphore(MAX_HANDSHAKES)
-        self._closed, self._connections = False, set[socket.socket]()
-        self._lock = threading.Lock()
-        threading.Thread(target=self._accept, name="hpc_dl.listener", daemon=True).start()
-
-    def close(self) -> None:
-        """Accept no more connections, and close all."""
-        with self._lock:
-            self._closed = True
-            for link in (self._socket, *self._connections):
-                shut_down(link)
-
-    def _accept(self) -> None:
-        while not self._closed:
-            self._handshakes.acquire()
-            try:
-                link = close_after_fork(self._socket.accept()[0])
-            except OSError:  # closed, or this process has too many files open
-                self._handshakes.release()
-                time.sleep(0.05)
-                continue
-            threading.Thread(target=self._handle, args=(link,), daemon=True).start()
-
-    def _handle(self, link: socket.socket) -> None:
-        try:
-            try:
-                authenticate(link, self._secret, caller=False)
-            finally:
-                self._handshakes.release()
-            with self._lock:
-                self._connections.add(link)
-            if not self._closed:
-                self._serve(link)
-        except OSError:  # The other side is gone; `serve` has handled what follows from that.
-            pass
-        finally:
-            with self._lock:
-                self._connections.discard(link)
-            shut_down(link)
-
-
-def connect(host: str, port: int, secret: bytes) -> socket.socket:
-    """Connect to a process that knows the secret.
-
-    Raises:
-        OSError: there is none.
-    """
-    link = close_after_fork(socket.create_connection((host, port), HANDSHAKE_TIMEOUT))
-    try:
-        authenticate(link, secret, caller=True)
-    except OSError:
-        link.close()
-        raise
-    return link
-
-
-def connect_to_first(addresses: str, secret: str) -> socket.socket:
-    """Connect to the first of some comma-separated ``host:port`` that answers.
-
-    Raises:
-        ConnectionError: None does; the message has the error of each.
-    """
-    errors = []
-    for address in addresses.split(","):
-        host, _, port = address.rpartition(":")
-        try:
-            return connect(host, int(port), secret.encode())
-        except OSError as error:
-            errors.append(f"{address}: {error}")
-    raise ConnectionError("; ".join(errors))
-
-
-def authenticate(link: socket.socket, secret: bytes, caller: bool) -> None:
-    """Prove to each other that both sides know the secret.
-
-    The secret itself does not travel: each side signs a nonce of the other.
-
-    Args:
-        caller: whether this side has opened the connection. It is signed as well, so that a
-            signature cannot be sent back to its author.
-
-    Raises:
-        ConnectionError: the other side does not know the secret, or has closed the connection.
-    """
-    deadline = time.monotonic() + HANDSHAKE_TIMEOUT
-    link.settimeout(HANDSHAKE_TIMEOUT)
-    nonce = secrets.token_bytes(_NONCE_BYTES)
-    link.sendall(nonce)
-    link.sendall(_sign(secret, receive(link, _NONCE_BYTES, deadline).tobytes(), caller))
-    signature = receive(link, _DIGEST_BYTES, deadline).tobytes()
-    if not hmac.compare_digest(signature, _sign(secret, nonce, not caller)):
-        raise ConnectionError("the other side does not know the secret of this job")
-    link.settimeout(None)
-    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-
-
-def _sign(secret: bytes, nonce: bytes, caller: bool) -> bytes:
-    return hmac.digest(secret, bytes([caller]) + nonce, "sha256")
-
-
-def receive(link: socket.socket, nbytes: int, deadline: float | None = None) -> Array:
-    """Return the next ``nbytes`` bytes.
-
-    Args:
-        deadline: the time by which they must have come, as of ``time.monotonic``.
-
-    Raises:
-        ConnectionError: the connection was closed before.
-        TimeoutError: the deadline has passed.
-    """
-    data = np.empty(nbytes, np.uint8)
-    rest = data.data
-    while rest:
-        if deadline is not None:
-            link.settimeout(max(0.001, deadline - time.monotonic()))
-        count = link.recv_into(rest)
-        if not count:
-            raise ConnectionError("the connection is closed")
-        rest = rest[count:]
-    return data
-
-
-def encode_json(message: Any) -> bytes:
-    """Encode a message for ``recv_json``."""
-    data = json.dumps(message, separators=(",", ":")).encode()
-    return LENGTH.pack(len(data)) + data
-
-
-def json_length(header: bytes | bytearray) -> int:
-    """Return the length of the message that follows ``header``.
-
-    Raises:
-        ConnectionError: No process of a job sends a message that long.
-    """
-    length: int = LENGTH.unpack(header)[0]
-    if length > _MAX_JSON_BYTES:
-        raise ConnectionError(f"a message of {length} bytes")
-    return length
-
-
-def send_json(link: socket.socket, message: Any) -> None:
-    """Send a message as JSON."""
-    link.sendall(encode_json(message))
-
-
-def recv_json(link: socket.socket) -> Any:
-    """Return the next message of ``send_json``.
-
-    Raises:
-        ConnectionError: the connection was closed.
-    """
-    length = json_length(receive(link, LENGTH.size).tobytes())
-    return json.loads(receive(link, length).tobytes())
-
-
-def shut_down(link: socket.socket) -> None:
-    """Close a connection, and wake the threads that wait for it."""
-    with contextlib.suppress(OSError):  # the other side was faster
-        link.shutdown(socket.SHUT_RDWR)
-    link.close()
-
-
-def close_after_fork(link: socket.socket) -> socket.socket:
-    """Close a connection in forked children, and return it.
-
-    A child that holds it would keep it open when this process is killed.
-    """
-    _open_sockets.add(link)
-    return link
-
-
-def _close_in_child() -> None:
-    for link in list(_open_sockets):
-        link.close()
-
-
-os.register_at_fork(after_in_child=_close_in_child)
+            shut_down(self._link)

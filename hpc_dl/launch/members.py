@@ -5,20 +5,20 @@ membership of the job (`Roster`). Its exit code is 0 if a worker finished and no
 """
 
 import os
-import resource
 import signal
 import sys
 import time
 from collections import deque
 from collections.abc import Mapping
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import click
 
-from hpc_dl.comm.tcp.limits import check_elastic, check_servers
+from hpc_dl.comm.tcp.limits import IGNORE_SIZE_LIMITS, check_elastic, check_servers
 from hpc_dl.comm.tcp.roster import Roster
 from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT
+from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.errors import HpcDlError, LaunchError
 from hpc_dl.launch.elastic.controller import SIGNAL_CODES, ElasticSupervisor, report
 from hpc_dl.launch.elastic.discovery import HostDiscovery, HostSource
@@ -92,6 +92,7 @@ def main(
     """Run a job to its end; the rest are arguments of ``hpc_dl.launch.worker``."""
     # Servers, too: the worker module gives each process its number under Slurm.
     python = [sys.executable, *WORKER_MODULE]
+    exported = (*exported, IGNORE_SIZE_LIMITS)
     supervisor: JobSupervisor | ElasticSupervisor
     elastic_starter: MemberStarter
     # One connection to the roster, and another to an agent or two pipes from ssh.
@@ -115,12 +116,12 @@ def main(
                     steps = StepStarter(found, worker_cpus, srun_args, report)
                     elastic_starter = stack.enter_context(closing(steps))
                 per_node = max([0, *slots.values()])  # 0 until hosts have been discovered
-                check_elastic(workers, -(-workers // per_node) if per_node else 1)
+                check_elastic(workers, -(-workers // per_node) if per_node else 1, report)
                 raise_file_limit(workers + spares, files_each)
                 command = [*python, *script]
                 supervisor = ElasticSupervisor(plan, command, elastic_starter, slots, found)
             else:
-                check_servers(workers)
+                check_servers(workers, quiet=True)
                 raise_file_limit(workers + servers, files_each)
                 job = JobProcesses(workers, servers, [*python, *script], [*python, *SERVER_MODULE])
                 starter: Starter = LocalStarter()
@@ -143,12 +144,8 @@ def raise_file_limit(members: int, files_each: int) -> None:
     Raises:
         LaunchError: The limit is too low for so many members.
     """
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    with suppress(OSError, ValueError):  # The kernel may allow less than the hard limit.
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     needed = members * files_each + _OTHER_FILES
-    if limit != resource.RLIM_INFINITY and limit < needed:
+    if (limit := raise_open_file_limit(needed)) < needed:
         raise LaunchError(
             f"the launcher needs {needed} open files for {members} processes, and the limit is "
             f"{limit} (`ulimit -Hn`). Ask the administrators to raise it, or run without --elastic "
@@ -187,7 +184,7 @@ class JobSupervisor:
                 self._forward_signal(self._signals.popleft())
             active = workers - self._roster.finished - self._roster.lost.keys()
             if not active or min(started.members.start for started in running) >= self._workers:
-                timeout = _SERVER_TIMEOUT if self._joined_workers else 0.0
+                timeout = _SERVER_TIMEOUT if self._connected_workers else 0.0
                 deadline = min(deadline, time.monotonic() + timeout)
             if time.monotonic() > deadline:
                 for started in running:
@@ -205,7 +202,7 @@ class JobSupervisor:
             code = started.process.poll()
             if code is None and not all(n in self._roster.lost for n in started.members):
                 running.append(started)
-            elif code or (code == 0 and self._joined_workers):
+            elif code or (code == 0 and self._connected_workers):
                 for number in set(started.members) - self._reported:
                     self._reported.add(number)
                     self._report_exit(number, code)
@@ -225,7 +222,7 @@ class JobSupervisor:
         codes = {s.process.poll() for s in self._started if s.members.start in workers}
         if self._roster.finished & workers and not self._roster.end_reason:
             return 0
-        if codes == {0} and not self._joined_workers:
+        if codes == {0} and not self._connected_workers:
             return 0  # the script never used the communicator
         lost = {number: why for number, why in self._roster.lost.items() if number in workers}
         failed = {code for code in codes if code is not None and code > 0}
@@ -237,7 +234,7 @@ class JobSupervisor:
 
     def _forward_signal(self, number: int) -> None:
         """Send a signal to the workers. A Checkpointer takes it and the launcher's copy as one."""
-        if len(self._joined_workers) == self._workers:
+        if len(self._connected_workers) == self._workers:
             self._roster.signal(number)  # reaches other machines too: ssh forwards no signals
             return
         for started in self._started:
@@ -245,9 +242,9 @@ class JobSupervisor:
                 started.process.send_signal(number)
 
     @property
-    def _joined_workers(self) -> set[int]:
+    def _connected_workers(self) -> set[int]:
         """The workers that have ever joined the job."""
-        return self._roster.joined & set(range(self._workers))
+        return self._roster.connected & set(range(self._workers))
 
     def _process_of(self, number: int) -> Process | None:
         """Return the process of a member, unless it shares one with others."""

@@ -97,9 +97,9 @@ class State:
             HostsUpdatedInterrupt: See ``check_host_updates``.
         """
         world = current()
-        comm = world.comm
+        comm = world.group.elastic
         needs_others = world.in_elastic_call and self.is_divided
-        if needs_others and isinstance(comm, ElasticCommunicator) and not comm.is_joining:
+        if needs_others and comm is not None and not comm.is_new:
             self.waits_to_save = True
             world.group.agree(CallSignature("commit", "save"))
             comm.vote(True)
@@ -114,13 +114,13 @@ class State:
             HostsUpdatedInterrupt: Raised on all ranks in the same call, and caught by ``run``.
         """
         world = current()
-        comm = world.comm
-        if not isinstance(comm, ElasticCommunicator) or not world.in_elastic_call:
+        comm = world.group.elastic
+        if comm is None or not world.in_elastic_call:
             return
-        if not comm.is_joining:
+        if not comm.is_new:
             world.group.agree(CallSignature("commit", "check_host_updates"))
             comm.vote(True)
-        if comm.is_joining or (comm.is_change_due and world.elastic_calls == 1):
+        if comm.is_new or (comm.is_change_due and world.elastic_calls == 1):
             view = comm.view()
             self.on_hosts_updated(time.time(), bool(view.retiring) + 2 * bool(view.waiting))
             raise HostsUpdatedInterrupt
@@ -223,10 +223,10 @@ def run(function: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[S, P],
     @functools.wraps(function)
     def call(state: S, /, *args: P.args, **kwargs: P.kwargs) -> T:
         world = current()
-        if not isinstance(world.comm, ElasticCommunicator):
+        if (comm := world.group.elastic) is None:
             state.sync()
             return function(state, *args, **kwargs)
-        elastic_run = _ElasticRun(world, world.comm, state)
+        elastic_run = _ElasticRun(world, comm, state)
         return elastic_run.call(lambda: function(state, *args, **kwargs))
 
     _functions.append(repr(function))
@@ -243,7 +243,7 @@ class _ElasticRun:
     def __init__(self, world: World, comm: ElasticCommunicator, state: State):
         self._world, self._comm, self._state = world, comm, state
         world.elastic_calls += 1
-        self._has_state = not comm.is_joining
+        self._has_state = not comm.is_new
         """Whether this rank has a state of the job's training, or only one to begin with."""
         self._waits_since: float | None = None
         """When the wait for more ranks began; a loss meanwhile does not prolong it."""
@@ -253,7 +253,7 @@ class _ElasticRun:
         world, comm = self._world, self._comm
         world.in_elastic_call = True
         try:
-            if comm.is_joining:
+            if comm.is_new:
                 self._prepare(train)
             else:  # A loss before the function begins must not undo what the script has done since.
                 self._state.save()
@@ -278,14 +278,14 @@ class _ElasticRun:
 
     def _call(self, train: Callable[[], T]) -> T:
         comm = self._comm
-        has_changed = comm.is_joining
+        has_changed = comm.is_new
         while True:
             has_finished = False
             try:
                 self._meet_others()
                 if has_changed:
                     self._state.on_reset()
-                self._synchronise()
+                self._synchronize()
                 result = train()
                 self._world.group.agree(CallSignature("return", "hvd.elastic.run"))
                 has_finished = True
@@ -316,7 +316,7 @@ class _ElasticRun:
     def _meet_others(self) -> None:
         """Let ranks join and leave; no rank knows here what others have done before."""
         comm = self._comm
-        if comm.is_joining:
+        if comm.is_new:
             enter_job(comm)
         else:
             comm.vote(True)
@@ -351,7 +351,7 @@ class _ElasticRun:
         for optimizer in list(world.optimizers):
             optimizer.discard_step()
 
-    def _synchronise(self) -> None:
+    def _synchronize(self) -> None:
         """Give all ranks the state of the first one."""
         world = self._world
         world.group.agree(CallSignature("sync", "hvd.elastic.run"))

@@ -12,6 +12,7 @@ from hpc_dl.comm import Communicator
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, ELASTIC, ELASTIC_TIMEOUT
 from hpc_dl.errors import TooFewRanksError
+from hpc_dl.world.group import as_elastic
 
 log = logging.getLogger("hpc_dl")
 #: Seconds between two looks for ranks that have come.
@@ -34,8 +35,8 @@ class Limits(NamedTuple):
 
 def name_run_folder(comm: Communicator, folder: str | os.PathLike[str]) -> None:
     """Tell the launcher of an elastic job where to record how many ranks there are."""
-    if isinstance(comm, ElasticCommunicator):
-        comm.name_run_folder(os.path.abspath(folder))
+    if (elastic := as_elastic(comm)) is not None:
+        elastic.name_run_folder(os.path.abspath(folder))
 
 
 def enter_job(comm: ElasticCommunicator) -> None:
@@ -43,7 +44,7 @@ def enter_job(comm: ElasticCommunicator) -> None:
 
     It returns when the others have called ``update_members``.
     """
-    comm.join()
+    comm.wait_for_admission()
     update_members(comm)  # The others are in this call, too, and may wait for more ranks.
 
 
@@ -124,8 +125,8 @@ class Sender:
 
     def find(self) -> int:
         """Return its present number, the same on all ranks that have agreed on the call."""
-        comm = self._comm
-        if not isinstance(comm, ElasticCommunicator) or comm.is_joining or not comm.repeats:
+        comm = as_elastic(self._comm)
+        if comm is None or comm.is_new or not comm.repeats:
             return self._root
         self._members = self._members or comm.agreed_members
         if self._root >= len(self._members):

@@ -8,6 +8,7 @@ from unittest import mock
 
 from hpc_dl.comm.tcp import roster
 from hpc_dl.comm.tcp.roster import FailureDetector
+from hpc_dl.comm.tcp.updates import is_relayed
 from hpc_dl.core import connection
 from scale.harness import PER_NODE, node_of
 
@@ -20,7 +21,7 @@ class SimulatedJob:
         self.reset()
 
     def reset(self):
-        self.messages = self.bytes = 0
+        self.messages = self.bytes = self.received = 0
         self.last = b""
         self._start = time.thread_time()
 
@@ -36,8 +37,9 @@ class SimulatedJob:
         self.bytes += len(encoded)
         self.last = encoded
 
-    def _connect(self, link, selector, number, peer):
+    def _connect(self, link, selector, number, peer, sequence):
         flags = {"has_left": False, "loading": False, "detector": FailureDetector()}
+        flags |= {"first": sequence + 1, "delivered": sequence}
         return SimpleNamespace(
             number=number, peer=peer, send=self._send, close=lambda: None, **flags
         )
@@ -55,6 +57,7 @@ class SimulatedJob:
     def receive(self, numbers, kind, value):
         """Handle one batch, in which some members send the same message."""
         for number in numbers:
+            self.received += 1
             self.roster._handle(self.roster._members[number], kind, value)
         self.roster._settle()
 
@@ -62,7 +65,10 @@ class SimulatedJob:
         """Evict the ranks of the second node one by one, and let the others regroup."""
         for number in range(PER_NODE, 2 * PER_NODE):
             self.roster.process_ended(number, "it was killed")
-        self.receive(self.roster.view.workers, "meet", [[1000, True, False, 500], False, 500])
+        workers, arrival = self.roster.view.workers, [0, [1000, True, False, 500], False, 500]
+        batch = PER_NODE if is_relayed(len(workers)) else 1
+        for first in workers[::batch]:
+            self.receive([first], "meet", [[first, first + batch, arrival]])
 
     def leave(self):
         """Let the nodes leave one after the other, with updates as often as the roster allows."""

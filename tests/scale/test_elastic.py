@@ -1,5 +1,6 @@
 """Membership and host collectives of elastic jobs, simulated and on hundreds of real members."""
 
+import math
 import random
 import resource
 import sys
@@ -20,7 +21,8 @@ from hpc_dl.comm.tcp import communicator, limits
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.tcp.roster import MIN_TIMEOUT, Roster, heartbeat_interval
-from hpc_dl.comm.tcp.updates import decode_runs, diff_views, encode_runs, patch_view
+from hpc_dl.comm.tcp.updates import DIRECT_MEMBERS, decode_runs, diff_views, encode_runs, patch_view
+from hpc_dl.core.connection import LENGTH, Channel
 from hpc_dl.errors import MismatchError, UnsupportedError
 from hpc_dl.strategies.server.worker import start_service
 from hpc_dl.testing.conformance import CommunicatorConformance
@@ -30,33 +32,52 @@ from scale.phases_elastic import simulated_job
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_the_roster_does_constant_work_per_member(size):
+def test_a_membership_change_costs_the_roster_two_messages_per_node(size):
+    per_message = PER_NODE if size > DIRECT_MEMBERS else 1
     with simulated_job(size) as job:
         job.join()
-        assert job.messages == 2 * size  # its number, and the state
+        assert job.messages == size + size // per_message  # each member's number, and the state
+        assert job.bytes < 64 * size * size // per_message
 
         job.reset()
         with measured(lines=True) as usage:
             job.lose_node()
-        assert job.messages == 2 * (size - PER_NODE)  # one change, and the rendezvous
-        assert job.bytes < 500 * size
-        assert usage.lines < 80 * size
+        recipients = (size - PER_NODE) // per_message
+        assert job.messages == 2 * recipients  # one change, and the rendezvous
+        assert job.received == recipients
+        assert job.bytes < 600 * recipients
+        assert usage.lines < 100 * size
 
         workers = job.roster.view.workers
         job.reset()
         with measured(lines=True) as usage:
             job.receive(workers, "bye", None)
             job.roster._send_update()
-        assert job.messages == len(workers)
+        assert job.messages == recipients
         assert usage.lines < 40 * size
         assert job.roster.view.workers == ()
+
+
+def test_only_overdue_updates_are_resent_and_acknowledged_ones_are_dropped():
+    with simulated_job(512) as job:
+        job.join()
+        updates = job.roster._updates
+        for overdue_at, resent in ((math.inf, 0), (0.0, 1), (0.0, 0)):
+            updates[1] = updates[1]._replace(overdue_at=overdue_at)
+            job.reset()
+            job.receive([1], "beat", [0, 0, None])
+            assert job.messages == 1 + resent
+        for numbers, kept in ((range(511), [1]), ([511], [])):
+            job.receive(numbers, "beat", [0, 1, None])
+            job.roster._forget_delivered()
+            assert list(job.roster._updates) == kept
 
 
 @pytest.mark.parametrize("size", SIZES)
 def test_heartbeats_are_bounded(size):
     with simulated_job(size) as job:
         job.join()
-        job.receive([0], "beat", 0)
+        job.receive([0], "beat", [0, 1, None])
         interval = job.last_message()["beat"]
     assert interval == heartbeat_interval(size)
     assert size / interval <= 4096
@@ -65,7 +86,7 @@ def test_heartbeats_are_bounded(size):
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("dtype", [np.float32, np.int32])
-def test_a_joining_rank_warms_up_in_constant_time(size, dtype):
+def test_a_new_rank_warms_up_in_constant_time(size, dtype):
     comm, x = WarmupCommunicator(size - 1, size), np.array([0, 1, -1], dtype)
     for op, function in ((Op.SUM, np.sum), (Op.MAX, np.max), (Op.PRODUCT, np.prod)):
         with measured(lines=True) as usage:
@@ -107,13 +128,20 @@ def test_256_members_start_lose_a_node_admit_another_and_exit(monkeypatch):
     monkeypatch.setattr("hpc_dl.comm.tcp.member.HEARTBEAT_SECONDS", 10.0)
     monkeypatch.setattr("hpc_dl.comm.tcp.roster.MIN_TIMEOUT", 120.0)
     roster, send, sent = Roster(size), PeerConnections.send, []
+    send_update, relayed = Channel.send, []
 
     def counting(self, dest, label, source, tag, x):
         sent.append((self, dest, x.nbytes))
         send(self, dest, label, source, tag, x)
 
+    def counting_updates(self, encoded):
+        if encoded[LENGTH.size :].startswith(b'{"relay"'):
+            relayed.append(self.number)
+        send_update(self, encoded)
+
     def start(number):
-        member = MemberOnNode(roster.address, roster.secret, number, lambda reason: None)
+        node = str(number // PER_NODE)
+        member = MemberOnNode(roster.address, roster.secret, number, lambda reason: None, node)
         member.ranks_per_node = 1  # Threads that spin on barriers in shared memory would crawl.
         return ElasticCommunicator(member, partial(TcpCommunicator, member))
 
@@ -125,6 +153,7 @@ def test_256_members_start_lose_a_node_admit_another_and_exit(monkeypatch):
         comm.member.leave()
 
     monkeypatch.setattr(PeerConnections, "send", counting)
+    monkeypatch.setattr(Channel, "send", counting_updates)
     with ThreadPoolExecutor(size) as pool:
 
         def each(call, items):
@@ -133,8 +162,12 @@ def test_256_members_start_lose_a_node_admit_another_and_exit(monkeypatch):
         before = connection_threads()
         try:
             comms = each(start, range(size))
-            # Until the first collective, only the roster accepts connections.
-            assert wait_until(lambda: connection_threads() <= before, 60)
+            assert sorted(relayed) == sorted(
+                2 * list(range(0, size, PER_NODE))
+            )  # state, rendezvous
+            # Until the first collective, members connect only to and from their node's relay.
+            links = 2 * (size - size // PER_NODE)
+            assert wait_until(lambda: len(connection_threads() - before) <= links, 60)
 
             assert each(count_ranks, comms) == [size] * size
             assert len(sent) == 2 * 2 * (size - 1)  # up and down the tree, for the sum and the vote
@@ -147,7 +180,7 @@ def test_256_members_start_lose_a_node_admit_another_and_exit(monkeypatch):
             assert each(count_ranks, comms) == [size - len(lost)] * len(comms)
 
             later = each(start, [roster.reserve_number() for _ in lost])
-            joins = [pool.submit(comm.join) for comm in later]
+            joins = [pool.submit(comm.wait_for_admission) for comm in later]
             for comm in comms:
                 assert comm.member.wait(lambda m=comm.member: len(m.view.waiting) == len(lost), 60)
             each(ElasticCommunicator.change_members, comms)
@@ -208,7 +241,7 @@ class TestTree(CommunicatorConformance):
 
     @pytest.fixture(params=[2, 1], ids=["2+1", "1+1+1"])
     def on_ranks(self, request, monkeypatch):
-        for name in ("TREE_RANKS", "DIRECT_NODES", "MAX_TCP_NODES"):
+        for name in ("FEW_RANKS", "DIRECT_NODES", "MAX_TCP_NODES"):
             monkeypatch.setattr(communicator, name, 0)
         return lambda check: run_members(3, lambda c, _: check(c), ranks_per_node=request.param)
 
@@ -225,3 +258,20 @@ def test_parameter_servers_refuse_too_many_workers():
     setting = SimpleNamespace(group=SimpleNamespace(comm=MirrorCommunicator(0, 8192)))
     with pytest.raises(UnsupportedError, match=r"at most 512 workers, .* 8192\. .* all-reduce"):
         start_service(setting, "parameter_server", None)
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        partial(limits.check_tcp, 257),
+        partial(limits.check_elastic, 8193, 1),
+        partial(limits.check_servers, 513),
+    ],
+)
+def test_a_variable_turns_the_size_limits_into_warnings(check, monkeypatch, caplog):
+    with pytest.raises(UnsupportedError, match="set HPC_DL_IGNORE_SIZE_LIMITS=1"):
+        check()
+    monkeypatch.setenv("HPC_DL_IGNORE_SIZE_LIMITS", "1")
+    check()
+    (message,) = caplog.messages
+    assert "at most" in message

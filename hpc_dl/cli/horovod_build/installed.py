@@ -9,8 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 
-from hpc_dl.cli.horovod_build import source, wheel_cache
-from hpc_dl.cli.horovod_build import toolchain as environment
+from hpc_dl.cli.horovod_build import source, toolchain, wheel_cache
 from hpc_dl.cli.horovod_build.plan import BuildRequest, Frameworks, plan_build
 from hpc_dl.cli.horovod_build.toolchain import Gpu
 from hpc_dl.cli.horovod_build.wheel_cache import CachedWheel, Key
@@ -55,7 +54,7 @@ def install_wheel(wheel: Path) -> bool:
 
 def is_installed(wheel: Path) -> bool:
     """Return whether the compiled libraries in this environment are those of the wheel."""
-    home = environment.module_folder("horovod")
+    home = toolchain.module_folder("horovod")
     if home is None:
         return False
     with zipfile.ZipFile(wheel) as content:
@@ -97,7 +96,7 @@ def probe(framework: str) -> Probe:
 
 def compiled_versions() -> dict[str, str]:
     """Return the version of each framework that the installed Horovod was compiled against."""
-    home = environment.module_folder("horovod")
+    home = toolchain.module_folder("horovod")
     try:
         data = json.loads((home / "metadata.json").read_text()) if home else {}
     except (OSError, ValueError):
@@ -162,9 +161,9 @@ def find_status(folder: Path, environ: Mapping[str, str], *, load: bool = True) 
         environ: the present environment.
         load: also load it with each framework, which takes seconds; else only read its files.
     """
-    present = {f.name: f for f in (environment.find_torch(), environment.find_tensorflow()) if f}
-    is_installed_here = environment.module_folder("horovod") is not None
-    version = environment.module_version("horovod") if is_installed_here else None
+    present = {f.name: f for f in (toolchain.find_torch(), toolchain.find_tensorflow()) if f}
+    is_installed_here = toolchain.module_folder("horovod") is not None
+    version = toolchain.module_version("horovod") if is_installed_here else None
     compiled = compiled_versions()
     states = {}
     for name in ("torch", "tensorflow"):

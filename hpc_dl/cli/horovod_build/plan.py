@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Literal
 
 from hpc_dl.cli.horovod_build import source, toolchain
-from hpc_dl.cli.horovod_build import toolchain as environment
 from hpc_dl.cli.horovod_build.toolchain import Framework, Gpu, Mpi, Toolchain
 from hpc_dl.cli.horovod_build.wheel_cache import Key
 from hpc_dl.errors import MissingComponentError, OptionError
@@ -87,7 +86,7 @@ def plan_build(request: BuildRequest, environ: Mapping[str, str]) -> BuildPlan:
     Raises:
         MissingComponentError: a framework is missing, or a tool whose version the key needs.
     """
-    installed = [f for f in (environment.find_torch(), environment.find_tensorflow()) if f]
+    installed = [f for f in (toolchain.find_torch(), toolchain.find_tensorflow()) if f]
     frameworks = select_frameworks(request.frameworks, installed)
     for_amd = [framework for framework in frameworks if framework.rocm]
     if for_amd and request.gpu != "none":
@@ -154,12 +153,12 @@ def _make_key(
     settings: str | None = None,
 ) -> Key:
     versions = {framework.name: _full_version(framework) for framework in frameworks}
-    nccl = f", NCCL {environment.nccl_version(tools.nccl)}" if tools.nccl else ""
+    nccl = f", NCCL {toolchain.nccl_version(tools.nccl)}" if tools.nccl else ""
     return Key(
         horovod=source.VERSION,
         patches=source.patches_digest(),
-        python=environment.python_tag(),
-        machine=environment.machine(),
+        python=toolchain.python_tag(),
+        machine=toolchain.machine(),
         torch=versions.get("torch"),
         tensorflow=versions.get("tensorflow"),
         mpi=f"{mpi.version} ({mpi.place})",

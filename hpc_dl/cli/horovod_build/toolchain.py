@@ -16,7 +16,6 @@ from functools import cache
 from pathlib import Path
 from typing import Literal
 
-from hpc_dl.cli.horovod_build import toolchain as environment
 from hpc_dl.core import resources
 from hpc_dl.core.programs import run_program
 from hpc_dl.errors import LaunchError, MissingComponentError
@@ -158,6 +157,8 @@ def nccl_version(home: Path) -> str:
 _NCCL_PARTS = ("MAJOR", "MINOR", "PATCH")
 
 
+# --- build tools ------------------------------------------------------------------------
+
 Gpu = Literal["nccl", "mpi", "none"]
 #: From version 81 on, setuptools removes modules that older builds import (pkg_resources).
 SETUPTOOLS_LIMIT = 81
@@ -239,7 +240,7 @@ def find_toolchain(gpu: Gpu, environ: Mapping[str, str], build_folder: Path) -> 
         else:
             cuda = nvcc_version(nvcc)
     if gpu == "nccl":
-        nccl = environment.nccl_home(environ.get("HOROVOD_NCCL_HOME") or environ.get("NCCL_HOME"))
+        nccl = nccl_home(environ.get("HOROVOD_NCCL_HOME") or environ.get("NCCL_HOME"))
         if nccl is None:
             problems.append(
                 "no NCCL headers (nccl.h): set NCCL_HOME, `module load nccl`, apt: libnccl-dev, "
@@ -322,7 +323,7 @@ def _cmake_problem(environ: Mapping[str, str]) -> str | None:
 
 
 def _headers_problem() -> str | None:
-    folder = environment.python_headers()
+    folder = python_headers()
     if (folder / "Python.h").is_file():
         return None
     return (
@@ -339,7 +340,7 @@ def _python_problems() -> list[str]:
         problems.append(
             f"Python packages are missing: {', '.join(missing)}; `pip install 'hpc_dl[horovod]'`"
         )
-    version = environment.module_version("setuptools")
+    version = module_version("setuptools")
     if version is None or int(version.partition(".")[0]) >= SETUPTOOLS_LIMIT:
         state = "is not installed" if version is None else f"{version} is too new for this build"
         problems.append(f"setuptools {state}; `pip install 'setuptools<{SETUPTOOLS_LIMIT}' wheel`")

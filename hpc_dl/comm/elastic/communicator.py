@@ -8,7 +8,6 @@ before every rank has its result.
 Several calls may have one vote together: those of the fusion buckets of a training step.
 """
 
-from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -20,7 +19,7 @@ from hpc_dl.comm.base import BaseCommunicator, Counts
 from hpc_dl.comm.elastic.new_rank import BroadcastHistory, WarmupCommunicator
 from hpc_dl.comm.kernels import compile_sums_in_background
 from hpc_dl.comm.mailbox import Mailbox, MailboxCommunicator, PeerFailedError
-from hpc_dl.comm.protocol import Array, Communicator, MembershipView, Op, Work
+from hpc_dl.comm.protocol import FEW_RANKS, Array, Communicator, MembershipView, Op, Work
 from hpc_dl.comm.queue import CommQueue
 from hpc_dl.comm.shm.mapped_files import allocate_in_file
 from hpc_dl.comm.tcp.member import Member, Rendezvous
@@ -28,158 +27,7 @@ from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.core.launcher_env import process_group_size
 from hpc_dl.errors import OptionError, UnsupportedError
 
-
-class ReplaceableGroup(MailboxCommunicator):
-    """What callers refer to stays the same object, with the rank and size of the present group."""
-
-    _group: BaseCommunicator
-
-    def _use(self, group: BaseCommunicator) -> None:
-        """Pass calls to this group from now on."""
-        self._group, self.name = group, group.name
-        for attribute in ("rank", "size", "local_rank", "local_size", "cross_rank", "cross_size"):
-            setattr(self, attribute, getattr(group, attribute))
-        self.homogeneous = group.homogeneous
-        self.gathers_device_tensors = group.gathers_device_tensors
-        self.has_device_streams = group.has_device_streams
-        self.watchdog.rank, self.watchdog.size = self.rank, self.size
-
-    # --- collectives ----------------------------------------------------------------
-
-    def check_device(self, x: Any) -> None:
-        self._group.check_device(x)
-
-    def note_host_copy(self, x: Any) -> None:
-        self._group.note_host_copy(x)
-
-    def _allreduce(self, flat: Array, op: Op, scale: float) -> None:
-        self._group._allreduce(flat, op, scale)
-
-    def _allgather(self, x: Array) -> list[Array]:
-        return self._group._allgather(x)
-
-    def _broadcast(self, flat: Array, root: int) -> None:
-        self._group._broadcast(flat, root)
-
-    def _alltoall(self, parts: list[Array]) -> list[Array]:
-        return self._group._alltoall(parts)
-
-    def _allgather_into_array(self, row: Array) -> Array:
-        return self._group._allgather_into_array(row)
-
-    def _reduce_parts(self, parts: list[Array], op: Op, scale: float) -> Array:
-        return self._group._reduce_parts(parts, op, scale)
-
-    def _reduce_scatter(self, x: Array, op: Op, scale: float) -> Array:
-        return self._group._reduce_scatter(x, op, scale)
-
-    def _reduce_scatter_into(self, out: Any, x: Any, op: Op, scale: float) -> None:
-        self._group._reduce_scatter_into(out, x, op, scale)
-
-    def _allgather_into(self, out: Any, x: Any) -> None:
-        self._group._allgather_into(out, x)
-
-    def _alltoall_into(self, out: Any, x: Any, out_counts: Counts, in_counts: Counts) -> None:
-        self._group._alltoall_into(out, x, out_counts, in_counts)
-
-    def _adasum_device(self, x: Any, scale: float) -> None:
-        self._group._adasum_device(x, scale)
-
-    def _allreduce_device(self, x: Any, op: Op, scale: float) -> None:
-        self._group._allreduce_device(x, op, scale)
-
-    def _broadcast_device(self, x: Any, root: int) -> None:
-        self._group._broadcast_device(x, root)
-
-    def _readable(self, x: Array, call: str) -> Array:
-        return self._group._readable(x, call)
-
-    # --- messages -------------------------------------------------------------------
-
-    def _deliver(self, x: Array, dest: int, tag: int) -> None:
-        self._with_messages()._deliver(x, dest, tag)
-
-    def _mailbox(self) -> Mailbox:
-        return self._with_messages()._mailbox()
-
-    def _with_messages(self) -> MailboxCommunicator:
-        if not isinstance(self._group, MailboxCommunicator):
-            raise UnsupportedError("this rank has not joined the others yet, and has no messages")
-        return self._group
-
-
-class RepeatedCollectives(ReplaceableGroup):
-    """A replaceable group whose calls are complete on all ranks, or made again.
-
-    Each attempt calls the method of the base class, as its result depends on the number of ranks.
-    """
-
-    @abstractmethod
-    def complete(self, call: Callable[[], T], changed: Sequence[Any] = ()) -> T:
-        """Make a call until it is complete on all ranks; ``changed`` is what it changes."""
-
-    def allreduce(
-        self, x: Array, op: Op = Op.SUM, scale: float = 1.0, name: str | None = None
-    ) -> Array:
-        call = super().allreduce
-        return self.complete(lambda: call(x, op, scale, name), [x])
-
-    def persistent_allreduce(
-        self, x: Array, op: Op = Op.SUM, scale: float = 1.0, name: str | None = None
-    ) -> Callable[[], Work]:
-        self._allreduce_call(x, op, scale)  # checks the arguments
-        return lambda: self._start(lambda: self.allreduce(x, op, scale, name), x)
-
-    def allgather(self, x: Array) -> list[Array]:
-        call = super().allgather
-        return self.complete(lambda: call(x))
-
-    def allgather_async(self, x: Array) -> Work:
-        return self._start(lambda: self.allgather(x), x)
-
-    def broadcast(self, x: Array, root: int = 0) -> Array:
-        call = super().broadcast
-        return self.complete(lambda: call(x, root), [x])
-
-    def broadcast_async(self, x: Array, root: int = 0) -> Work:
-        self._broadcast_call(x, root)  # checks the arguments
-        return self._start(lambda: self.broadcast(x, root), x)
-
-    def alltoall(self, parts: list[Array]) -> list[Array]:
-        call = super().alltoall
-        return self.complete(lambda: call(parts))
-
-    def alltoall_async(self, parts: list[Array]) -> Work:
-        return self._start(lambda: self.alltoall(parts), parts[0])
-
-    def reduce_scatter(self, x: Array, op: Op = Op.SUM, scale: float = 1.0) -> Array:
-        call = super().reduce_scatter
-        return self.complete(lambda: call(x, op, scale))
-
-    def reduce_scatter_async(self, x: Array, op: Op = Op.SUM, scale: float = 1.0) -> Work:
-        return self._start(lambda: self.reduce_scatter(x, op, scale), x)
-
-    def _run_into(self, name: str, call: Callable[..., None], out: Any, x: Any, *rest: Any) -> None:
-        run, size = super()._run_into, self.size
-
-        def attempt() -> None:
-            if self.size != size:  # Only a caller that divides the tensors again can repeat it.
-                raise OptionError(f"the tensors of {name} are divided into {size} parts")
-            run(name, call, out, x, *rest)
-
-        self.complete(attempt)
-
-    def allgather_into_array(self, row: Array) -> Array:
-        call = super().allgather_into_array
-        return self.complete(lambda: call(row))
-
-    def barrier(self) -> None:
-        self.complete(super().barrier)
-
-
 T = TypeVar("T")
-#: Up to so many ranks a vote is an all-gather, which has the lower latency; above, an all-reduce.
-GATHERED_VOTES = 16
 #: Connects some members: their numbers by rank, and a label that no other group has.
 Connect = Callable[[Sequence[int], str], MailboxCommunicator]
 
@@ -214,11 +62,13 @@ def last_admission(comm: Communicator) -> int:
     return comm.admission if isinstance(comm, ElasticCommunicator) else 0
 
 
-class ElasticCommunicator(RepeatedCollectives):
+class ElasticCommunicator(MailboxCommunicator):
     """Collectives that are made again without the ranks that are lost meanwhile.
 
     It passes them to a group of the present members, and replaces the group when these change.
     """
+
+    _group: BaseCommunicator
 
     def __init__(
         self,
@@ -264,9 +114,9 @@ class ElasticCommunicator(RepeatedCollectives):
         """Memory for copies of what a call changes."""
         workers = member.view.workers
         self._history = BroadcastHistory(member)
-        joining = make_joining(len(workers), len(workers) + 1)
-        joining.repeat_broadcast = self._history.read
-        self._use(joining)
+        warmup = make_joining(len(workers), len(workers) + 1)
+        warmup.repeat_broadcast = self._history.read
+        self._use(warmup)
         if member.number in workers:
             self._history.serve()
             self.members = workers
@@ -320,7 +170,7 @@ class ElasticCommunicator(RepeatedCollectives):
         return self.voters or self.members
 
     @property
-    def is_joining(self) -> bool:
+    def is_new(self) -> bool:
         """Whether this rank was started later, and the others have not taken it in yet."""
         return not self.members
 
@@ -332,15 +182,18 @@ class ElasticCommunicator(RepeatedCollectives):
     @property
     def rank_is_retired(self) -> bool:
         """Whether the others go on without this rank, as it was told to leave."""
-        return not self.is_joining and self._member.number not in self.members
+        return not self.is_new and self._member.number not in self.members
 
-    def join(self) -> None:
+    def wait_for_admission(self) -> None:
         """Wait until the others call ``change_members``, and take part in the job from then on."""
-        self._queue.run(self._join)
+        self._queue.run(self._wait_for_admission)
 
-    def _join(self) -> None:
+    # Released names.
+    is_joining, join = is_new, wait_for_admission
+
+    def _wait_for_admission(self) -> None:
         self._votes = -1  # Its own ones until now do not count.
-        met = self._meet(self._member.join_as_worker())
+        met = self._meet(self._member.request_admission())
         *_, self.confirmed_steps = max(met.values.values())
         self._history.close()
         self._history.serve()
@@ -408,6 +261,16 @@ class ElasticCommunicator(RepeatedCollectives):
     def _position(self) -> list[int]:
         """Return what others need to know of the votes and steps that have ended for this rank."""
         return [self._votes, self._answer, self.is_change_due, self.confirmed_steps]
+
+    def _use(self, group: BaseCommunicator) -> None:
+        """Pass calls to this group from now on."""
+        self._group, self.name = group, group.name
+        for attribute in ("rank", "size", "local_rank", "local_size", "cross_rank", "cross_size"):
+            setattr(self, attribute, getattr(group, attribute))
+        self.homogeneous = group.homogeneous
+        self.gathers_device_tensors = group.gathers_device_tensors
+        self.has_device_streams = group.has_device_streams
+        self.watchdog.rank, self.watchdog.size = self.rank, self.size
 
     def _meet(self, met: Rendezvous) -> Rendezvous:
         """Go on with the members of a rendezvous, and with the last vote that any has seen."""
@@ -531,7 +394,7 @@ class ElasticCommunicator(RepeatedCollectives):
 
     def _exchange_votes(self, row: Array) -> Array:
         self._group.wait_for_devices()  # Who votes has the results.
-        if self._group.size <= GATHERED_VOTES:
+        if self._group.size <= FEW_RANKS:  # An all-gather has the lower latency.
             return self._group._allgather_into_array(row)
         # One row that stands for all: whether all have succeeded, and any knows of a change.
         worst = np.array([not row[0], row[1]], np.int64)
@@ -550,7 +413,7 @@ class ElasticCommunicator(RepeatedCollectives):
         self._history.stop()
         super().quiesce()
         # The others may have seen no end of the last vote.
-        if not self.is_joining and self._member.last_value is None:
+        if not self.is_new and self._member.last_value is None:
             self._member.last_value = self._position()
         self._group.quiesce()
 
@@ -558,12 +421,128 @@ class ElasticCommunicator(RepeatedCollectives):
         super().close()
         self._group.close()
 
-    # --- what ranks that join later need to know ------------------------------------
+    # --- collectives that are retried after a failure -------------------------------
+    # Each attempt calls the base class again, because the result depends on the world size.
+
+    def allreduce(
+        self, x: Array, op: Op = Op.SUM, scale: float = 1.0, name: str | None = None
+    ) -> Array:
+        call = super().allreduce
+        return self.complete(lambda: call(x, op, scale, name), [x])
+
+    def persistent_allreduce(
+        self, x: Array, op: Op = Op.SUM, scale: float = 1.0, name: str | None = None
+    ) -> Callable[[], Work]:
+        self._allreduce_call(x, op, scale)  # checks the arguments
+        return lambda: self._start(lambda: self.allreduce(x, op, scale, name), x)
+
+    def allgather(self, x: Array) -> list[Array]:
+        call = super().allgather
+        return self.complete(lambda: call(x))
+
+    def allgather_async(self, x: Array) -> Work:
+        return self._start(lambda: self.allgather(x), x)
+
+    def broadcast(self, x: Array, root: int = 0) -> Array:
+        call = super().broadcast
+        return self.complete(lambda: call(x, root), [x])
+
+    def broadcast_async(self, x: Array, root: int = 0) -> Work:
+        self._broadcast_call(x, root)  # checks the arguments
+        return self._start(lambda: self.broadcast(x, root), x)
+
+    def alltoall(self, parts: list[Array]) -> list[Array]:
+        call = super().alltoall
+        return self.complete(lambda: call(parts))
+
+    def alltoall_async(self, parts: list[Array]) -> Work:
+        return self._start(lambda: self.alltoall(parts), parts[0])
+
+    def reduce_scatter(self, x: Array, op: Op = Op.SUM, scale: float = 1.0) -> Array:
+        call = super().reduce_scatter
+        return self.complete(lambda: call(x, op, scale))
+
+    def reduce_scatter_async(self, x: Array, op: Op = Op.SUM, scale: float = 1.0) -> Work:
+        return self._start(lambda: self.reduce_scatter(x, op, scale), x)
+
+    def _run_into(self, name: str, call: Callable[..., None], out: Any, x: Any, *rest: Any) -> None:
+        run, size = super()._run_into, self.size
+
+        def attempt() -> None:
+            if self.size != size:  # Only a caller that divides the tensors again can repeat it.
+                raise OptionError(f"the tensors of {name} are divided into {size} parts")
+            run(name, call, out, x, *rest)
+
+        self.complete(attempt)
+
+    def allgather_into_array(self, row: Array) -> Array:
+        call = super().allgather_into_array
+        return self.complete(lambda: call(row))
+
+    def barrier(self) -> None:
+        self.complete(super().barrier)
+
+    # --- single attempts, delegated to the current group ----------------------------
+
+    def check_device(self, x: Any) -> None:
+        self._group.check_device(x)
+
+    def note_host_copy(self, x: Any) -> None:
+        self._group.note_host_copy(x)
+
+    def _allreduce(self, flat: Array, op: Op, scale: float) -> None:
+        self._group._allreduce(flat, op, scale)
+
+    def _allgather(self, x: Array) -> list[Array]:
+        return self._group._allgather(x)
 
     def _broadcast(self, flat: Array, root: int) -> None:
-        super()._broadcast(flat, root)
+        self._group._broadcast(flat, root)
         self._history.add(flat)
 
+    def _alltoall(self, parts: list[Array]) -> list[Array]:
+        return self._group._alltoall(parts)
+
+    def _allgather_into_array(self, row: Array) -> Array:
+        return self._group._allgather_into_array(row)
+
+    def _reduce_parts(self, parts: list[Array], op: Op, scale: float) -> Array:
+        return self._group._reduce_parts(parts, op, scale)
+
+    def _reduce_scatter(self, x: Array, op: Op, scale: float) -> Array:
+        return self._group._reduce_scatter(x, op, scale)
+
+    def _reduce_scatter_into(self, out: Any, x: Any, op: Op, scale: float) -> None:
+        self._group._reduce_scatter_into(out, x, op, scale)
+
+    def _allgather_into(self, out: Any, x: Any) -> None:
+        self._group._allgather_into(out, x)
+
+    def _alltoall_into(self, out: Any, x: Any, out_counts: Counts, in_counts: Counts) -> None:
+        self._group._alltoall_into(out, x, out_counts, in_counts)
+
+    def _adasum_device(self, x: Any, scale: float) -> None:
+        self._group._adasum_device(x, scale)
+
+    def _allreduce_device(self, x: Any, op: Op, scale: float) -> None:
+        self._group._allreduce_device(x, op, scale)
+
     def _broadcast_device(self, x: Any, root: int) -> None:
-        super()._broadcast_device(x, root)
+        self._group._broadcast_device(x, root)
         self._history.add(None)
+
+    def _readable(self, x: Array, call: str) -> Array:
+        return self._group._readable(x, call)
+
+    # --- messages -------------------------------------------------------------------
+
+    def _deliver(self, x: Array, dest: int, tag: int) -> None:
+        self._with_messages()._deliver(x, dest, tag)
+
+    def _mailbox(self) -> Mailbox:
+        return self._with_messages()._mailbox()
+
+    def _with_messages(self) -> MailboxCommunicator:
+        if not isinstance(self._group, MailboxCommunicator):
+            raise UnsupportedError("this rank has not joined the others yet, and has no messages")
+        return self._group

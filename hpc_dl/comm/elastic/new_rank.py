@@ -15,117 +15,6 @@ from hpc_dl.comm.tcp.member import Member
 from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.core.launcher_env import find_place
 
-# FOLD IN:
-# What ranks have broadcast before their first training step, for ranks that join later.
-#
-# Scripts let rank 0 choose a folder, or list files, and broadcast that. A rank that joins a running
-# job makes the same calls, and gets the same values.
-
-#: Longer values are weights, which ranks that join get later, with the rest of the state. Bytes may
-#: be longer: they are objects, such as a list of files.
-MAX_BYTES = 1 << 20
-#: Of all values together.
-MAX_TOTAL_BYTES = 64 << 20
-_REQUESTS, _ANSWERS = "broadcast history: requests", "broadcast history: answers"
-_NOTHING = np.empty(0, np.uint8)
-_POLL_INTERVAL = 1e-3
-
-
-class BroadcastHistory:
-    """The values in the order of the calls, on each rank of the start."""
-
-    def __init__(self, member: Member):
-        self._member = member
-        self._values: list[bytes | None] = []
-        self._total = self._read = 0
-        self._closed = False
-        self._change = threading.Condition()
-
-    def __len__(self) -> int:
-        return len(self._values)
-
-    def add(self, flat: Array | None) -> None:
-        """Add the result of a broadcast; None: one that others do not need."""
-        if self._closed:
-            return
-        value = flat.tobytes() if flat is not None and _is_kept(flat) else None
-        with self._change:
-            self._values.append(value)
-            self._total += len(value or b"")
-            self._closed = self._total > MAX_TOTAL_BYTES
-            self._change.notify_all()
-
-    def forget_after(self, count: int) -> None:
-        """Keep the first values only: the calls after them are made again."""
-        with self._change:
-            del self._values[count:]
-
-    def close(self) -> None:
-        """Add no more: the training has begun."""
-        if not self._closed:
-            with self._change:
-                self._closed = True
-                self._change.notify_all()
-
-    # --- on ranks that work ---------------------------------------------------------------
-
-    def serve(self) -> None:
-        """Answer, from now on, ranks that join."""
-        threading.Thread(target=self._answer, name="hpc_dl.history", daemon=True).start()
-
-    def _answer(self) -> None:
-        connections = self._member.connections
-        requests = connections.mailbox(_REQUESTS)
-        while True:
-            try:
-                source, number, _ = requests.receive(_NOTHING, ANY, ANY).wait()
-            except PeerFailedError:  # `stop` was called
-                return
-            value = self._wait_for(number)
-            answer = _NOTHING if value is None else np.frombuffer(value, np.uint8)
-            connections.send(source, _ANSWERS, self._member.number, number, answer)
-
-    def _wait_for(self, number: int) -> bytes | None:
-        with self._change:
-            self._change.wait_for(lambda: self._closed or number < len(self._values))
-            return self._values[number] if number < len(self._values) else None
-
-    def stop(self) -> None:
-        """Answer no more."""
-        self.close()
-        self._member.connections.mailbox(_REQUESTS).abort("this rank ends")
-
-    # --- on a rank that joins -------------------------------------------------------------
-
-    def read(self, flat: Array) -> None:
-        """Overwrite the 1-D ``flat`` with the next value, if the others have one of its length."""
-        number, value = self._read, None
-        self._read += 1
-        if _is_kept(flat):
-            value = self._ask(number)
-        if value is not None and len(value) == flat.nbytes:
-            flat.view(np.uint8)[:] = value
-
-    def _ask(self, number: int) -> Array | None:
-        """Return a value of the first worker, or of the next one if that is lost."""
-        connections = self._member.connections
-        answers = connections.mailbox(_ANSWERS)
-        while workers := self._member.view.workers:
-            source = workers[0]
-            connections.send(source, _REQUESTS, self._member.number, number, _NOTHING)
-            while source in self._member.view.workers:
-                if (found := answers.probe(source, number)) is not None:
-                    value = np.empty(found.nbytes, np.uint8)
-                    answers.receive(value, source, number).wait()
-                    return value if found.nbytes else None
-                time.sleep(_POLL_INTERVAL)
-        return None
-
-
-def _is_kept(flat: Array) -> bool:
-    return flat.nbytes <= (MAX_TOTAL_BYTES if flat.dtype == np.uint8 else MAX_BYTES)
-
-
 #: Up to so many ranks, sums are really formed, which also compiles them for the job.
 _SUMMED_RANKS = 64
 
@@ -193,3 +82,109 @@ class WarmupCommunicator(BaseCommunicator):
 
 def _copy(x: Any) -> Any:
     return x.clone() if is_device_tensor(x) else x.copy()
+
+
+#: Longer values are weights, which ranks that join get later, with the rest of the state. Bytes may
+#: be longer: they are objects, such as a list of files.
+MAX_BYTES = 1 << 20
+#: Of all values together.
+MAX_TOTAL_BYTES = 64 << 20
+_REQUESTS, _ANSWERS = "broadcast history: requests", "broadcast history: answers"
+_NOTHING = np.empty(0, np.uint8)
+_POLL_INTERVAL = 1e-3
+
+
+class BroadcastHistory:
+    """The values in the order of the calls, on each rank of the start."""
+
+    def __init__(self, member: Member):
+        self._member = member
+        self._values: list[bytes | None] = []
+        self._total = self._read = 0
+        self._closed = False
+        self._change = threading.Condition()
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def add(self, flat: Array | None) -> None:
+        """Add the result of a broadcast; None: one that others do not need."""
+        if self._closed:
+            return
+        value = flat.tobytes() if flat is not None and _is_kept(flat) else None
+        with self._change:
+            self._values.append(value)
+            self._total += len(value or b"")
+            self._closed = self._total > MAX_TOTAL_BYTES
+            self._change.notify_all()
+
+    def forget_after(self, count: int) -> None:
+        """Keep the first values only: the calls after them are made again."""
+        with self._change:
+            del self._values[count:]
+
+    def close(self) -> None:
+        """Add no more: the training has begun."""
+        if not self._closed:
+            with self._change:
+                self._closed = True
+                self._change.notify_all()
+
+    # --- on ranks that work ---------------------------------------------------------------
+
+    def serve(self) -> None:
+        """Answer, from now on, ranks that join."""
+        threading.Thread(target=self._answer, name="hpc_dl.history", daemon=True).start()
+
+    def _answer(self) -> None:
+        connections = self._member.connections
+        requests = connections.mailbox(_REQUESTS)
+        while True:
+            try:
+                source, number, _ = requests.receive(_NOTHING, ANY, ANY).wait()
+            except PeerFailedError:  # `stop` was called
+                return
+            value = self._wait_for(number)
+            self._member.wait_until_known(source)  # Otherwise the answer would be dropped.
+            answer = _NOTHING if value is None else np.frombuffer(value, np.uint8)
+            connections.send(source, _ANSWERS, self._member.number, number, answer)
+
+    def _wait_for(self, number: int) -> bytes | None:
+        with self._change:
+            self._change.wait_for(lambda: self._closed or number < len(self._values))
+            return self._values[number] if number < len(self._values) else None
+
+    def stop(self) -> None:
+        """Answer no more."""
+        self.close()
+        self._member.connections.mailbox(_REQUESTS).abort("this rank ends")
+
+    # --- on a rank that joins -------------------------------------------------------------
+
+    def read(self, flat: Array) -> None:
+        """Overwrite the 1-D ``flat`` with the next value, if the others have one of its length."""
+        number, value = self._read, None
+        self._read += 1
+        if _is_kept(flat):
+            value = self._ask(number)
+        if value is not None and len(value) == flat.nbytes:
+            flat.view(np.uint8)[:] = value
+
+    def _ask(self, number: int) -> Array | None:
+        """Return a value of the first worker, or of the next one if that is lost."""
+        connections = self._member.connections
+        answers = connections.mailbox(_ANSWERS)
+        while workers := self._member.view.workers:
+            source = workers[0]
+            connections.send(source, _REQUESTS, self._member.number, number, _NOTHING)
+            while source in self._member.view.workers:
+                if (found := answers.probe(source, number)) is not None:
+                    value = np.empty(found.nbytes, np.uint8)
+                    answers.receive(value, source, number).wait()
+                    return value if found.nbytes else None
+                time.sleep(_POLL_INTERVAL)
+        return None
+
+
+def _is_kept(flat: Array) -> bool:
+    return flat.nbytes <= (MAX_TOTAL_BYTES if flat.dtype == np.uint8 else MAX_BYTES)

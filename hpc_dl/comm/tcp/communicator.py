@@ -20,6 +20,7 @@ from hpc_dl.comm.kernels import reduce_in_place, scale_in_place
 from hpc_dl.comm.mailbox import Bytes, Mailbox, MailboxCommunicator, PeerFailedError
 from hpc_dl.comm.protocol import (
     ANY,
+    FEW_RANKS,
     Array,
     MembershipView,
     Messages,
@@ -44,135 +45,6 @@ from hpc_dl.core.arrays import gpu_type
 from hpc_dl.core.launcher_env import ELASTIC
 from hpc_dl.errors import HpcDlError, MismatchError
 
-#: Tags: an array of a collective, a piece to be summed, a sum, and the end of all collectives.
-ARRAY, PIECE, SUM, CLOSED = range(4)
-
-
-class GroupMessages:
-    """Messages between the ranks of a group; those of a pair with one tag come in their order."""
-
-    def __init__(
-        self,
-        connections: PeerConnections,
-        label: str,
-        members: Sequence[int],
-        rank: int,
-        watchdog: StallWatchdog,
-    ):
-        """Begin to receive.
-
-        Args:
-            connections: between the members of the job.
-            label: which no other group has.
-            members: the numbers of the ranks as members.
-            rank: this one.
-            watchdog: describes the call that this rank is in.
-        """
-        self.rank, self.size = rank, len(members)
-        self._connections, self._label, self._members = connections, label, members
-        self._mailbox = connections.mailbox(label)
-        self._watchdog = watchdog
-        self.collectives = 0
-        """How many this rank has entered: all ranks enter the same."""
-
-    def send(self, x: Array, dest: int, tag: int = ARRAY) -> None:
-        """Send the bytes of an array; its memory may be reused then."""
-        self._connections.send(self._members[dest], self._label, self.rank, tag, x)
-
-    def receive(self, source: int, tag: int = ARRAY) -> Bytes:
-        """Return the next bytes from a rank.
-
-        Raises:
-            PeerFailedError: a rank is lost.
-            MismatchError: a rank calls no more collectives.
-        """
-        return self._mailbox.next(source, tag, self.failure)
-
-    def failure(self) -> HpcDlError | None:
-        """Return the error for a rank that waits in vain, as another is lost or has closed."""
-        if self._mailbox.aborted:
-            return PeerFailedError(self._mailbox.reason)
-        for source, collectives in self._mailbox.peek(CLOSED):
-            if collectives.view(np.int64)[0] < self.collectives:
-                call = self._watchdog.describe_call()
-                return MismatchError(missing_ranks_message(str(source), self.rank, call))
-        return None
-
-    def abort(self, reason: str) -> None:
-        """Let calls that wait raise ``PeerFailedError``, now and later."""
-        self._mailbox.abort(reason)
-
-    def end(self, ranks: Iterable[int] | None = None) -> None:
-        """Tell some ranks, by default all, that this one enters no more collectives."""
-        # Passing on an earlier end of another rank lets it reach those that were not told.
-        ends = [int(count.view(np.int64)[0]) for _, count in self._mailbox.peek(CLOSED)]
-        collectives = np.array([min([self.collectives, *ends])], np.int64)
-        if ranks is None:
-            ranks = ((self.rank + shift) % self.size for shift in range(1, self.size))
-        for dest in ranks:
-            self.send(collectives, dest, CLOSED)
-
-    def close(self) -> None:
-        """Drop what has come, and what still comes."""
-        self._connections.remove_mailbox(self._label)
-
-
-class MessageGroup:
-    """Ranks that share memory, as ``NodeGroup``."""
-
-    def __init__(self, messages: GroupMessages, ranks: Sequence[int]):
-        """Take some ranks of a group, of which this is one."""
-        self.rank, self.size = ranks.index(messages.rank), len(ranks)
-        self._messages, self._first, self._others = messages, ranks[0], ranks[1:]
-
-    def broadcast(self, text: bytes) -> bytes:
-        if self.rank > 0:
-            return self._messages.receive(self._first).tobytes()
-        for rank in self._others:
-            self._messages.send(np.frombuffer(text, np.uint8), rank)
-        return text
-
-    def all(self, succeeded: bool) -> bool:
-        if self.rank > 0:
-            self._messages.send(np.array([succeeded]), self._first)
-        else:
-            answers = [self._messages.receive(rank)[0] for rank in self._others]
-            succeeded = succeeded and all(answers)
-        return self.broadcast(bytes([succeeded])) == b"\1"
-
-
-class MessageTurns:
-    """Pieces that pairs of ranks send each other, as ``Turns``."""
-
-    def __init__(self, messages: GroupMessages, ranks: Sequence[int], tag: int, most: int):
-        """Begin with none.
-
-        Args:
-            messages: of the group.
-            ranks: those that take part, one of each node.
-            tag: of the messages.
-            most: turns that are under way at a time.
-        """
-        self._messages, self._ranks, self._tag, self._most = messages, ranks, tag, most
-        self._own = ranks.index(messages.rank)
-        self._under_way: deque[tuple[int, Array]] = deque()
-
-    def take(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
-        count = len(self._ranks)
-        for shift in range(1, count):
-            self.end(self._most - 1)
-            dest, source = (self._own + shift) % count, (self._own - shift) % count
-            self._under_way.append((self._ranks[source], incoming[source]))
-            if outgoing[dest].nbytes:
-                self._messages.send(outgoing[dest], self._ranks[dest], self._tag)
-
-    def end(self, pending: int = 0) -> None:
-        while len(self._under_way) > pending:
-            source, target = self._under_way.popleft()
-            if target.nbytes:
-                target.view(np.uint8)[:] = self._messages.receive(source, self._tag)
-
-
 log = logging.getLogger("hpc_dl.comm")
 #: Bytes up to which each node sums the whole arrays of all others: one message instead of two.
 SMALL_BYTES = 16 * 1024
@@ -182,8 +54,6 @@ LARGE_BYTES = 64 * 1024
 PIECE_BYTES, UNDER_WAY = 256 * 1024, 12
 #: Bytes of each rank's staging area where there are other nodes: each piece has a latency.
 STAGE_BYTES_BETWEEN_NODES = 4 << 20
-#: Above so many ranks, small collectives between nodes go over a tree instead of all pairs.
-TREE_RANKS = 16
 #: Up to so many nodes, small all-reduces and all-gathers are faster in one hop between the nodes.
 DIRECT_NODES = 8
 #: Bytes of the largest part up to which an all-to-all is forwarded over log n peers.
@@ -194,13 +64,14 @@ _worlds = itertools.count()
 def make_world() -> MailboxCommunicator:
     """Connect all workers of the job."""
     member = local_member()
-    if (
-        member.number in member.first_view.workers
-    ):  # A job may grow beyond the limit, and slow down.
-        check_tcp(len({member.node(number) for number in member.first_view.workers}))
+    initial = member.first_view.workers
+    if member.number in initial:  # A job may grow beyond the limit, and slow down.
+        check_tcp(len({member.node(number) for number in initial}), member.number != initial[0])
     if ELASTIC in os.environ:
         connect = partial(TcpCommunicator, member)
-        elastic = ElasticCommunicator(member, connect, _Joining, _make_queue(TcpCommunicator.name))
+        elastic = ElasticCommunicator(
+            member, connect, _HostWarmup, _make_queue(TcpCommunicator.name)
+        )
         atexit.register(elastic.quiesce)
         return elastic
     number = next(_worlds)
@@ -215,7 +86,7 @@ def _make_queue(name: str) -> CommQueue:
     return (CommQueue if gpu_type() is None else StreamQueue)(f"hpc_dl.{name}")
 
 
-class _Joining(ThroughHost, WarmupCommunicator):
+class _HostWarmup(ThroughHost, WarmupCommunicator):
     """The communicator of a rank that the job has not admitted yet; it accepts device tensors."""
 
 
@@ -257,7 +128,7 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         self._calls = GroupMessages(
             self._member.connections, f"{label}.calls", self._members, self.rank, self.watchdog
         )
-        self._tree = Tree(self._calls, self.rank, nodes) if self.size > TREE_RANKS else None
+        self._tree = Tree(self._calls, self.rank, nodes) if self.size > FEW_RANKS else None
         self._node: NodeCollectives | None = None
         """Collectives in the memory of this node, if it has several ranks."""
         self._is_connected = self._is_closed = False
@@ -515,7 +386,7 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         ]
         reduce_in_place(everyone, 0, len(flat), op, between, out=views)
 
-    def _begin_turns(self, ranks: list[int], kind: int, under_way: int) -> MessageTurns:
+    def _begin_turns(self, ranks: list[int], kind: int, under_way: int) -> "MessageTurns":
         return MessageTurns(self._calls, ranks, PIECE + kind, under_way)
 
     def allocate(self, nbytes: int) -> NDArray[np.uint8]:
@@ -591,3 +462,132 @@ class MemberMessages:
 
     def iprobe(self, source: int = ANY, tag: int = ANY) -> Status | None:
         return self._mailbox.probe(source, tag)
+
+
+#: Tags: an array of a collective, a piece to be summed, a sum, and the end of all collectives.
+ARRAY, PIECE, SUM, CLOSED = range(4)
+
+
+class GroupMessages:
+    """Messages between the ranks of a group; those of a pair with one tag come in their order."""
+
+    def __init__(
+        self,
+        connections: PeerConnections,
+        label: str,
+        members: Sequence[int],
+        rank: int,
+        watchdog: StallWatchdog,
+    ):
+        """Begin to receive.
+
+        Args:
+            connections: between the members of the job.
+            label: which no other group has.
+            members: the numbers of the ranks as members.
+            rank: this one.
+            watchdog: describes the call that this rank is in.
+        """
+        self.rank, self.size = rank, len(members)
+        self._connections, self._label, self._members = connections, label, members
+        self._mailbox = connections.mailbox(label)
+        self._watchdog = watchdog
+        self.collectives = 0
+        """How many this rank has entered: all ranks enter the same."""
+
+    def send(self, x: Array, dest: int, tag: int = ARRAY) -> None:
+        """Send the bytes of an array; its memory may be reused then."""
+        self._connections.send(self._members[dest], self._label, self.rank, tag, x)
+
+    def receive(self, source: int, tag: int = ARRAY) -> Bytes:
+        """Return the next bytes from a rank.
+
+        Raises:
+            PeerFailedError: a rank is lost.
+            MismatchError: a rank calls no more collectives.
+        """
+        return self._mailbox.next(source, tag, self.failure)
+
+    def failure(self) -> HpcDlError | None:
+        """Return the error for a rank that waits in vain, as another is lost or has closed."""
+        if self._mailbox.aborted:
+            return PeerFailedError(self._mailbox.reason)
+        for source, collectives in self._mailbox.peek(CLOSED):
+            if collectives.view(np.int64)[0] < self.collectives:
+                call = self._watchdog.describe_call()
+                return MismatchError(missing_ranks_message(str(source), self.rank, call))
+        return None
+
+    def abort(self, reason: str) -> None:
+        """Let calls that wait raise ``PeerFailedError``, now and later."""
+        self._mailbox.abort(reason)
+
+    def end(self, ranks: Iterable[int] | None = None) -> None:
+        """Tell some ranks, by default all, that this one enters no more collectives."""
+        # Passing on an earlier end of another rank lets it reach those that were not told.
+        ends = [int(count.view(np.int64)[0]) for _, count in self._mailbox.peek(CLOSED)]
+        collectives = np.array([min([self.collectives, *ends])], np.int64)
+        if ranks is None:
+            ranks = ((self.rank + shift) % self.size for shift in range(1, self.size))
+        for dest in ranks:
+            self.send(collectives, dest, CLOSED)
+
+    def close(self) -> None:
+        """Drop what has come, and what still comes."""
+        self._connections.remove_mailbox(self._label)
+
+
+class MessageGroup:
+    """Ranks that share memory, as ``NodeGroup``."""
+
+    def __init__(self, messages: GroupMessages, ranks: Sequence[int]):
+        """Take some ranks of a group, of which this is one."""
+        self.rank, self.size = ranks.index(messages.rank), len(ranks)
+        self._messages, self._first, self._others = messages, ranks[0], ranks[1:]
+
+    def broadcast(self, text: bytes) -> bytes:
+        if self.rank > 0:
+            return self._messages.receive(self._first).tobytes()
+        for rank in self._others:
+            self._messages.send(np.frombuffer(text, np.uint8), rank)
+        return text
+
+    def all(self, succeeded: bool) -> bool:
+        if self.rank > 0:
+            self._messages.send(np.array([succeeded]), self._first)
+        else:
+            answers = [self._messages.receive(rank)[0] for rank in self._others]
+            succeeded = succeeded and all(answers)
+        return self.broadcast(bytes([succeeded])) == b"\1"
+
+
+class MessageTurns:
+    """Pieces that pairs of ranks send each other, as ``Turns``."""
+
+    def __init__(self, messages: GroupMessages, ranks: Sequence[int], tag: int, most: int):
+        """Begin with none.
+
+        Args:
+            messages: of the group.
+            ranks: those that take part, one of each node.
+            tag: of the messages.
+            most: turns that are under way at a time.
+        """
+        self._messages, self._ranks, self._tag, self._most = messages, ranks, tag, most
+        self._own = ranks.index(messages.rank)
+        self._under_way: deque[tuple[int, Array]] = deque()
+
+    def take(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
+        count = len(self._ranks)
+        for shift in range(1, count):
+            self.end(self._most - 1)
+            dest, source = (self._own + shift) % count, (self._own - shift) % count
+            self._under_way.append((self._ranks[source], incoming[source]))
+            if outgoing[dest].nbytes:
+                self._messages.send(outgoing[dest], self._ranks[dest], self._tag)
+
+    def end(self, pending: int = 0) -> None:
+        while len(self._under_way) > pending:
+            source, target = self._under_way.popleft()
+            if target.nbytes:
+                target.view(np.uint8)[:] = self._messages.receive(source, self._tag)

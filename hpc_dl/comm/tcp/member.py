@@ -16,8 +16,9 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 from hpc_dl.comm.abort import before_end
 from hpc_dl.comm.protocol import MembershipView
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
+from hpc_dl.comm.tcp.relay import Relay
 from hpc_dl.comm.tcp.roster import HEARTBEAT_SECONDS, MAX_TIMEOUT, FailureDetector, Peer
-from hpc_dl.comm.tcp.updates import decode_runs, patch_view
+from hpc_dl.comm.tcp.updates import decode_runs, encode_runs, is_relayed, patch_view
 from hpc_dl.core import connection
 from hpc_dl.core.launcher_env import ELASTIC, RANK, ROSTER, ROSTER_SECRET, node_name
 from hpc_dl.errors import LaunchError, OptionError
@@ -94,6 +95,7 @@ class Member:
         secret: str,
         number: int | None,
         on_evicted: Callable[[str], object] | None = None,
+        node: str | None = None,
     ):
         self.address, self.secret = address, secret
         self._on_evicted = _end_process if on_evicted is None else on_evicted
@@ -116,8 +118,21 @@ class Member:
         self.steps = 0
         """Complete training steps of the job, for the launcher's reports; whoever knows them better
         than by counting sets them."""
-        self._send({"number": number, "port": self.connections.port, "node": node_name()})
-        self.number: int = connection.recv_json(self._link)["number"]
+        self._node = node or node_name()
+        self._neighbors: list[int] = []
+        """The members on this node, including this one, in ascending order."""
+        self._last_rendezvous = 0
+        self._arrival: list[Any] | None = None
+        """This member's message to the rendezvous at which it is waiting."""
+        self._updating = threading.Lock()
+        with self._updating:  # A relay may forward the first update before the roster's reply.
+            self._relay = Relay(self.connections, self._receive_update, self._send)
+            self._send({"number": number, "port": self.connections.port, "node": self._node})
+            reply = connection.recv_json(self._link)
+            self.number: int = reply["number"]
+            self._sequence: int = reply["sequence"]
+            """The sequence number of the last update that this member has applied."""
+            self._first_update = self._sequence + 1
         for target in (self._receive_messages, self._send_heartbeats):
             threading.Thread(target=target, name="hpc_dl.member", daemon=True).start()
         with self._change:
@@ -137,6 +152,10 @@ class Member:
         with self._change:
             return self._change.wait_for(ready, timeout)
 
+    def wait_until_known(self, number: int) -> None:
+        """Wait for the address of a new member, whose messages can overtake the roster's update."""
+        self.wait(lambda: number in self._nodes, MAX_TIMEOUT)
+
     def rendezvous(self, value: int = 0) -> dict[int, int]:
         """Wait for all workers that are left; return the value of each, the same on all."""
         return self.meet(value).values
@@ -148,13 +167,23 @@ class Member:
             value: is sent to the others, as JSON.
             may_change: allow that others join and leave, if all workers do so.
         """
-        self._send({"meet": [value, may_change, self.steps]})
+        with self._updating:
+            self._arrival = [self._last_rendezvous, value, may_change, self.steps]
+            self._report_arrival()
         return self._wait_for_rendezvous()
 
-    def join_as_worker(self) -> Rendezvous:
+    def request_admission(self) -> Rendezvous:
         """Wait until the workers take this member in, for one that was started later."""
         self._send({"works": None})
         return self._wait_for_rendezvous()
+
+    def _report_arrival(self) -> None:
+        if self._arrival is None:
+            return
+        if is_relayed(len(self.connections.peers)):
+            self._relay.arrive(self.number, self._arrival)
+        else:
+            self._send({"meet": encode_runs({self.number: self._arrival})})
 
     def _wait_for_rendezvous(self) -> Rendezvous:
         with self._change:
@@ -174,9 +203,12 @@ class Member:
         """Send a text to all members; only the first one of each label counts."""
         self._send({"note": [label, text]})
 
-    def join_as_server(self) -> None:
+    def register_as_server(self) -> None:
         """Enter the view as one more server, for members that were started later."""
         self._send({"serves": None})
+
+    # Released names.
+    join_as_worker, join_as_server = request_admission, register_as_server
 
     def drain(self, server: int) -> None:
         """Let a server hand over the parameters that it holds, and leave."""
@@ -202,6 +234,9 @@ class Member:
             self._send({"bye": self.last_value})
             if is_worker:
                 self.wait(lambda: self._closed or not self.view.workers)
+            with self._updating:  # The last update may not have been queued for forwarding yet.
+                pass
+            self._relay.flush()
             self.disconnect()
 
     def withdraw(self, reason: str) -> None:
@@ -213,6 +248,7 @@ class Member:
         """Close all connections without leaving, as if the process were killed."""
         self._closed = True
         connection.shut_down(self._link)
+        self._relay.close()
         self.connections.close()
 
     # --- messages of the roster ---------------------------------------------------------
@@ -228,7 +264,7 @@ class Member:
             time.sleep(HEARTBEAT_SECONDS)
             unsent += HEARTBEAT_SECONDS
             if unsent >= self._heartbeat_interval:
-                self._send({"beat": self.steps})
+                self._send({"beat": [self.steps, self._sequence, self._arrival]})
                 unsent = 0.0
             if (elapsed := self._detector.elapsed()) > MAX_TIMEOUT:
                 self._end(f"the roster of the job sent no heartbeat for {elapsed:.1f} s")
@@ -250,13 +286,36 @@ class Member:
             os.kill(os.getpid(), value)
         elif kind == "beat":
             self._heartbeat_interval = value
-        elif kind == "met":  # The roster has sent the view of the rendezvous just before.
+        elif kind in ("update", "relay"):
+            self._receive_update(value, forward=kind == "relay")
+
+    def _receive_update(self, update: list[Any], forward: bool = False) -> None:
+        """Apply each update once and in order, whether it comes from the roster or a relay."""
+        sequence, kind, value = update
+        with self._updating:
+            if self._closed:
+                return
+            # Relays send both forms of an update to the entire node; only the first is a state.
+            is_own_form = (kind == "state") == (sequence == self._first_update)
+            if is_own_form and sequence == self._sequence + 1:
+                self._apply(kind, value)
+                self._sequence = sequence
+            elif is_own_form and sequence > self._sequence:
+                self._send({"missed": self._sequence})  # The roster resends this update, too.
+            if forward:
+                self._relay.forward(update, (n for n in self._neighbors if n != self.number))
+
+    def _apply(self, kind: str, value: Any) -> None:
+        if kind == "met":  # The previous update has brought the view of the rendezvous.
             runs, changed, steps, number = value
-            self.steps = max(self.steps, steps)
             view, values = self.view, decode_runs(runs)
-            with self._change:
-                self._rendezvous = Rendezvous(values, view.number, view.workers, changed, number)
-                self._change.notify_all()
+            self._last_rendezvous, self._arrival = number, None
+            if self.number in values or self.number in view.workers:
+                self.steps = max(self.steps, steps)
+                met = Rendezvous(values, view.number, view.workers, changed, number)
+                with self._change:
+                    self._rendezvous = met
+                    self._change.notify_all()
         elif kind == "state":  # once, followed by changes
             (number, *members), peers, published, reasons = value
             self._update_peers(peers, ())
@@ -275,11 +334,15 @@ class Member:
         for number in removed:
             del peers[number]
         self.connections.update(peers)
+        self._neighbors = sorted(n for n, peer in peers.items() if peer.node == self._node)
 
     def _update_view(
         self, view: MembershipView, published: Mapping[str, str], reasons: Mapping[str, str]
     ) -> None:
-        before = self.view
+        before, workers = self.view, set(view.workers)
+        collector_changed = self._relay.set_workers([n for n in self._neighbors if n in workers])
+        if collector_changed and is_relayed(len(self.connections.peers)):
+            self._report_arrival()
         with self._change:
             if before.number < 0:
                 self.first_view = view

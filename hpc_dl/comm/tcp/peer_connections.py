@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
+import numpy as np
 import xxhash
 
 from hpc_dl.comm.mailbox import Mailbox
@@ -42,6 +43,7 @@ class PeerConnections:
         self._outgoing: dict[int, socket.socket] = {}
         self._send_locks: dict[int, threading.Lock] = {}
         self._mailboxes: dict[int, Mailbox] = {}
+        self._handlers: dict[int, Callable[[Array], object]] = {}
         self._removed: set[int] = set()
         """Mailboxes of groups that are gone: what still comes for them is dropped."""
         self._lock = threading.Lock()
@@ -72,18 +74,27 @@ class PeerConnections:
             self._mailboxes.pop(_hash(label), None)
             self._removed.add(_hash(label))
 
+    def subscribe(self, label: str, handler: Callable[[Array], object]) -> None:
+        """Pass each message with this label to ``handler``, on the thread that receives it."""
+        self._handlers[_hash(label)] = handler
+
     def send(self, dest: int, label: str, source: int, tag: int, x: Array) -> None:
         """Send the bytes of ``x`` to a mailbox; drop them if member ``dest`` is gone.
 
         The memory of ``x`` may be reused afterwards.
         """
+        if not self.try_send(dest, label, source, tag, x):
+            self._on_unreachable(dest)
+
+    def try_send(self, dest: int, label: str, source: int, tag: int, x: Array) -> bool:
+        """Send like ``send``, but return False instead of reporting an unreachable member."""
         with self._lock:
             sending = self._send_locks.setdefault(dest, threading.Lock())
         data = x.reshape(-1).view("u1").data
         header = _HEADER.pack(_hash(label), source, tag, len(data))
         with sending:
             if dest not in self.peers:
-                return
+                return True
             try:
                 link = self._outgoing.get(dest) or self._connect(dest)
                 if len(data) <= _SHORT_BYTES:
@@ -97,8 +108,8 @@ class PeerConnections:
                 if error.errno in _LOCAL_ERRORS:
                     raise
                 log.debug("member %d cannot be reached: %s", dest, error)
-                if dest in self.peers and not self._closed:
-                    self._on_unreachable(dest)
+                return dest not in self.peers or self._closed
+        return True
 
     def has_ended(self, member: int) -> bool:
         """Return whether a member has closed its connections or died; this connects if needed."""
@@ -134,9 +145,13 @@ class PeerConnections:
     def _receive(self, link: socket.socket) -> None:
         """Put the messages of one connection into their mailboxes."""
         while True:
-            header = connection.receive(link, _HEADER.size).data
+            header = connection.receive_bytes(link, _HEADER.size)
             number, source, tag, nbytes = _HEADER.unpack(header)
-            self._mailbox(number).put(source, tag, connection.receive(link, nbytes))
+            data = receive(link, nbytes)
+            if (handler := self._handlers.get(number)) is not None:
+                handler(data)
+            else:
+                self._mailbox(number).put(source, tag, data)
 
     def close(self) -> None:
         """Close all connections."""
@@ -145,6 +160,13 @@ class PeerConnections:
             for link in self._outgoing.values():
                 connection.shut_down(link)
         self._listener.close()
+
+
+def receive(link: socket.socket, nbytes: int, deadline: float | None = None) -> Array:
+    """Return the next ``nbytes`` bytes of a connection as an array; see ``receive_into``."""
+    data = np.empty(nbytes, np.uint8)
+    connection.receive_into(link, data.data, deadline)
+    return data
 
 
 def _hash(label: str) -> int:

@@ -1,8 +1,13 @@
-"""The membership service of a job: it admits members, evicts failed ones, and publishes the view.
+"""The membership service ("roster") and its failure detector.
 
-The launcher runs it. Each member keeps a connection to it, on which both send JSON messages with
-one key, their kind. One thread serves all connections. It handles the messages that have arrived
-as a batch, and then sends all members the same bytes: what has changed since the last update.
+The roster runs in the launcher. It admits members, evicts those that fail, completes rendezvous and
+publishes the membership view. Each member keeps one connection to it, which carries JSON messages
+with a single key, their kind. One thread serves all connections and handles messages in batches.
+
+View changes and rendezvous results form one numbered stream of updates. In a small job, each member
+receives them directly. In a large job, the roster sends each update to one member per node, which
+forwards it (``hpc_dl.comm.tcp.relay``). Correctness never depends on that member: heartbeats
+acknowledge updates, and the roster sends overdue ones directly.
 """
 
 import contextlib
@@ -19,9 +24,11 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from hpc_dl.comm.protocol import MembershipView
-from hpc_dl.comm.tcp.updates import diff_views, encode_runs
+from hpc_dl.comm.tcp.updates import decode_runs, diff_views, encode_runs, is_relayed
 from hpc_dl.core import connection
 from hpc_dl.core.connection import AuthenticatedListener, Channel, encode_json
+
+log = logging.getLogger("hpc_dl.comm")
 
 #: Seconds between two heartbeats in a small job, and between two checks in any job.
 HEARTBEAT_SECONDS = 0.25
@@ -34,50 +41,12 @@ GAP_FACTOR = 4.0
 MIN_TIMEOUT, MAX_TIMEOUT = 15.0, 120.0
 #: Timeout, in seconds, of a process that is known to be stopped.
 STOPPED_TIMEOUT = 3.0
-
-
-def heartbeat_interval(members: int) -> float:
-    """Return the seconds between two heartbeats of each member of a job."""
-    return max(HEARTBEAT_SECONDS, members / MAX_HEARTBEAT_RATE)
-
-
-class FailureDetector:
-    """Adapts the timeout of one peer to its heartbeats: on a busy machine their gaps are longer."""
-
-    def __init__(self) -> None:
-        # The gaps of about the last minute.
-        self._gaps: deque[float] = deque([0.0], maxlen=int(60 / HEARTBEAT_SECONDS))
-        self._last_heartbeat = self._last_check = time.monotonic()
-
-    def record_heartbeat(self) -> None:
-        """Note that the peer has sent something."""
-        now = time.monotonic()
-        self._gaps.append(now - self._last_heartbeat)
-        self._last_heartbeat = now
-
-    @property
-    def timeout(self) -> float:
-        """Seconds without a heartbeat after which the peer counts as failed."""
-        return min(MAX_TIMEOUT, max(MIN_TIMEOUT, GAP_FACTOR * max(self._gaps)))
-
-    def elapsed(self) -> float:
-        """Return the seconds since the last heartbeat; call this every ``HEARTBEAT_SECONDS``.
-
-        Time without such calls does not count: this process was stopped itself.
-        """
-        now = time.monotonic()
-        missed = now - self._last_check - HEARTBEAT_SECONDS
-        if missed > HEARTBEAT_SECONDS:
-            self._last_heartbeat += missed
-        self._last_check = now
-        return now - self._last_heartbeat
-
-
-log = logging.getLogger("hpc_dl.comm")
-
 #: Seconds per member between two updates, during which changes are coalesced. This bounds the
 #: share of its time that the roster spends on sending them.
 _UPDATE_PAUSE = 50e-6
+#: An update that a relay has not delivered is overdue after this many seconds, plus the time to
+#: send it to all nodes at this many bytes per second.
+_RELAY_TIMEOUT, _RELAY_BANDWIDTH = 1.0, 100e6
 _SIOCGIFADDR = 0x8915
 #: Why a member is lost whose process has ended, until its exit code is known.
 CONNECTION_BROKEN = "its connection broke"
@@ -122,8 +91,9 @@ class Roster:
         interface: str = "",
     ):
         self.secret = secrets.token_hex(32)
-        self.joined: set[int] = set()
+        self.connected: set[int] = set()
         """All that have ever joined."""
+        self.joined = self.connected  # the released name
         self.finished: set[int] = set()
         """Those that have left by themselves."""
         self.lost: dict[int, str] = {}
@@ -160,6 +130,10 @@ class Roster:
         """Members that have left or were evicted in this batch, and are still in the view."""
         self._announced = _Announced(self._view, {}, 0)
         self._has_news, self._next_update = False, 0.0
+        self._sequence = 0
+        """The sequence number of the latest update."""
+        self._updates: dict[int, _Update] = {}
+        """The updates that some member may still lack, by sequence number."""
         self._lock, self._closing = threading.RLock(), threading.Event()
         self._selector = selectors.DefaultSelector()
         self._wakeup, self._waker = map(connection.close_after_fork, socket.socketpair())
@@ -265,6 +239,7 @@ class Roster:
                             self._receive(key.data)
                     if time.monotonic() >= next_check:
                         self._detect_failures()
+                        self._forget_delivered()
                         next_check = time.monotonic() + HEARTBEAT_SECONDS
                     self._settle()
                     if self._update_is_due and time.monotonic() >= self._next_update:
@@ -303,10 +278,10 @@ class Roster:
                 raise ConnectionError(f"there is or was a member {number} already")
             self._reserved.discard(number)
             self._next_number = max(self._next_number, number + 1)
-            member = _MemberConnection(link, self._selector, number, peer)
+            member = _MemberConnection(link, self._selector, number, peer, self._sequence)
             self._members[number] = member
-            self.joined.add(number)
-            member.send(encode_json({"number": number}))
+            self.connected.add(number)
+            member.send(encode_json({"number": number, "sequence": self._sequence}))
             if self.end_reason:
                 member.send(encode_json({"end": self.end_reason}))
             self._has_news = True
@@ -332,15 +307,24 @@ class Roster:
         number = member.number
         member.detector.record_heartbeat()
         if kind == "beat":
-            self.steps = max(self.steps, value)
+            steps, received, arrival = value
+            self.steps = max(self.steps, steps)
             member.send(encode_json({"beat": heartbeat_interval(len(self._members))}))
+            member.delivered = max(member.delivered, received)
+            missing = self._updates.get(member.delivered + 1)
+            if missing is not None and time.monotonic() >= missing.overdue_at:
+                self._send_directly(member, self._sequence)
+            if arrival is not None:
+                self._arrive(number, *arrival)
+        elif kind == "missed":
+            member.delivered = max(member.delivered, value)
+            self._send_directly(member, self._sequence)
         elif kind == "note" and value[0] not in self._published:
             self._published.update([value])
             self._has_news = True
         elif kind == "meet":
-            sent, may_change, steps = value
-            self._meeting[number] = sent, may_change
-            self.steps = max(self.steps, steps)
+            for sender, arrival in decode_runs(value).items():
+                self._arrive(sender, *arrival)
         elif kind == "folder":
             self.run_folder = value
         elif kind == "works":
@@ -364,6 +348,16 @@ class Roster:
             self._departed.add(number)
         elif kind == "cut":
             self._evict(value, f"member {number} cannot reach it")
+
+    def _arrive(self, number: int, previous: int, value: Any, may_change: bool, steps: int) -> None:
+        """Record that a member waits at the rendezvous that follows number ``previous``.
+
+        An arrival is reported through a relay and with heartbeats, so it may be a late duplicate.
+        """
+        member = self._members.get(number)
+        if previous == self._rendezvous_number and member is not None and not member.has_left:
+            self._meeting[number] = value, may_change
+            self.steps = max(self.steps, steps)
 
     # --- failures -------------------------------------------------------------------------
 
@@ -448,19 +442,15 @@ class Roster:
         old, view = self._announced, self._view
         peers = {number: member.peer for number, member in self._members.items()}
         added = {number: peer for number, peer in peers.items() if number not in old.peers}
+        change = state = None
         if len(added) < len(peers):
             removed = [number for number in old.peers if number not in peers]
             published = dict(list(self._published.items())[old.published :])
             reasons = {number: self.lost[number] for number in view.lost[len(old.view.lost) :]}
-            change = [diff_views(old.view, view), added, removed, published, reasons]
-            message = encode_json({"change": change})
-            for number, member in self._members.items():
-                if number not in added:
-                    member.send(message)
-        if added:  # last, as the others drop their answers to a member that they do not know
-            message = encode_json({"state": [view, peers, self._published, self.lost]})
-            for number in added:
-                self._members[number].send(message)
+            change = ["change", [diff_views(old.view, view), added, removed, published, reasons]]
+        if added:
+            state = ["state", [view, peers, self._published, self.lost]]
+        self._broadcast(change, state)
         self._announced = _Announced(view, peers, len(self._published))
         self._has_news = False
         self._next_update = time.monotonic() + _UPDATE_PAUSE * len(peers)
@@ -481,9 +471,7 @@ class Roster:
         self._rendezvous_number += 1
         values = self._last_values | {number: value for number, (value, _) in given.items()}
         met = [encode_runs(values), changes, self.steps, self._rendezvous_number]
-        message = encode_json({"met": met})
-        for number in {*workers, *self._view.workers}:
-            self._members[number].send(message)
+        self._broadcast(["met", met])
 
     def _change_workers(self) -> None:
         """Replace the workers that retire by those that wait, and add others if there may be."""
@@ -493,6 +481,90 @@ class Roster:
         if waiting or retiring:
             self._waiting = [n for n in self._waiting if n not in waiting]
             self._change_view(workers=(*stay, *view.waiting), waiting=(), retiring=())
+
+    # --- delivery of updates --------------------------------------------------------------
+
+    def _broadcast(self, change: list[Any] | None, state: list[Any] | None = None) -> None:
+        """Send the next update: ``state`` to members that have just connected, else ``change``."""
+        self._sequence = sequence = self._sequence + 1
+
+        def encode(kind: str) -> list[bytes]:
+            return [encode_json({kind: [sequence, *x]}) if x else b"" for x in (change, state)]
+
+        direct = encode("update")
+        relays = self._choose_relays() if is_relayed(len(self._members)) else []
+        nbytes = sum(len(direct[relay.first == sequence]) for relay in relays)
+        overdue_at = time.monotonic() + _RELAY_TIMEOUT + nbytes / _RELAY_BANDWIDTH
+        self._updates[sequence] = _Update(direct[0], direct[1], overdue_at)
+        if not relays:
+            # New members come last, because the others drop replies to a member they do not know.
+            for member in self._members.values():
+                self._send_directly(member, sequence)
+            return
+        relayed = encode("relay")
+        for relay in relays:
+            self._send_directly(relay, sequence - 1)  # needed only if it was not a relay before
+            relay.send(relayed[relay.first == sequence])
+            relay.delivered = sequence
+
+    def _choose_relays(self) -> list["_MemberConnection"]:
+        """Return each node's lowest-numbered member, separately for old and new members."""
+        relays: dict[tuple[str, bool], _MemberConnection] = {}
+        for member in self._members.values():
+            key = member.peer.node, member.first == self._sequence
+            if key not in relays or member.number < relays[key].number:
+                relays[key] = member
+        return list(relays.values())
+
+    def _send_directly(self, member: "_MemberConnection", last: int) -> None:
+        """Send a member the updates up to number ``last`` that it may lack."""
+        while member.delivered < last:
+            member.delivered += 1
+            update = self._updates[member.delivered]
+            member.send(update.state if member.delivered == member.first else update.change)
+
+    def _forget_delivered(self) -> None:
+        """Drop the updates that all members have."""
+        if self._updates:
+            last = min((m.delivered for m in self._members.values()), default=self._sequence)
+            self._updates = {n: update for n, update in self._updates.items() if n > last}
+
+
+def heartbeat_interval(members: int) -> float:
+    """Return the seconds between two heartbeats of each member of a job."""
+    return max(HEARTBEAT_SECONDS, members / MAX_HEARTBEAT_RATE)
+
+
+class FailureDetector:
+    """Adapts the timeout of one peer to its heartbeats: on a busy machine their gaps are longer."""
+
+    def __init__(self) -> None:
+        # The gaps of about the last minute.
+        self._gaps: deque[float] = deque([0.0], maxlen=int(60 / HEARTBEAT_SECONDS))
+        self._last_heartbeat = self._last_check = time.monotonic()
+
+    def record_heartbeat(self) -> None:
+        """Note that the peer has sent something."""
+        now = time.monotonic()
+        self._gaps.append(now - self._last_heartbeat)
+        self._last_heartbeat = now
+
+    @property
+    def timeout(self) -> float:
+        """Seconds without a heartbeat after which the peer counts as failed."""
+        return min(MAX_TIMEOUT, max(MIN_TIMEOUT, GAP_FACTOR * max(self._gaps)))
+
+    def elapsed(self) -> float:
+        """Return the seconds since the last heartbeat; call this every ``HEARTBEAT_SECONDS``.
+
+        Time without such calls does not count: this process was stopped itself.
+        """
+        now = time.monotonic()
+        missed = now - self._last_check - HEARTBEAT_SECONDS
+        if missed > HEARTBEAT_SECONDS:
+            self._last_heartbeat += missed
+        self._last_check = now
+        return now - self._last_heartbeat
 
 
 def _all_retire(workers: tuple[int, ...], retiring: tuple[int, ...]) -> bool:
@@ -509,13 +581,31 @@ class _Announced(NamedTuple):
     """How many of the published texts."""
 
 
+class _Update(NamedTuple):
+    """An update, encoded for direct delivery."""
+
+    change: bytes
+    state: bytes
+    """The full state instead of the change, for members whose first update this is."""
+    overdue_at: float
+
+
 class _MemberConnection(Channel):
     """The roster's connection to one member."""
 
     def __init__(
-        self, link: socket.socket, selector: selectors.BaseSelector, number: int, peer: Peer
+        self,
+        link: socket.socket,
+        selector: selectors.BaseSelector,
+        number: int,
+        peer: Peer,
+        sequence: int,
     ):
         self.number, self.peer, self.detector = number, peer, FailureDetector()
+        self.first = sequence + 1
+        """The sequence number of its first update, which it receives as the full state."""
+        self.delivered = sequence
+        """The last update that it has acknowledged, or that was sent on this connection."""
         self.has_left = False
         """Whether it has left; it stays connected, as others may still read what it has sent."""
         self.loading = False

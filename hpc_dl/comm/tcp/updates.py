@@ -8,6 +8,14 @@ from typing import Any
 
 from hpc_dl.comm.protocol import MembershipView
 
+#: In a job with more members, one member per node relays the updates to the others.
+DIRECT_MEMBERS = 64
+
+
+def is_relayed(members: int) -> bool:
+    """Return whether a job of this size uses relays between the roster and its members."""
+    return members > DIRECT_MEMBERS
+
 
 def diff_views(old: MembershipView, new: MembershipView) -> list[Any]:
     """Return the number of ``new``, and the members removed from and appended to each field."""

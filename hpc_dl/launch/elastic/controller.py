@@ -1,6 +1,5 @@
 """Keep an elastic job at its size: replace lost ranks, and use the slots that there are."""
 
-import contextlib
 import json
 import os
 import signal
@@ -12,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpc_dl.comm.tcp.limits import MAX_ELASTIC_RANKS
+from hpc_dl.comm.tcp.limits import MAX_ELASTIC_RANKS, limits_are_ignored
 from hpc_dl.comm.tcp.roster import CONNECTION_BROKEN, Roster
 from hpc_dl.launch import protocol
 from hpc_dl.launch.elastic.discovery import HostSource
@@ -31,113 +30,6 @@ from hpc_dl.launch.processes import is_stopped
 SIGNAL_CODES = 128
 #: Seconds that the report of a loss waits for the exit code that explains it.
 _EXIT_TIMEOUT = 1.0
-
-
-class SizeLog:
-    """Follows the workers of a roster, and reports each change of their number.
-
-    Args:
-        roster: of the job.
-        report: shows a line to the user.
-    """
-
-    def __init__(self, roster: Roster, report: Callable[[str], object]):
-        self._roster, self._report = roster, report
-        self.hosts: dict[int, str] = {}
-        """Where each rank runs or ran, by number; "": on this machine."""
-        self.exits: dict[int, str] = {}
-        """How ranks have ended."""
-        self.retired: set[int] = set()
-        """Those that were told to leave."""
-        self._workers: tuple[int, ...] = ()
-        """Those that were there at the last report."""
-        self._latest: tuple[int, ...] = ()
-        """Those that were there at the last look, before the job ended."""
-        self._changed_at = float("inf")
-        self._unwritten: list[SizeChange] = []
-
-    def name(self, number: int) -> str:
-        """Return the number of a rank, with its host if it has a name."""
-        host = self.hosts[number]
-        return f"rank {number} ({host})" if host else f"rank {number}"
-
-    def begin(self) -> None:
-        """Record the ranks that begin."""
-        self._workers = self._latest = self._roster.view.workers
-        change = SizeChange(time.time(), len(self._workers), 0, "the job has begun")
-        self._unwritten.append(change)
-
-    def update(self, running: Container[int]) -> list[int]:
-        """Report a change, if there is one; return the ranks that have joined.
-
-        Args:
-            running: the ranks whose exit code is not known yet.
-        """
-        self._write()
-        workers, now = self._roster.view.workers, time.monotonic()
-        lost = set(self._workers) - set(workers)
-        if self._roster.finished & lost - self.retired:
-            return []  # the job ends
-        self._latest = workers
-        if workers == self._workers:
-            return []
-        self._changed_at = min(self._changed_at, now)
-        if any(number in running for number in lost) and now < self._changed_at + _EXIT_TIMEOUT:
-            return []
-        return self._report_change()
-
-    def close(self) -> None:
-        """Report the last change, if that was still to be explained when the job ended."""
-        if self._latest != self._workers:
-            self._report_change()
-        self._write()
-
-    def _report_change(self) -> list[int]:
-        workers, before = self._latest, self._workers
-        self._workers, self._changed_at = workers, float("inf")
-        stayed = set(workers) & set(before)
-        joined = [number for number in workers if number not in stayed]
-        reasons = [f"{self.name(n)} {self._reason(n)}" for n in before if n not in stayed]
-        reasons += [f"{self.name(number)} has joined" for number in joined]
-        change = SizeChange(time.time(), len(workers), self._roster.steps, ", ".join(reasons))
-        self._report(str(change))
-        self._unwritten.append(change)
-        return joined
-
-    def _reason(self, number: int) -> str:
-        """Return why a rank works no more."""
-        if number in self.retired and number in self._roster.finished:
-            return "has left, as its host is gone"
-        lost = self._roster.lost.get(number, "")
-        if number in self.exits and lost in ("", CONNECTION_BROKEN):
-            return self.exits[number]
-        return f"is lost: {lost}"
-
-    def _write(self) -> None:
-        """Add new changes to the file, once a rank has told where the folder of the run is."""
-        folder = self._roster.run_folder
-        if self._unwritten and folder:
-            lines = [json.dumps(change._asdict()) + "\n" for change in self._unwritten]
-            self._unwritten.clear()
-            with contextlib.suppress(OSError), (Path(folder) / FILE).open("a") as file:
-                file.writelines(lines)
-
-
-def describe_exit(code: int) -> str:
-    """Return how a process has ended.
-
-    >>> describe_exit(-9), describe_exit(3)
-    ('was killed by signal 9 (SIGKILL)', 'ended with exit code 3')
-    """
-    if code == 255:
-        return "was cut off, or ssh could not reach its host"
-    number = -code if code < 0 else code - SIGNAL_CODES
-    try:
-        return f"was killed by signal {number} ({signal.Signals(number).name})"
-    except ValueError:
-        return f"ended with exit code {code}"
-
-
 _POLL_INTERVAL = 0.05
 #: Exit codes of ranks that end by themselves: at the end of the script, or after a save.
 _FINISHED_CODES = (0, os.EX_TEMPFAIL)
@@ -208,7 +100,7 @@ class ElasticSupervisor:
         self._has_begun, self._begins_at = False, float("inf")
         self._failures = 0
         """How many ranks in a row have failed when they were to join."""
-        self._joined: dict[int, float] = {}
+        self._admitted_at: dict[int, float] = {}
         """When ranks have joined that were started later."""
         self._failed_early: dict[int, int] = {}
         """Their exit codes, by number, until others are started instead."""
@@ -236,7 +128,7 @@ class ElasticSupervisor:
                 self._start_ranks(now)
                 self._begin(now)
                 if self._has_begun:
-                    self._joined.update(dict.fromkeys(self._log.update(self._running), now))
+                    self._admitted_at.update(dict.fromkeys(self._log.update(self._running), now))
                 self._wait_for_least(now)
             else:
                 self._kill_remaining(now)
@@ -276,10 +168,12 @@ class ElasticSupervisor:
             slots = len(self._slots)
             # Spare slots become those of workers where others are gone.
             size = min(max(self._plan.start, slots - self._plan.spares), slots)
-            size = max(least, min(most or sys.maxsize, size, MAX_ELASTIC_RANKS))
-        joining = {n: joined for n, joined in self._joined.items() if now < joined + _STAY_SECONDS}
-        if len(joining) < len(self._joined):
-            self._joined, self._failures = joining, 0
+            if not limits_are_ignored():
+                size = min(size, MAX_ELASTIC_RANKS)
+            size = max(least, min(most or sys.maxsize, size))
+        recent = {n: at for n, at in self._admitted_at.items() if now < at + _STAY_SECONDS}
+        if len(recent) < len(self._admitted_at):
+            self._admitted_at, self._failures = recent, 0
         view, wanted = self._roster.view, size + self._plan.spares
         # Those that are to leave may do so only when others have joined.
         staying = self._retired.keys() & set(view.workers) - set(view.retiring)
@@ -312,7 +206,7 @@ class ElasticSupervisor:
     @property
     def _present(self) -> int:
         """How many ranks are connected."""
-        return len(self._roster.joined - self._roster.lost.keys() - self._roster.finished)
+        return len(self._roster.connected - self._roster.lost.keys() - self._roster.finished)
 
     def _collect_exits(self, now: float) -> None:
         for number, rank in list(self._running.items()):
@@ -348,7 +242,7 @@ class ElasticSupervisor:
         roster.process_ended(number, self._log.exits[number])
         self._slots.release(slot, now)
         # Some end by themselves as soon as they have joined, as they cannot take over the state.
-        has_stayed = now - self._joined.pop(number, -_STAY_SECONDS) >= _STAY_SECONDS
+        has_stayed = now - self._admitted_at.pop(number, -_STAY_SECONDS) >= _STAY_SECONDS
         if not has_worked or (code == os.EX_UNAVAILABLE and not has_stayed):
             failed = has_worked or code not in _LOST_CODES
             self._failed_early[number] = code
@@ -444,7 +338,7 @@ class ElasticSupervisor:
         roster = self._roster
         working = roster.admitted - roster.finished - roster.lost.keys()
         if not self._has_begun and not roster.end_reason:
-            if roster.joined:
+            if roster.connected:
                 self._end(self._code or 1, "a rank has ended before the others had joined")
             return
         if not working or roster.end_reason:
@@ -473,6 +367,111 @@ class ElasticSupervisor:
     def _is_stopped(self, number: int) -> bool:
         rank = self._running.get(number)
         return rank is not None and is_stopped(rank.started.process.pid)
+
+
+class SizeLog:
+    """Follows the workers of a roster, and reports each change of their number.
+
+    Args:
+        roster: of the job.
+        report: shows a line to the user.
+    """
+
+    def __init__(self, roster: Roster, report: Callable[[str], object]):
+        self._roster, self._report = roster, report
+        self.hosts: dict[int, str] = {}
+        """Where each rank runs or ran, by number; "": on this machine."""
+        self.exits: dict[int, str] = {}
+        """How ranks have ended."""
+        self.retired: set[int] = set()
+        """Those that were told to leave."""
+        self._workers: tuple[int, ...] = ()
+        """Those that were there at the last report."""
+        self._latest: tuple[int, ...] = ()
+        """Those that were there at the last look, before the job ended."""
+        self._changed_at = float("inf")
+        self._unwritten: list[SizeChange] = []
+
+    def name(self, number: int) -> str:
+        """Return the number of a rank, with its host if it has a name."""
+        host = self.hosts[number]
+        return f"rank {number} ({host})" if host else f"rank {number}"
+
+    def begin(self) -> None:
+        """Record the ranks that begin."""
+        self._workers = self._latest = self._roster.view.workers
+        change = SizeChange(time.time(), len(self._workers), 0, "the job has begun")
+        self._unwritten.append(change)
+
+    def update(self, running: Container[int]) -> list[int]:
+        """Report a change, if there is one; return the ranks that have joined.
+
+        Args:
+            running: the ranks whose exit code is not known yet.
+        """
+        self._write()
+        workers, now = self._roster.view.workers, time.monotonic()
+        lost = set(self._workers) - set(workers)
+        if self._roster.finished & lost - self.retired:
+            return []  # the job ends
+        self._latest = workers
+        if workers == self._workers:
+            return []
+        self._changed_at = min(self._changed_at, now)
+        if any(number in running for number in lost) and now < self._changed_at + _EXIT_TIMEOUT:
+            return []
+        return self._report_change()
+
+    def close(self) -> None:
+        """Report the last change, if that was still to be explained when the job ended."""
+        if self._latest != self._workers:
+            self._report_change()
+        self._write()
+
+    def _report_change(self) -> list[int]:
+        workers, before = self._latest, self._workers
+        self._workers, self._changed_at = workers, float("inf")
+        stayed = set(workers) & set(before)
+        admitted = [number for number in workers if number not in stayed]
+        reasons = [f"{self.name(n)} {self._reason(n)}" for n in before if n not in stayed]
+        reasons += [f"{self.name(number)} has joined" for number in admitted]
+        change = SizeChange(time.time(), len(workers), self._roster.steps, ", ".join(reasons))
+        self._report(str(change))
+        self._unwritten.append(change)
+        return admitted
+
+    def _reason(self, number: int) -> str:
+        """Return why a rank works no more."""
+        if number in self.retired and number in self._roster.finished:
+            return "has left, as its host is gone"
+        lost = self._roster.lost.get(number, "")
+        if number in self.exits and lost in ("", CONNECTION_BROKEN):
+            return self.exits[number]
+        return f"is lost: {lost}"
+
+    def _write(self) -> None:
+        """Add new changes to the file, once a rank has told where the folder of the run is."""
+        folder = self._roster.run_folder
+        if self._unwritten and folder:
+            lines = [json.dumps(change._asdict()) + "\n" for change in self._unwritten]
+            self._unwritten.clear()
+            with suppress(OSError), (Path(folder) / FILE).open("a") as file:
+                file.writelines(lines)
+
+
+def describe_exit(code: int) -> str:
+    """Return how a process has ended.
+
+    >>> describe_exit(-9), describe_exit(3)
+    ('was killed by signal 9 (SIGKILL)', 'ended with exit code 3')
+    """
+    if code == 255:
+        return "was cut off, or ssh could not reach its host"
+    number = -code if code < 0 else code - SIGNAL_CODES
+    try:
+        return f"was killed by signal {number} ({signal.Signals(number).name})"
+    except ValueError:
+        return f"ended with exit code {code}"
 
 
 def report(text: str) -> None:

@@ -18,6 +18,7 @@ from jinja2 import (
     meta,
 )
 
+from hpc_dl.comm.tcp.limits import exceed_limit
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm import supervisor
 from hpc_dl.launch.slurm.jobs import duration, seconds
@@ -179,6 +180,7 @@ def _environment(template: str) -> Environment:
         "words": words,
     }
     environment.globals["refuse"] = refuse
+    environment.globals["exceed_limit"] = lambda problem: exceed_limit(problem, error=OptionError)
     return environment
 
 

@@ -7,7 +7,6 @@ the supervisor says whether the job has ended or will start again.
 import argparse
 import json
 import os
-import resource
 import secrets
 import select
 import shlex
@@ -24,25 +23,129 @@ from pathlib import Path
 
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.programs import program_output
+from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.errors import HpcDlError
 from hpc_dl.launch import outcome
 from hpc_dl.launch.slurm import jobs, record, supervisor
 from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.submission import sbatch
 from hpc_dl.launch.staging import wrapper
-from hpc_dl.launch.staging.connection import SECRET
+from hpc_dl.launch.staging.connection import SECRET, extended_timeout
 from hpc_dl.launch.staging.coordinator import Coordinator
 from hpc_dl.launch.staging.listing import describe
 from hpc_dl.launch.staging.nodes import Nodes, write_agent
 
-# FOLD IN:
-# Jobs that remove staged copies which their job could not remove itself.
-#
-# A job cannot when it is killed, and not on nodes that it does not get again after a requeue. So such
-# a job is queued before anything is copied, waits for the end of the other, and is cancelled if that
-# has removed its copies.
+_SYSTEM_PYTHON = "/usr/bin/python3"
+_SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
+#: The agents share all that the job has with the ranks, and none ends with another.
+_SRUN = (
+    *("srun", "--overlap", "--whole", "--mem=0", "--ntasks-per-node=1"),
+    *("--mpi=none", "--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--quiet", "--input=none"),
+    "--job-name=hpc-dl-staging",
+)
 
-_SCRIPT = """\
+
+class Staging:
+    """Staging in one start of a job.
+
+    Args:
+        options: those of the command.
+        run: the run directory.
+        waiting: a pipe to the process for which the job script waits.
+    """
+
+    def __init__(self, options: argparse.Namespace, run: Path, waiting: int) -> None:
+        self._options, self._run, self._folder = options, run, run / "slurm" / "staging"
+        self._waiting: int | None = waiting
+        self._copies = wrapper.Copies(options.data or "")
+        self._groups = _node_groups(run, options.elastic > 0)
+        self._address = os.environ.get("HPC_DL_LAUNCH_ADDRESS", "")
+        self._nodes = Nodes([name for group in self._groups for name in group], self._address)
+        self._cleanup = CleanupJobs(self._folder, run, options.cleanup_arg, supervisor.write)
+        self._steps: list[subprocess.Popen[bytes]] = []
+        #: Nothing may be started or queued once the end has begun.
+        self._starting = threading.Lock()
+
+    def run(self) -> None:
+        """Stage, and stay until the supervisor says how the job goes on, or is gone."""
+        parent = int(os.environ["HPC_DL_SUPERVISOR"])
+        name = f"hpc-dl-staging-{secrets.token_hex(16)}"
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind("\0" + name)
+            listener.listen()
+            replace_file(self._folder / "socket", [name.encode()])
+            work = threading.Thread(target=self._stage, daemon=True)
+            work.start()
+            link = _accept(listener, parent)
+        keep = link is None or link.recv(16) != b"remove"
+        with self._starting:
+            clean = self._nodes.end(keep)
+            if self._options.cleanup_job:
+                self._cleanup.release(clean)
+        work.join(2.0)  # which removes an archive that is half written
+        for step in self._steps:
+            with suppress(subprocess.TimeoutExpired):
+                step.wait(2.0)
+            step.kill()
+
+    def _say(self, text: str) -> None:
+        if not self._nodes.ending.is_set():  # else all nodes seem to fail
+            supervisor.write(text)
+
+    def _stage(self) -> None:
+        nodes, options = self._nodes, self._options
+        coordinator = Coordinator(nodes, self._folder, self._copies, self._say)
+        names = [name for group in self._groups for name in group]
+        try:
+            self._start_agents()
+            nodes.wait_for_agents(lambda: any(step.poll() is None for step in self._steps))
+            with self._starting:
+                if options.cleanup_job and not nodes.ending.is_set():
+                    self._cleanup.cover({name: one.folder for name, one in nodes.connected.items()})
+            others = {job for node in nodes.connected.values() for job in node.other_jobs}
+            coordinator.claim(names, ended_jobs(others))
+            if options.environment:
+                coordinator.stage_environment(names, Path(sys.prefix), self._run)
+            if options.data:
+                workers = self._groups[-1]  # parameter servers read no data
+                ranked = min(options.elastic or len(workers), len(workers))
+                coordinator.stage_data(workers, ranked, options.background, self._ready)
+            self._ready()
+            nodes.ask("rest", {name: {} for name in nodes.connected})
+        except (HpcDlError, OSError) as error:
+            self._say(f"staging has failed: {describe(error)}")
+        finally:
+            self._stop_waiting()
+
+    def _start_agents(self) -> None:
+        program = self._folder / "agent.pyz"
+        write_agent(program)
+        host, job = self._address or socket.gethostname(), os.environ["SLURM_JOB_ID"]
+        agent = [_agent_python(), "-IS", str(program), host, str(self._nodes.port), job]
+        environment = {k: v for k, v in os.environ.items() if not k.startswith("SLURM_MEM_PER_")}
+        environment[SECRET] = self._nodes.secret
+        with self._starting:
+            for number, group in enumerate(() if self._nodes.ending.is_set() else self._groups):
+                where = [f"--het-group={number}"] if len(self._groups) > 1 else []
+                where += [f"--nodes={len(group)}", f"--ntasks={len(group)}"]
+                command = [*_SRUN, *where, f"--nodelist={','.join(group)}", *agent]
+                self._steps.append(subprocess.Popen(command, env=environment))
+
+    def _ready(self) -> None:
+        """Let the ranks start, with the copies that there are."""
+        if self._waiting is not None:
+            _write_wrapper(self._folder, self._copies)
+            with suppress(OSError):  # the job is to stop
+                os.write(self._waiting, b"1")
+            self._stop_waiting()
+
+    def _stop_waiting(self) -> None:
+        if self._waiting is not None:
+            os.close(self._waiting)
+            self._waiting = None
+
+
+_CLEANUP_SCRIPT = """\
 #!/bin/bash
 # Removes what job {job} has staged on these nodes; queued by that job.
 #SBATCH --job-name=hpc-dl-cleanup
@@ -119,7 +222,7 @@ class CleanupJobs:
         options += [f"--nodes={len(folders)}", f"--nodelist={','.join(folders)}", *self._options]
         paths = shlex.join(sorted(set(folders.values())))
         try:
-            record.write_private(script, _SCRIPT.format(job=self._job, folders=paths))
+            record.write_private(script, _CLEANUP_SCRIPT.format(job=self._job, folders=paths))
             job = sbatch(script, f"--dependency=afterany:{own}", *options)
         except (HpcDlError, OSError) as error:
             self._say(
@@ -142,116 +245,6 @@ def ended_jobs(candidates: Collection[str]) -> set[str]:
     known = set(listed.split())
     # Variables of squeue may hide jobs.
     return set(candidates) - known if os.environ["SLURM_JOB_ID"] in known else set()
-
-
-_SYSTEM_PYTHON = "/usr/bin/python3"
-_SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
-#: The agents share all that the job has with the ranks, and none ends with another.
-_SRUN = (
-    *("srun", "--overlap", "--whole", "--mem=0", "--ntasks-per-node=1"),
-    *("--mpi=none", "--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--quiet", "--input=none"),
-    "--job-name=hpc-dl-staging",
-)
-
-
-class Staging:
-    """Staging in one start of a job.
-
-    Args:
-        options: those of the command.
-        run: the run directory.
-        waiting: a pipe to the process for which the job script waits.
-    """
-
-    def __init__(self, options: argparse.Namespace, run: Path, waiting: int) -> None:
-        self._options, self._run, self._folder = options, run, run / "slurm" / "staging"
-        self._waiting: int | None = waiting
-        self._copies = wrapper.Copies(options.data or "")
-        self._groups = _node_groups(run, options.elastic > 0)
-        self._address = os.environ.get("HPC_DL_LAUNCH_ADDRESS", "")
-        self._nodes = Nodes([name for group in self._groups for name in group], self._address)
-        self._cleanup = CleanupJobs(self._folder, run, options.cleanup_arg, supervisor.write)
-        self._steps: list[subprocess.Popen[bytes]] = []
-        #: Nothing may be started or queued once the end has begun.
-        self._starting = threading.Lock()
-
-    def run(self) -> None:
-        """Stage, and stay until the supervisor says how the job goes on, or is gone."""
-        parent = int(os.environ["HPC_DL_SUPERVISOR"])
-        name = f"hpc-dl-staging-{secrets.token_hex(16)}"
-        with socket.socket(socket.AF_UNIX) as listener:
-            listener.bind("\0" + name)
-            listener.listen()
-            replace_file(self._folder / "socket", [name.encode()])
-            work = threading.Thread(target=self._stage, daemon=True)
-            work.start()
-            link = _accept(listener, parent)
-        keep = link is None or link.recv(16) != b"remove"
-        with self._starting:
-            clean = self._nodes.end(keep)
-            if self._options.cleanup_job:
-                self._cleanup.release(clean)
-        work.join(2.0)  # which removes an archive that is half written
-        for step in self._steps:
-            with suppress(subprocess.TimeoutExpired):
-                step.wait(2.0)
-            step.kill()
-
-    def _say(self, text: str) -> None:
-        if not self._nodes.ending.is_set():  # else all nodes seem to fail
-            supervisor.write(text)
-
-    def _stage(self) -> None:
-        nodes, options = self._nodes, self._options
-        coordinator = Coordinator(nodes, self._folder, self._copies, self._say)
-        names = [name for group in self._groups for name in group]
-        try:
-            self._start_agents()
-            nodes.wait_for_agents(lambda: any(step.poll() is None for step in self._steps))
-            with self._starting:
-                if options.cleanup_job and not nodes.ending.is_set():
-                    self._cleanup.cover({name: one.folder for name, one in nodes.joined.items()})
-            others = {job for node in nodes.joined.values() for job in node.other_jobs}
-            coordinator.claim(names, ended_jobs(others))
-            if options.environment:
-                coordinator.stage_environment(names, Path(sys.prefix), self._run)
-            if options.data:
-                workers = self._groups[-1]  # parameter servers read no data
-                ranked = min(options.elastic or len(workers), len(workers))
-                coordinator.stage_data(workers, ranked, options.background, self._ready)
-            self._ready()
-            nodes.ask("rest", {name: {} for name in nodes.joined})
-        except (HpcDlError, OSError) as error:
-            self._say(f"staging has failed: {describe(error)}")
-        finally:
-            self._stop_waiting()
-
-    def _start_agents(self) -> None:
-        program = self._folder / "agent.pyz"
-        write_agent(program)
-        host, job = self._address or socket.gethostname(), os.environ["SLURM_JOB_ID"]
-        agent = [_agent_python(), "-IS", str(program), host, str(self._nodes.port), job]
-        environment = {k: v for k, v in os.environ.items() if not k.startswith("SLURM_MEM_PER_")}
-        environment[SECRET] = self._nodes.secret
-        with self._starting:
-            for number, group in enumerate(() if self._nodes.ending.is_set() else self._groups):
-                where = [f"--het-group={number}"] if len(self._groups) > 1 else []
-                where += [f"--nodes={len(group)}", f"--ntasks={len(group)}"]
-                command = [*_SRUN, *where, f"--nodelist={','.join(group)}", *agent]
-                self._steps.append(subprocess.Popen(command, env=environment))
-
-    def _ready(self) -> None:
-        """Let the ranks start, with the copies that there are."""
-        if self._waiting is not None:
-            _write_wrapper(self._folder, self._copies)
-            with suppress(OSError):  # the job is to stop
-                os.write(self._waiting, b"1")
-            self._stop_waiting()
-
-    def _stop_waiting(self) -> None:
-        if self._waiting is not None:
-            os.close(self._waiting)
-            self._waiting = None
 
 
 def _node_groups(run: Path, elastic: bool) -> list[list[str]]:
@@ -306,6 +299,11 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
 def main(arguments: Sequence[str]) -> int:
     """Stage; return the exit code when the ranks can start, with copies or without."""
     options, run = _parse(arguments), Path(os.environ["HPC_DL_RUN_DIR"])
+    try:
+        extended_timeout(0.0)
+    except ValueError as error:
+        Path(os.environ[outcome.VARIABLE]).write_bytes(os.fsencode(f"end {error}"))
+        return 2
     if options.data and not wrapper.original(options.data).exists():
         reason = f"end --stage-data: there is no {wrapper.original(options.data)} on this node"
         Path(os.environ[outcome.VARIABLE]).write_bytes(os.fsencode(reason))
@@ -325,8 +323,7 @@ def main(arguments: Sequence[str]) -> int:
             supervisor.write("staging has ended early; all is read from the shared file system")
         return 0
     try:
-        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # a connection for each node
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        raise_open_file_limit()  # one connection per node
         Staging(options, run, writing).run()
     except (HpcDlError, OSError) as error:
         supervisor.write(f"staging has failed: {describe(error)}")

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from hpc_dl.launch.staging.broadcast import PEER_TIMEOUT, Broadcast, Peer, matches
-from hpc_dl.launch.staging.connection import SECRET, Connection, Listener, connect
+from hpc_dl.launch.staging.connection import SECRET, Connection, Listener, connect, extended_timeout
 from hpc_dl.launch.staging.disk import Disk, remove
 from hpc_dl.launch.staging.listing import File, Listing, describe, disk_bytes
 from hpc_dl.launch.staging.relocation import relocate
@@ -178,7 +178,7 @@ class Agent:
         )
 
     def _serve(self, peer: Connection) -> None:
-        peer.socket.settimeout(PEER_TIMEOUT)
+        peer.socket.settimeout(extended_timeout(PEER_TIMEOUT))
         name, number = peer.receive()
         broadcast = self._broadcast
         if broadcast is not None and name == broadcast.name:

@@ -16,7 +16,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from hpc_dl.launch.staging.connection import connect
+from hpc_dl.launch.staging.connection import connect, extended_timeout
 from hpc_dl.launch.staging.listing import File, Listing
 
 PIECE_BYTES, PIECE_FILES = 4 << 20, 128
@@ -211,7 +211,7 @@ class Broadcast:
     def _ask(self, peer: Peer, number: int) -> bytes:
         connection = connect(peer.host, peer.port, self._secret)
         try:
-            connection.socket.settimeout(PEER_TIMEOUT)
+            connection.socket.settimeout(extended_timeout(PEER_TIMEOUT))
             connection.send([self.name, number])
             connection.receive()  # the piece follows, also if it is empty
             return connection.read(sum(extent.size for extent in self._pieces[number]))

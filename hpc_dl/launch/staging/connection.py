@@ -1,60 +1,62 @@
-"""Authenticated connections between the coordinator and the agents, with messages in JSON.
+"""Connections between the staging coordinator and its agents, and their timeouts.
 
-Those of ``hpc_dl.comm.tcp`` need NumPy, which agents would have to load from the shared file
-system.
+Messages are lines of JSON rather than length-prefixed, because an agent's last message is printed
+by a shell. Authentication is in ``hpc_dl.core.connection``.
 """
 
-import hmac
 import json
-import secrets
+import os
 import socket
 import threading
-import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
-#: Names the variable with the job's secret; all users of a node can read command lines.
+from hpc_dl.core import connection
+
+#: The variable that holds the job's secret; all users of a node can read command lines.
 SECRET = "HPC_DL_STAGING_SECRET"
-#: Seconds to connect, and for each step of the handshake.
+#: The variable that sets a lower bound, in seconds, on all timeouts of staging.
+TIMEOUT = "HPC_DL_STAGING_TIMEOUT"
+#: Seconds allowed for connecting, and again for the handshake.
 HANDSHAKE_TIMEOUT = 20.0
-#: Handshakes at a time: unauthenticated peers must not use up threads and file descriptors.
-_MAX_HANDSHAKES = 64
-_NONCE_BYTES = 32
+
+
+def extended_timeout(seconds: float) -> float:
+    """Return a default timeout, or ``HPC_DL_STAGING_TIMEOUT`` if that is longer.
+
+    Raises:
+        ValueError: The variable has an invalid value.
+    """
+    text = os.environ.get(TIMEOUT) or "0"
+    if not (text.isdecimal() and int(text) <= 86400):
+        raise ValueError(f"{TIMEOUT}={text!r}; use a whole number of seconds up to 86400")
+    return max(seconds, float(text))
 
 
 class Connection:
-    """A connection whose other side has proved that it knows the secret.
+    """An authenticated connection that carries JSON lines and raw bytes.
 
     Args:
-        link: a connected socket, which is closed if the proof fails.
-        secret: of the job; it does not travel, as each side signs a nonce of the other.
-        caller: whether this side has opened the connection.
+        link: A connected socket.
+        secret: The job's secret, or None if ``link`` is authenticated already. The socket is closed
+            if the handshake fails.
+        caller: Whether this side opened the connection.
 
     Raises:
-        OSError: the other side does not know the secret, or is gone.
+        OSError: The peer does not know the secret, or is gone.
     """
 
-    def __init__(self, link: socket.socket, secret: str, caller: bool) -> None:
+    def __init__(self, link: socket.socket, secret: str | None = None, caller: bool = True) -> None:
+        if secret is not None:
+            try:
+                timeout = extended_timeout(HANDSHAKE_TIMEOUT)
+                connection.authenticate(link, secret.encode(), caller, timeout)
+            except OSError:
+                link.close()
+                raise
         self.socket, self.sending = link, threading.Lock()
         self._reader = link.makefile("rb")
-
-        def sign(nonce: bytes, by_caller: bool) -> bytes:
-            return hmac.digest(secret.encode(), bytes([by_caller]) + nonce, "sha256")
-
-        try:
-            link.settimeout(HANDSHAKE_TIMEOUT)
-            link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            nonce = secrets.token_bytes(_NONCE_BYTES)
-            link.sendall(nonce)
-            link.sendall(sign(self.read(_NONCE_BYTES), caller))
-            expected = sign(nonce, not caller)
-            if not hmac.compare_digest(self.read(len(expected)), expected):
-                raise ConnectionError("the other side does not know the secret of this job")
-            link.settimeout(None)
-        except OSError:
-            self.close()
-            raise
 
     def send(self, message: Any) -> None:
         """Send a message as one line; any thread may."""
@@ -96,50 +98,20 @@ class Connection:
 
 def connect(host: str, port: int, secret: str) -> Connection:
     """Connect to a `Listener`; raises ``OSError``."""
-    return Connection(socket.create_connection((host, port), HANDSHAKE_TIMEOUT), secret, True)
+    link = socket.create_connection((host, port), extended_timeout(HANDSHAKE_TIMEOUT))
+    return Connection(link, secret)
 
 
-class Listener:
-    """Accepts connections of the job, and serves each in a thread.
-
-    Args:
-        host: the address to listen at; empty: all of this machine.
-        secret: of the job.
-        serve: called with each connection, which is closed when it returns.
-    """
+class Listener(connection.AuthenticatedListener):
+    """An ``AuthenticatedListener`` that passes each peer to ``serve`` as a ``Connection``."""
 
     def __init__(self, host: str, secret: str, serve: Callable[[Connection], object]) -> None:
-        self._secret, self._serve, self.is_open = secret, serve, True
-        self._socket = socket.create_server((host, 0), backlog=4096)
-        self.port: int = self._socket.getsockname()[1]
-        self._handshakes = threading.BoundedSemaphore(_MAX_HANDSHAKES)
-        threading.Thread(target=self._accept, daemon=True).start()
+        def serve_link(link: socket.socket) -> None:
+            with closing(Connection(link)) as peer:
+                serve(peer)
+
+        super().__init__(host, secret, serve_link, extended_timeout(HANDSHAKE_TIMEOUT))
 
     def close(self) -> None:
-        """Accept no more connections; those that are open stay."""
-        self.is_open = False
-        with suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)
-        self._socket.close()
-
-    def _accept(self) -> None:
-        while self.is_open:
-            self._handshakes.acquire()
-            try:
-                link = self._socket.accept()[0]
-            except OSError:  # closed, or too many files are open
-                self._handshakes.release()
-                time.sleep(0.05)
-            else:
-                threading.Thread(target=self._handle, args=(link,), daemon=True).start()
-
-    def _handle(self, link: socket.socket) -> None:
-        with suppress(OSError):  # the other side is gone, or is not of the job
-            try:
-                connection = Connection(link, self._secret, caller=False)
-            finally:
-                self._handshakes.release()
-            try:
-                self._serve(connection)
-            finally:
-                connection.close()
+        """Refuse new connections, and leave the established ones open."""
+        self.stop_accepting()

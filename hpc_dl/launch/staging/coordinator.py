@@ -11,7 +11,6 @@ from typing import Any
 from hpc_dl.core.files import replace_file
 from hpc_dl.errors import DataError
 from hpc_dl.launch.staging import archive
-from hpc_dl.launch.staging import coordinator as packed
 from hpc_dl.launch.staging.agent import DATA, ENVIRONMENT, STAGED_FROM
 from hpc_dl.launch.staging.broadcast import Peer
 from hpc_dl.launch.staging.listing import (
@@ -25,42 +24,6 @@ from hpc_dl.launch.staging.listing import (
 )
 from hpc_dl.launch.staging.nodes import Nodes
 from hpc_dl.launch.staging.wrapper import Copies, original
-
-#: Returns for a node, and the number of nodes, the ranges of the files that the node needs.
-Shares = Callable[[int, int], list[tuple[int, int]]]
-
-
-def arrange(source: Path, listing: Listing) -> tuple[Listing, Shares | None]:
-    """Put the shards of a packed data set last; return other data as it is, without shares.
-
-    Raises:
-        DataError: the data set is not complete, or damaged.
-    """
-    # Only here: they load NumPy, and a job that stages no data need not wait for it.
-    from hpc_dl.data.packed.manifest import home_shards, is_packed, read_manifest
-
-    if not is_packed(source):
-        return listing, None
-    manifest = read_manifest(source)
-    others = {file.path: file for file in listing.files}
-    others.pop(f"{source.name}/{STAGED_FROM}", None)
-    try:
-        shards = [others.pop(str(Path(source.name, shard.path))) for shard in manifest.shards()]
-    except KeyError as error:
-        raise DataError(
-            f"{source.parent / error.args[0]} is missing; see `hpc-dl data verify`"
-        ) from None
-
-    def shares(node: int, nodes: int) -> list[tuple[int, int]]:
-        ranges, first = [(0, len(others))], len(others)
-        for split in manifest.splits.values():
-            home = home_shards([shard.samples for shard in split], node, nodes)
-            ranges.append((first + home.start, first + home.stop))
-            first += len(split)
-        return ranges
-
-    return Listing(listing.folders, [*others.values(), *shards], len(shards)), shares
-
 
 #: Seconds between two lines about the progress of a copy for which the job waits.
 PROGRESS_INTERVAL = 30.0
@@ -101,7 +64,7 @@ class Transfer:
         numbers = {name: number for number, name in enumerate(self.active)}
         peers = [
             Peer(node.address, node.port, wants[node.name]["files"], wants[node.name]["complete"])
-            for node in map(self._nodes.joined.__getitem__, self.active)
+            for node in map(self._nodes.connected.__getitem__, self.active)
         ]
         self._nodes.copied.clear()
         self.ask(command, lambda name: {"node": numbers[name]}, peers=peers, **common)
@@ -132,9 +95,9 @@ class Coordinator:
 
     def claim(self, names: Sequence[str], ended: Collection[str]) -> None:
         """Let nodes make the job's folder, and remove those of jobs that have ended."""
-        joined = [name for name in names if name in self._nodes.joined]
-        absent = dict.fromkeys(set(names) - set(joined), "its staging process has not started")
-        answers = self._nodes.ask("claim", {name: {"ended": list(ended)} for name in joined})
+        connected = [name for name in names if name in self._nodes.connected]
+        absent = dict.fromkeys(set(names) - set(connected), "its staging process has not started")
+        answers = self._nodes.ask("claim", {name: {"ended": list(ended)} for name in connected})
         self._without_disk = absent | answers.errors
 
     def stage_environment(self, names: Sequence[str], prefix: Path, run: Path) -> None:
@@ -181,7 +144,7 @@ class Coordinator:
                 )
             if not listing.files:
                 raise OSError(f"{source} holds no files")
-            listing, shares = packed.arrange(source, listing)
+            listing, shares = arrange(source, listing)
             path = self._folder / "listing.json.gz"
             replace_file(path, [listing.encode()])
             try:
@@ -242,7 +205,7 @@ class Coordinator:
         self._nodes.ask("drop", {name: {"part": part.name} for name in part.failed})
         copies = self._copies.data if part.name == DATA else self._copies.environment
         for name in part.failed:
-            copies.pop(self._nodes.joined[name].hostname, None)
+            copies.pop(self._nodes.connected[name].hostname, None)
         part.failed.clear()
 
     def _archive(self, environment: archive.Environment) -> Path:
@@ -258,7 +221,7 @@ class Coordinator:
         return path
 
     def _note(self, copies: dict[str, str], names: Sequence[str], where: str) -> None:
-        for node in map(self._nodes.joined.__getitem__, names):
+        for node in map(self._nodes.connected.__getitem__, names):
             copies[node.hostname] = f"{node.folder}/{where}"
 
     def _progress(self, part: Transfer, size: int) -> Callable[[], None]:
@@ -277,7 +240,7 @@ class Coordinator:
             read = size_text(sum(one["read"] for one in copied.values()))
             self._say(
                 f"{part.name}: {what} {_count(part.active)} in {part.seconds} "
-                f"({self._nodes.joined[part.active[0]].folder}/{where}); {read} read {_SHARED}"
+                f"({self._nodes.connected[part.active[0]].folder}/{where}); {read} read {_SHARED}"
             )
 
     def _report_reuse(self, part: Transfer, names: Sequence[str]) -> None:
@@ -299,3 +262,39 @@ class Coordinator:
 
 def _count(names: Collection[str]) -> str:
     return f"{len(names)} node{'s' * (len(names) != 1)}"
+
+
+#: Returns for a node, and the number of nodes, the ranges of the files that the node needs.
+Shares = Callable[[int, int], list[tuple[int, int]]]
+
+
+def arrange(source: Path, listing: Listing) -> tuple[Listing, Shares | None]:
+    """Put the shards of a packed data set last; return other data as it is, without shares.
+
+    Raises:
+        DataError: the data set is not complete, or damaged.
+    """
+    # Only here: they load NumPy, and a job that stages no data need not wait for it.
+    from hpc_dl.data.packed.manifest import home_shards, is_packed, read_manifest
+
+    if not is_packed(source):
+        return listing, None
+    manifest = read_manifest(source)
+    others = {file.path: file for file in listing.files}
+    others.pop(f"{source.name}/{STAGED_FROM}", None)
+    try:
+        shards = [others.pop(str(Path(source.name, shard.path))) for shard in manifest.shards()]
+    except KeyError as error:
+        raise DataError(
+            f"{source.parent / error.args[0]} is missing; see `hpc-dl data verify`"
+        ) from None
+
+    def shares(node: int, nodes: int) -> list[tuple[int, int]]:
+        ranges, first = [(0, len(others))], len(others)
+        for split in manifest.splits.values():
+            home = home_shards([shard.samples for shard in split], node, nodes)
+            ranges.append((first + home.start, first + home.stop))
+            first += len(split)
+        return ranges
+
+    return Listing(listing.folders, [*others.values(), *shards], len(shards)), shares

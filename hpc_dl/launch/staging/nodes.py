@@ -13,16 +13,19 @@ from typing import Any, NamedTuple
 
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.launcher_env import start_timeout
-from hpc_dl.launch.staging.connection import Connection, Listener
+from hpc_dl.launch.staging.connection import Connection, Listener, extended_timeout
 
 #: Seconds that agents have to start, and without a heartbeat after which a node is lost.
 START_TIMEOUT, SILENCE_TIMEOUT = 120.0, 90.0
+#: Additional start-up seconds per node: srun and the shared file system are slower in large jobs.
+_START_SECONDS_PER_NODE = 0.5
 #: Seconds without a copied byte after which a command is given up, as on a disk that hangs.
 STALL_TIMEOUT = 900.0
 #: Seconds to remove the copies, which may be millions of files.
 REMOVE_TIMEOUT = 300.0
 #: The modules of `agent`, below the package.
 AGENT_MODULES = (
+    "core/connection",
     "core/resources",
     *(f"launch/staging/{name}" for name in ("agent", "broadcast", "connection", "disk")),
     *(f"launch/staging/{name}" for name in ("listing", "relocation")),
@@ -70,7 +73,8 @@ class Nodes:
 
     def __init__(self, names: Collection[str], address: str = "") -> None:
         self.secret = secrets.token_hex(32)
-        self.joined: dict[str, Node] = {}
+        self.connected: dict[str, Node] = {}
+        self.joined = self.connected  # the released name
         self.copied: dict[str, int] = {}
         """The bytes that each node has got in the present broadcast."""
         self.ending = threading.Event()
@@ -85,9 +89,10 @@ class Nodes:
 
     def wait_for_agents(self, may_come: Callable[[], bool]) -> None:
         """Wait until all have joined, or no more may come; then admit none."""
-        end = time.monotonic() + max(START_TIMEOUT, start_timeout(START_TIMEOUT))
+        timeout = extended_timeout(START_TIMEOUT + _START_SECONDS_PER_NODE * len(self._names))
+        end = time.monotonic() + max(timeout, start_timeout(timeout))
         with self._changed:
-            while len(self.joined) < len(self._names) and time.monotonic() < end and may_come():
+            while len(self.connected) < len(self._names) and time.monotonic() < end and may_come():
                 self._changed.wait(0.2)
             self._listener.close()
 
@@ -127,7 +132,8 @@ class Nodes:
         for name in list(self._connections):
             self._send(name, ["end", {"keep": keep}])
         with self._changed:
-            timeout = 2.0 if keep else REMOVE_TIMEOUT  # a restart does not wait for a lost node
+            # A restart does not wait for a lost node.
+            timeout = 2.0 if keep else extended_timeout(REMOVE_TIMEOUT)
             self._changed.wait_for(lambda: not self._connections, timeout)
         return set(self._removed)
 
@@ -135,7 +141,8 @@ class Nodes:
         connection, now = self._connections.get(name), time.monotonic()
         if connection is None:
             return False
-        if now > min(self._heard[name] + SILENCE_TIMEOUT, self._progressed[name] + STALL_TIMEOUT):
+        is_silent = now > self._heard[name] + extended_timeout(SILENCE_TIMEOUT)
+        if is_silent or now > self._progressed[name] + extended_timeout(STALL_TIMEOUT):
             connection.interrupt()
         return True
 
@@ -146,12 +153,12 @@ class Nodes:
 
     def _follow(self, connection: Connection) -> None:
         node = Node(**connection.receive())
-        connection.expect_acknowledgements(SILENCE_TIMEOUT)
+        connection.expect_acknowledgements(extended_timeout(SILENCE_TIMEOUT))
         with self._changed:
-            if not self._listener.is_open or node.name not in self._names - self.joined.keys():
+            if not self._listener.is_open or node.name not in self._names - self.connected.keys():
                 return
             self._heard[node.name] = time.monotonic()
-            self.joined[node.name], self._connections[node.name] = node, connection
+            self.connected[node.name], self._connections[node.name] = node, connection
             self._changed.notify_all()
         try:
             while True:

@@ -175,7 +175,7 @@ def main() -> None:
     else:  # It joins a running job, which must not wait while this process loads libraries.
         for text in member.published.values():
             read_description(text)
-        member.join_as_server()
+        member.register_as_server()
     serve(member)
 
 

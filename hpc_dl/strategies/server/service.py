@@ -122,36 +122,6 @@ class ThreadService(Service):
         return read_shards(client, [self._rank])
 
 
-def plan_shards(
-    unit: Unit,
-    whole: bool,
-    dtype: Any,
-    policy: Policy,
-    optimizer: OptimizerFactory,
-    synchronous: bool,
-    shards: int,
-) -> Plans:
-    """Divide the parameters into shards; those without any are left out."""
-    assigned = assign_pieces(split_parameters(unit, whole), range(shards))
-    return {
-        shard: ShardPlan(pieces, np.dtype(dtype), policy, optimizer, synchronous)
-        for shard, pieces in assigned.items()
-        if any(piece.stop > piece.start for piece in pieces)
-    }
-
-
-def read_shards(client: Client, shards: Iterable[int]) -> dict[int, Any]:
-    """Return the states of some shards from their owners."""
-    requests = {shard: Request(MessageKind.READ_STATE) for shard in shards}
-    return {shard: unpack(reply.body) for shard, reply in client.call(requests)}
-
-
-# FOLD IN:
-# Servers of an elastic job: each worker has one, on a thread, and any of them may be lost.
-#
-# They are those of ``server``, whose processes would be separate otherwise. Each shard has a copy on
-# another worker, so no acknowledged step is lost with one.
-
 #: Shards of a model, also after ranks have joined. Each is a message; 2, 3, 4 and 6 ranks have as
 #: many each.
 ELASTIC_SHARDS = 12
@@ -246,3 +216,27 @@ class _WorkersAsServers(ServerGroup):
         first = shard % len(self._members)
         order = (*self._members[first:], *self._members[:first])
         return [number for number in order if number in view.servers][: 1 + self.replicas]
+
+
+def plan_shards(
+    unit: Unit,
+    whole: bool,
+    dtype: Any,
+    policy: Policy,
+    optimizer: OptimizerFactory,
+    synchronous: bool,
+    shards: int,
+) -> Plans:
+    """Divide the parameters into shards; those without any are left out."""
+    assigned = assign_pieces(split_parameters(unit, whole), range(shards))
+    return {
+        shard: ShardPlan(pieces, np.dtype(dtype), policy, optimizer, synchronous)
+        for shard, pieces in assigned.items()
+        if any(piece.stop > piece.start for piece in pieces)
+    }
+
+
+def read_shards(client: Client, shards: Iterable[int]) -> dict[int, Any]:
+    """Return the states of some shards from their owners."""
+    requests = {shard: Request(MessageKind.READ_STATE) for shard in shards}
+    return {shard: unpack(reply.body) for shard, reply in client.call(requests)}

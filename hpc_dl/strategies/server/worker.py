@@ -12,7 +12,6 @@ import numpy as np
 import xxhash
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.comm.tcp.limits import check_servers
 from hpc_dl.compress.random import generator
@@ -28,6 +27,7 @@ from hpc_dl.strategies.server.protocol import (
 )
 from hpc_dl.strategies.server.service import ElasticService, Service, ThreadService
 from hpc_dl.sync import Traffic
+from hpc_dl.world.group import as_elastic
 
 log = logging.getLogger("hpc_dl.strategies")
 
@@ -245,9 +245,10 @@ class Worker(StrategyRunner):
         """
         comm, own = self._comm, previous if isinstance(previous, Worker) else None
         had_part = comm.allgather_into_array(np.array([own is not None], np.int8))[:, 0]
-        if not isinstance(comm, ElasticCommunicator) or not had_part.any():
+        elastic = as_elastic(comm)
+        if elastic is None or not had_part.any():
             return
-        if own is not None and comm.repeats:
+        if own is not None and elastic.repeats:
             part = int(had_part[: comm.rank].sum()), int(had_part.sum())
             self._saved_shards = own.successors_shards(*part)
         comm.barrier()  # The others have read from this worker's server, too.
@@ -321,14 +322,14 @@ class Worker(StrategyRunner):
 
 def start_service(setting: Setting, name: str, rules: Rules) -> Service:
     """Use the job's server processes if there are any, else threads of the ranks."""
-    comm = setting.group.comm
+    comm, elastic = setting.group.comm, as_elastic(setting.group.comm)
     # An elastic job that grows beyond the limit only slows down.
-    if not (isinstance(comm, ElasticCommunicator) and (comm.steps or comm.is_joining)):
-        check_servers(comm.size)
-    if isinstance(setting.group.comm, ElasticCommunicator):
+    if elastic is None or not (elastic.steps or elastic.is_new):
+        check_servers(comm.size, quiet=comm.rank > 0)
+    if elastic is not None:
         return ElasticService(setting, rules)
-    if isinstance(setting.group.comm, FaultTolerant):
-        return ProcessService(setting, setting.group.comm, name, rules)
+    if isinstance(comm, FaultTolerant):
+        return ProcessService(setting, comm, name, rules)
     return ThreadService(setting, name, rules)
 
 

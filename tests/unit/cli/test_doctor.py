@@ -8,8 +8,7 @@ import pytest
 
 from hpc_dl.cli import doctor
 from hpc_dl.cli.doctor import Finding, run_checks
-from hpc_dl.cli.horovod_build import installed
-from hpc_dl.cli.horovod_build import toolchain as environment
+from hpc_dl.cli.horovod_build import installed, toolchain
 from hpc_dl.cli.horovod_build.installed import FrameworkState, Status
 from hpc_dl.cli.horovod_build.toolchain import Framework
 from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
@@ -24,9 +23,9 @@ LIBRARY = "Open MPI v5.0.11"
 @pytest.fixture(autouse=True)
 def _healthy(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a machine with torch, Open MPI and no GPU, on which nothing is started."""
-    monkeypatch.setattr(environment, "find_torch", lambda: TORCH)
-    monkeypatch.setattr(environment, "find_tensorflow", lambda: None)
-    monkeypatch.setattr(environment, "module_version", lambda _: "1.0")
+    monkeypatch.setattr(toolchain, "find_torch", lambda: TORCH)
+    monkeypatch.setattr(toolchain, "find_tensorflow", lambda: None)
+    monkeypatch.setattr(toolchain, "module_version", lambda _: "1.0")
     monkeypatch.setattr(doctor, "find_mpirun", lambda: MPIRUN)
     monkeypatch.setattr(installed, "find_status", lambda *_, **__: Status(None))
     monkeypatch.setattr(doctor, "check_allreduce", lambda *named: Finding(str(named), "sums"))
@@ -71,7 +70,7 @@ def test_the_launcher_and_the_choice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_no_framework(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(environment, "find_torch", lambda: None)
+    monkeypatch.setattr(toolchain, "find_torch", lambda: None)
     assert "hpc_dl[torch]" in broken()["frameworks"].remedy
     assert named("('auto', None)") != []
 
@@ -107,7 +106,7 @@ def test_an_mpi_that_has_replaced_files_of_another(
     mpirun = replace(MPIRUN, path=tmp_path / "bin" / "mpirun")
     monkeypatch.setattr(doctor, "find_mpirun", lambda: mpirun)
     monkeypatch.setattr(
-        environment, "module_version", lambda name: None if name == "mpich" else "1.0"
+        toolchain, "module_version", lambda name: None if name == "mpich" else "1.0"
     )
     set_outputs(monkeypatch, {"mpi4py": "MPICH Version: 4.2"})
     remedy = broken()["mpirun and mpi4py"].remedy
@@ -117,7 +116,7 @@ def test_an_mpi_that_has_replaced_files_of_another(
 def test_missing_packages_of_the_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     assert named("packages of the jobs") == []
     monkeypatch.setattr(
-        environment, "module_version", lambda name: None if name == "pillow" else "1.0"
+        toolchain, "module_version", lambda name: None if name == "pillow" else "1.0"
     )
     (found,) = named("packages of the jobs")
     assert (found.state, found.value) == ("absent", "not installed: pillow")
@@ -127,7 +126,7 @@ def test_missing_packages_of_the_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_gpus_that_torch_does_not_see(
     monkeypatch: pytest.MonkeyPatch, counted: str, well: bool
 ) -> None:
-    monkeypatch.setattr(environment, "find_torch", lambda: Framework("torch", "2.13.0", "12.8"))
+    monkeypatch.setattr(toolchain, "find_torch", lambda: Framework("torch", "2.13.0", "12.8"))
     listed = "A100, 40 GB, 550\nA100, 40 GB, 550\n"
     outputs = {"nvidia-smi": listed, "device_count": counted, "mpi4py": LIBRARY}
     set_outputs(monkeypatch, outputs)
@@ -172,7 +171,7 @@ def test_little_shared_memory(monkeypatch: pytest.MonkeyPatch, free: int, well: 
 def test_gpus_of_other_vendors(
     monkeypatch: pytest.MonkeyPatch, build: Framework, names: str, state: str
 ) -> None:
-    monkeypatch.setattr(environment, "find_torch", lambda: build)
+    monkeypatch.setattr(toolchain, "find_torch", lambda: build)
     set_outputs(monkeypatch, {"get_device_name": names, "mpi4py": LIBRARY})
     (found,) = named("GPUs in PyTorch")
     assert (found.value, found.state) == (names or "none", state)

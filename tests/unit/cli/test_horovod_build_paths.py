@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from hpc_dl.cli.horovod_build import build
-from hpc_dl.cli.horovod_build import build as wheel_contents
 from hpc_dl.cli.horovod_build.plan import BuildPlan, BuildRequest
 from hpc_dl.cli.horovod_build.toolchain import Framework, Mpi, Toolchain
 from hpc_dl.cli.horovod_build.wheel_cache import Key
@@ -40,13 +39,13 @@ def library(*paths: str, tag: int = RUNPATH, order: str = "<") -> bytes:
 @pytest.mark.parametrize("order", ["<", ">"])
 @pytest.mark.parametrize("paths", [(), ("$ORIGIN/..",), ("$ORIGIN/..", "/tmp/a b/lib")])
 def test_run_paths_are_read(paths: tuple[str, ...], order: str, tag: int) -> None:
-    assert wheel_contents.run_paths(library(*paths, tag=tag, order=order)) == list(paths)
+    assert build.run_paths(library(*paths, tag=tag, order=order)) == list(paths)
 
 
 @pytest.mark.parametrize("damage", [b"", b"not a library", library("x")[:100], library("x")[:-4]])
 def test_a_damaged_library_is_refused(damage: bytes) -> None:
     with pytest.raises(BuildError, match="library"):
-        wheel_contents.run_paths(damage)
+        build.run_paths(damage)
 
 
 def test_run_paths_of_a_real_library(tmp_path: Path) -> None:
@@ -58,7 +57,7 @@ def test_run_paths_of_a_real_library(tmp_path: Path) -> None:
     command = [compiler, "-shared", "-fPIC", "-o", "a.so", "a.c"]
     command += [f"-Wl,-rpath,{path}" for path in wanted]
     subprocess.run(command, cwd=tmp_path, check=True, timeout=60)
-    assert wheel_contents.run_paths((tmp_path / "a.so").read_bytes()) == wanted
+    assert build.run_paths((tmp_path / "a.so").read_bytes()) == wanted
 
 
 def wheel(folder: Path, content: bytes) -> Path:
@@ -81,7 +80,7 @@ OWN = Mpi(Path("/env/bin/mpicxx"), "5", "environment")
 )
 def test_relative_paths_are_accepted(tmp_path: Path, paths: tuple[str, ...]) -> None:
     built = wheel(tmp_path, library(*paths))
-    wheel_contents.check_contents(built, planned(OWN), {}, tmp_path / "log")
+    build.check_contents(built, planned(OWN), {}, tmp_path / "log")
 
 
 @pytest.mark.parametrize("path", ["/tmp/build/lib", "", ".", "lib", "$ORIGINAL/lib"])
@@ -89,7 +88,7 @@ def test_a_path_of_the_machine_that_built_it_is_refused(tmp_path: Path, path: st
     """Other users could place a library there, and on other machines the path does not exist."""
     built = wheel(tmp_path, library("$ORIGIN/../../../..", path))
     with pytest.raises(BuildError, match="run path") as caught:
-        wheel_contents.check_contents(built, planned(OWN), {}, tmp_path / "log")
+        build.check_contents(built, planned(OWN), {}, tmp_path / "log")
     assert repr(path) in str(caught.value)
     assert LIBRARY in str(caught.value)
 
@@ -97,9 +96,9 @@ def test_a_path_of_the_machine_that_built_it_is_refused(tmp_path: Path, path: st
 def test_run_paths_in_ldflags_are_accepted(tmp_path: Path) -> None:
     environ = {"LDFLAGS": "-O1 -Wl,-rpath,/opt/gcc/lib64 -Wl,-rpath=/opt/b"}
     built = wheel(tmp_path, library("$ORIGIN", "/opt/gcc/lib64", "/opt/b"))
-    wheel_contents.check_contents(built, planned(OWN), environ, tmp_path / "log")
+    build.check_contents(built, planned(OWN), environ, tmp_path / "log")
     with pytest.raises(BuildError, match="run path"):
-        wheel_contents.check_contents(
+        build.check_contents(
             wheel(tmp_path, library("/opt/gcc")), planned(OWN), environ, tmp_path / "log"
         )
 
@@ -115,17 +114,17 @@ def test_libraries_of_the_site_have_absolute_paths(tmp_path: Path) -> None:
     (nccl / "lib" / "libnccl.so.2").touch()
     chosen = planned(Mpi(prefix / "bin" / "mpicxx", "5", str(prefix)), nccl)
     expected = [str(prefix / "lib"), str(nccl / "lib")]
-    assert wheel_contents.site_paths(chosen) == expected
-    assert wheel_contents.site_paths(planned(OWN)) == []
+    assert build.site_paths(chosen) == expected
+    assert build.site_paths(planned(OWN)) == []
     paths = build.BuildPaths(tmp_path / "python", ())
     variables = build.build_environment(
         BuildRequest(tmp_path), chosen, paths, {}, tmp_path / "cache"
     )
     assert variables["HPC_DL_RUN_PATHS"] == ";".join(expected)
     built = wheel(tmp_path, library("$ORIGIN", *expected))
-    wheel_contents.check_contents(built, chosen, {}, tmp_path / "log")
+    build.check_contents(built, chosen, {}, tmp_path / "log")
 
 
 def test_libraries_of_the_system_need_no_path(tmp_path: Path) -> None:
     chosen = planned(Mpi(Path("/usr/bin/mpicxx"), "5", "/usr"), Path("/usr"))
-    assert wheel_contents.site_paths(chosen) == []
+    assert build.site_paths(chosen) == []

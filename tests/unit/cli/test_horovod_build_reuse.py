@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from hpc_dl.cli.horovod_build import build, toolchain, wheel_cache
-from hpc_dl.cli.horovod_build import toolchain as environment
 from hpc_dl.cli.horovod_build.plan import BuildRequest, plan_build
 from hpc_dl.cli.horovod_build.toolchain import Framework, Mpi, Toolchain
 from hpc_dl.cli.horovod_build.wheel_cache import CachedWheel, Key
@@ -23,8 +22,8 @@ BARE = Toolchain(MPI, None, None, None, ("no C++ compiler",))
 
 @pytest.fixture(autouse=True)
 def _machine_without_a_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(environment, "find_torch", lambda: TORCH)
-    monkeypatch.setattr(environment, "find_tensorflow", lambda: None)
+    monkeypatch.setattr(toolchain, "find_torch", lambda: TORCH)
+    monkeypatch.setattr(toolchain, "find_tensorflow", lambda: None)
     monkeypatch.setattr(toolchain, "find_toolchain", lambda *_: BARE)
 
 
@@ -66,7 +65,7 @@ def test_a_build_needs_a_compiler(tmp_path: Path, cached: bool) -> None:
 def test_tools_in_the_key_are_always_needed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gpu: toolchain.Gpu, tools: Toolchain
 ) -> None:
-    monkeypatch.setattr(environment, "find_torch", lambda: CUDA_TORCH)
+    monkeypatch.setattr(toolchain, "find_torch", lambda: CUDA_TORCH)
     monkeypatch.setattr(toolchain, "find_toolchain", lambda *_: tools)
     with pytest.raises(MissingComponentError, match=r"no \w+: \.\.\."):
         plan_build(BuildRequest(tmp_path, gpu=gpu), {})
@@ -187,7 +186,7 @@ def test_keys_without_settings_keep_their_digest(tmp_path: Path) -> None:
 def test_a_gpu_framework_without_nvcc_is_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(environment, "find_torch", lambda: CUDA_TORCH)
+    monkeypatch.setattr(toolchain, "find_torch", lambda: CUDA_TORCH)
     monkeypatch.setattr(toolchain, "find_nvcc", lambda _: None)
     with pytest.raises(MissingComponentError, match=r"nvcc.*--gpu none"):
         plan_build(BuildRequest(tmp_path), {})

@@ -10,7 +10,6 @@ from click.testing import CliRunner
 
 from hpc_dl.cli import main
 from hpc_dl.cli.horovod_build import installed, toolchain, wheel_cache
-from hpc_dl.cli.horovod_build import toolchain as environment
 from hpc_dl.cli.horovod_build.installed import Probe
 from hpc_dl.cli.horovod_build.plan import BuildRequest, plan_build
 from hpc_dl.cli.horovod_build.toolchain import Framework, Mpi, Toolchain
@@ -29,10 +28,10 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (folder / "mpi_lib.so").write_bytes(b"compiled")
     (folder / "metadata.json").write_text(json.dumps({"pytorch": "2.13.0"}))
     torch = Framework("torch", "2.13.0", None)
-    monkeypatch.setattr(environment, "find_torch", lambda: torch)
-    monkeypatch.setattr(environment, "find_tensorflow", lambda: None)
-    monkeypatch.setattr(environment, "module_folder", lambda _: folder)
-    monkeypatch.setattr(environment, "module_version", lambda _: "0.28.1")
+    monkeypatch.setattr(toolchain, "find_torch", lambda: torch)
+    monkeypatch.setattr(toolchain, "find_tensorflow", lambda: None)
+    monkeypatch.setattr(toolchain, "module_folder", lambda _: folder)
+    monkeypatch.setattr(toolchain, "module_version", lambda _: "0.28.1")
     monkeypatch.setattr(
         toolchain, "find_toolchain", lambda *_: Toolchain(MPI, None, None, None, ())
     )

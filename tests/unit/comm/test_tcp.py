@@ -9,7 +9,7 @@ from waiting import wait_until
 
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Op
-from hpc_dl.comm.tcp import roster as failure_detector
+from hpc_dl.comm.tcp import roster as roster_module
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
@@ -129,7 +129,7 @@ def test_a_rank_that_dies_during_the_rendezvous_is_missing_from_it() -> None:
 
 
 def test_a_member_that_hangs_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failure_detector, "MIN_TIMEOUT", 4.0)
+    monkeypatch.setattr(roster_module, "MIN_TIMEOUT", 4.0)
     reasons = []
 
     def work(comm: TcpCommunicator, member: Member) -> dict[int, int]:
@@ -163,7 +163,7 @@ def test_a_server_may_join_and_leave() -> None:
     late = join(roster, None)
     assert late.number == 2
     assert worker.view.servers == (1,)
-    late.join_as_server()
+    late.register_as_server()
     assert worker.wait(lambda: worker.view.servers == (1, 2), 5)
     worker.drain(1)
     assert first[0].wait(lambda: first[0].view.leaving == (1,), 5)

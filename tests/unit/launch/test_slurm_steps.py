@@ -204,7 +204,9 @@ def test_a_job_that_is_too_large_starts_nothing(
 
 
 @pytest.mark.parametrize("ranks", [1, 16])
-def test_it_is_refused_at_submission(ranks: int, tmp_path: Path) -> None:
+def test_it_is_refused_at_submission(
+    ranks: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     nodes = min(limits.MAX_ELASTIC_NODES, limits.MAX_ELASTIC_RANKS // ranks)
     paths = dict.fromkeys(("folder", "run", "log", "python", "supervisor"), tmp_path)
     work = JobSpec(name="a", title="a.py", command=("a.py",), **paths)  # type: ignore[arg-type]
@@ -212,15 +214,18 @@ def test_it_is_refused_at_submission(ranks: int, tmp_path: Path) -> None:
     assert "launch.members" in render("elastic", merge(largest), work)
     with pytest.raises(OptionError, match="at most 8192 ranks on 1024 nodes"):
         render("elastic", merge(largest, {"grow_nodes": 1}), work)
+    monkeypatch.setenv(limits.IGNORE_SIZE_LIMITS, "1")
+    script = render("elastic", merge(largest, {"grow_nodes": 1}), work)
+    assert f"export {limits.IGNORE_SIZE_LIMITS}=1\n" in script
 
 
 def test_the_limit_on_open_files_is_raised() -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     hard = before[1]
     try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard - 1, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (1000, hard))
         members.raise_file_limit(8, 2)
-        assert resource.getrlimit(resource.RLIMIT_NOFILE) == (hard, hard)
+        assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > 1000
         with pytest.raises(LaunchError, match=f"the limit is {hard} "):
             members.raise_file_limit(hard, 2)
     finally:

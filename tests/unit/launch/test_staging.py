@@ -5,9 +5,11 @@ import shutil
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
@@ -16,7 +18,7 @@ from hypothesis import strategies as st
 from staged import contents, make_data, make_environment, make_packed
 
 from hpc_dl.data import PackedDataset
-from hpc_dl.launch.slurm import stage as cleanup
+from hpc_dl.launch.slurm import stage as slurm_stage
 from hpc_dl.launch.staging import broadcast
 from hpc_dl.launch.staging import nodes as nodes_module
 from hpc_dl.launch.staging.agent import Agent
@@ -160,10 +162,10 @@ def test_no_environment_goes_to_a_disk_that_runs_no_programs(
 def test_the_cleanup_job_follows_no_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is queued before the folders are made, and in /tmp another user may be faster."""
     monkeypatch.setenv("SLURM_JOB_ID", "7")
-    monkeypatch.setattr(cleanup, "sbatch", lambda *_: "8")
+    monkeypatch.setattr(slurm_stage, "sbatch", lambda *_: "8")
     own, link = make_data(tmp_path / "it's own", [1]), tmp_path / "link"
     link.symlink_to(make_data(tmp_path / "others", [1]))
-    cleanup.CleanupJobs(tmp_path, tmp_path, (), print).cover({"a": str(own), "b": str(link)})
+    slurm_stage.CleanupJobs(tmp_path, tmp_path, (), print).cover({"a": str(own), "b": str(link)})
     srun = 'srun() { while [[ $1 == -* ]]; do shift; done; "$@"; }; . ./cleanup.sbatch'
     subprocess.run(["bash", "-c", srun], cwd=tmp_path, timeout=TIMEOUT, check=True)
     assert not own.exists()
@@ -321,6 +323,26 @@ def test_a_node_that_hangs_is_passed_over(tmp_path: Path, monkeypatch: pytest.Mo
     Broadcast("", listing, **where, present=(), peers=peers, node=1, secret="s").copy()
     silent.close()
     assert (tmp_path / "copy" / "data").read_text() == "one"
+
+
+def test_a_variable_extends_the_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(nodes_module, "STALL_TIMEOUT", -1.0)
+    nodes, interrupted = Nodes(["a"], "127.0.0.1"), []
+    nodes.end(keep=True)
+    nodes._connections["a"] = SimpleNamespace(interrupt=lambda: interrupted.append(1))
+    nodes._heard["a"] = nodes._progressed["a"] = time.monotonic() - 1
+    for seconds, count in (("3600", 0), ("", 1)):
+        monkeypatch.setenv("HPC_DL_STAGING_TIMEOUT", seconds)
+        nodes._lives("a")
+        assert len(interrupted) == count
+
+
+def test_an_invalid_timeout_ends_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HPC_DL_STAGING_TIMEOUT", "30m")
+    monkeypatch.setenv("HPC_DL_RUN_DIR", str(tmp_path))
+    monkeypatch.setenv("HPC_DL_OUTCOME", str(tmp_path / "outcome"))
+    assert slurm_stage.main([]) == 2
+    assert "TIMEOUT='30m'; use a whole number" in (tmp_path / "outcome").read_text()
 
 
 def test_only_the_job_is_served() -> None:

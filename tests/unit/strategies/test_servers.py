@@ -125,7 +125,7 @@ def test_a_view_that_was_on_its_way_does_not_revive_a_killed_member() -> None:
         faults = FaultSchedule()
         faults.members[0] = member
         faults.kill(0)
-        member._handle("state", [member.first_view, {}, {}, {}])
+        member._apply("state", [member.first_view, {}, {}, {}])
         return member.view.workers
 
     assert run_members(1, work) == [()]
@@ -176,7 +176,7 @@ def test_a_server_joins_and_another_leaves() -> None:
     def join() -> None:
         known = faults.members[0]
         member = Member(known.address, known.secret, None, on_evicted=lambda why: None)
-        member.join_as_server()
+        member.register_as_server()
         late.append(threading.Thread(target=serve, args=(member,)))
         late[0].start()
 
@@ -207,7 +207,7 @@ def test_one_server_after_the_other_joins_and_is_lost() -> None:
     def join() -> None:
         known = faults.members[0]
         member = Member(known.address, known.secret, None, on_evicted=lambda why: None)
-        member.join_as_server()
+        member.register_as_server()
         faults.members[member.number] = member
         threading.Thread(target=serve, args=(member,)).start()
 
