@@ -15,10 +15,10 @@ from pathlib import Path
 
 import click
 
-from hpc_dl.comm.tcp.limits import IGNORE_SIZE_LIMITS, check_elastic, check_servers
 from hpc_dl.comm.tcp.roster import Roster
 from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT
 from hpc_dl.core.resources import raise_open_file_limit
+from hpc_dl.core.size_limits import IGNORE_SIZE_LIMITS, check_elastic, check_servers
 from hpc_dl.errors import HpcDlError, LaunchError
 from hpc_dl.launch.elastic.controller import SIGNAL_CODES, ElasticSupervisor, report
 from hpc_dl.launch.elastic.discovery import HostDiscovery, HostSource

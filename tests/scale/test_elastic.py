@@ -17,11 +17,12 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.elastic.new_rank import WarmupCommunicator
 from hpc_dl.comm.protocol import MembershipView
-from hpc_dl.comm.tcp import communicator, limits
+from hpc_dl.comm.tcp import communicator
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.tcp.roster import MIN_TIMEOUT, Roster, heartbeat_interval
 from hpc_dl.comm.tcp.updates import DIRECT_MEMBERS, decode_runs, diff_views, encode_runs, patch_view
+from hpc_dl.core import size_limits as limits
 from hpc_dl.core.connection import LENGTH, Channel
 from hpc_dl.errors import MismatchError, UnsupportedError
 from hpc_dl.strategies.server.worker import start_service

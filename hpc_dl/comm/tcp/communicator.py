@@ -36,13 +36,13 @@ from hpc_dl.comm.shm.memory import NUMBERS
 from hpc_dl.comm.small_sums import QuickSums, is_small
 from hpc_dl.comm.stall import StallWatchdog, missing_ranks_message
 from hpc_dl.comm.streams import StreamQueue
-from hpc_dl.comm.tcp.limits import MAX_TCP_NODES, check_tcp
 from hpc_dl.comm.tcp.member import Member, local_member
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.through_host import ThroughHost
 from hpc_dl.comm.torch.tree import Tree, as_bytes
 from hpc_dl.core.arrays import gpu_type
 from hpc_dl.core.launcher_env import ELASTIC
+from hpc_dl.core.size_limits import MAX_TCP_NODES, check_tcp
 from hpc_dl.errors import HpcDlError, MismatchError
 
 log = logging.getLogger("hpc_dl.comm")

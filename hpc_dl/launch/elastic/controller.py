@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpc_dl.comm.tcp.limits import MAX_ELASTIC_RANKS, limits_are_ignored
 from hpc_dl.comm.tcp.roster import CONNECTION_BROKEN, Roster
+from hpc_dl.core.size_limits import MAX_ELASTIC_RANKS, limits_are_ignored
 from hpc_dl.launch import protocol
 from hpc_dl.launch.elastic.discovery import HostSource
 from hpc_dl.launch.elastic.size_changes import FILE, SizeChange

@@ -18,7 +18,7 @@ from jinja2 import (
     meta,
 )
 
-from hpc_dl.comm.tcp.limits import exceed_limit
+from hpc_dl.core.size_limits import exceed_limit
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm import supervisor
 from hpc_dl.launch.slurm.jobs import duration, seconds

@@ -13,8 +13,8 @@ import xxhash
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array, FaultTolerant
-from hpc_dl.comm.tcp.limits import check_servers
 from hpc_dl.compress.random import generator
+from hpc_dl.core.size_limits import check_servers
 from hpc_dl.strategies.base import Setting, StepResult, StrategyRunner
 from hpc_dl.strategies.server.client import Client, Request, ServersLostError, WorkerShard
 from hpc_dl.strategies.server.process import ProcessService

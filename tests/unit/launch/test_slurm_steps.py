@@ -13,8 +13,8 @@ import pytest
 from click.testing import CliRunner
 from waiting import wait_until
 
-from hpc_dl.comm.tcp import limits
 from hpc_dl.comm.tcp.roster import Roster, local_addresses
+from hpc_dl.core import size_limits as limits
 from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.launch import members
 from hpc_dl.launch.elastic.starters import JobProcesses, Location, Process
