@@ -45,15 +45,15 @@ class TensorFlowKerasState(ObjectState):
     def __init__(self, model: Any, optimizer: Any = None, backend: Any = None, **kwargs: Any):
         if not is_built(model):
             raise OptionError(
-                f"model {model.name!r} has no variables yet; call its build(input_shape), or the "
-                "model on some data, before"
+                f"model {model.name!r} has no variables yet; first call its build(input_shape), "
+                "or call the model on some data"
             )
         super().__init__(**kwargs)
         self.model, self.backend = model, backend
         self.optimizer = getattr(model, "optimizer", None) if optimizer is None else optimizer
         self._buffer = HostBuffer()
         self._commits = -1
-        """Tells the ranks that have the newest state; -1 before the first ``sync``."""
+        """Identifies the ranks that have the newest state; -1 before the first ``sync``."""
         self._saved_model = self._copy_model()
 
     def save(self) -> None:
@@ -63,7 +63,7 @@ class TensorFlowKerasState(ObjectState):
         super().save()
 
     def restore(self) -> None:
-        # Copies, as TensorFlow may keep an array as the memory of a variable.
+        # Copy, because TensorFlow may adopt an array as the memory of a variable.
         tensors = {path: array.copy() for path, array in self._saved_model.tensors.items()}
         state, of_rank, parts = unflatten(self._saved_model.structure, tensors)
         part = self._part()
@@ -78,7 +78,7 @@ class TensorFlowKerasState(ObjectState):
         broadcast_model(self.model, 0, optimizers=[self.optimizer])
         self.hand_over(())
         if len(set(commits)) > 1:
-            # Ranks that have joined, or have gone back further, have none that belongs to this.
+            # New ranks, and ranks that rolled back further, have no state for this commit.
             part = self._part()
             states = allgather_object(part.rank_state())
             newest = [s for s, number in zip(states, commits, strict=True) if number == commits[0]]
@@ -114,16 +114,11 @@ class KerasState(TensorFlowKerasState):
 
 
 class _StateCallback(ModelCallback):
-    """A callback that all ranks have, with the state that it changes."""
+    """Base class of the callbacks that update a ``KerasState`` on all ranks."""
 
     of_all_ranks = True
 
     def __init__(self, state: Any):
-        """Make the callback.
-
-        Args:
-            state: a ``KerasState``.
-        """
         super().__init__()
         self.state = state
 
@@ -143,7 +138,7 @@ class CommitStateCallback(_StateCallback):
         """
         super().__init__(state)
         if batches_per_commit < 1:
-            raise OptionError(f"batches_per_commit={batches_per_commit}; give 1 or more")
+            raise OptionError(f"batches_per_commit={batches_per_commit}; valid: 1 or more")
         self.batches_per_commit = batches_per_commit
         self._committed = 0
 
