@@ -254,6 +254,6 @@ def _measure(divisions: list[BucketPlan], network: Network) -> MeasuredCosts:
             importlib.import_module("torch")  # its casts are used if it is loaded
     return MeasuredCosts(
         network,
-        {s: measure_work(s, network.size, elements) for s in schemes},
+        {s: measure_work(s, network.for_scheme(s).size, elements) for s in schemes},
         {name: measure_cast(name, elements) for name in casts},
     )

@@ -13,6 +13,11 @@ from hpc_dl.core.arrays import Bucket, BucketLayout, bfloat16
 from hpc_dl.errors import OptionError
 from hpc_dl.sync.compression_guard import CompressionGuard
 from hpc_dl.sync.exchange import Exchange, make_exchange
+from hpc_dl.sync.exchange.hierarchical import (
+    HierarchicalExchange,
+    find_node_split,
+    supports_hierarchy,
+)
 from hpc_dl.sync.exchange.two_phase import ShardedExchange
 
 _LIMITS = Limits()
@@ -70,10 +75,12 @@ class BucketCompression:
             device: as for ``make_exchange``.
         """
         self._comm = comm
+        can_nest = any(scheme is not None and supports_hierarchy(scheme) for scheme in schemes)
+        levels = find_node_split(comm, device) if can_nest else None
 
         def make_exchanges() -> dict[int, Exchange]:
             made = {
-                number: make_exchange(comm, compression_unit(bucket), scheme, seed, device)
+                number: make_exchange(comm, compression_unit(bucket), scheme, seed, device, levels)
                 for number, (bucket, scheme) in enumerate(zip(layout.buckets, schemes, strict=True))
                 if scheme is not None
             }
@@ -242,7 +249,7 @@ class BucketCompression:
                                 describe_mismatch(segment.name, key, value, segment.size)
                             )
                         if key == "server" and RESHARDED in state:
-                            assert isinstance(exchange, ShardedExchange)
+                            assert isinstance(exchange, ShardedExchange | HierarchicalExchange)
                             value = exchange.own_part(segment.offset, value)
                         arrays[key][segment.offset : segment.stop] = value
             exchange.load_arrays(arrays)
@@ -331,8 +338,10 @@ def reshard(states: Sequence[Saved], *, op: Op = Op.AVERAGE, size: int | None = 
             )
         share = len(states) / size
     result: Saved = {}
-    for name, first in states[0].items():
+    # The stages of a pipeline have different parameters.
+    for name in dict.fromkeys(name for state in states for name in state):
         every = [state[name] for state in states if name in state]
+        first = every[0]
         result[name] = {
             key: _merge(key, [state[key] for state in every if key in state], share)
             for key in first
@@ -343,14 +352,15 @@ def reshard(states: Sequence[Saved], *, op: Op = Op.AVERAGE, size: int | None = 
 
 
 def _merge(key: str, every: Sequence[Array], share: float) -> Array:
-    if key in ("server", "residual", "momentum") and all(x is every[0] for x in every):
-        # A large job averages these while it reads a checkpoint; do not stack a copy per rank.
+    if key not in ("server", "residual", "momentum"):
+        return every[0]
+    if all(x is every[0] for x in every):
+        # A large job averages these while it reads a checkpoint.
         return np.asarray(every[0] * (share * (len(every) if key == "server" else 1)), np.float32)
-    if key == "server":
-        return np.asarray(np.stack(every).sum(axis=0) * share, np.float32)
-    if key in ("residual", "momentum"):
-        return np.asarray(np.stack(every).mean(axis=0) * share, np.float32)
-    return every[0]
+    total = np.array(every[0])
+    for x in every[1:]:  # Stacking them would need a copy per rank.
+        total += x
+    return np.asarray((total if key == "server" else total / len(every)) * share, np.float32)
 
 
 def state_of_rank(states: Sequence[Saved], rank: int, size: int, op: Op) -> Saved:

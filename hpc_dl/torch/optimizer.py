@@ -19,14 +19,16 @@ from hpc_dl.core.arrays import host_view
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.strategies import StepResult, Travels, make
 from hpc_dl.strategies.allreduce import AllReduce
-from hpc_dl.strategies.session import check_allreduce_options, resumes_from_strategy
+from hpc_dl.strategies.session import check_allreduce_options, resumes_from_strategy, saved_strategy
 from hpc_dl.sync import Saved, Traffic, state_of_rank
+from hpc_dl.sync.auto.selector import CHOICE_KEY
 from hpc_dl.sync.options import check_shared_momentum, compatible_compression, gradient_options
 from hpc_dl.torch.collectives import allreduce
 from hpc_dl.torch.compression import Compression, find_compressor, parse_gradient_compression
 from hpc_dl.torch.functions import broadcast_state_dict
 from hpc_dl.torch.onebit import SharedMomentum
 from hpc_dl.torch.parameters import (
+    MICROBATCHES,
     NamedParameters,
     SharedParamGroups,
     count_microbatches,
@@ -324,6 +326,15 @@ class _Distributed(SharedParamGroups):
         buckets = self._synchronizer.buckets
         return dict if buckets is None else buckets.compression_snapshot()
 
+    def select_rank_state(self, state: Saved) -> Saved:
+        """Return a rank's saved state without the parameters of other pipeline stages."""
+        named = self._synchronizer.named
+        # Without a pipeline, an unknown name means another model, which loading must reject.
+        if saved_strategy(state) is not None or not any(hasattr(p, MICROBATCHES) for _, p in named):
+            return state
+        own = {CHOICE_KEY, *(name for name, _ in named)}
+        return {name: entry for name, entry in state.items() if name in own}
+
     def load_rank_states(self, states: Sequence[Saved], rank: int, size: int) -> None:
         """Load per-rank state; the world size may have changed.
 
@@ -335,6 +346,8 @@ class _Distributed(SharedParamGroups):
         # Of a sharded state each row is on one rank, so the ranks have nothing to agree on.
         self._synchronizer.states_differ = differ and self._synchronizer.sharded is None
         op = self._synchronizer.options.op
+        if len(states) != size:
+            states = [self.select_rank_state(state) for state in states]
         self.load_compression_state({} if differ else state_of_rank(states, rank, size, op))
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "_Distributed":

@@ -325,3 +325,28 @@ def test_links_are_probed_on_the_path_of_the_gradients(device, link):
         assert links.node_bandwidth == pytest.approx(link.bandwidth)
     seconds = time_links(group, list(range(hvd.size())), 4096, device)
     assert seconds == pytest.approx((1 - 1 / hvd.size()) * 4096 / link.bandwidth)
+
+
+@pytest.mark.parametrize("hook", [False, True])
+@pytest.mark.parametrize("spec", ["int8:error_feedback=fp32", "topk:ratio=0.05"])
+def test_hierarchical_compression_stays_on_the_device(spec, hook, device, counted, monkeypatch):
+    if hvd.size() < 4 or hvd.size() % 2:
+        pytest.skip("needs at least two nodes of two ranks")
+    monkeypatch.setattr(StepMonitor, "end_step", lambda self: None)
+    monkeypatch.setenv("HPC_DL_HIERARCHICAL_COMPRESSION", "1")
+    node, local = divmod(hvd.rank(), 2)
+    topology = {"cross_rank": node, "local_rank": local, "local_size": 2, "_by_node": None}
+    comm = ddp.connect(dist.group.WORLD) if hook else current().comm
+    for name, value in (topology | {"cross_size": hvd.size() // 2}).items():
+        monkeypatch.setattr(comm, name, value)
+    trained = Training(spec, device, hook, bucket_cap_mb=25) if hook else Training(spec, device)
+    trained.take(range(WARMUP))
+    with counted() as c:
+        trained.take(range(WARMUP, STEPS))
+    assert c.syncs == 0, c
+    assert comm._by_node is not None
+    if not hook:  # DDP lays out its bucket differently.
+        on_cpu = Training(spec, "cpu").take(range(STEPS))
+        for p, q in zip(trained.net.parameters(), on_cpu.net.parameters(), strict=True):
+            torch.testing.assert_close(p.cpu(), q)
+    assert equal_on_all_ranks(trained.net)

@@ -5,8 +5,12 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from hpc_dl.arrays import Parameter, plan
 from hpc_dl.comm.horovod.communicator import HorovodCommunicator
 from hpc_dl.comm.small_collectives import max_over_ranks
+from hpc_dl.compress import make
+from hpc_dl.sync.bucket_compression import BucketCompression
+from hpc_dl.sync.exchange.two_phase import BATCHED_RANKS
 from hpc_dl.sync.zero.partition import RowShard, lay_out, ranges_of
 from hpc_dl.testing import run_threads
 from hpc_dl.torch.parameters import from_rank_0
@@ -68,3 +72,43 @@ def test_an_alltoall_over_horovod_gathers_one_byte_per_rank(size):
     received = HorovodCommunicator._alltoall(comm, list(np.arange(size)[:, None]))
     np.testing.assert_array_equal(np.concatenate(received), np.arange(size))
     assert mirror.received == size
+
+
+class FlatMirror(MirrorCommunicator):
+    """A mirror that, like ``mpi``, makes the flat collectives without a loop over the ranks."""
+
+    def _alltoall_flat(self, x, counts):
+        own = x[counts[: self.rank].sum() :][: counts[self.rank]]
+        self._count("alltoall", own.nbytes * self.size)
+        self._rows = len(x)
+        return np.tile(own, (self.size, 1))
+
+    def _allgather_flat(self, x):
+        self._count("allgather", 0)
+        return np.resize(x, (getattr(self, "_rows", len(x)), x.shape[1]))
+
+    def split_by_node(self):
+        node = FlatMirror(self.local_rank, self.local_size, counts=self._counts)
+        return node, FlatMirror(self.cross_rank, self.cross_size, 1, self._counts)
+
+
+@pytest.mark.parametrize("per_node", [1, 4])
+@pytest.mark.parametrize("spec", ["int8", "onebit", "topk:ratio=0.01", "topk:ratio=0.00001"])
+def test_a_compressed_cpu_bucket_has_no_loop_over_the_ranks(spec, per_node, monkeypatch):
+    layout = plan([Parameter("weight", (256, 256), np.dtype(np.float32))], 1 << 30)
+    lines = []
+    for size in SIZES:
+        comm = FlatMirror(size - 1, size, per_node)
+        with monkeypatch.context() as patch:
+            if size <= BATCHED_RANKS:  # The loop, which a mirror cannot serve, is the default here.
+                patch.setattr("hpc_dl.sync.exchange.BATCHED_RANKS", 1)
+            compression = BucketCompression(comm, layout, [make(spec)])
+        x = np.random.default_rng(0).standard_normal(1 << 16, np.float32)
+        compression.run(0, x.copy())  # Load the kernels.
+        comm.reset()
+        with measured(lines=True) as used:
+            compression.run(0, x)
+        assert np.isfinite(x).all()
+        assert comm.calls.total() <= (2 if per_node == 1 else 4)
+        lines.append(used.lines)
+    assert max(lines) <= min(lines) + 150

@@ -233,9 +233,12 @@ class Work:
     def costs(self, measured: MeasuredStep, ranks: int) -> MeasuredCosts:
         """Measure the exchanges of so many ranks, and return all costs of their step."""
         elements = self._elements
-        with _one_thread() if self._schemes else contextlib.nullcontext():
-            exchanges = {s: measure_work(s, ranks, elements, runs=RUNS) for s in self._schemes}
         network = measured.links.network(ranks, min(ranks, measured.per_node))
+        with _one_thread() if self._schemes else contextlib.nullcontext():
+            exchanges = {
+                s: measure_work(s, network.for_scheme(s).size, elements, runs=RUNS)
+                for s in self._schemes
+            }
         return MeasuredCosts(network, exchanges, self._casts)
 
 

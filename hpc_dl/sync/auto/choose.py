@@ -173,7 +173,9 @@ class Chooser:
         network = measure_network(comm, casts, device)
         resident = is_resident(comm, device)
         exchanges = [
-            measure_work(s, comm.size, elements, device, comm.barrier, RUNS, resident)
+            measure_work(
+                s, network.for_scheme(s).size, elements, device, comm.barrier, RUNS, resident
+            )
             for s in schemes
         ]
         casting = [measure_cast(name, elements, device, comm.barrier) for name in casts]

@@ -11,12 +11,15 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from hpc_dl.comm import Op
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.kernels import combine
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Scheme, Unit
 from hpc_dl.sync.bucket_compression import compression_unit
+from hpc_dl.sync.exchange.hierarchical import prefers_hierarchy, supports_hierarchy
 from hpc_dl.sync.reducer import BucketPlan
 
 #: Messages that a rank sends at a time; as in ``comm.mpi.pairwise``.
@@ -67,6 +70,14 @@ class Network(NamedTuple):
     """The part of a collective's time in which the processor works and does not wait."""
     agreement: float = 0.0
     """Seconds in which the ranks agree on a bucket, before its first collective."""
+    cross: "Network | None" = None
+    """With hierarchical compression, the collectives between nodes, among one rank of each."""
+    node: LinearCost = LinearCost(0.0, 0.0)
+    """With hierarchical compression, a reduce-scatter and an all-gather within a node."""
+
+    def for_scheme(self, scheme: Scheme) -> "Network":
+        """Return the network over which the payloads of a scheme are exchanged."""
+        return self.cross if self.cross is not None and supports_hierarchy(scheme) else self
 
     def seconds(self, call: Collective) -> float:
         """Return the seconds of a collective."""
@@ -104,12 +115,15 @@ def network_of_link(
     # The ranks of a node reduce among themselves, and send the sum once.
     direct = LinearCost(2 * wait, 2 * others / nodes / bandwidth + 2 * inside / per_node)
     sent = per_node * remote / max(1, size - 1)
+    nested = per_node > 1 and nodes > 1 and prefers_hierarchy(size)
     return Network(
         size,
         direct if nodes <= MAX_DIRECT_RANKS else direct._replace(start=2 * others * latency),
         LinearCost(wait, sent / bandwidth + inside / max(1, size - 1)),
         LinearCost(wait, remote / bandwidth + inside * nodes),
         narrow=(("float16", direct), ("bfloat16", direct)),
+        cross=network_of_link(nodes, bandwidth / per_node, latency) if nested else None,
+        node=LinearCost(0.0, 2 * inside / per_node),
     )
 
 
@@ -212,11 +226,14 @@ def _dense_cost(size: int, dtype: str, nbytes: int, cast: bool, costs: MeasuredC
 
 
 def _unit_cost(scheme: Scheme, unit: Unit, costs: MeasuredCosts) -> _Cost:
-    exchange, network = costs.exchanges[scheme], costs.network
-    payload = scheme.compressor.payload_bytes(unit, network.size)
+    exchange, network = costs.exchanges[scheme], costs.network.for_scheme(scheme)
+    slices = costs.network.size // network.size
+    payload = scheme.compressor.payload_bytes(unit, network.size) / slices
     calls = [call._replace(nbytes=call.nbytes * payload) for call in exchange.calls]
     sent, seconds = sum(map(network.sent, calls)), sum(map(network.seconds, calls))
-    return _Cost(sent, seconds, 4 * unit.size * exchange.seconds, 0.0)
+    if slices > 1:
+        seconds += costs.network.node.seconds(4 * unit.size)
+    return _Cost(sent, seconds, 4 * unit.size / slices * exchange.seconds, 0.0)
 
 
 def best(predictions: Sequence[Prediction], gain: float = 0.03) -> Prediction:
@@ -261,6 +278,14 @@ class SimulatedCommunicator(BaseCommunicator):
         self._record("alltoall", parts[1:])
         # Each of the others sends here what this rank sends to one of them.
         return parts[:1] + parts[1:2] * (self.size - 1)
+
+    def _allgather_flat(self, x: Array) -> Array:
+        self._record("allgather", [x])
+        return np.tile(x, (self.size, 1))
+
+    def _alltoall_flat(self, x: Array, counts: Array) -> Array:
+        self._record("alltoall", [x[counts[0] :]])
+        return np.tile(x[: counts[0]], (self.size, 1))
 
     def allgather_into(self, out: Any, x: Any) -> None:
         """Fill ``out`` with copies of ``x``."""

@@ -43,6 +43,8 @@ class Links(NamedTuple):
             alltoall=found.alltoall._replace(start=found.alltoall.start + telling),
             allgather=found.allgather._replace(start=found.allgather.start + telling),
             agreement=telling,
+            cross=found.cross
+            and self._replace(bandwidth=self.bandwidth / per_node).network(nodes, 1),
         )
 
 

@@ -20,6 +20,7 @@ from hpc_dl.core.arrays.gpus import gpu_module, has_streams
 from hpc_dl.sync.auto.cost import ExchangeCost, LinearCost, Network, SimulatedCommunicator
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.sync.exchange.base import Memory
+from hpc_dl.sync.exchange.hierarchical import find_node_split
 from hpc_dl.sync.reducer import BucketPlan
 
 #: A collective is measured with the first number of bytes, and with more up to the second.
@@ -84,7 +85,7 @@ def measure_network(comm: Communicator, narrow: Iterable[str] = (), device: Any 
     reduced = _fit_cost(comm, allreduce, device)
     working = (time.process_time() - worked) / max(time.perf_counter() - began, 1e-9)
     gathered = _fit_cost(comm, allgather, payloads)
-    return Network(
+    network = Network(
         comm.size,
         reduced,
         _fit_cost(comm, alltoall, payloads),
@@ -95,6 +96,10 @@ def measure_network(comm: Communicator, narrow: Iterable[str] = (), device: Any 
         ),
         0.0 if on_device else min(1.0, *slowest(comm, working)),
     )
+    if (levels := find_node_split(comm, device)) is None:
+        return network
+    node, cross = (measure_network(level, (), device) for level in levels)
+    return network._replace(cross=cross, node=node.allreduce)
 
 
 def is_resident(comm: Communicator, device: Any) -> bool:

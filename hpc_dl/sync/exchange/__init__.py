@@ -1,38 +1,61 @@
 """Average a compressed bucket: the compressor's reduction class decides by which collectives."""
 
+import functools
 import importlib
 from typing import Any
 
 from hpc_dl.comm import Communicator
+from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.compress import AllReduced, Codec, Scheme, Unit
 from hpc_dl.compress.powersgd import PowerSgd
 from hpc_dl.sync.exchange.base import Exchange, Health
-from hpc_dl.sync.exchange.gather import GatherExchange
+from hpc_dl.sync.exchange.gather import BatchedGatherExchange, GatherExchange
+from hpc_dl.sync.exchange.hierarchical import HierarchicalExchange, NodeSplit, supports_hierarchy
 from hpc_dl.sync.exchange.rounds import LowRankExchange, RoundsExchange
-from hpc_dl.sync.exchange.two_phase import TwoPhaseExchange
+from hpc_dl.sync.exchange.two_phase import (
+    BATCHED_RANKS,
+    HEADER_FIELDS,
+    BatchedTwoPhaseExchange,
+    TwoPhaseExchange,
+)
 
 __all__ = ["Exchange", "Health", "make_exchange"]
 
 
 def make_exchange(
-    comm: Communicator, unit: Unit, scheme: Scheme, seed: int = 0, device: Any = None
+    comm: Communicator,
+    unit: Unit,
+    scheme: Scheme,
+    seed: int = 0,
+    device: Any = None,
+    levels: NodeSplit | None = None,
 ) -> Exchange:
     """Make the exchange for a scheme's compressor.
 
     Args:
         device: of torch, where buckets are tensors; the compressor must have kernels for them
             (``hpc_dl.compress.device.has_kernels``). By default they are arrays of the host.
+        levels: The result of ``find_node_split``, for hierarchical compression.
     """
+    if levels is not None and unit.size and supports_hierarchy(scheme):
+        outer = HierarchicalExchange
+        if device is not None:
+            resident = importlib.import_module("hpc_dl.sync.exchange.resident")  # loads torch
+            outer = resident.ResidentHierarchicalExchange
+        inner = functools.partial(make_exchange, seed=seed, device=device)
+        return outer(comm, unit, scheme, levels, inner)
     if device is not None:
         module = importlib.import_module("hpc_dl.sync.exchange.device")  # loads torch
         exchange: Exchange = module.make_device_exchange(comm, unit, scheme, seed, device)
         return exchange
-    kind: type[Exchange] = GatherExchange
+    batched = comm.size > BATCHED_RANKS and isinstance(comm, BaseCommunicator)
+    kind: type[Exchange] = BatchedGatherExchange if batched else GatherExchange
     # Not a subclass, which may have rounds of its own.
     if type(scheme.compressor) is PowerSgd and scheme.residual == "fp32":
         kind = LowRankExchange
     elif isinstance(scheme.compressor, AllReduced):
         kind = RoundsExchange
     elif isinstance(scheme.compressor, Codec):
-        kind = TwoPhaseExchange
+        batched &= type(scheme.compressor) in HEADER_FIELDS
+        kind = BatchedTwoPhaseExchange if batched else TwoPhaseExchange
     return kind(comm, unit, scheme, seed)

@@ -64,6 +64,18 @@ class StepState(NamedTuple):
     compressor: State
 
 
+class Attempt(NamedTuple):
+    """A step whose collectives are complete, but whose state has not been committed."""
+
+    sent: int
+    counts: Any
+    """Whether the step was finite on all ranks; a device tensor in a resident exchange."""
+    state: StepState
+    warming: bool
+    dense: bool
+    """Whether the gradient was sent uncompressed, which flushes the residuals."""
+
+
 class Exchange(ABC):
     """Averages one bucket over the ranks, compressed, step after step."""
 
@@ -85,6 +97,8 @@ class Exchange(ABC):
         """
         self.comm, self.unit, self.scheme, self.seed = comm, unit, scheme, seed
         self.memory = memory or Memory()
+        self.ranks = comm.size
+        """The number of gradients in the average; more if each bucket holds the sum of a node."""
         #: A factor on the result.
         self.factor = np.float32(1)
         self.state: State = scheme.compressor.init(unit)
@@ -124,9 +138,14 @@ class Exchange(ABC):
         if self.unit.size == 0:
             return 0
         with self.memory.in_stream():
-            return self._run(bucket, number, measure, wire)
+            attempt = self._attempt(bucket, number, measure, wire)
+            self._conclude(bucket, attempt)
+        return attempt.sent
 
-    def _run(self, bucket: Floats, number: int, measure: bool, wire: np.dtype[Any] | None) -> int:
+    def _attempt(
+        self, bucket: Floats, number: int, measure: bool, wire: np.dtype[Any] | None
+    ) -> Attempt:
+        """Average the bucket, working on a copy of the state."""
         finite, warming = self.memory.is_finite(bucket), number < self.scheme.warmup
         dense = warming or wire is not None
         self.health = None
@@ -142,8 +161,12 @@ class Exchange(ABC):
         else:
             new = self._with_input(bucket, new)
             sent, counts = self._send_compressed(bucket, new, number, finite, measure)
-        if not counts:
-            bucket[:] = np.nan
+        return Attempt(sent, counts, new, warming, dense)
+
+    def _conclude(self, bucket: Floats, attempt: Attempt) -> None:
+        """Commit the state if the step counts, and finish the result."""
+        _, counts, new, warming, dense = attempt
+        self.memory.fill_nan_unless(counts, bucket)
         # Values between parameters would count as gradients in the next step.
         bucket[self._gap_places] = 0
         if counts:
@@ -152,7 +175,6 @@ class Exchange(ABC):
             self._update_shared_momentum(bucket, warming)
         if self.factor != 1:
             bucket *= self.factor
-        return sent
 
     # --- the parts of a step --------------------------------------------------------
 
@@ -188,6 +210,8 @@ class Exchange(ABC):
         self.memory.allreduce(self.comm, sent, Op.AVERAGE)
         if sent is not bucket:
             self.memory.widen(sent, bucket)
+        if self.ranks != self.comm.size:
+            bucket *= np.float32(self.comm.size / self.ranks)
         return allreduce_bytes(sent.nbytes, self.comm.size)
 
     def _send_compressed(
@@ -361,6 +385,11 @@ class Memory:
     def is_finite(self, x: Any) -> bool:
         """Tell whether no value is, or is near to, infinity."""
         return is_finite(x)
+
+    def fill_nan_unless(self, flag: Any, x: Any) -> None:
+        """Fill ``x`` with NaN if ``flag`` is false."""
+        if not flag:
+            x[:] = np.nan
 
     def dot(self, x: Any, y: Any) -> float:
         """Return the dot product; not finite where it overflows."""

@@ -135,6 +135,10 @@ class ResidentMemory(DeviceMemory):
             self._last_stream = stream
         yield
 
+    def fill_nan_unless(self, flag: Any, x: Any) -> None:
+        """Fill ``x`` with NaN if ``flag``, a boolean on the device, is false."""
+        x.masked_fill_(~flag, torch.nan)
+
     def keep_alive(self, x: torch.Tensor) -> None:
         """Prevent the reuse of a tensor from another stream while the current one reads it."""
         if self.device.type != "cpu":

@@ -11,6 +11,7 @@ from typing import Any, cast
 import numpy as np
 
 from hpc_dl.comm import Op
+from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.compress import Array, Floats, Sparse, Sparsifier, State, Step
 from hpc_dl.compress.topk import scatter_add, select_largest
 from hpc_dl.sync.exchange.base import StepState
@@ -69,7 +70,7 @@ class GatherExchange(ShardedExchange):
         if complete:
             for part in everyone:
                 self._add(part, total)
-            total *= np.float32(1 / self.comm.size)
+            total *= np.float32(1 / self.ranks)
         return (self.comm.size - 1) * len(payload), complete
 
     def _merge_server_residual(self, new: StepState) -> None:
@@ -113,7 +114,7 @@ class GatherExchange(ShardedExchange):
         """
         for part in received:
             self._add(part, mine)
-        mine *= np.float32(1 / self.comm.size)
+        mine *= np.float32(1 / self.ranks)
         if not self.memory.is_finite(mine):
             return EMPTY
         density = self._sparsifier.density(self.unit, step) if self._sparsifier.fixed else 1.0
@@ -129,7 +130,7 @@ class GatherExchange(ShardedExchange):
     def _add_server_residual(self, bucket: Floats, residual: Floats, place: slice) -> None:
         """Add a residual of the average, which may be of coefficients, as selected entries are."""
         total, gradient = self.memory.zeros(len(bucket)), self.memory.zeros(len(bucket))
-        total[place] = residual * np.float32(self.comm.size)
+        total[place] = residual * np.float32(self.ranks)
         self._restore(total, gradient)
         bucket += gradient
 
@@ -156,6 +157,58 @@ class GatherExchange(ShardedExchange):
 
     def _restore(self, total: Floats, out: Floats) -> None:
         self._sparsifier.restore(total, out, self.unit)
+
+
+class BatchedGatherExchange(GatherExchange):
+    """A ``GatherExchange`` with the same results, but without a Python loop over the ranks.
+
+    Entries are sent as rows of an index and a value. A rank whose values are not finite sends a
+    single NaN, which reaches all ranks with the sums.
+    """
+
+    comm: BaseCommunicator
+
+    def __init__(self, *args: Any, **options: Any):
+        super().__init__(*args, **options)
+        self._bounds = np.array([*(lo for lo, _ in self._shards), self.unit.size], np.int32)
+
+    def _gather(self, total: Floats, chosen: Sparse | None) -> tuple[int, bool]:
+        rows = _as_rows(chosen)
+        with np.errstate(over="ignore", invalid="ignore"):
+            scatter_add(*_from_rows(self.comm.allgather_flat(rows)), total)
+        total *= np.float32(1 / self.ranks)
+        return (self.comm.size - 1) * rows.nbytes, self.memory.is_finite(total)
+
+    def _sum_shards(
+        self, total: Floats, new: StepState, chosen: Sparse | None, step: Step
+    ) -> tuple[int, bool]:
+        rows = _as_rows(chosen)
+        counts = np.diff(np.searchsorted(rows[:, 0], self._bounds))
+        rows[:, 0] -= np.repeat(self._bounds[:-1], counts)
+        summed = received = self.comm.alltoall_flat(rows, counts)
+        if self._hi > self._lo:
+            mine, entries = total[self._lo : self._hi], pack_entries(_from_rows(received))
+            with np.errstate(over="ignore", invalid="ignore"):
+                payload = self._sum(mine, new.server_residual, step, [entries])
+            summed = _as_rows(unpack_entries(payload) if len(payload) else None)
+            summed[:, 0] += self._lo
+        sums = _from_rows(self.comm.allgather_flat(summed))
+        complete = not np.isnan(sums.values).any()
+        if complete:
+            scatter_add(*sums, total)
+        sent = 8 * (len(rows) - int(counts[step.rank])) + (step.size - 1) * summed.nbytes
+        return sent, complete
+
+
+def _as_rows(entries: Sparse | None) -> Array:
+    """Return an int32 row of index and value for each entry; None becomes one NaN."""
+    if entries is None:
+        entries = Sparse(np.zeros(1, np.int32), np.full(1, np.nan, np.float32))
+    return np.column_stack([entries.indices, entries.values.view(np.int32)])
+
+
+def _from_rows(rows: Array) -> Sparse:
+    return Sparse(rows[:, 0].copy(), rows[:, 1].copy().view(np.float32))
 
 
 def pack_entries(entries: Sparse) -> Array:

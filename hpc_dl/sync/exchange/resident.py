@@ -23,9 +23,10 @@ from hpc_dl.compress.numerics import INFINITE_FROM
 from hpc_dl.compress.powersgd import PowerSgd
 from hpc_dl.compress.random import key_of
 from hpc_dl.compress.topk import SMALLEST_NORMAL, Largest, Threshold, count_of
-from hpc_dl.sync.exchange.base import Exchange, StepState
+from hpc_dl.sync.exchange.base import Attempt, Exchange, StepState
 from hpc_dl.sync.exchange.device_memory import ResidentMemory
 from hpc_dl.sync.exchange.gather import DENSE_ABOVE
+from hpc_dl.sync.exchange.hierarchical import HierarchicalExchange
 from hpc_dl.sync.exchange.two_phase import ShardedExchange
 from hpc_dl.sync.traffic import allreduce_bytes
 
@@ -60,7 +61,9 @@ class ResidentExchange(Exchange):
         self._tensors: Tensors = {}
         """The compressor's state."""
 
-    def _run(self, bucket: Any, number: int, measure: bool, wire: np.dtype[Any] | None) -> int:
+    def _attempt(
+        self, bucket: Any, number: int, measure: bool, wire: np.dtype[Any] | None
+    ) -> Attempt:
         finite, warming = all_finite(bucket), number < self.scheme.warmup
         self.statistics = None
         new = self._copy_state()
@@ -76,7 +79,11 @@ class ResidentExchange(Exchange):
             self._has_residual = True
             new = self._with_residuals(new)
             sent, counts = self._compress(bucket, new, number, finite, measure)
-        bucket.masked_fill_(~counts, torch.nan)
+        return Attempt(sent, counts, new, warming, warming or wire is not None)
+
+    def _conclude(self, bucket: Any, attempt: Attempt) -> None:
+        _, counts, new, warming, _ = attempt
+        self.memory.fill_nan_unless(counts, bucket)
         _zero_at(bucket, self._gap_places)
         self._commit_if(counts, new)
         if self.shared is not None:
@@ -85,7 +92,6 @@ class ResidentExchange(Exchange):
             torch.where(counts, shared, self.shared, out=self.shared)
         if self.factor != 1:
             bucket *= self.factor
-        return sent
 
     def _compress(
         self, bucket: Any, new: StepState, number: int, finite: torch.Tensor, measure: bool
@@ -187,7 +193,7 @@ class ResidentExchange(Exchange):
         with self.memory.in_stream():
             for clone in clones.values():
                 self.memory.keep_alive(clone)
-            values = clones if flags is None else self.clone_state()
+            values = clones if flags is None else ResidentExchange.clone_state(self)
             for segment, flag in (flags or {}).items():
                 for key, value in values.items():
                     place = self._place_of(key, segment)
@@ -365,7 +371,7 @@ class ResidentTwoPhaseExchange(ResidentShardedExchange):
             for rank, part in enumerate(parts.unbind()):
                 if rank != step.rank:
                     mine += part
-        return mine.mul_(float(np.float32(1 / step.size)))
+        return mine.mul_(float(np.float32(1 / self.ranks)))
 
     def _decoded(self, x: Any, step: Step) -> Any:
         records = self._kernels.encode_records(x, None, self._keyed_shards(step))
@@ -403,7 +409,7 @@ class ResidentGatherExchange(ResidentShardedExchange):
         """Write the average of all ranks' entries to ``bucket``."""
         everyone, sent, counts = self._allgather(_pack(indices, values), finite)
         _sum_entries(everyone, bucket.zero_())
-        bucket.mul_(float(np.float32(1 / self.comm.size)))
+        bucket.mul_(float(np.float32(1 / self.ranks)))
         self._merge_server_residual(new)
         return sent, counts & all_finite(bucket)
 
@@ -459,7 +465,7 @@ class ResidentTopKExchange(ResidentGatherExchange):
 
         mine = x.new_zeros(self._longest)
         _sum_entries(received, mine)
-        mine.mul_(float(np.float32(1 / size)))
+        mine.mul_(float(np.float32(1 / self.ranks)))
         finite = finite & all_finite(mine)
         mine.masked_fill_(~finite, 0)
         server: Any = new.server_residual
@@ -516,6 +522,68 @@ class ResidentThresholdExchange(ResidentGatherExchange):
 
     def _decoded(self, x: Any, step: Step) -> Any:
         return x.masked_fill(~self._is_chosen(x), 0)
+
+
+class ResidentHierarchicalExchange(HierarchicalExchange, ResidentExchange):
+    """A ``HierarchicalExchange`` that stays on the device.
+
+    The host never learns whether a step has sent the carry, so the carry is zeroed, not freed.
+    """
+
+    _inner: ResidentExchange
+    _node: BaseCommunicator
+
+    def _reduce_scatter(self, x: Any) -> Any:
+        mine = x.new_empty(self._width)
+        self._node.reduce_scatter_into(mine, x, Op.SUM)
+        return mine
+
+    def _allgather(self, mine: Any) -> Any:
+        slices = mine.new_empty((self._node.size, self._width))
+        self._node.allgather_into(slices.view(-1), mine)
+        return slices
+
+    def _end_attempt(self, counts: Any) -> None:
+        self.statistics = self._inner.statistics
+        if self._carry is not None:
+            self._carry.masked_fill_(counts, 0)
+
+    def _plain_state(self) -> Tensors:
+        return super()._plain_state() | ({} if self._carry is None else {"carry": self._carry})
+
+    def clone_state(self) -> Tensors:
+        """Return clones of the state, which include the residuals of the slice."""
+        return super().clone_state() | self._inner.clone_state()
+
+    def _arrays(self) -> dict[str, Array]:
+        return self.arrays_of(self.clone_state())
+
+    def arrays_of(self, clones: Tensors) -> dict[str, Array]:
+        """Copy the result of ``clone_state`` to the host, in the flat exchange's format."""
+        own, inner = self._split(clones)
+        arrays = super().arrays_of(own)
+        carry = arrays.pop("carry", None)
+        return self._with_slice(arrays, self._inner.arrays_of(inner), carry)
+
+    def restore_state(self, clones: Tensors, flags: Mapping[Segment, Any] | None = None) -> None:
+        """Restore the result of ``clone_state``; see ``ResidentExchange.restore_state``."""
+        own, inner = self._split(clones)
+        with self.memory.in_stream():
+            # A state may have been loaded since the snapshot.
+            if self._carry is not None:
+                own.setdefault("carry", torch.zeros_like(self._carry))
+            elif "carry" in own:
+                self._carry = torch.zeros_like(own["carry"])
+        super().restore_state(own, flags)
+        if flags is not None:
+            flags = {self._segments[s]: flag for s, flag in flags.items() if s in self._segments}
+        self._inner.restore_state(inner, flags)
+
+    def _split(self, clones: Tensors) -> tuple[Tensors, Tensors]:
+        """Separate this exchange's clones from those of the inner one."""
+        own = dict(clones)
+        inner = {key: own.pop(key) for key in self._inner._residuals()}
+        return own, inner
 
 
 def _pack(indices: Tensor, values: Tensor) -> Tensor:

@@ -11,14 +11,33 @@ from typing import Any, cast
 
 import numpy as np
 
+from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.kernels import share_bounds
-from hpc_dl.compress import Array, Codec, Floats, Step
+from hpc_dl.compress import Array, Codec, Floats, Step, Unit
+from hpc_dl.compress.fp8 import Float8
+from hpc_dl.compress.levels import Int4, Int8, Qsgd
+from hpc_dl.compress.natural import Natural
 from hpc_dl.compress.random import key_of
 from hpc_dl.compress.residual import Residual
+from hpc_dl.compress.signs import OneBit, SignSgd
 from hpc_dl.sync.exchange.base import Exchange, StepState
 
 #: What a rank sends where it has nothing, or values that are not finite: no bytes at all.
 EMPTY = np.empty(0, np.uint8)
+#: Above this many ranks, the host handles all shards in one call instead of looping over them.
+BATCHED_RANKS = 64
+#: The codecs whose payload is this many float32 arrays with an entry per block, then the codes.
+HEADER_FIELDS: dict[type, int] = {
+    Int8: 2,
+    Int4: 2,
+    Qsgd: 1,
+    Float8: 1,
+    OneBit: 1,
+    Natural: 0,
+    SignSgd: 0,
+}
+#: The number of values in a record of a codec that has no blocks.
+_RECORD_VALUES = 1024
 
 
 class ShardedExchange(Exchange):
@@ -75,7 +94,7 @@ class ShardedExchange(Exchange):
 
     def _add_server_residual(self, bucket: Floats, residual: Floats, place: slice) -> None:
         """Add a residual of the average to a gradient, which is one of ``size`` averaged ones."""
-        bucket[place] += residual * np.float32(self.comm.size)
+        bucket[place] += residual * np.float32(self.ranks)
 
     def _arrays(self) -> dict[str, Array]:
         saved = super()._arrays()
@@ -111,7 +130,12 @@ class TwoPhaseExchange(ShardedExchange):
     def __init__(self, *args: Any, **options: Any):
         super().__init__(*args, **options)
         self._codec = cast(Codec, self.scheme.compressor)
-        self._make_shards(self._codec.align)
+        self._make_shards(self._block)
+
+    @property
+    def _block(self) -> int:
+        """Shard boundaries are multiples of this."""
+        return self._codec.align
 
     def _average(
         self, bucket: Floats, new: StepState, step: Step, finite: bool
@@ -142,7 +166,7 @@ class TwoPhaseExchange(ShardedExchange):
         for rank, part in enumerate(received):
             if rank != step.rank:
                 self._decode_add(part, mine)
-        mine *= np.float32(1 / step.size)
+        mine *= np.float32(1 / self.ranks)
         if not self.memory.is_finite(mine):  # Finite values may have a sum that is not.
             return EMPTY
         encoded = self._encode(mine, new.server_residual, self._key(step, step.size))
@@ -184,3 +208,88 @@ class TwoPhaseExchange(ShardedExchange):
     def _key(self, step: Step, owner: int) -> int:
         """Return the key of the random choices in an encoding."""
         return key_of(step.seed, self.unit.label, step.number, step.rank, owner)
+
+
+class BatchedTwoPhaseExchange(TwoPhaseExchange):
+    """A ``TwoPhaseExchange`` whose number of Python calls does not grow with the world size.
+
+    It encodes the bucket at once, and rearranges the payload into one fixed-size record per block.
+    The last byte of a record is 1 if the sender's values were finite.
+    """
+
+    comm: BaseCommunicator
+
+    def __init__(self, *args: Any, **options: Any):
+        super().__init__(*args, **options)
+        self._fields = HEADER_FIELDS[type(self._codec)]
+        self._counts = np.array([-(-(b - a) // self._block) for a, b in self._shards], np.int64)
+        self._width = int(self._codec.payload_bytes(Unit.single("", (self._block,)), 1)) + 1
+
+    @property
+    def _block(self) -> int:
+        return self._codec.align if HEADER_FIELDS[type(self._codec)] else _RECORD_VALUES
+
+    def _average(
+        self, bucket: Floats, new: StepState, step: Step, finite: bool
+    ) -> tuple[int, bool]:
+        here, residual, own = slice(self._lo, self._hi), new.residual, int(self._counts[step.rank])
+        if finite:
+            mine = bucket[here] if residual is None else bucket[here] + residual[here]
+            records = self._encode_records(bucket, residual, self._key(step, 0))
+            if residual is not None and not self._codec.votes:
+                residual[here] = 0  # This rank's own shard enters the sum without encoding.
+        else:
+            records = np.zeros((self._counts.sum(), self._width), np.uint8)
+        received = self.comm.alltoall_flat(records, self._counts)
+        summed = None
+        if own and finite and received[:, -1].all():
+            summed = self._sum_records(mine, received, new.server_residual, step)
+        if summed is None:
+            summed = np.zeros((own, self._width), np.uint8)
+        sums = self.comm.allgather_flat(summed)
+        complete = bool(sums[:, -1].all())
+        if complete:
+            bucket[:] = self._decode_records(sums)[: len(bucket)]
+        return (len(records) + (step.size - 2) * own) * self._width, complete
+
+    def _sum_records(
+        self, mine: Floats, received: Array, server: Floats | None, step: Step
+    ) -> Array | None:
+        """Return the records of the average of this rank's shard; None if it is not finite."""
+        shards = self._decode_records(received).reshape(step.size, -1)[:, : len(mine)]
+        if not self._codec.votes:
+            shards[step.rank] = mine
+        with np.errstate(over="ignore", invalid="ignore"):
+            mean = shards.sum(axis=0) * np.float32(1 / self.ranks)
+        if not self.memory.is_finite(mean):
+            return None
+        records = self._encode_records(mean, server, self._key(step, step.size))
+        return records if server is None or self.memory.is_finite(server) else None
+
+    def _decoded(self, x: Floats, step: Step) -> Floats:
+        return self._decode_records(self._encode_records(x, None, self._key(step, 0)))[: len(x)]
+
+    def _encode_records(self, x: Floats, residual: Floats | None, key: int) -> Array:
+        """Encode ``x``, padded to full blocks, and return a row for each block."""
+        blocks, padding = -(-len(x) // self._block), (0, -len(x) % self._block)
+        if padding[1]:
+            error = None if residual is None else np.pad(residual, padding)
+            payload = self._encode(np.pad(x, padding), error, key)
+            if residual is not None and error is not None:
+                residual[:] = error[: len(x)]
+        else:
+            payload = self._encode(x, residual, key)
+        header = 4 * self._fields
+        fields = payload[: header * blocks].reshape(self._fields, blocks, 4)
+        records = np.empty((blocks, self._width), np.uint8)
+        records[:, :header] = fields.transpose(1, 0, 2).reshape(blocks, header)
+        records[:, header:-1] = payload[header * blocks :].reshape(blocks, -1)
+        records[:, -1] = 1
+        return records
+
+    def _decode_records(self, records: Array) -> Floats:
+        blocks, header = len(records), 4 * self._fields
+        fields = records[:, :header].reshape(blocks, self._fields, 4).transpose(1, 0, 2)
+        out = np.empty(blocks * self._block, np.float32)
+        self._codec.decode(np.concatenate([fields, records[:, header:-1]], axis=None), out)
+        return out

@@ -113,6 +113,9 @@ class CommHookState:
     ``checkpoint.track(model=model, hook=state)``.
     """
 
+    averages_residuals = True
+    """Tells a ``Checkpointer`` that ``load_rank_states`` needs only the mean of the residuals."""
+
     def __init__(self, compression: Any, guard: bool = True, saved: Saved | None = None):
         """Validate the options; the ranks connect when the first bucket is reduced.
 
@@ -257,6 +260,12 @@ class CommHookState:
     def rank_state(self) -> Saved:
         """Return the per-rank state that a ``Checkpointer`` saves."""
         return mark_state(self._state(), self._shards)
+
+    def select_rank_state(self, state: Saved) -> Saved:
+        """Return a rank's saved state if it had this rank's shards, and otherwise only its mark."""
+        if states_of_copies([state], self._shards):
+            return state
+        return {name: entry for name, entry in state.items() if name == _MARK}
 
     def load_rank_states(self, states: Sequence[Saved], rank: int, size: int) -> None:
         """Load per-rank state; the world size may have changed."""
