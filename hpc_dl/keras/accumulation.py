@@ -1,4 +1,4 @@
-"""Add up the gradients of several backward passes, so that a Keras optimizer steps less often."""
+"""Gradient accumulation for Keras optimizers (``backward_passes_per_step``)."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -16,14 +16,14 @@ ApplyStep = Callable[[list[Any]], None]
 
 
 class BackwardPasses(NamedTuple):
-    """How many backward passes make one step, and whether their gradients are averaged."""
+    """The number of backward passes per step, and whether their gradients are averaged."""
 
     number: int
     average: bool
 
 
 class AccumulationState(NamedTuple):
-    """What the passes of an incomplete step have added up; empty between steps."""
+    """The gradients accumulated in an incomplete step; empty between steps."""
 
     passes: int = 0
     seen: tuple[int, ...] = ()
@@ -43,19 +43,18 @@ class _HostCounter:
 
 
 class Accumulator:
-    """Sums of the gradients of one optimizer, in variables that Keras does not save."""
+    """The gradient sums of one optimizer, in variables that Keras does not save.
+
+    Args:
+        variables: The variables whose gradients are accumulated, in order.
+        passes: The number of backward passes per step.
+        average: Divide the sums by ``passes``.
+        like: Variables with the shapes of the gradients, if the gradients are sharded.
+    """
 
     def __init__(
         self, variables: Sequence[Any], passes: int, average: bool, like: Sequence[Any] = ()
     ):
-        """Create the sums.
-
-        Args:
-            variables: the variables of the gradients, in their order.
-            passes: the number of backward passes of a step.
-            average: divide them by ``passes``.
-            like: variables with the shapes of the gradients, if these have only some rows.
-        """
         self._passes, self._average = passes, average
         self._variables = list(variables)
         self._seen: set[int] = set()
@@ -74,21 +73,21 @@ class Accumulator:
             ]
 
     def check(self, variables: Sequence[Any]) -> None:
-        """Check that these are the variables whose gradients are added up.
+        """Check that these are the variables whose gradients are accumulated.
 
         Raises:
-            OptionError: others, or in another order.
+            OptionError: The variables or their order have changed.
         """
         known = [id(v) for v in self._variables]
         if known != [id(v) for v in variables]:
             raise OptionError(
                 f"apply() was first called with {_list_variables(self._variables)} and now with "
-                f"{_list_variables(variables)}; with backward_passes_per_step give the same "
+                f"{_list_variables(variables)}; with backward_passes_per_step, pass the same "
                 "variables in the same order each time"
             )
 
     def add(self, gradients: Sequence[Any], step: ApplyStep) -> None:
-        """Add gradients, None where there is none; call ``step`` with the sums in the last pass."""
+        """Add the gradients that are not None, and call ``step`` with the sums in the last pass."""
         for i, gradient in enumerate(gradients):
             if gradient is None:
                 continue
@@ -106,7 +105,7 @@ class Accumulator:
             self._apply(step)
 
     def state(self) -> AccumulationState:
-        """Return what the passes since the last step have added up."""
+        """Return the gradients accumulated since the last step."""
         passes = self._count.value if NAME == "torch" else int(to_numpy(self._count))
         if not passes:
             return AccumulationState()
@@ -114,7 +113,7 @@ class Accumulator:
         return AccumulationState(passes, tuple(sorted(self._seen)), sums)
 
     def load_state(self, state: AccumulationState) -> None:
-        """Continue from what ``state`` returned."""
+        """Load a state that ``state`` returned."""
         with outside_graph():
             self._count.assign(state.passes)
             self._seen.update(state.seen)
@@ -138,20 +137,19 @@ class Accumulator:
 
 
 class Accumulation:
-    """The passes of one optimizer; the first one makes the sums."""
+    """Creates an ``Accumulator`` in the first pass, and keeps a loaded state until then."""
 
     def __init__(self, passes: BackwardPasses, op: Op):
-        """Begin with no pass; ``op`` combines the gradients of the ranks."""
         self.passes, self._op = passes, op
         self._accumulator: Accumulator | None = None
         self._loaded = AccumulationState()
-        """The state with which it begins."""
+        """The state with which the accumulator will start."""
 
     def add(self, gradients: Sequence[Any], variables: Sequence[Any], step: ApplyStep) -> None:
-        """Add gradients; see ``Accumulator``.
+        """Add the gradients of one pass; see ``Accumulator.add``.
 
         Raises:
-            OptionError: other variables than before.
+            OptionError: The variables have changed since the first pass.
         """
         if self._accumulator is None:
             self._accumulator = self._make(variables)
@@ -160,13 +158,13 @@ class Accumulation:
         self._accumulator.add(gradients, step)
 
     def state(self) -> AccumulationState:
-        """Return what the passes since the last step have added up."""
+        """Return the gradients accumulated since the last step."""
         if self._accumulator is None:
             return self._loaded
         return self._from_accumulator(self._accumulator.state())
 
     def load(self, states: Sequence[AccumulationState], rank: int, size: int) -> None:
-        """Continue from the states of all ranks; see ``accumulation_of_rank``."""
+        """Load this rank's share of the saved states; see ``accumulation_of_rank``."""
         self._loaded = accumulation_of_rank(states, rank, size, self._op)
         self._start()
 
@@ -189,15 +187,15 @@ class Accumulation:
 def accumulation_of_rank(
     states: Sequence[AccumulationState], rank: int, size: int, op: Op
 ) -> AccumulationState:
-    """Return the state from which a rank continues, were the ranks as many as now or not.
+    """Return the state from which a rank resumes; the world size may have changed.
 
-    The total of all ranks stays the same.
+    The reduced gradient of all ranks stays the same.
 
     Args:
-        states: of all ranks that saved, by rank; empty: a step begins.
-        rank: this rank.
-        size: the number of ranks now.
-        op: how gradients are combined.
+        states: The saved state of each rank. If empty, a new step starts.
+        rank: This rank.
+        size: The current world size.
+        op: The reduction op of the gradients.
     """
     if len(states) == size:
         return states[rank]

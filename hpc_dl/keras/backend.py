@@ -1,4 +1,4 @@
-"""What differs between the backends of Keras."""
+"""Operations that differ between the TensorFlow and torch backends of Keras."""
 
 import contextlib
 import importlib
@@ -17,7 +17,7 @@ from hpc_dl.world import ProcessSet
 #: The supported backends; the adapters have the same names.
 SERVED = ("tensorflow", "torch")
 
-#: Combines the gradients of a step over the ranks.
+#: Reduces the gradients of a step over the ranks.
 ReduceGradients = Callable[[Sequence[Gradient], DeferredReplicaGuard], list[Any]]
 
 
@@ -25,7 +25,7 @@ def _check_backend() -> str:
     name = str(keras.config.backend())
     if name not in SERVED:
         raise UnsupportedError(
-            f"hpc_dl.keras serves the Keras backends {' and '.join(SERVED)}; this is {name!r}. "
+            f"hpc_dl.keras supports the Keras backends {' and '.join(SERVED)}; this is {name!r}. "
             f"Set KERAS_BACKEND={SERVED[0]} (or {SERVED[1]}) before Keras is imported"
         )
     return name
@@ -62,14 +62,14 @@ def is_on_accelerator(variable: Any) -> bool:
 
 
 def parse_compression(compression: Any) -> Any:
-    """Parse the ``compression`` of an optimizer."""
+    """Parse the ``compression`` argument of an optimizer."""
     return importlib.import_module(f"hpc_dl.{NAME}.compression").parse_gradient_compression(
         compression
     )
 
 
 def is_sparse(gradient: Any) -> bool:
-    """Return whether a gradient is sparse: it has some rows only."""
+    """Return whether a gradient is a sparse tensor or ``tf.IndexedSlices``."""
     if NAME == "torch":
         return bool(gradient is not None and gradient.is_sparse)
     import tensorflow as tf
@@ -90,13 +90,13 @@ def dense(gradient: Any) -> Any:
 
 def to_numpy(x: Any) -> Any:
     """Return the value of a variable or a tensor as an array."""
-    # The value inside a Keras variable: NumPy 2 warns when it converts the variable itself.
+    # Unwrap Keras variables: NumPy 2 warns when it converts the variable itself.
     native = x.value if isinstance(x, keras.Variable) else x
     return keras.ops.convert_to_numpy(native) if NAME == "torch" else native.numpy()
 
 
 def zero_gradient(variable: Any, sparse: bool) -> Any:
-    """Return a gradient of zeros; on TensorFlow a sparse one has no rows."""
+    """Return a zero gradient for a variable. On TensorFlow, a sparse one has no rows."""
     shape = tuple(variable.shape)
     if NAME == "torch":
         return unwrap_variable(variable).detach().new_zeros(shape)
@@ -114,11 +114,11 @@ def call_on_host(
     like: Sequence[Any] = (),
     after: Sequence[Any] = (),
 ) -> list[Any]:
-    """Call a function on the values of tensors, also from a graph.
+    """Call a function on the NumPy values of tensors, eagerly or from a graph.
 
     Args:
-        like: tensors with the types and shapes of the arrays that it returns.
-        after: gradients that a graph computes before.
+        like: Tensors with the dtypes and shapes of the arrays that the function returns.
+        after: Gradients that a graph must compute before the call.
     """
     if NAME == "torch":
         return [keras.ops.convert_to_tensor(x) for x in function(*map(to_numpy, tensors))]
@@ -132,7 +132,7 @@ def call_on_host(
 
 
 def count_ranks(process_set: ProcessSet, like: Any) -> Any:
-    """Return the number of ranks, to scale a tensor like this one."""
+    """Return the number of ranks, as a factor for a tensor with the dtype of ``like``."""
     if NAME == "torch":
         return process_set.size()
     from hpc_dl.tensorflow.host import count_ranks as on_tensorflow
@@ -178,7 +178,7 @@ def is_traced() -> bool:
 
 
 def raise_original_errors(model: Any) -> None:
-    """Have ``fit`` raise errors of this package unchanged, also those from within a graph."""
+    """Make ``fit`` raise this package's errors unwrapped, even from within a graph."""
     if NAME == "tensorflow":
         from hpc_dl.tensorflow.host import OriginalErrors
 

@@ -54,7 +54,7 @@ def broadcast(value: Any, root_rank: int, name: str | None = None) -> Any:
 
 
 def reducescatter(value: Any, name: str | None = None, op: Op = Op.AVERAGE) -> Any:
-    """Reduce a value over all ranks, and return this rank's part along dimension 0."""
+    """Reduce a value over all ranks, and return this rank's shard along dimension 0."""
     return backend.adapter.reducescatter(keras.ops.convert_to_tensor(value), name=name, op=op)
 
 

@@ -1,4 +1,4 @@
-"""Broadcast a whole Keras model: variables, their names, and state outside variables."""
+"""Broadcast a Keras model: its variables, their names, and layer state outside variables."""
 
 import logging
 import pickle
@@ -24,9 +24,9 @@ from hpc_dl.world import allgather_object, broadcast_object, rank
 
 log = logging.getLogger("hpc_dl")
 _ADAPTED = (
-    "The ranks have adapted {names} to different data, and so made layers of different sizes: "
-    "adapt to the same data on all ranks, or make the layer with vocabulary=hvd.broadcast_object("
-    "vocabulary)"
+    "The ranks have adapted {names} to different data, so the layers have different sizes: adapt "
+    "to the same data on all ranks, or create the layer with "
+    "vocabulary=hvd.broadcast_object(vocabulary)"
 )
 
 
@@ -44,9 +44,9 @@ def broadcast_global_variables(root_rank: int, model: Any = None) -> None:
     """
     if model is None:
         raise UnsupportedError(
-            "Keras 3 keeps no list of all variables; pass the model: "
-            f"broadcast_global_variables({root_rank}, model), or give model.fit() the callback "
-            f"BroadcastGlobalVariablesCallback({root_rank})"
+            "Keras 3 has no global list of variables; pass the model: "
+            f"broadcast_global_variables({root_rank}, model), or add the callback "
+            f"BroadcastGlobalVariablesCallback({root_rank}) to model.fit()"
         )
     broadcast_model(model, root_rank)
 
@@ -57,17 +57,18 @@ def broadcast_model(
     stays: Callable[[Any], bool] = lambda variable: False,
     optimizers: Sequence[Any] = (),
 ) -> bool:
-    """Broadcast a model from one rank, except the states of random generators.
+    """Broadcast a model from one rank, except for the states of its random generators.
 
     Args:
-        stays: returns whether a variable belongs to each rank alone.
-        optimizers: others that train it, besides that of ``compile`` and those in attributes.
+        stays: Returns whether a variable is local to each rank.
+        optimizers: Further optimizers, besides the compiled one and the model's attributes.
 
     Returns:
-        Whether the broadcast is complete: optimizers that are not built may train other variables.
+        Whether the broadcast is complete. An optimizer that is not built yet may later train
+        other variables.
 
     Raises:
-        MismatchError: on all ranks, if they have different models.
+        MismatchError: The ranks have different models. Raised on every rank.
     """
     known = [getattr(model, "optimizer", None), *model_optimizers(model).values(), *optimizers]
     optimizers = list({id(x): x for x in known if x is not None}.values())
@@ -89,24 +90,24 @@ def broadcast_model(
 
 
 def _build_optimizers(model: Any, optimizers: Sequence[Any]) -> None:
-    """Build optimizers that are built on another rank, such as one that has loaded a model."""
+    """Build the optimizers that another rank has built, for example by loading a model."""
     everyone = allgather_object([optimizer.built for optimizer in optimizers])
     for optimizer, flags in zip(optimizers, zip(*everyone, strict=False), strict=False):
         if any(flags) and not all(flags):
             numbers = broadcast_object(trained_variables(optimizer, model), flags.index(True))
             if numbers is None:
                 raise MismatchError(
-                    f"optimizer {optimizer.name!r} is built on some ranks only, for variables that "
-                    "are none of the model's; call its build(variables) on all ranks"
+                    f"optimizer {optimizer.name!r} is built on some ranks only, for variables "
+                    "that do not belong to the model; call its build(variables) on all ranks"
                 )
             build_optimizer(optimizer, model, numbers)
 
 
 def _check_sharded(optimizers: Sequence[Any]) -> None:
-    """Refuse a state that only some ranks have loaded, of an optimizer that these have divided.
+    """Reject a sharded optimizer whose state only some ranks have loaded.
 
     Raises:
-        MismatchError: on all ranks; the rest of that state is gone.
+        MismatchError: The other shards of that state are missing. Raised on every rank.
     """
     sharded = [
         x
@@ -119,7 +120,7 @@ def _check_sharded(optimizers: Sequence[Any]) -> None:
     if any(theirs != steps[0] for theirs in steps):
         raise MismatchError(
             f"the optimizers of the ranks have taken {[theirs[0] for theirs in steps]} steps, and "
-            "with shard='optimizer' no rank can give its state to the others: load the same model "
+            "with shard='optimizer' no rank has the full state to broadcast: load the same model "
             "on all ranks, or let a Checkpointer restore it"
         )
 
@@ -129,7 +130,7 @@ def _innermost(optimizer: Any) -> Any:
 
 
 def global_variables(model: Any, optimizers: Sequence[Any]) -> list[Any]:
-    """Return the variables of a model and its optimizers, and all others that these train."""
+    """Return the variables of a model and its optimizers, and any others that they train."""
     variables = [*model.weights]
     for optimizer in optimizers:
         trained = optimizer._trainable_variables if optimizer.built else ()
@@ -140,16 +141,16 @@ def global_variables(model: Any, optimizers: Sequence[Any]) -> list[Any]:
 
 
 def _differing_layers(by_rank: Sequence[Sequence[tuple[str, str | None]]]) -> list[int]:
-    """Return the numbers of the layers whose adapted state differs between ranks.
+    """Return the indices of the layers whose adapted state differs between ranks.
 
     Args:
-        by_rank: for each rank the names of its layers, and digests of their state.
+        by_rank: For each rank, the name and state digest of each layer.
     """
     if len({len(layers) for layers in by_rank}) > 1:
         counts = [[name for name, _ in layers] for layers in by_rank]
         raise MismatchError(
-            f"the ranks have different layers that learn without variables: {counts}. Build the "
-            "same model on all ranks"
+            f"the ranks have different layers with adapted state: {counts}. Build the same model "
+            "on all ranks"
         )
     same = [len({digest for _, digest in layer}) == 1 for layer in zip(*by_rank, strict=True)]
     return [number for number, equal in enumerate(same) if not equal]
@@ -158,11 +159,11 @@ def _differing_layers(by_rank: Sequence[Sequence[tuple[str, str | None]]]) -> li
 def _broadcast_layers(
     model: Any, layers: list[tuple[str, LayerState]], differing: Sequence[int], root_rank: int
 ) -> None:
-    """Set the adapted state of the root's layers on all ranks.
+    """Copy the adapted state of the root's layers to all ranks.
 
     Args:
-        layers: names and states on this rank.
-        differing: numbers of the layers whose state must be sent.
+        layers: The name and state of each layer on this rank.
+        differing: The indices of the layers whose state must be sent.
     """
     received = broadcast_object([layers[number][1] for number in differing], root_rank)
     unknown = []
@@ -171,8 +172,8 @@ def _broadcast_layers(
         name, own = layers[number]
         if state is None:
             raise MismatchError(
-                f"layer {name!r} was adapted on other ranks and not on rank {root_rank}, whose "
-                "model is broadcast; call its adapt() on that rank, too"
+                f"layer {name!r} was adapted on other ranks but not on rank {root_rank}, whose "
+                "model is broadcast; call its adapt() on that rank too"
             )
         unknown.append(len(set(vocabulary_of(own)) - set(vocabulary_of(state))))
         states[number] = name, state
@@ -191,7 +192,7 @@ def _broadcast_layers(
 
 
 def _with_numpy_arrays(state: LayerState) -> LayerState:
-    """Return a state with NumPy arrays, to be sent."""
+    """Convert the tensors of a layer state to NumPy arrays, which can be sent."""
     if state is None:
         return None
     return {
@@ -208,11 +209,11 @@ def _digest(state: LayerState) -> str | None:
 
 
 def adopt_names(variables: Sequence[Any], optimizers: Sequence[Any], root_rank: int) -> None:
-    """Rename variables as on the root; ranks compare them by name.
+    """Give variables the names that they have on the root, because ranks compare them by name.
 
-    Keras numbers the layers of a process, so names depend on the models made before. They also
-    depend on whether a layer was built by itself, as ``adapt`` does, or in its model. Names with
-    other differences do not change, and are an error later.
+    Keras numbers the layers of a process, so names depend on the models created earlier. They also
+    depend on whether a layer was built on its own, as by ``adapt``, or within its model. Names that
+    differ in other ways are kept, and cause an error later.
     """
     slots = {id(v) for optimizer in optimizers for v in optimizer.variables}
     named = [v for v in variables if isinstance(v, keras.Variable)]
@@ -229,10 +230,10 @@ def adopt_names(variables: Sequence[Any], optimizers: Sequence[Any], root_rank: 
 def _comparable_names(
     names: Sequence[str], of_layers: Sequence[bool]
 ) -> tuple[list[str], list[int]]:
-    """Return names without Keras' numbers, and the order that these numbers give.
+    """Return the names without Keras' numeric suffixes, and the order of those suffixes.
 
     Args:
-        of_layers: whether each name is ``.../layer/variable``; otherwise it is ``optimizer/...``.
+        of_layers: Whether each name is ``.../layer/variable`` rather than ``optimizer/...``.
     """
     number = re.compile(r"_(\d+)(?=/|$)")
     keys = []

@@ -1,7 +1,7 @@
-"""1-bit Adam and 1-bit LAMB for Keras, on both backends; ``hpc_dl.torch.onebit`` explains them.
+"""1-bit Adam and 1-bit LAMB for both Keras backends; ``hpc_dl.torch.onebit`` explains them.
 
-The optimizer's own count of steps decides within the graph whether the variance is frozen, and
-the reduction uses the same count.
+The optimizer's step counter decides inside the graph whether the variance is frozen, and the
+reduction reads the same counter.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,7 +18,7 @@ from hpc_dl.sync.parameters import unwrap_variable
 
 
 class SharedMomentum(keras.optimizers.Optimizer):
-    """Base of both; without ``DistributedOptimizer`` it computes the momentum itself."""
+    """Base class of the 1-bit optimizers. Unless distributed, it computes the momentum locally."""
 
     def __init__(
         self,
@@ -32,16 +32,15 @@ class SharedMomentum(keras.optimizers.Optimizer):
         compression: Any = "onebit",
         **options: Any,
     ):
-        """Check the options."""
         super().__init__(learning_rate=learning_rate, **options)
         self.floor = floor
         self.freeze_step = freeze_step
         self.beta_1, self.beta_2, self.epsilon = beta_1, beta_2, epsilon
         if not (0 <= beta_2 < 1 and floor >= 0):
-            raise OptionError(f"beta_2={beta_2}, floor={floor}; give 0 <= beta_2 < 1, floor >= 0")
+            raise OptionError(f"beta_2={beta_2}, floor={floor}; valid: 0 <= beta_2 < 1, floor >= 0")
         if not isinstance(compression, str | Mapping):
             raise OptionError(
-                f"compression={compression!r}: give a name such as 'onebit', name:key=value or a "
+                f"compression={compression!r}: pass a name such as 'onebit', name:key=value or a "
                 "mapping, so that it can be saved with the model"
             )
         self.compression = compression if isinstance(compression, str) else dict(compression)
@@ -49,10 +48,10 @@ class SharedMomentum(keras.optimizers.Optimizer):
         self.policy()
 
     def policy(self) -> Policy:
-        """Return how ``DistributedOptimizer`` compresses and averages gradients.
+        """Return the compression policy with which ``DistributedOptimizer`` averages gradients.
 
         Raises:
-            OptionError: a bad option.
+            OptionError: An option is invalid.
         """
         return shared_momentum(self.compression, self.beta_1, self.freeze_step)
 
@@ -71,13 +70,13 @@ class SharedMomentum(keras.optimizers.Optimizer):
         return [to_numpy(known[id(unwrap_variable(variable))]) for variable in variables]
 
     def build(self, variables: Sequence[Any]) -> None:
-        """Create momentum and variance."""
+        """Create the momentum and variance slots."""
         if not self.built:
             super().build(variables)
             self._m, self._v = self.add_optimizer_variables(variables, ["momentum", "velocity"])
 
     def update_step(self, gradient: Any, variable: Any, learning_rate: Any) -> None:
-        """Change one variable."""
+        """Update one variable."""
         index, kind = self._get_variable_index(variable), variable.dtype
         m, v, before = self._m[index], self._v[index], ops.convert_to_tensor(self._m[index])
         gradient = ops.cast(dense(gradient), kind)
@@ -91,8 +90,8 @@ class SharedMomentum(keras.optimizers.Optimizer):
 
         seen = ops.minimum(self.iterations + 1, self.freeze_step)
         deviation, eps = self._deviation(variance, seen)
-        # Compression gives entries of little momentum that of their neighbours; an entry without
-        # a deviation to divide by does not change.
+        # Compression raises small momenta to the magnitude of their neighbors, hence the floor. An
+        # element whose deviation is zero is not updated.
         least = self.floor * ops.sqrt(ops.mean(ops.square(deviation)))
         floored = ops.where(frozen, ops.maximum(deviation, least), deviation)
         unbiased = momentum / _bias_correction(self.beta_1, self.iterations + 1, kind)
@@ -102,9 +101,9 @@ class SharedMomentum(keras.optimizers.Optimizer):
         self.assign_sub(variable, ops.cast(learning_rate, kind) * scale * direction)
 
     def _deviation(self, variance: Any, steps: Any) -> tuple[Any, Any]:
-        """Return the root of a running average of squares, and epsilon, both bias-corrected.
+        """Return the bias-corrected standard deviation and epsilon.
 
-        Keras' Adam corrects epsilon, too.
+        Keras' Adam also applies the bias correction to epsilon.
         """
         bias = ops.sqrt(_bias_correction(self.beta_2, steps, variance.dtype))
         return ops.sqrt(variance) / bias, self.epsilon / bias
@@ -118,11 +117,11 @@ class SharedMomentum(keras.optimizers.Optimizer):
         variance: Any,
         deviation: Any,
     ) -> Any:
-        """Return a factor on the step of a variable."""
+        """Return the factor by which a variable's update is scaled."""
         return 1
 
     def get_config(self) -> dict[str, Any]:
-        """Return the options."""
+        """Return the optimizer's configuration."""
         return {
             **super().get_config(),
             "freeze_step": self.freeze_step,
@@ -202,7 +201,7 @@ class OneBitLamb(SharedMomentum):
         self.factor_range, self.factor_change = tuple(factor_range), factor_change
 
     def build(self, variables: Sequence[Any]) -> None:
-        """Create momentum, variances, ratios and factors."""
+        """Create the slots for momentum, variances, trust ratios and their factors."""
         if not self.built:
             super().build(variables)
             self._fresh = self.add_optimizer_variables(variables, "fresh_velocity")
@@ -257,12 +256,12 @@ class OneBitLamb(SharedMomentum):
 
 
 def _bias_correction(beta: float, steps: Any, kind: Any) -> Any:
-    """Return the weight of the values in a running average that began with 0."""
+    """Return the bias correction of a moving average that started at 0."""
     return 1 - ops.power(ops.cast(beta, kind), ops.cast(steps, kind))
 
 
 def _trust_ratio(variable: Any, direction: Any, bounds: Sequence[float]) -> Any:
-    """Return LAMB's trust ratio, 1 where there is none."""
+    """Return LAMB's trust ratio, or 1 if either norm is zero."""
     norm, change = (ops.sqrt(ops.sum(ops.square(x))) for x in (variable, direction))
     exists = ops.logical_and(norm > 0, change > 0)
     ratio = ops.clip(norm / ops.where(exists, change, ops.ones_like(change)), *bounds)

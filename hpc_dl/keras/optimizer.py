@@ -1,4 +1,20 @@
-"""``DistributedOptimizer`` for Keras 3, and ``load_model``, which applies it."""
+"""``DistributedOptimizer`` for Keras 3, and ``load_model``, which applies it.
+
+Keras trains through ``optimizer.apply(gradients, variables)``, whether from ``fit``, a custom loop
+or another optimizer. ``OptimizerWrapper`` replaces that method. The optimizer's class and
+configuration do not change, so a saved model also loads in plain Keras.
+
+A gradient takes this path:
+
+1. ``OptimizerWrapper.apply`` accumulates backward passes, and sets local variables aside.
+2. ``KerasSynchronizer`` (``synchronizer``) holds the compression state and selects the backend.
+3. ``TorchReduction`` (``torch_reduction``) or ``TensorFlowReduction``
+   (``hpc_dl.tensorflow.gradients``) copies the gradients into buckets, during backward if possible.
+4. ``hpc_dl.sync.Reducer`` all-reduces the buckets.
+
+With ``strategy=``, ``StrategySteps`` replaces steps 2 to 4. With ``shard=``, step 3 returns only
+this rank's rows, and ``hpc_dl.keras.zero`` updates them.
+"""
 
 import sys
 import warnings
@@ -120,7 +136,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     """
     _check_optimizer(optimizer)
     if backward_passes_per_step < 1:
-        raise OptionError(f"backward_passes_per_step={backward_passes_per_step}; give 1 or more")
+        raise OptionError(f"backward_passes_per_step={backward_passes_per_step}; valid: 1 or more")
     if num_groups:
         warnings.warn("num_groups is now called groups", DeprecationWarning, stacklevel=2)
         groups = num_groups if groups is None else groups
@@ -136,7 +152,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     if options.op is Op.ADASUM:
         raise OptionError(
             "op=Adasum is not available for Keras optimizers (nor is it in Horovod); valid: "
-            "average, sum, min, max, product. DistributedGradientTape takes it"
+            "average, sum, min, max, product. DistributedGradientTape supports Adasum"
         )
     if isinstance(optimizer, SharedMomentum):
         check_shared_momentum(
@@ -149,7 +165,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     if chosen.travels is Travels.GRADIENT:
         compression = compatible_compression(_describe(optimizer), options.compression)
         options = options._replace(compression=compression)
-    process_set.included()  # raises an error at once if init() is missing
+    process_set.included()  # Fails early if init() has not been called.
     passes = BackwardPasses(backward_passes_per_step, average_aggregated_gradients)
     local = LocalVariables(process_set, scale_local_gradients)
     label = name or f"Distributed{type(optimizer).__name__}"
@@ -159,8 +175,8 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     if shard is not None:
         if chosen != AllReduce():
             raise OptionError(
-                f"shard={shard!r} does not go with strategy {chosen.name!r}, for which each rank "
-                "needs the whole optimizer; leave one of them out"
+                f"shard={shard!r} is not supported with strategy {chosen.name!r}, which needs the "
+                "full optimizer state on each rank; remove one of the two options"
             )
         sharded = shard_optimizer(optimizer, options, local, shard, label)
     OptimizerWrapper(optimizer, options, passes, local, label, chosen, sharded)
@@ -234,7 +250,7 @@ class OptimizerWrapper:
         """Replace ``optimizer.apply``, and add the methods of a distributed optimizer.
 
         Args:
-            sharded: the updates of the optimizer, if the ranks have divided its state.
+            sharded: Performs the updates if the optimizer state is sharded.
         """
         check_momentum(optimizer)
         check_layouts()
@@ -257,14 +273,14 @@ class OptimizerWrapper:
         self._caller_is_known = False
         self._strategy = strategy
         self._states_differ = False
-        """Whether ranks have loaded optimizer states of their own."""
+        """Whether the ranks have loaded different optimizer states."""
         self._sharded = sharded
         steps = None
         if strategy != AllReduce():
             steps = StrategySteps(optimizer, strategy, options, self._own_apply)
         self.strategy_steps = steps
-        """Takes the steps, unless gradients are all-reduced."""
-        # With a strategy, the state of compression is part of rank_state.
+        """Takes the steps of a strategy; None if gradients are all-reduced."""
+        # With a strategy, the compression state is part of rank_state.
         load = synchronizer.load_compression_state if steps is None else warn_of_unused_state
         attributes = {
             "apply": self.apply,
@@ -290,17 +306,18 @@ class OptimizerWrapper:
         current().optimizers.add(self)
 
     def apply(self, grads: Sequence[Any], trainable_variables: Iterable[Any] | None = None) -> None:
-        """Combine gradients over the ranks, then let the optimizer apply them.
+        """Reduce gradients over the ranks, and then let the optimizer apply them.
 
         Args:
-            grads: tensors or None, one for each variable.
-            trainable_variables: by default those the optimizer was built with.
+            grads: A tensor or None for each variable.
+            trainable_variables: Defaults to the variables that the optimizer was built with.
 
         Raises:
-            MismatchError: on all ranks, if they have different variables.
-            ReplicaDivergenceError: on all ranks, if the values of their variables differ.
-            OptionError: with backward_passes_per_step, other variables than before.
-            UnsupportedError: called by a LossScaleOptimizer around this optimizer.
+            MismatchError: The ranks have different variables. Raised on every rank.
+            ReplicaDivergenceError: The values of the variables differ between ranks. Raised on
+                every rank.
+            OptionError: The variables changed between calls with ``backward_passes_per_step``.
+            UnsupportedError: The caller is a ``LossScaleOptimizer`` around this optimizer.
         """
         if not self._caller_is_known or is_traced():
             check_caller(self._optimizer, sys._getframe(1))
@@ -326,9 +343,10 @@ class OptimizerWrapper:
                 self._optimizer.build(variables)
 
     def watching(self, variables: Sequence[Any]) -> AbstractContextManager[None]:
-        """Return a context for a backward pass of torch and its ``apply``, which then overlap."""
+        """Return a context for a torch backward pass and its ``apply``, which overlaps the two."""
         is_reduced = self._reduces_each_pass and self._options.combines
-        is_wrapped = self._optimizer.apply != self.apply  # by a script, which may change gradients
+        # A script's wrapper may change the gradients.
+        is_wrapped = self._optimizer.apply != self.apply
         if not (is_reduced and self._optimizer.built) or is_wrapped or self._states_differ:
             return nullcontext()
         if self.strategy_steps is not None:
@@ -365,7 +383,7 @@ class OptimizerWrapper:
             without_autograph(self._sharded.wait)()
 
     def discard_step(self) -> None:
-        """Forget the gradients of passes since the last step."""
+        """Discard the gradients accumulated since the last step."""
         self._accumulation.load([], 0, 1)
 
     def finish(self) -> Mapping[int, int]:
@@ -383,7 +401,7 @@ class OptimizerWrapper:
         return {} if self.strategy_steps is None else self.strategy_steps.finish()
 
     def consolidate_state(self, to: int = 0) -> None:
-        """Gather the whole optimizer state on one rank. Collective: every rank must call it.
+        """Gather the full optimizer state on one rank. Collective: every rank must call it.
 
         That rank can then save the model, until the next step. This has no effect without
         ``shard``.
@@ -451,8 +469,8 @@ class OptimizerWrapper:
             self._states_differ = resumes_from_strategy(states)
             if self._states_differ and self._sharded is not None:
                 raise OptionError(
-                    "the checkpoint is of ranks that had optimizers of their own (strategy=...), "
-                    "which cannot be divided (shard='optimizer'); resume without shard, and save "
+                    "the checkpoint has a separate optimizer state for each rank (strategy=...), "
+                    "which cannot be sharded (shard='optimizer'); resume without shard, and save "
                     "again after a step"
                 )
             compression = state_of_rank([state["compression"] for state in states], rank, size, op)
@@ -464,7 +482,7 @@ class OptimizerWrapper:
             self.strategy_steps.session.load_rank_states(states, rank, size)
         self._accumulation.load([AccumulationState(**x["passes"]) for x in states], rank, size)
 
-    # --- what is the same on all ranks ----------------------------------------------
+    # --- replicated state -----------------------------------------------------------
 
     @property
     def process_set(self) -> ProcessSet:
@@ -473,7 +491,7 @@ class OptimizerWrapper:
 
     @property
     def learning_rate(self) -> Any:
-        """The variable with the learning rate; None for a schedule, or where ranks may differ."""
+        """The learning rate variable; None for a schedule, or if the ranks may differ."""
         if not self._options.guard:
             return None
         rate = _inner(self._optimizer)._learning_rate
@@ -481,33 +499,33 @@ class OptimizerWrapper:
 
     @property
     def trained(self) -> list[Any]:
-        """The variables that the optimizer trains; none before it is built."""
+        """The variables that the optimizer trains; empty until it is built."""
         return list(self._optimizer._trainable_variables) if self._optimizer.built else []
 
     @property
     def replicated_state(self) -> list[Any]:
-        """The optimizer's variables that all ranks have; without those that they have divided."""
+        """The optimizer's variables, except for the sharded ones."""
         variables = list(self._optimizer.variables)
         if self._sharded is None:
             return variables
         return [v for v in variables if self._sharded.slots.of(v).is_everywhere]
 
     def _register_local(self, variable: Any) -> None:
-        """Let each rank train a variable by itself."""
+        """Exclude a variable from the reduction, so that each rank trains it independently."""
         if self._sharded is not None and self._optimizer.built:
             raise OptionError(
-                f"register_local_var({variable.name}): the ranks have divided the state of this "
-                "variable already (shard='optimizer'); name local variables before the optimizer "
-                "is built"
+                f"register_local_var({variable.name}): the optimizer state of this variable is "
+                "already sharded (shard='optimizer'); register local variables before the "
+                "optimizer is built"
             )
         self._local.add(variable)
 
     def is_local(self, variable: Any) -> bool:
-        """Return whether each rank trains this variable by itself."""
+        """Return whether each rank trains this variable independently."""
         return variable in self._local
 
     def replicated(self) -> list[tuple[str, Any]]:
-        """Return the variables that must be equal after each step; none without a guard."""
+        """Return the named variables that must be equal after each step; empty without a guard."""
         if self.strategy_steps is not None or not self._options.guard:
             return []
         named = zip(variable_names(self.trained), self.trained, strict=True)
@@ -537,7 +555,7 @@ class OptimizerWrapper:
             self._update(combined, variables)
 
     def _combined(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
-        """Return the gradients combined over the ranks; those of local variables as they are."""
+        """Return the reduced gradients. Gradients of local variables pass through unchanged."""
         names = variable_names(variables)
         flat = [Gradient(*entry) for entry in zip(names, gradients, variables, strict=True)]
         results = {g.name: g.value for g in flat}
@@ -573,7 +591,7 @@ def is_distributed(optimizer: Any) -> bool:
 
 
 def _inner(optimizer: Any) -> Any:
-    """Return the optimizer inside a ``LossScaleOptimizer``, or any other itself."""
+    """Unwrap a ``LossScaleOptimizer``; any other optimizer is returned unchanged."""
     return getattr(optimizer, "inner_optimizer", optimizer)
 
 
@@ -593,78 +611,79 @@ def _describe(optimizer: Any) -> compatibility.OptimizerTraits:
 def _check_optimizer(optimizer: Any) -> None:
     if not isinstance(optimizer, keras.optimizers.Optimizer):
         raise OptionError(
-            f"got {type(optimizer).__module__}.{type(optimizer).__name__}; give a Keras 3 "
+            f"got {type(optimizer).__module__}.{type(optimizer).__name__}; pass a Keras 3 "
             "optimizer such as keras.optimizers.SGD(0.1). Optimizers of TensorFlow 1 and of "
-            "tf_keras (Keras 2) are not served: use DistributedGradientTape with them"
+            "tf_keras (Keras 2) are not supported: use DistributedGradientTape with them"
         )
     if is_distributed(optimizer):
-        raise OptionError("this optimizer is distributed already; wrap it once")
+        raise OptionError("this optimizer is already distributed; wrap it only once")
     inner = getattr(optimizer, "inner_optimizer", None)
     if is_distributed(inner):
         raise OptionError(
-            "the optimizer inside this one is distributed already; wrap only the outer one: "
+            "the inner optimizer is already distributed; wrap only the outer one: "
             "DistributedOptimizer(keras.optimizers.LossScaleOptimizer(optimizer))"
         )
 
 
 def check_momentum(optimizer: Any) -> None:
-    """Refuse to scale or accumulate the momentum of an optimizer that shares it.
+    """Reject loss scaling and Keras' gradient accumulation for 1-bit optimizers.
 
     Raises:
-        OptionError: Keras would do so between the reduction and the optimizer.
+        OptionError: Keras would scale or accumulate the shared momentum after the reduction.
     """
     inner = getattr(optimizer, "inner_optimizer", None)
     if isinstance(inner, SharedMomentum):
         raise OptionError(
             f"{type(inner).__name__} in a LossScaleOptimizer: the momentum that the ranks share "
-            "would change with the scale; use the policy mixed_bfloat16, which needs none"
+            "would change with the scale; use the policy mixed_bfloat16, which needs no loss "
+            "scaling"
         )
     if isinstance(optimizer, SharedMomentum) and optimizer.gradient_accumulation_steps:
         raise OptionError(
-            f"{type(optimizer).__name__} with gradient_accumulation_steps="
-            f"{optimizer.gradient_accumulation_steps} would accumulate momentum; give "
-            "DistributedOptimizer backward_passes_per_step instead"
+            f"{type(optimizer).__name__} with "
+            f"gradient_accumulation_steps={optimizer.gradient_accumulation_steps} would "
+            "accumulate momentum; pass backward_passes_per_step to DistributedOptimizer instead"
         )
 
 
 def check_layouts() -> None:
-    """Refuse to reduce gradients that Keras reduces.
+    """Reject models whose gradients Keras already reduces.
 
     Raises:
-        UnsupportedError: Keras has divided the variables over all ranks.
+        UnsupportedError: ``keras.distribution.ModelParallel`` is active.
     """
     if isinstance(keras.distribution.distribution(), keras.distribution.ModelParallel):
         raise UnsupportedError(
-            "keras.distribution.ModelParallel divides this model over the ranks and reduces its "
+            "keras.distribution.ModelParallel shards this model across the ranks and reduces its "
             "gradients; pass the plain optimizer to compile(), without DistributedOptimizer"
         )
 
 
 def check_dense(optimizer: SharedMomentum, gradients: Sequence[Gradient]) -> None:
-    """Refuse sparse gradients where momentum is shared.
+    """Reject sparse gradients for 1-bit optimizers.
 
     Raises:
-        UnsupportedError: names the first one.
+        UnsupportedError: A gradient is sparse.
     """
     sparse = next((g.name for g in gradients if is_sparse(g.value)), None)
     if sparse is not None:
         raise UnsupportedError(
-            f"{type(optimizer).__name__} got a sparse gradient ({sparse!r}), whose momentum is "
-            "dense all the same; give DistributedOptimizer sparse_as_dense=True"
+            f"{type(optimizer).__name__} got a sparse gradient ({sparse!r}), but its momentum is "
+            "dense; pass sparse_as_dense=True to DistributedOptimizer"
         )
 
 
 def check_caller(optimizer: Any, frame: FrameType | None) -> None:
-    """Refuse a distributed optimizer inside a ``LossScaleOptimizer``.
+    """Reject a distributed optimizer inside a ``LossScaleOptimizer``.
 
-    That looks for overflow in this rank's gradients only, so the ranks would disagree whether to
-    call the optimizer at all.
+    The outer optimizer would look for overflow only in this rank's gradients, so the ranks would
+    disagree on whether to call the inner one.
 
     Args:
-        frame: of the function that called ``apply``.
+        frame: The stack frame of the caller of ``apply``.
 
     Raises:
-        UnsupportedError: explains how to wrap them.
+        UnsupportedError: The optimizers are wrapped in the wrong order.
     """
     while frame is not None:
         caller = frame.f_locals.get("self")
@@ -673,9 +692,9 @@ def check_caller(optimizer: Any, frame: FrameType | None) -> None:
             and caller.inner_optimizer is optimizer
         ):
             raise UnsupportedError(
-                "this DistributedOptimizer is inside a LossScaleOptimizer, which each rank steps "
-                "or skips by its own gradients. Wrap the other way round: "
+                "this DistributedOptimizer is inside a LossScaleOptimizer, which would skip "
+                "steps based on each rank's own gradients. Wrap them in the opposite order: "
                 "DistributedOptimizer(keras.optimizers.LossScaleOptimizer(optimizer)); with "
-                "model.fit() the callback BroadcastGlobalVariablesCallback does it for you"
+                "model.fit(), BroadcastGlobalVariablesCallback does this for you"
             )
         frame = frame.f_back

@@ -1,4 +1,4 @@
-"""The user's Keras optimizer on a parameter server, for pieces of variables."""
+"""Run the user's Keras optimizer on a parameter server, which holds slices of the variables."""
 
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -18,20 +18,20 @@ ApplyFunction = Callable[[Sequence[Any], Sequence[Any]], None]
 
 
 class VariableSpec(NamedTuple):
-    """The attributes of a variable that an optimizer reads, beside its value."""
+    """The attributes of a variable that an optimizer reads, besides its value."""
 
     dtype: str
     path: str
-    """The variable's name behind those of its layers, by which optimizers may exclude it."""
+    """The variable's full name, by which optimizers may exclude it from weight decay."""
     decays: bool
     constraint: Any = None
     """Applied to the value after each step."""
 
     def to_json(self) -> list[Any]:
-        """Return the attributes as JSON, for another process.
+        """Serialize the attributes for a server process.
 
         Raises:
-            OptionError: a constraint that another process cannot import.
+            OptionError: Another process could not import the constraint.
         """
         constraint = self.constraint
         if constraint is not None:
@@ -42,7 +42,7 @@ class VariableSpec(NamedTuple):
 
     @classmethod
     def from_json(cls, values: Sequence[Any]) -> "VariableSpec":
-        """Return the attributes that ``to_json`` has returned."""
+        """Deserialize the result of ``to_json``."""
         dtype, path, decays, constraint = values
         if constraint is not None:
             name, config = constraint
@@ -63,7 +63,7 @@ class VariableSpec(NamedTuple):
 
 
 class Recipe(NamedTuple):
-    """Class, configuration and variables of an optimizer, from which a server makes its own."""
+    """The class, configuration and variables from which a server recreates an optimizer."""
 
     kind: type
     config: dict[str, Any]
@@ -87,10 +87,10 @@ class Recipe(NamedTuple):
         return cls(type(optimizer), config, known)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the recipe as JSON, for another process.
+        """Serialize the recipe for a server process.
 
         Raises:
-            OptionError: another process could not make this optimizer.
+            OptionError: Another process could not recreate this optimizer.
         """
         log_level = {k: v for k, v in os.environ.items() if k == "TF_CPP_MIN_LOG_LEVEL"}
         return {
@@ -103,7 +103,7 @@ class Recipe(NamedTuple):
 
 
 def optimizers(recipe_json: Mapping[str, Any]) -> OptimizerFactory:
-    """Return a function that makes the optimizer of a recipe for pieces of variables."""
+    """Return a factory that creates a recipe's optimizer for slices of variables."""
     specs = recipe_json["variables"].items()
     variables = {name: VariableSpec.from_json(values) for name, values in specs}
     recipe = Recipe(import_object(recipe_json["class"]), recipe_json["config"], variables)
@@ -111,10 +111,9 @@ def optimizers(recipe_json: Mapping[str, Any]) -> OptimizerFactory:
 
 
 class ShardOptimizer:
-    """The user's optimizer on pieces of variables; see ``hpc_dl.strategies.ServerOptimizer``."""
+    """A copy of the user's optimizer for one server shard; implements ``ServerOptimizer``."""
 
     def __init__(self, recipe: Recipe, pieces: Sequence[Piece], weights: Array):
-        """Create an optimizer of the same class and options, with a state of its own."""
         self.dtype = weights.dtype
         self._clone: Any = recipe.kind.from_config(recipe.config)  # type: ignore[attr-defined]
         self._variables, self._slices, at = list[Any](), list[slice](), 0
@@ -142,24 +141,24 @@ class ShardOptimizer:
         present = has_gradient(gradient, self._slices, touched)
         pairs = zip(self._slices, self._variables, present, strict=True)
         updated = [(place, v) for place, v, has in pairs if has]
-        if not updated:  # Keras refuses a step without any.
+        if not updated:  # Keras rejects a step without gradients.
             count_step(self._clone)
             return
         arrays = [gradient[place].reshape(v.shape).copy() for place, v in updated]
         apply_arrays(self._clone.apply, arrays, [v for _, v in updated])
 
     def weights(self) -> Array:
-        """Return all pieces, one after the other."""
+        """Return the concatenated pieces."""
         arrays = [np.ravel(backend.to_numpy(v)).astype(self.dtype) for v in self._variables]
         return np.concatenate([np.zeros(0, self.dtype), *arrays])
 
     def state_dict(self) -> dict[str, Any]:
-        """Return weights and optimizer state."""
+        """Return the weights and the optimizer state."""
         state = [np.array(backend.to_numpy(v)) for v in self._clone.variables]
         return {"weights": self.weights(), "state": state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load what ``state_dict`` returned."""
+        """Load a state that ``state_dict`` returned."""
         for place, v in zip(self._slices, self._variables, strict=True):
             v.assign(state["weights"][place].reshape(v.shape).copy())
         for v, value in zip(self._clone.variables, state["state"], strict=True):
@@ -167,17 +166,17 @@ class ShardOptimizer:
 
 
 def count_step(optimizer: Any) -> None:
-    """Count a step that an optimizer does not take, for its schedules."""
+    """Advance an optimizer's step counter, and so its schedules, without an update."""
     inner = getattr(optimizer, "inner_optimizer", optimizer)
     for part in (inner, *getattr(inner, "optimizers", ())):
-        # ``iterations`` is no variable where the optimizer accumulates gradients.
+        # `iterations` is not a variable if the optimizer accumulates gradients.
         getattr(part, "_iterations", part.iterations).assign_add(1)
 
 
 def apply_arrays(
     apply: ApplyFunction, arrays: Sequence[Array | None], variables: Sequence[Any]
 ) -> None:
-    """Take a step of an optimizer with gradients that are arrays, or None."""
+    """Take an optimizer step with gradients given as NumPy arrays or None."""
     tensors = [
         None if array is None else keras.ops.convert_to_tensor(array, v.dtype)
         for array, v in zip(arrays, variables, strict=True)

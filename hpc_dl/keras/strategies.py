@@ -1,6 +1,6 @@
-"""Take the steps of a Keras optimizer by a synchronisation strategy.
+"""Run a Keras optimizer under a synchronization strategy.
 
-``KerasModel`` gives strategies the variables and the optimizer as flat arrays.
+``KerasModel`` exposes the variables and the optimizer to the strategy as flat arrays.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -37,50 +37,49 @@ Arrays = list[Array | None]
 
 
 class StrategySteps:
-    """Takes the steps of one optimizer by a strategy."""
+    """Takes the steps of one Keras optimizer under a strategy. Every rank must create it.
+
+    Args:
+        apply: The optimizer's original ``apply`` method.
+
+    Raises:
+        OptionError: The strategy does not support the optimizer or one of the options.
+    """
 
     def __init__(
         self, optimizer: Any, strategy: Strategy, options: GradientOptions, apply: ApplyFunction
     ):
-        """Prepare; all ranks must call this.
-
-        Args:
-            apply: the optimizer's own method.
-
-        Raises:
-            OptionError: an optimizer or option that the strategy would ignore.
-        """
         _check(optimizer, strategy, options.compression)
         self._optimizer, self._apply, self._policy = optimizer, apply, options.compression
         self._on_server = strategy.optimizer is not Place.WORKER
         self.session = StrategySession(strategy, options.compression, options.process_set, "keras")
         self._model: KerasModel | None = None
         self._hooks: Any = None
-        """Those of torch's parameters, from ``watching`` to the step."""
+        """The hooks on the torch parameters, from ``watching`` until the step."""
 
     def finish(self) -> Mapping[int, int]:
-        """End a period of training; see ``StrategySession.finish``.
+        """End a training period; see ``StrategySession.finish``.
 
         Raises:
-            OptionError: the optimizer has no variables yet.
+            OptionError: The optimizer has no variables yet.
         """
         if not self._optimizer.built:
             raise OptionError(
-                "finish() on a rank that has taken no step, so that its optimizer has no variables "
-                "yet: call optimizer.build(model.trainable_variables) before"
+                "finish() was called on a rank that has taken no step, so its optimizer has no "
+                "variables yet: call optimizer.build(model.trainable_variables) first"
             )
         return self.session.finish(self._model_of(self._optimizer._trainable_variables))
 
     def refuse_local(self, variable: Any) -> NoReturn:
-        """Refuse a variable that each rank trains by itself.
+        """Reject a local variable, which only plain all-reduce supports.
 
         Raises:
-            OptionError: names the strategy that supports them.
+            OptionError: Always.
         """
         strategy = self.session.strategy.name
         raise OptionError(
-            f"register_local_var({variable.name}): with strategy={strategy!r} the ranks agree on "
-            "all variables; local ones go with strategy='allreduce'"
+            f"register_local_var({variable.name}): strategy={strategy!r} synchronizes all "
+            "variables; local variables are supported only with strategy='allreduce'"
         )
 
     def _model_of(self, variables: Sequence[Any]) -> "KerasModel":
@@ -90,11 +89,7 @@ class StrategySteps:
         return self._model
 
     def take(self, gradients: Sequence[Any], variables: Sequence[Any]) -> None:
-        """Take one step.
-
-        Args:
-            gradients: tensors or None, one for each variable.
-        """
+        """Take one step, given a tensor or None for each variable."""
         if not self._optimizer.built:
             with backend.outside_graph(), keras.name_scope(self._optimizer.name):
                 self._optimizer.build(variables)
@@ -118,7 +113,7 @@ class StrategySteps:
 
     @contextmanager
     def watching(self, variables: Sequence[Any]) -> Iterator[None]:
-        """Give the strategy the gradients of torch during backward, if it takes them."""
+        """Pass gradients to the strategy during torch's backward pass, if it can overlap them."""
         from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, can_hook
 
         chunks, tensors = self.session.chunks, [unwrap_variable(v) for v in variables]
@@ -146,12 +141,13 @@ def step_on_host(
     chunks: Chunks | None = None,
     add_chunk: Callable[[int, Arrays], object] = lambda number, arrays: None,
 ) -> None:
-    """Call a function that changes variables, with the values of their gradients.
+    """From within a TensorFlow graph, call a Python function that updates the variables.
 
     Args:
-        gradients: tensors or None.
-        chunks: by default one of all gradients.
-        add_chunk: gets the number and the values of each before that, as soon as the graph has it.
+        step: Receives the values of all gradients.
+        gradients: A tensor or None for each variable.
+        chunks: Defaults to a single chunk of all gradients.
+        add_chunk: Receives the index and values of each chunk as soon as the graph has them.
     """
     import tensorflow as tf
 
@@ -172,7 +168,7 @@ def step_on_host(
 
     tensors = [[tf.convert_to_tensor(gradients[n]) for n in chunk] for chunk in present]
     types, shapes = [v.dtype for v in native], [v.shape for v in native]
-    # They are assigned once more, so that the graph orders later reads after the step.
+    # Assign the variables again, so that the graph orders later reads after the step.
     for v, value in zip(
         native, host.call_by_chunks(add, finish, tensors, types, shapes), strict=True
     ):
@@ -184,7 +180,7 @@ def _arrays(gradients: Sequence[Any]) -> list[Array | None]:
 
 
 def _check(optimizer: Any, strategy: Strategy, compression: Any) -> None:
-    """Refuse optimizers and options that the strategy would ignore."""
+    """Reject optimizers and options that the strategy would ignore."""
     name, what = type(optimizer).__name__, f"strategy {strategy.name!r}"
     if isinstance(optimizer, SharedMomentum):
         raise OptionError(
@@ -193,54 +189,54 @@ def _check(optimizer: Any, strategy: Strategy, compression: Any) -> None:
         )
     if not isinstance(compression, Policy):
         raise UnsupportedError(
-            f"compression={compression!r} is a class of Horovod's kind, which goes with "
-            "strategy='allreduce' only; give a name such as 'int8' (hpc-dl compress list)"
+            f"compression={compression!r} is a Horovod-style compressor, which is supported only "
+            "with strategy='allreduce'; pass a name such as 'int8' (hpc-dl compress list)"
         )
     if strategy.optimizer is Place.WORKER:
         return
     if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
         raise OptionError(
-            f"{what} runs the optimizer on servers, which know nothing of the loss that a "
-            "LossScaleOptimizer scales; use the policy mixed_bfloat16, or strategy='local_sgd'"
+            f"{what} runs the optimizer on servers, which do not know the loss scale of a "
+            "LossScaleOptimizer; use the policy mixed_bfloat16, or strategy='local_sgd'"
         )
     if hasattr(optimizer, "optimizers"):
         raise OptionError(
-            f"{what} runs the optimizer on servers, and {name} holds several; use one for all "
-            "variables, or strategy='local_sgd'"
+            f"{what} runs the optimizer on servers, and {name} holds several optimizers; use one "
+            "for all variables, or strategy='local_sgd'"
         )
     for option in ("global_clipnorm", "use_ema", "gradient_accumulation_steps"):
         if getattr(optimizer, option, None):
             raise OptionError(
-                f"{what} runs {name} on servers that hold some of the variables each, where "
-                f"{option} would mean something else; leave it out, or use strategy='local_sgd'"
+                f"{what} runs {name} on servers that each hold only some variables, where "
+                f"{option} would have a different meaning; remove it, or use strategy='local_sgd'"
             )
 
 
 def _check_variables(strategy: Strategy, variables: Sequence[Any]) -> None:
-    """Refuse float8 scales: strategies average, and the maximum of all ranks is needed."""
+    """Reject float8 scales, which need the maximum over the ranks; strategies only average."""
     scale = next((v for v in variables if is_overwritten_by_gradient(v)), None)
     if scale is not None:
         raise OptionError(
-            f"{scale.path!r} is a scale of float8, of which ranks need the largest, and strategy "
-            f"{strategy.name!r} averages; leave strategy out"
+            f"{scale.path!r} is a float8 scale, which needs the maximum over the ranks, but "
+            f"strategy {strategy.name!r} averages; remove the strategy option"
         )
 
 
-#: Keras optimizers that treat each element by itself, so that variables may be divided.
+#: Keras optimizers that update each element independently, so that variables may be split. The
+#: split is stored in checkpoints, so it must not depend on a trial step as ZeRO's does.
 _ELEMENTWISE = ("SGD", "Adam", "AdamW", "Adamax", "Nadam", "RMSprop", "Adagrad", "Adadelta", "Lion")
 
 
 class KerasModel(AcceleratorModel):
-    """Variables and optimizer as flat arrays; implements ``hpc_dl.strategies.Model``."""
+    """Exposes Keras variables and their optimizer as flat arrays; implements ``Model``.
+
+    Args:
+        on_server: Whether the optimizer also runs on parameter servers.
+    """
 
     def __init__(
         self, optimizer: Any, variables: Sequence[Any], apply: ApplyFunction, on_server: bool
     ):
-        """Lay the variables out in flat arrays.
-
-        Args:
-            on_server: the optimizer runs on servers, too.
-        """
         self._optimizer, self._variables, self._apply = optimizer, list(variables), apply
         doubles = any(str(v.dtype) == "float64" for v in variables)
         self.dtype = np.dtype(np.float64 if doubles else np.float32)
@@ -261,19 +257,19 @@ class KerasModel(AcceleratorModel):
         return any(map(backend.is_on_accelerator, self._variables))
 
     def on_device(self, comm: Communicator, policy: Policy) -> NoReturn:
-        """Refuse, so that the strategy goes through the host and logs why."""
+        """Raise ``UnsupportedError``, so that the strategy goes through the host and logs why."""
         raise UnsupportedError("Keras models are exchanged as NumPy arrays")
 
     def check(self, variables: Sequence[Any]) -> None:
-        """Refuse other variables than those of the first step.
+        """Check that these are the variables of the first step.
 
         Raises:
-            OptionError: others, or in another order.
+            OptionError: The variables or their order have changed.
         """
         if [id(v) for v in variables] != [id(v) for v in self._variables]:
             raise OptionError(
-                "with a strategy apply() gets the same variables in the same order in each step; "
-                "use strategy='allreduce' where they change"
+                "with a strategy, apply() must receive the same variables in the same order in "
+                "each step; use strategy='allreduce' if they change"
             )
 
     def receive(self, gradients: list[Array | None]) -> None:
@@ -281,7 +277,7 @@ class KerasModel(AcceleratorModel):
         self._gradients = gradients
 
     def gradient(self) -> Array:
-        """Return this step's gradient; zeros where there is none."""
+        """Return this step's flat gradient, with zeros for missing gradients."""
         return self._collect(self._gradients)
 
     def touched(self) -> Array:
@@ -310,7 +306,7 @@ class KerasModel(AcceleratorModel):
         rates: Array | None = None,
         touched: Array | None = None,
     ) -> None:
-        """Take the optimizer's own step, with this gradient or that of the step."""
+        """Take a step with the user's optimizer, by default with this rank's gradient."""
         arrays: Sequence[Array | None] = self._gradients
         if gradient is not None:
             present = np.ones(len(self._variables), bool) if touched is None else touched
@@ -322,11 +318,11 @@ class KerasModel(AcceleratorModel):
             apply_arrays(self._apply, arrays, self._variables)
 
     def skip(self) -> None:
-        """Count a step, on which schedules depend."""
+        """Advance the step counter, on which schedules depend."""
         count_step(self._optimizer)
 
     def rates(self) -> Array:
-        """Return the learning rate; of a ``MultiOptimizer`` those of all that it holds."""
+        """Return the learning rate, or all learning rates of a ``MultiOptimizer``."""
         rates = [
             backend.to_numpy(part.learning_rate) for part in _rated_optimizers(self._optimizer)
         ]
@@ -337,7 +333,7 @@ class KerasModel(AcceleratorModel):
         return ShardOptimizer(self._recipe(), pieces, weights)
 
     def recipe(self) -> dict[str, Any]:
-        """Return, as JSON, what another process needs to create such an optimizer."""
+        """Return a JSON description from which another process can recreate the optimizer."""
         return self._recipe().to_json()
 
     def _recipe(self) -> Recipe:

@@ -1,4 +1,4 @@
-"""Batch normalisation over the batches of all ranks."""
+"""Synchronized batch normalization for Keras."""
 
 from typing import Any
 
@@ -27,14 +27,16 @@ class SyncBatchNormalization(keras.layers.BatchNormalization):
             **kwargs: Passed to ``keras.layers.BatchNormalization``.
         """
         if fused or fused is None:
-            raise OptionError(f"fused={fused}; valid: False, as the fused kernel sees one rank")
+            raise OptionError(
+                f"fused={fused}; valid: False, because the fused kernel sees only one rank's batch"
+            )
         super().__init__(**kwargs)
 
     def _moments(self, inputs: Any, mask: Any) -> tuple[Any, Any]:
-        """Return mean and variance by channel over all ranks.
+        """Return the mean and variance of each channel over all ranks.
 
-        Two sums, of the values and then of the squared distances from the mean, because the
-        difference of large squares would lose the variance in float32.
+        This takes two all-reduces, of the values and then of their squared deviations from the
+        mean, because a difference of large squares would lose the variance in float32.
         """
         if not is_initialized() or global_process_set.is_single():
             moments: tuple[Any, Any] = super()._moments(inputs, mask)

@@ -1,4 +1,4 @@
-"""Combine the gradients of a Keras optimizer over the ranks, before it applies them."""
+"""The backend-independent part of gradient synchronization for Keras optimizers."""
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -19,7 +19,16 @@ from hpc_dl.world import Group
 
 
 class KerasSynchronizer:
-    """Combines the gradients of one optimizer over the ranks, and has the state of compression."""
+    """Reduces the gradients of one optimizer, and keeps its compression state.
+
+    An optimizer may outlive ``hvd.shutdown()``, so the backend's reduction is created in the first
+    step of each process group. Compression state that is loaded earlier is kept until then.
+
+    Args:
+        label: The name of the optimizer in error messages.
+        find_rows: With a sharded optimizer, returns the rows of a variable that each rank owns.
+        shard: The ``shard`` argument of ``DistributedOptimizer``.
+    """
 
     def __init__(
         self,
@@ -29,13 +38,6 @@ class KerasSynchronizer:
         find_rows: FindRows | None = None,
         shard: str | None = None,
     ):
-        """Prepare; the first step after ``init()`` agrees with the other ranks.
-
-        Args:
-            label: names the optimizer in error messages.
-            find_rows: where this rank needs only some rows of the results, returns which.
-            shard: what the ranks have divided.
-        """
         self._find_rows, self._shard = find_rows, shard
         self._optimizer, self._options, self._label = optimizer, options, label
         self._momentum = optimizer if isinstance(optimizer, SharedMomentum) else None
@@ -47,7 +49,7 @@ class KerasSynchronizer:
         self._loss: float | None = None
 
     def combine(self, gradients: Sequence[Gradient]) -> list[Any]:
-        """Return the combined gradients, or this rank's rows; None for those that are None."""
+        """Return the reduced gradients, or this rank's rows of them. None stays None."""
         shared = self._prepare(gradients)
         step = None if self._momentum is None else self._momentum.iterations
         reduced = self._reduction(shared, self._guard, step)
@@ -59,14 +61,14 @@ class KerasSynchronizer:
 
     def watching(self, variables: Sequence[Gradient]) -> AbstractContextManager[None]:
         """Return a context in which backward starts to reduce the gradients of these variables."""
-        if self._momentum is not None:  # Its steps cannot be made again.
+        if self._momentum is not None:  # A 1-bit step cannot be sent twice.
             return nullcontext()
         shared = self._prepare(variables)
         context: AbstractContextManager[None] = self._reduction.watching(shared)
         return context
 
     def _prepare(self, gradients: Sequence[Gradient]) -> list[Gradient]:
-        """Prepare the reduction, and return the gradients that are for it."""
+        """Create the reduction if necessary, and return the gradients that it handles."""
         group = self._options.process_set.group()
         shared = [g for g in gradients if not is_overwritten_by_gradient(g.source)]
         self._names |= dict.fromkeys(g.name for g in shared)
@@ -77,11 +79,11 @@ class KerasSynchronizer:
         return shared
 
     def _combine_maxima(self, gradients: Sequence[Gradient]) -> dict[str, Any]:
-        """Return the maxima of gradients that overwrite their variables."""
+        """Reduce the gradients that overwrite their variables, by their maximum."""
         given = {g.name: g.value for g in gradients if g.value is not None}
         process_set = self._options.process_set
-        # A rank that follows after `join` has not counted all calls; where ranks are added to a job
-        # a graph would keep an outdated name.
+        # Use an explicit name, because a rank that has joined has not counted all calls. In a job
+        # that admits new ranks, however, a graph would keep an outdated name.
         name = None if process_set.may_grow else f"{self._reduction.reducers.label}.maxima"
         maxima = adapter.grouped_allreduce(
             list(given.values()), op=Op.MAX, name=name, process_set=process_set
@@ -89,7 +91,7 @@ class KerasSynchronizer:
         return dict(zip(given, maxima, strict=True))
 
     def _start(self, group: Group, shared: Sequence[Gradient]) -> None:
-        """Make the reduction for a group of ranks."""
+        """Create the reduction for a process group, and carry the compression state over."""
         if self._optimizer.built:
             self._names |= dict.fromkeys(variable_names(self._optimizer._trainable_variables))
         saved = self._saved
@@ -106,7 +108,7 @@ class KerasSynchronizer:
         if self._momentum is not None and not saved:
             with outside_graph():
                 momenta = self._momentum.momenta([g.source for g in shared])
-            # Compression without a state begins with the momentum of the optimizer.
+            # Without a saved state, compression starts from the optimizer's momentum.
             saved = {
                 g.name: {"shared": m.astype("float32").reshape(-1)}
                 for g, m in zip(shared, momenta, strict=False)
@@ -116,7 +118,7 @@ class KerasSynchronizer:
             self._reduction.reducers.compression.report_loss(self._loss)
 
     def _load(self, saved: Saved) -> None:
-        """Load a state into the reduction; one of other variables is an error on all ranks."""
+        """Load a compression state. If it belongs to other variables, all ranks raise an error."""
         reducers = self._reduction.reducers
         try:
             saved = rename_states(saved, list(self._names))
@@ -126,17 +128,17 @@ class KerasSynchronizer:
             reducers.compression.load_state_dict(saved)
 
     def traffic(self) -> Traffic:
-        """Return steps, bytes sent and seconds waited so far."""
+        """Return the steps taken, the bytes sent and the seconds spent waiting so far."""
         if self._reduction is None:
             return Traffic(0, 0, 0.0)
         traffic: Traffic = self._reduction.traffic()
         return traffic
 
     def compression_state(self) -> Saved:
-        """Return what compression keeps between steps on this rank, by variable.
+        """Return this rank's compression state, such as residuals, by variable.
 
-        Of a world of another size, give ``load_compression_state`` what
-        ``hpc_dl.reduce.reshard`` makes of all ranks' states.
+        To resume with another world size, convert the states of all ranks with
+        ``hpc_dl.reduce.reshard``.
         """
         if self._reduction is None:
             return self._saved
@@ -144,11 +146,11 @@ class KerasSynchronizer:
         return saved
 
     def load_compression_state(self, saved: Saved) -> None:
-        """Replace that by what ``compression_state`` returned; ``{}`` clears all residuals.
+        """Load a state from ``compression_state``; ``{}`` clears all residuals.
 
-        If it is of another model, the next step is an error on all ranks: an ``OptionError``, or
-        a ``MismatchError`` where only some had loaded it after the first step. Over Horovod, after
-        the first step, this call is an ``OptionError``.
+        If the state belongs to another model, the next step raises an error on every rank: an
+        ``OptionError``, or a ``MismatchError`` if only some ranks loaded it after the first step.
+        Over Horovod, calling this after the first step raises an ``OptionError``.
         """
         if not self._options.combines:
             warn_of_unused_state(saved)
@@ -158,8 +160,8 @@ class KerasSynchronizer:
             self._load(saved)
 
     def report_loss(self, loss: float) -> None:
-        """Report this rank's loss to the guard of compression, which suspends on a jump."""
-        self._loss = float(loss)  # also for a reduction that is made later
+        """Report this rank's loss to the guard that suspends compression after a loss spike."""
+        self._loss = float(loss)  # Kept for a reduction that is created later.
         if self._reduction is not None:
             self._reduction.reducers.compression.report_loss(self._loss)
 
@@ -188,17 +190,17 @@ def variable_names(variables: Sequence[Any]) -> list[str]:
 
 
 def rename_states(saved: Saved, names: Sequence[str]) -> Saved:
-    """Rename the entries of a compression state to the names that variables have now.
+    """Rename the entries of a compression state to the current names of the variables.
 
-    Keras gives variables other paths when it loads a model: ``net/hidden/kernel`` of a model made
-    in Python is ``hidden/kernel`` of the same model loaded from a file.
+    Keras changes the paths of variables when it loads a model: ``net/hidden/kernel`` in a model
+    built in Python is ``hidden/kernel`` in the same model loaded from a file.
 
     Args:
-        saved: by the names when it was saved.
-        names: of all variables.
+        saved: The state, keyed by the names at the time of saving.
+        names: The current names of all variables.
 
     Raises:
-        OptionError: a variable in ``saved`` that matches none, or several.
+        OptionError: A saved name matches no variable, or several.
     """
     result: Saved = {}
     for old, state in saved.items():
@@ -208,9 +210,9 @@ def rename_states(saved: Saved, names: Sequence[str]) -> Saved:
         found = [old] if old in names else [name for name in names if _same_end(old, name)]
         if len(found) != 1:
             raise OptionError(
-                f"the state of compression is of a variable {old!r}, which fits "
+                f"the compression state has a variable {old!r}, which matches "
                 f"{', '.join(found) or 'none'} of the {len(names)} variables here "
-                f"({', '.join(names[:3])}, ...); load that of the same model"
+                f"({', '.join(names[:3])}, ...); load a state of the same model"
             )
         result[found[0]] = rename_state_keys(state, old, found[0])
     return result

@@ -1,4 +1,9 @@
-"""Reduce the gradients of Keras optimizers on the torch backend."""
+"""Gradient reduction for Keras optimizers on the torch backend.
+
+The optimizer receives its gradients only after backward, in ``apply``, so autograd hooks send them
+speculatively (see ``hpc_dl.sync.speculation``). If ``apply`` receives other gradients on any rank,
+all ranks reduce them again, and stop sending early.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -32,7 +37,13 @@ Results = dict[str, Any]
 
 
 class TorchReduction:
-    """Combines the gradients of one optimizer over the ranks, step after step."""
+    """Reduces the gradients of one Keras optimizer on torch.
+
+    Args:
+        label: The name of the optimizer in error messages.
+        find_rows: With a sharded optimizer, returns the rows of a variable that each rank owns.
+        shard: The ``shard`` argument of ``DistributedOptimizer``.
+    """
 
     def __init__(
         self,
@@ -42,11 +53,6 @@ class TorchReduction:
         find_rows: FindRows | None = None,
         shard: str | None = None,
     ):
-        """Prepare; the ranks agree on the gradients in the first step.
-
-        Args:
-            label: names the optimizer in error messages.
-        """
         self._group, self._options = group, options
         self._find_rows, self._shard = find_rows, shard
         given = options.compression
@@ -107,16 +113,16 @@ class TorchReduction:
     def __call__(
         self, gradients: Sequence[Gradient], guard: DeferredReplicaGuard, step: Any = None
     ) -> list[Any]:
-        """Return the combined gradients, None for those that are None.
+        """Return the reduced gradients. None stays None.
 
-        Their memory is that of the buckets: the next step overwrites them.
+        The results are views of the buckets, which the next step overwrites.
 
         Args:
-            step: the number of the optimizer's step, where compression depends on it.
+            step: The optimizer's step number, if the compression depends on it.
 
         Raises:
-            MismatchError: on all ranks, if they reduce different gradients.
-            ReplicaDivergenceError: on all ranks, if their variables differ.
+            MismatchError: The ranks reduce different gradients. Raised on every rank.
+            ReplicaDivergenceError: The variables differ between ranks. Raised on every rank.
         """
         self.reducers.set_step(None if step is None else int(step))
         hooks, self._hooks = self._hooks, None
@@ -131,7 +137,7 @@ class TorchReduction:
         return [results.get(g.name) for g in gradients]
 
     def traffic(self) -> Traffic:
-        """Return steps, bytes sent and seconds waited so far."""
+        """Return the steps taken, the bytes sent and the seconds spent waiting so far."""
         return sum_traffic(
             [self.reducers.compression.traffic(), self._rows.traffic, self._device_rows.traffic]
         )
@@ -176,7 +182,7 @@ class TorchReduction:
         return self._reduce_now(gradients)
 
     def _reduce_now(self, gradients: Sequence[Gradient]) -> Results:
-        """Reduce gradients that are complete; return those that are not None, by name."""
+        """Reduce gradients after backward, and return the results by name."""
         results: Results = {}
         present = [g for g in gradients if g.value is not None]
         for device in dict.fromkeys(g.value.device for g in present):
@@ -189,11 +195,10 @@ class TorchReduction:
         return results
 
     def _chunks_of(self, gradients: Sequence[Gradient]) -> Chunks:
-        """Return the chunks of gradients like these."""
         return backward_chunks([g.value.nbytes for g in gradients], self._policy)
 
     def _begin(self, gradients: Sequence[Gradient]) -> ChunkedReduction:
-        """Begin a step for gradients like these, which are on one device."""
+        """Start the reduction of a step for gradients of these shapes, all on one device."""
         parameters = tuple(described(g.name, g.value) for g in gradients)
         return self._begun.begin(parameters, partial(self._make_step, gradients, parameters))
 
@@ -229,10 +234,10 @@ class TorchReduction:
     def _results_of(
         self, gradients: Sequence[Gradient], reduced: Sequence[Any], contexts: Sequence[Any] = ()
     ) -> Results:
-        """Return what a step has given as tensors like these, or as their rows, by name.
+        """Convert the flat results of a step to tensors, or to this rank's rows, by name.
 
         Args:
-            contexts: what a class of Horovod's kind has returned with each.
+            contexts: The context that a Horovod-style compressor returned for each gradient.
         """
         results, rank = {}, self._group.comm.rank
         for number, (g, values) in enumerate(zip(gradients, reduced, strict=True)):
@@ -246,7 +251,7 @@ class TorchReduction:
         return results
 
     def _prepared(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Return what is sent of a gradient."""
+        """Return the dense, predivided gradient to send."""
         tensor = to_dense(gradient.detach())
         return tensor if self._options.predivide == 1 else tensor / self._options.predivide
 
@@ -262,10 +267,10 @@ def _tensor(variable: Any) -> torch.Tensor:
 
 
 def _check_presence(counts: Mapping[str, int], ranks: int) -> None:
-    """Refuse gradients that only some of the ranks have."""
+    """Reject gradients that only some ranks have."""
     for name, count in counts.items():
         if 0 < count < ranks:
             raise MismatchError(
-                f"{count} of {ranks} ranks have a gradient for {name!r}; use the same layers in a "
-                "step on all ranks"
+                f"{count} of {ranks} ranks have a gradient for {name!r}; all ranks must use the "
+                "same layers in a step"
             )

@@ -17,7 +17,7 @@ from hpc_dl.strategies.base import (
 )
 from hpc_dl.strategies.registry import find, make, names
 
-#: Their first names, which strategies of other packages may import.
+#: Former names, which third-party strategies may import.
 Replica, Receipt = StrategyRunner, StepResult
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""All-reduce of gradients that is weighted by samples, or overlaps with the next step."""
+"""Gradient all-reduce as a strategy: weighted by sample counts, or delayed by one step."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -28,17 +28,17 @@ from hpc_dl.world import CallSignature
 class AllReduce(Strategy):
     """Step with the average gradient of all ranks.
 
-    With ``delayed=1`` each step takes the average of the step before, while the new gradients are
-    reduced. Zinkevich et al., "Slow learners are fast", NeurIPS 2009. With either option ranks
-    count by their samples, and may take different numbers of steps. Without any the adapters reduce
-    gradients by themselves.
+    With ``delayed=1``, each step applies the previous step's average while the new gradients are
+    reduced (Zinkevich et al., "Slow learners are fast", NeurIPS 2009). With either option, ranks
+    are weighted by their samples and may take different numbers of steps. Without options, the
+    adapters reduce the gradients themselves and no runner is created.
     """
 
     delayed: int = 0
     weighted: bool = False
 
     name: ClassVar[str] = "allreduce"
-    summary: ClassVar[str] = "step with the average gradient (delayed=1: of the step before)"
+    summary: ClassVar[str] = "step with the average gradient (delayed=1: that of the previous step)"
     travels: ClassVar[Travels] = Travels.GRADIENT
 
     def __post_init__(self) -> None:
@@ -51,18 +51,18 @@ class AllReduce(Strategy):
 
 
 class AllReduceRunner(StrategyRunner):
-    """All ranks take the same steps, so they have the same weights all the time."""
+    """Applies the same average gradient on every rank, so the weights never diverge."""
 
     def __init__(self, setting: Setting, delayed: int):
         self._model, self._delayed, self._comm = setting.model, delayed, setting.group.comm
         self._device = flat.device_of(self._model)
         chunks = chunks_of(self._model, setting.policy)
-        # After a loss the ranks would disagree on how much of a round they have sent. Without a
-        # thread, backward would wait for the slowest rank.
+        # After a rank failure, the ranks would disagree on how much of a round they have sent.
+        # Without a communication thread, backward would wait for the slowest rank.
         is_threaded = isinstance(self._comm, BaseCommunicator) and self._comm.threaded
         overlaps = len(chunks) > 1 and is_threaded and not (delayed or setting.group.is_elastic)
         self.overlapped = OverlappedAverage(setting, chunks) if overlaps else None
-        """Takes gradients during backward."""
+        """Receives gradients during backward, if they can be overlapped."""
         self._average = self.overlapped or WeightedAverage(setting)
         self._steps, self._version = 0, 0
         self._is_reducing = False
@@ -70,25 +70,25 @@ class AllReduceRunner(StrategyRunner):
         """An average that no step has used yet."""
 
     def step(self, samples: float) -> StepResult:
-        """Reduce this gradient, and step with it or with the last one."""
+        """Reduce this gradient, and apply its average or, if delayed, the previous one."""
         self._steps += 1
         before = self.traffic()
         self._reduce(self._model.gradient, samples, leaving=False)
         return self.receipt(before, self._version, self._delayed)
 
     def finish(self) -> None:
-        """Take the last steps with the ranks that still train."""
+        """Take part in the remaining steps of the ranks that still train."""
         version = self._version
         zeros = flat.zeros(self._model.unit.size, self._model.dtype, self._device)
         while not self._reduce(lambda: zeros, 0.0, leaving=True):
             pass
-        # The schedule of learning rates does not advance on a rank that has left: take the weights
-        # of the rank that left last.
+        # The learning rate schedule does not advance on a rank that has finished, so use the
+        # weights of the rank that finished last.
         last = int(np.argmax(self._comm.allgather_into_array(np.array([version]))))
         self._model.assign(self._comm.broadcast(self._model.weights(), last))
 
     def _reduce(self, gradient: Callable[[], Flat], weight: float, leaving: bool) -> bool:
-        """Reduce a gradient and step with an average; return whether no rank trains any more."""
+        """Reduce a gradient and apply an average; return whether all ranks have finished."""
         average = self._result() if self._delayed else None
         touched = self._model.touched() & (not leaving)
         if self.overlapped is not None:
@@ -105,7 +105,7 @@ class AllReduceRunner(StrategyRunner):
             self._model.apply(average.values, touched=average.touched)
             self._version += 1
         if average.all_left:
-            self._result()  # This last round was without a gradient.
+            self._result()  # This last round carried no gradient.
             self._reduced = None
         return average.all_left
 
@@ -118,7 +118,7 @@ class AllReduceRunner(StrategyRunner):
         return self._average.traffic()._replace(steps=self._steps)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the average gradient for the next step."""
+        """Return the counters, the residuals, and the average that the next step will apply."""
         average = self._result()
         return {
             "steps": self._steps,
@@ -135,7 +135,7 @@ class AllReduceRunner(StrategyRunner):
         if values is None:
             self._reduced = None
         else:
-            touched = state.get("touched")  # Checkpoints of 0.1 have none.
+            touched = state.get("touched")  # Missing in checkpoints of the first release.
             if touched is None:
                 touched = np.ones(len(self._model.unit.segments), bool)
             values = flat.copy_to(values, self._model.dtype, self._device)
@@ -144,30 +144,35 @@ class AllReduceRunner(StrategyRunner):
 
 
 def chunks_of(model: Model, policy: Policy) -> Chunks:
-    """Return the chunks of a model's gradients."""
+    """Split a model's gradients into the chunks that are sent during backward."""
     itemsize = np.dtype(model.dtype).itemsize
     return backward_chunks([segment.size * itemsize for segment in model.unit.segments], policy)
 
 
 class OverlappedAverage(WeightedAverage):
-    """Ranks that begin a round during backward meet those that begin it in the step."""
+    """A weighted average that starts during backward; see ``hpc_dl.sync.speculation``.
+
+    Ranks that start a round during backward issue the same collectives as those that start it in
+    the step. A rank sends early only after a step whose gradients were final on all ranks, and in
+    which no other collective ran between backward and the step: if ranks have different gradients,
+    such a collective would come in a different order.
+    """
 
     def __init__(self, setting: Setting, chunks: Chunks):
-        """Begin; all ranks call this alike."""
         super().__init__(setting, [number for chunk in chunks for number in chunk])
         self.chunks: Chunks | None = chunks
-        """None once this rank has offered some in vain."""
+        """The chunks to offer during backward; None once this rank's were not final."""
         self.is_final = False
-        """Whether backward has given all chunks of the next step, as they are then."""
+        """Whether backward has offered all chunks of the next step, and they are unchanged."""
         self._calls: int | None = None
-        """Those of the group when the first chunk of this step was offered."""
+        """The group's number of collectives when the first chunk of this step was offered."""
         self._round: _EarlyRound | None = None
         self._predictor = SendPredictor()
 
     def begin(self, weight: float) -> ChunkedStep | None:
-        """Return the round that takes the chunks of this backward pass; None: wait for the step.
+        """Return the round that takes this backward pass's chunks, or None to wait for the step.
 
-        The arrays must stay as they are until then.
+        The arrays must not change until the step.
         """
         if self._calls is None and self.chunks is not None:
             self._calls = self._group.calls
@@ -183,7 +188,11 @@ class OverlappedAverage(WeightedAverage):
     def end(
         self, gradient: Callable[[], Flat], weight: float, leaving: bool, touched: Array
     ) -> AverageResult:
-        """Return the average of a step; ``gradient`` returns the ``values`` of ``start``."""
+        """Confirm or repeat an early round, and return the average of the step.
+
+        Args:
+            gradient: Returns the flat gradient; it is called only if that must be sent now.
+        """
         early, calls, is_final, began = self._round, self._calls, self.is_final, time.perf_counter()
         self._round, self._calls, self.is_final = None, None, False
         if early is None:
@@ -211,7 +220,7 @@ class OverlappedAverage(WeightedAverage):
 
 
 class _EarlyRound(ChunkedStep):
-    """Does during backward what ``start`` does.
+    """Performs ``WeightedAverage.start`` chunk by chunk, during backward.
 
     On the host this runs on the communication thread, so backward waits for no other rank. On an
     accelerator the ranks meet once, at the first chunk, while the device keeps computing.
@@ -229,7 +238,7 @@ class _EarlyRound(ChunkedStep):
         self._calls.submit(self._average.submit, partial(self._average.send, numbers, gradients))
 
     def complete(self) -> bool:
-        """Send zeros for missing chunks, and wait; return whether all were of one pass."""
+        """Send zeros for missing chunks and wait; return whether one pass supplied all chunks."""
         is_whole = self.added == len(self.chunks) and not self.is_mixed
         while self.added < len(self.chunks):
             self.add(self.added, [None] * len(self.chunks[self.added]))

@@ -1,6 +1,6 @@
-"""Average flat arrays over the ranks, weighted by samples, in rounds that all ranks take part in.
+"""Sample-weighted averaging of flat arrays, in rounds in which every rank takes part.
 
-A rank that is out of batches takes part with the weight 0 until all ranks are: they learn that in
+A rank that has run out of batches takes part with weight 0 until all have. All ranks learn that in
 the same round.
 """
 
@@ -26,34 +26,34 @@ from hpc_dl.world import CallSignature, Group
 
 
 class AverageResult(NamedTuple):
-    """The result of a round."""
+    """The result of an averaging round."""
 
     values: Flat
-    """The weighted average; zeros where no rank had a weight."""
+    """The weighted average; zeros if the total weight was 0."""
     has_weight: bool
-    """Whether any rank had one."""
+    """Whether the total weight was positive."""
     all_left: bool
-    """Whether no rank trains any more."""
+    """Whether all ranks have finished training."""
     touched: Array
-    """Of each parameter whether any rank had a gradient for it."""
+    """For each parameter, whether any rank had a gradient for it."""
 
 
 class WeightedAverage:
-    """Averages one flat array again and again, compressed if the user wants it.
+    """Repeatedly averages one flat array over the ranks, with optional compression.
 
-    The ranks exchange their weights first, and then all-reduce values that are weighted already.
-    So a residual of compression later counts as much as it would have now, also if ranks have left
-    since.
+    The ranks first exchange their sample weights, and then all-reduce values that are already
+    weighted. A compression residual therefore keeps its original weight in later rounds, even if
+    ranks have finished in the meantime.
 
-    The values stay where the model has its flat arrays. The weights are known on the host and are
-    exchanged there, so a round does not wait for an accelerator.
+    The values stay on the device of the model's flat arrays. The sample weights are exchanged on
+    the host, so a round does not wait for an accelerator.
     """
 
     def __init__(self, setting: Setting, order: Sequence[int] | None = None):
-        """Begin; all ranks call this alike.
+        """Create the average. Collective: every rank must call it.
 
         Args:
-            order: the numbers of the parameters as they are sent; by default as they lie.
+            order: The indices of the parameters in sending order. Defaults to the model's order.
         """
         model, group = setting.model, setting.group
         self._group, self.comm, self._segments = group, group.comm, model.unit.segments
@@ -66,22 +66,22 @@ class WeightedAverage:
         self._parameters = tuple(Parameter(s.name, s.shape, self._dtype) for s in sent)
         self._places: dict[int, BucketView] = {}
         self._buckets: Any = None
-        # Of the round that has started:
+        # The state of the current round:
         self._has_weight, self._all_left, self._touched = False, False, np.zeros(0, bool)
         self._weights, self._members = np.zeros(0), tuple[int, ...]()
-        """Those of all ranks, and which members of the job they are."""
+        """The sample weight and the member number of each rank."""
         self._share, self._flags = self._dtype.type(0), np.zeros((0, 0), bool)
-        """The factor on this rank's values; and what else each rank has told."""
+        """The scale factor of this rank's values, and the extra flags of each rank."""
         self._wait_seconds = self._began = 0.0
-        """Waited for the weights of the other ranks."""
+        """The time spent waiting for the sample weights, and the start of the round."""
 
     def __call__(self, values: Flat, weight: float, leaving: bool = False) -> AverageResult:
-        """Return the average over all ranks, which call this alike.
+        """Return the average over all ranks. Collective: every rank must call it.
 
         Args:
-            values: flat, as ``Model.weights``.
-            weight: of this rank.
-            leaving: this rank trains no more.
+            values: A flat array, laid out like ``Model.weights``.
+            weight: This rank's sample weight.
+            leaving: Whether this rank has finished training.
         """
         self.start(values, weight, leaving)
         return self.result()
@@ -97,19 +97,19 @@ class WeightedAverage:
         """Start a round; call ``result`` before the next one.
 
         Args:
-            touched: of each parameter whether this rank has a gradient for it; None: of all.
-            flags: what else all ranks are to know.
+            touched: Which parameters have a gradient on this rank. Defaults to all.
+            flags: Extra booleans that are all-gathered with the sample weights.
         """
         self._began = time.perf_counter()
         self.exchange_weights(weight, leaving, touched, flags)
         self._wait_seconds += time.perf_counter() - self._began
-        if self._has_weight:  # A round without weights would drop the residuals that it sends.
+        if self._has_weight:  # A round with no weight would drop the residuals it sends.
             self.send(self._order, [self._segments[n].of(values) for n in self._order])
 
     def exchange_weights(
         self, weight: float, leaving: bool, touched: Array | None, flags: Sequence[bool]
     ) -> None:
-        """Make the first part of ``start``."""
+        """Exchange the sample weights, which is the first phase of ``start``."""
         call = CallSignature("average", self._reducers.label)
         rows = self._exchange(call, [weight, leaving, *flags], touched)
         total, left = rows[:, :2].sum(axis=0).tolist()
@@ -128,7 +128,7 @@ class WeightedAverage:
         return [flat.zeros(bucket.size, bucket.dtype, self._device) for bucket in layout.buckets]
 
     def _exchange(self, call: CallSignature, own: Sequence[float], touched: Array | None) -> Array:
-        """Return the numbers of all ranks, and learn which gradients any has."""
+        """All-gather some numbers, and record which parameters have a gradient on any rank."""
         bits = np.packbits(np.ones(len(self._segments), bool) if touched is None else touched)
         comm, row = self.comm, np.array([*own, *bits], np.float64)
         rows, self._members = self._group.run(
@@ -140,7 +140,7 @@ class WeightedAverage:
         return numbers
 
     def send(self, numbers: Sequence[int], values: Sequence[Flat | None]) -> None:
-        """Make the second part of ``start`` for some parameters; None counts as zeros."""
+        """Send some parameters, which is the second phase of ``start``. None counts as zeros."""
         for number, own in zip(numbers, values, strict=True):
             place = self._places[number]
             if own is None:
@@ -153,7 +153,7 @@ class WeightedAverage:
         """Wait for the end of the round.
 
         Args:
-            overlaps: this rank has computed since ``start``.
+            overlaps: Whether this rank has computed since ``start``.
         """
         size = max((segment.stop for segment in self._segments), default=0)
         values = flat.zeros(size, self._dtype, self._device)
@@ -170,7 +170,7 @@ class WeightedAverage:
         return AverageResult(values, self._has_weight, self._all_left, touched)
 
     def _correction(self) -> float:
-        """Return a factor for the weights of ranks that were lost after the exchange of weights."""
+        """Return the factor that compensates for ranks that failed after the weights were sent."""
         comm = self._group.elastic
         if comm is None or comm.contributors == self._members:
             return 1.0
@@ -179,18 +179,18 @@ class WeightedAverage:
         return float(self._weights.sum() / weight * sum(left) / len(left)) if weight else 1.0
 
     def traffic(self) -> Traffic:
-        """Return rounds, bytes sent and seconds waited so far."""
+        """Return the rounds, the bytes sent and the seconds spent waiting so far."""
         traffic = self._reducers.compression.traffic()
         return traffic._replace(wait_seconds=traffic.wait_seconds + self._wait_seconds)
 
     def state(self) -> dict[str, Any]:
-        """Return the residuals of compression; on a device, for ``flat.to_host`` to read."""
+        """Return the compression residuals. Pass a state on a device to ``flat.to_host``."""
         compression = self._reducers.compression
         residuals = compression.state_dict() if self._device is None else compression.snapshot()
         return {"names": self._names(), "owed": residuals}
 
     def load(self, saved: Mapping[str, Any]) -> None:
-        """Restore what ``state`` returned, perhaps under other names of the parameters."""
+        """Load a state that ``state`` returned; the parameters may have been renamed."""
         residuals = rename_by_position(saved["owed"], saved["names"], self._names())
         self._reducers.compression.load_state_dict(residuals)
 
@@ -199,9 +199,9 @@ class WeightedAverage:
 
 
 def mean_of_ranks(group: Group, label: str, values: Array, weight: float) -> Array | None:
-    """Return the sum of an array over the present ranks, divided by that of their weights.
+    """Sum an array over the surviving ranks, and divide it by the sum of their weights.
 
-    All ranks call this. None: no rank has a weight.
+    Collective: every rank must call it. The result is None if the total weight is 0.
     """
     comm = group.comm
     total = np.append(values, values.dtype.type(weight))
@@ -210,10 +210,10 @@ def mean_of_ranks(group: Group, label: str, values: Array, weight: float) -> Arr
 
 
 def _check_policy(policy: Policy) -> None:
-    """Refuse compression that needs a gradient in every step."""
+    """Reject compression that needs a gradient in every step."""
     if policy.auto is not None or policy.takes_momentum:
         raise OptionError(
-            "compression='auto', and compression that takes momentum, go with gradients that are "
-            "all-reduced in each step: with strategy='allreduce'. Name another compression, such "
-            "as 'int8' or 'topk'"
+            "compression='auto' and compression with momentum need gradients that are "
+            "all-reduced in every step, as with strategy='allreduce'. Choose another "
+            "compression, such as 'int8' or 'topk'"
         )

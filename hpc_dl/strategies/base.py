@@ -69,7 +69,7 @@ class Strategy(ABC):
 
     @property
     def elastic(self) -> bool:
-        """Whether the strategy supports elastic jobs, in which ranks fail and join."""
+        """Whether the strategy supports elastic jobs, in which ranks fail and are added."""
         return not self.messages and self.optimizer is Place.WORKER
 
     def check(self, size: int) -> None:  # noqa: B027
@@ -129,13 +129,13 @@ class StrategyRunner(ABC):
     def common_part(self) -> Array | None:
         """Return this rank's weights if the global model is the average of all ranks' weights.
 
-        When ranks join an elastic job, all restart from that average. If this returns None, they
-        restart from the weights of rank 0.
+        When an elastic job admits new ranks, all restart from that average. If this returns None,
+        they restart from the weights of rank 0.
         """
         return None
 
     def take_over(self, previous: "StrategyRunner | None") -> None:  # noqa: B027
-        """Carry state over after ranks have joined an elastic job.
+        """Carry state over after an elastic job has admitted new ranks.
 
         Collective: every rank must call it.
 
@@ -174,7 +174,7 @@ class Model(Protocol):
         """Return a copy of the current gradient."""
 
     def touched(self) -> Array:
-        """Return a boolean array that tells which parameters have a gradient in this step."""
+        """Return a boolean mask of the parameters that have a gradient in this step."""
 
     def weights(self) -> Array:
         """Return a copy of the weights."""
@@ -254,14 +254,14 @@ class ServerOptimizer(Protocol):
         """Load a state that ``state_dict`` returned."""
 
 
-#: Makes a new optimizer like the user's for these pieces, which begin with these weights.
+#: Creates an optimizer like the user's for some pieces, given their initial weights.
 OptimizerFactory = Callable[[Sequence[Piece], Array], ServerOptimizer]
 
 
 def has_gradient(gradient: Array, places: Sequence[slice], touched: Array | None) -> Sequence[bool]:
-    """Return for each piece whether there is a gradient for it; see ``ServerOptimizer.step``.
+    """Return for each piece whether it has a gradient; see ``ServerOptimizer.step``.
 
-    A piece that no worker has touched may have one all the same: the residual of compression.
+    A piece that no worker has touched may still have one, from a compression residual.
 
     >>> import numpy as np
     >>> has_gradient(np.array([0.0, 0.1]), [slice(0, 1), slice(1, 2)], np.array([False, False]))

@@ -1,9 +1,9 @@
-"""Encode flat arrays as bytes for one receiver, compressed by the plugins of ``hpc_dl.compress``.
+"""Compress flat arrays for point-to-point messages, with the compressors of ``hpc_dl.compress``.
 
-What compression leaves out is not lost. ``ErrorFeedback`` adds this residual to the next gradient.
-``DeltaCodec`` sends how weights differ from those that the receiver has (Koloskova, Stich, Jaggi,
-"Decentralized stochastic optimization and gossip algorithms with compressed communication",
-ICML 2019).
+The compression error is not lost. ``ErrorFeedback`` adds it to the next gradient, and
+``DeltaCodec`` sends the difference from the weights that the receiver already has (Koloskova,
+Stich, Jaggi, "Decentralized stochastic optimization and gossip algorithms with compressed
+communication", ICML 2019).
 """
 
 import struct
@@ -25,30 +25,29 @@ _LENGTH = struct.Struct("<q")
 
 
 class ArrayCodec:
-    """Encodes and decodes flat arrays of some parameters."""
+    """Encodes and decodes the flat array of some parameters.
+
+    Args:
+        unit: The parameters, which are contiguous in the array.
+        rank: The sender, which seeds stochastic compressors.
+
+    Raises:
+        OptionError: The compressor works only in collectives.
+    """
 
     def __init__(self, unit: Unit, dtype: Any, policy: Policy, rank: int):
-        """Prepare.
-
-        Args:
-            unit: the parameters, one after the other without gaps.
-            rank: the sender, for its random numbers.
-
-        Raises:
-            OptionError: a compressor that works on all ranks together only.
-        """
         check_messages(policy)
         self.dtype, self.size = np.dtype(dtype), unit.size
         self._parameters = [
             _ParameterCodec(s, policy, self.dtype, rank) for s in unit.segments if s.size
         ]
         self.number = 0
-        """Arrays encoded so far."""
+        """The number of arrays encoded so far."""
         self.exact = all(p.scheme is None and p.wire_dtype == self.dtype for p in self._parameters)
-        """Whether nothing is compressed."""
+        """Whether the arrays are sent uncompressed."""
 
     def encode(self, x: Array) -> Bytes:
-        """Return ``x`` as bytes; no bytes where it is not finite."""
+        """Encode ``x`` as bytes. With compression, the payload is empty if ``x`` is not finite."""
         if self.exact:
             return x.view(np.uint8)
         if not np.isfinite(x).all():
@@ -61,7 +60,7 @@ class ArrayCodec:
         return np.concatenate(parts)
 
     def decode(self, payload: Bytes) -> Array:
-        """Return the array that was encoded; NaN where it was not finite."""
+        """Decode a payload. The result is all NaN if a compressed array was not finite."""
         if self.exact:
             return np.asarray(payload.view(self.dtype))
         out = np.full(self.size, np.nan if self.size and not len(payload) else 0, self.dtype)
@@ -76,7 +75,7 @@ class ArrayCodec:
 
 
 class _ParameterCodec:
-    """Encodes and decodes the part of one parameter."""
+    """Encodes and decodes the slice of one parameter."""
 
     def __init__(self, segment: Segment, policy: Policy, dtype: np.dtype[Any], rank: int):
         self.segment = segment
@@ -102,9 +101,9 @@ class _ParameterCodec:
         return pack_entries(compressor.select(floats, self._state, self._unit, step))
 
     def _clip(self, x: Array) -> Array:
-        """Limit ``x`` to what the wire's type can hold.
+        """Clip ``x`` to the range of the wire dtype.
 
-        The rest is sent later, as part of the residual; infinity would never be corrected.
+        The excess is sent later as part of the residual, whereas infinity could never be corrected.
         """
         if np.can_cast(x.dtype, self.wire_dtype):
             return x
@@ -144,22 +143,22 @@ class ErrorFeedback:
         return payload
 
     def state(self) -> dict[str, Any]:
-        """Return the residual, and the position in the random numbers."""
+        """Return the residual and the counter that seeds stochastic compressors."""
         return {"left": self.residual.copy(), "number": self._codec.number}
 
     def load(self, state: dict[str, Any]) -> None:
-        """Restore what ``state`` returned."""
+        """Load a state that ``state`` returned."""
         self.residual, self._codec.number = np.array(state["left"]), int(state["number"])
 
 
 class DeltaCodec:
-    """Encodes weights as their difference from those that the receiver has.
+    """Encodes weights as their difference from the receiver's copy.
 
-    Sender and receiver have one each, with the same ``known`` at any time.
+    The sender and the receiver each have one instance, and their ``known`` weights always match.
     """
 
     def __init__(self, codec: ArrayCodec, start: Array):
-        """Begin with weights that both have."""
+        """Start from weights that both the sender and the receiver have."""
         self._codec = codec
         self.known: Array = start.copy()
         """The weights that the receiver has."""
@@ -180,9 +179,9 @@ class DeltaCodec:
         return self.known
 
     def state(self) -> dict[str, Any]:
-        """Return the known weights, and the position in the random numbers."""
+        """Return the known weights and the counter that seeds stochastic compressors."""
         return {"known": self.known.copy(), "number": self._codec.number}
 
     def load(self, state: dict[str, Any]) -> None:
-        """Restore what ``state`` returned."""
+        """Load a state that ``state`` returned."""
         self.known, self._codec.number = np.array(state["known"]), int(state["number"])

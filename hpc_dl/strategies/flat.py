@@ -74,7 +74,7 @@ def copy(values: Flat) -> Flat:
 
 
 def copy_to(values: Flat, dtype: Any, device: Any) -> Flat:
-    """Copy saved values to a torch device, or to the host if that is None."""
+    """Copy saved values to a torch device, or to the host if ``device`` is None."""
     array = np.array(to_host(values), dtype)
     return array if device is None else torch_view(array).to(device)
 

@@ -1,4 +1,13 @@
-"""Gossip: each rank averages its weights with those of a few others; there is no central model."""
+"""Gossip (decentralized SGD): each rank averages its weights with a few neighbors.
+
+``GossipRunner`` is the base class of three algorithms: D-PSGD, SGP and AD-PSGD. A rank that has
+taken its last step keeps averaging until all have, because its weights would otherwise become
+stale and still count in the final average.
+
+In an elastic job, a rank continues with its surviving neighbors. Each pairwise exchange preserves
+the mean on its own, so the other ranks need not know whether an exchange with a failed rank was
+complete. There, a rank that has taken its last step is skipped like a failed one.
+"""
 
 from abc import abstractmethod
 from collections.abc import Callable
@@ -24,7 +33,7 @@ from hpc_dl.strategies.messages import (
 from hpc_dl.strategies.topology import Permutation, Topology, neighbours, sources, targets, topology
 from hpc_dl.sync import Traffic
 
-#: Kinds of messages: weights, the reply of ``AdPsgd``, the last step of a rank, learning rates.
+#: Message kinds: weights, an ``AdPsgd`` reply, a rank's last step, and learning rates.
 WEIGHTS, REPLY, LEAVING, RATES = 1, 2, 3, 4
 
 
@@ -32,9 +41,9 @@ WEIGHTS, REPLY, LEAVING, RATES = 1, 2, 3, 4
 class Gossip(Strategy):
     """Average with a few other ranks after each step.
 
-    ``dpsgd`` waits for its neighbours in each step; ``sgp`` sends along directed edges;
-    ``adpsgd`` averages with one rank at a time and waits for none. All of them keep the mean of
-    the ranks' weights. On the complete graph ``dpsgd`` with SGD is an all-reduce.
+    ``dpsgd`` waits for its neighbors in each step, ``sgp`` sends along directed edges, and
+    ``adpsgd`` averages asynchronously with one rank at a time. All three preserve the mean of the
+    ranks' weights. On the complete graph, ``dpsgd`` with SGD is equivalent to all-reduce.
     """
 
     kind: str = "dpsgd"
@@ -42,7 +51,7 @@ class Gossip(Strategy):
     seed: int = 0
 
     name: ClassVar[str] = "gossip"
-    summary: ClassVar[str] = "average with neighbours: kind=dpsgd, sgp or adpsgd, on a topology"
+    summary: ClassVar[str] = "average with neighbors: kind=dpsgd, sgp or adpsgd, on a topology"
     travels: ClassVar[Travels] = Travels.WEIGHTS
     messages: ClassVar[bool] = True
 
@@ -53,12 +62,12 @@ class Gossip(Strategy):
 
     @property
     def repeatable(self) -> bool:
-        """Whether two runs end alike: only where ranks wait for each other."""
+        """Whether the strategy is deterministic, which only the synchronous kinds are."""
         return self.kind != "adpsgd"
 
     @property
     def elastic(self) -> bool:
-        """Return True: ranks go on with the neighbours that are left."""
+        """Always True: ranks continue with their surviving neighbors."""
         return True
 
     def begin(self, setting: Setting) -> StrategyRunner:
@@ -67,29 +76,29 @@ class Gossip(Strategy):
 
 
 class GossipRunner(StrategyRunner):
-    """One rank among its neighbours."""
+    """Base class of the per-rank logic of gossip algorithms."""
 
     synchronous = True
-    """Whether it waits for them in each step."""
+    """Whether a rank waits for its neighbors in each step."""
 
     def __init__(self, setting: Setting, topology: Topology, seed: int):
-        """Begin with weights that all ranks have; all of them call this alike."""
+        """Start from weights that all ranks have. Collective: every rank must call it."""
         self.model, self._topology, self.seed = setting.model, topology, seed
         self.comm = self.connect(setting)
         self.rank, self.size = self.comm.rank, self.comm.size
-        # A long message waits for the receiver's consent. Where neighbours send to each other at
-        # the same time, that may wait on the link behind the other message: twice the time.
+        # A long message waits for the receiver's handshake. If neighbors send to each other at the
+        # same time, the handshake may queue behind the other message, which doubles the time.
         eager_bytes = getattr(self.comm, "eager_bytes", 0) if self.synchronous else 0
         self.channel = MessageChannel(self.comm, piece_bytes=eager_bytes)
         self.last_steps: dict[int, int] = {}
-        """The number of steps of each rank that has taken its last one."""
+        """The number of steps of each rank that has finished."""
         self.steps = 0
         self._unit, self._policy = setting.model.unit, setting.policy
-        self._codec(self.rank)  # Refuses a compression that does not fit, here and now.
+        self._codec(self.rank)  # Rejects an unsupported compression early.
         self.begin(self.model.weights())
 
     def connect(self, setting: Setting) -> Messages:
-        """Return what the ranks send messages with."""
+        """Return the transport for the messages between ranks."""
         return message_communicator(setting.group, "gossip")
 
     def begin(self, weights: Array) -> None:
@@ -100,33 +109,33 @@ class GossipRunner(StrategyRunner):
 
     @abstractmethod
     def mix(self, permutations: list[Permutation]) -> None:
-        """Average ``weights`` with the neighbours of this step."""
+        """Average ``weights`` with this step's neighbors."""
 
     def handle(self, message: Message) -> None:
-        """Handle a message that comes after this rank has taken its last step."""
+        """Handle a message that arrives after this rank has taken its last step."""
         self.channel.put_back(message)
         self.mix_until(message.number + 1)
 
     def mix_until(self, steps: int) -> None:
-        """Average in the steps of the others, up to this number."""
+        """Keep averaging until this rank has taken part in ``steps`` steps."""
         while self.steps < steps:
             self.mix(self._topology(self.size, self.steps, self.seed))
             self.steps += 1
 
     def final_sum(self) -> tuple[Array, float]:
-        """Return this rank's part of the average at the end: a sum, and the weight in it."""
+        """Return this rank's contribution to the final average: a sum and its weight."""
         return self.weights, 1.0
 
     def is_silent(self, peer: int) -> bool:
-        """Tell whether a rank takes no part any more: in elastic jobs, see ``gossip_elastic``."""
+        """Return whether a peer no longer takes part, which happens only in elastic jobs."""
         return False
 
     def rates(self) -> Array | None:
-        """Return the learning rates of the next step; None: those of this rank."""
+        """Return the learning rates for the next step, or None to use this rank's own."""
         return None
 
     def average(self, weights: Array) -> Array:
-        """Take one step of gossip with these weights, and return the new ones."""
+        """Take one gossip step with these weights, and return the new ones."""
         self.weights = weights
         self.mix_until(self.steps + 1)
         return self.weights
@@ -139,7 +148,7 @@ class GossipRunner(StrategyRunner):
         return self.receipt(before, self.steps)
 
     def finish(self) -> None:
-        """Go on averaging until no rank trains any more, then take the average of all."""
+        """Keep averaging until all ranks have finished, and then take the global average."""
         self.last_steps[self.rank] = self.steps
         for peer in range(self.size):
             if peer != self.rank:
@@ -156,12 +165,12 @@ class GossipRunner(StrategyRunner):
         self.begin_again(comm.allreduce(weights.copy(), Op.AVERAGE))
 
     def begin_again(self, average: Array) -> None:
-        """Begin the next training period, with the average of all ranks."""
+        """Begin the next training period from the global average."""
         self.model.assign(average)
         self.last_steps.clear()
         self.begin(average)
 
-    # --- messages between neighbours ------------------------------------------------
+    # --- messages between neighbors -------------------------------------------------
 
     def send_weights(self, peer: int, kind: int = WEIGHTS, value: float = 0.0) -> Array:
         """Send the weights, and return them as ``peer`` receives them after compression."""
@@ -176,13 +185,13 @@ class GossipRunner(StrategyRunner):
         return codec.decode(message.body)
 
     def receive_from(self, peer: int) -> Message | None:
-        """Wait for the next weights of a neighbour; None: it has become silent."""
+        """Wait for a neighbor's next weights; return None if it no longer takes part."""
         while (message := self.channel.receive(peer)).kind == LEAVING:
             self.last_steps[peer] = message.number
         return message
 
     def finish_sending(self) -> None:
-        """Hand all pieces to the network: MPI sends none while this rank computes."""
+        """Flush the pieces of all messages, because MPI makes no progress while a rank computes."""
         if self.channel.piece_bytes:
             self.channel.flush()
 
@@ -201,7 +210,7 @@ class GossipRunner(StrategyRunner):
         return Traffic(self.steps, channel.bytes_sent, channel.wait_seconds, channel.bytes_dense)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of this rank, and the weights that it and its neighbours have sent."""
+        """Return the step count, and the weights last exchanged with each neighbor."""
         return {
             "steps": self.steps,
             "start": self._start.copy(),
@@ -219,17 +228,17 @@ class GossipRunner(StrategyRunner):
 
 
 class DPsgd(GossipRunner):
-    """Decentralised parallel SGD: each rank averages with its neighbours in each step.
+    """Decentralized parallel SGD (D-PSGD): each rank averages with its neighbors in every step.
 
-    Two neighbours move towards each other by the same amount, so the mean stays. Lian et al., "Can
-    decentralized algorithms outperform centralized algorithms?", NeurIPS 2017.
+    Two neighbors move toward each other by the same amount, which preserves the mean. Lian et al.,
+    "Can decentralized algorithms outperform centralized algorithms?", NeurIPS 2017.
     """
 
     def mix(self, permutations: list[Permutation]) -> None:
-        """Average with the neighbours of this step, and wait for them."""
+        """Exchange weights with this step's neighbors, and average them."""
         peers = neighbours(permutations, self.rank)
         sent = {peer: self.send_weights(peer) for peer in peers if not self.is_silent(peer)}
-        share = self.weights.dtype.type(1 / (1 + len(peers)))  # as that of each neighbour
+        share = self.weights.dtype.type(1 / (1 + len(peers)))  # Each neighbor uses the same share.
         change = np.zeros_like(self.weights)
         for peer, known in sent.items():
             if (message := self.receive_from(peer)) is not None:
@@ -239,12 +248,12 @@ class DPsgd(GossipRunner):
 
 
 class Sgp(GossipRunner):
-    """Stochastic gradient push: weights and a scalar are sent in equal parts along directed edges.
+    """Stochastic gradient push (SGP): push-sum averaging along directed edges.
 
-    The ratio of the two is the model: it corrects for ranks that receive more than they send. What
-    one rank sends another one adds, so the sums over the ranks stay. In each step all ranks send to
-    equally many others. Assran et al., "Stochastic gradient push for distributed deep learning",
-    ICML 2019.
+    Each rank sends equal shares of its weights and of a scalar. The model is their ratio, which
+    corrects for ranks that receive more than they send. Every share that one rank subtracts,
+    another adds, which preserves the sums. All ranks have the same out-degree in each step. Assran
+    et al., "Stochastic gradient push for distributed deep learning", ICML 2019.
     """
 
     def begin(self, weights: Array) -> None:
@@ -252,10 +261,10 @@ class Sgp(GossipRunner):
         super().begin(weights)
         self._sum, self._scalar = weights.copy(), 1.0
         self._model = weights.copy()
-        """Their ratio."""
+        """The de-biased weights: the sum divided by the scalar."""
 
     def mix(self, permutations: list[Permutation]) -> None:
-        """Send parts to the targets of this step, and add those of its sources."""
+        """Send shares to this step's targets, and add the shares from its sources."""
         self._sum += self.weights - self._model
         self.weights = self._sum.copy()
         receivers = targets(permutations, self.rank)
@@ -263,7 +272,7 @@ class Sgp(GossipRunner):
         scalar = self._scalar / (1 + len(receivers))
         for peer in receivers:
             if self.is_silent(peer):
-                continue  # This rank keeps that part.
+                continue  # This rank keeps that share.
             self._sum -= self.send_weights(peer, value=scalar) / parts
             self._scalar -= scalar
         for peer in sources(permutations, self.rank):
@@ -275,7 +284,7 @@ class Sgp(GossipRunner):
         self.finish_sending()
 
     def final_sum(self) -> tuple[Array, float]:
-        """Return the weights before they are divided, and the scalar."""
+        """Return the push-sum numerator and its scalar."""
         return self._sum, self._scalar
 
     def state_dict(self) -> dict[str, Any]:
@@ -290,15 +299,15 @@ class Sgp(GossipRunner):
 
 
 class AdPsgd(GossipRunner):
-    """Asynchronous decentralised SGD: average with one rank at a time, and wait for none.
+    """Asynchronous decentralized SGD (AD-PSGD): average with one rank at a time, without waiting.
 
-    A rank sends its weights to a neighbour, which replies at its next step, and trains on
-    meanwhile. Both then move by half the difference of the two messages, in opposite directions,
-    however their weights have changed in between: so the mean stays. Lian et al., "Asynchronous
-    decentralized parallel stochastic gradient descent", ICML 2018.
+    A rank sends its weights to a neighbor, which replies in its next step, and keeps training
+    meanwhile. Both then move by half the difference of the two messages, in opposite directions.
+    This preserves the mean, however their weights have changed in between. Lian et al.,
+    "Asynchronous decentralized parallel stochastic gradient descent", ICML 2018.
 
-    Learning rates are those of the rank with the most steps, as far as is known: the schedule of a
-    slow one would stay behind.
+    Ranks use the learning rates of the furthest rank that they know of, because a straggler's own
+    schedule would lag behind.
     """
 
     synchronous = False
@@ -307,12 +316,12 @@ class AdPsgd(GossipRunner):
         """Begin a training period with weights that all ranks have."""
         super().begin(weights)
         self.requests: dict[int, Array] = {}
-        """The weights sent to a neighbour that has not replied; there is one at most."""
+        """The weights sent to a neighbor that has not replied yet; at most one entry."""
         self._furthest = -1, np.zeros(0)
-        """The most steps of any rank, and the rates of that rank."""
+        """The highest known step count, and the learning rates of that rank."""
 
     def rates(self) -> Array | None:
-        """Return the rates of the rank with the most steps; None: it is this one."""
+        """Return the learning rates of the furthest rank, or None if that is this rank."""
         if self.steps >= self._furthest[0]:
             self._furthest = self.steps, self.model.rates()
             return None
@@ -325,7 +334,7 @@ class AdPsgd(GossipRunner):
         return super().send_weights(peer, kind, value)
 
     def mix(self, permutations: list[Permutation]) -> None:
-        """Handle the messages that are there, and send a request unless one has no reply yet."""
+        """Handle the messages that have arrived, and send a request unless one is outstanding."""
         while (message := self.channel.poll()) is not None:
             if message.kind == LEAVING:
                 self.last_steps[message.source] = message.number
@@ -351,7 +360,7 @@ class AdPsgd(GossipRunner):
         self.weights += (received - sent) / 2
 
     def mix_until(self, steps: int) -> None:
-        """Average as long as this rank trains; later only wait for the reply to its request."""
+        """Average while this rank trains; afterwards, only wait for the outstanding reply."""
         if self.rank not in self.last_steps:
             super().mix_until(steps)
             return
@@ -368,7 +377,7 @@ class AdPsgd(GossipRunner):
 
 
 class _ElasticGossip(GossipRunner):
-    """What the algorithms have in common; it precedes theirs in the order of base classes."""
+    """Mixin that lets a gossip algorithm survive rank failures; list it before the algorithm."""
 
     comm: ElasticMessages
 
@@ -384,20 +393,20 @@ class _ElasticGossip(GossipRunner):
             return None
 
         def poll() -> Message | bool | None:
-            is_lost = self.comm.is_lost(peer)  # before the look for its last messages
+            is_lost = self.comm.is_lost(peer)  # Check this before polling for its last messages.
             return self.channel.poll(peer) or is_lost or None
 
-        found = self.channel.wait(poll, f"a message of rank {peer}")
+        found = self.channel.wait(poll, f"a message from rank {peer}")
         if isinstance(found, Message) and found.kind != LEAVING:
             return found
         self.last_steps[peer] = self.steps
         return None
 
     def handle(self, message: Message) -> None:
-        """Do nothing: the sender leaves out this exchange, too."""
+        """Ignore the message: its sender also skips this exchange."""
 
     def finish(self) -> None:
-        """Wait until the others have taken their last steps, and take the average of all."""
+        """Wait until all ranks have finished, and then take the global average."""
         self.last_steps[self.rank] = self.steps
         peers = [peer for peer in range(self.size) if peer != self.rank]
         for peer in peers:
@@ -407,29 +416,30 @@ class _ElasticGossip(GossipRunner):
         assert average is not None
         self.channel.skip_messages()
         steps = elastic_communicator(self._group).allgather_into_array(np.array([self.steps]))
-        self.steps = int(steps.max())  # It chooses the neighbours.
+        self.steps = int(steps.max())  # The step count selects the neighbors.
         self.begin_again(average)
 
     def serve(self, peers: list[int]) -> None:
-        """Answer the others until they have taken their last steps: here none needs an answer."""
+        """Answer peers until they have finished. Synchronous algorithms have nothing to answer."""
 
     def common_part(self) -> Array:
         return self.model.weights()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of this rank; an empty one after a loss, as ranks have new numbers."""
+        """Return this rank's state, which is empty after a failure has renumbered the ranks."""
         return super().state_dict() if self.comm.has_all else {}
 
 
 class ElasticDPsgd(_ElasticGossip, DPsgd):
-    """Two neighbours move towards each other, or neither does."""
+    """D-PSGD for elastic jobs: either both neighbors move toward each other, or neither does."""
 
 
 class ElasticSgp(_ElasticGossip, Sgp):
-    """What is sent to a lost rank is missing in the sum and in the scalar, so their ratio stays.
+    """SGP for elastic jobs.
 
-    Ranks send along each edge in both directions. Otherwise a rank that has lost its source would
-    give away all it has, until its sum and its scalar are 0.
+    A share sent to a failed rank is missing from both the sum and the scalar, so their ratio is
+    preserved. Ranks send along each edge in both directions. Otherwise a rank whose source has
+    failed would keep sending shares until its sum and scalar reached 0.
     """
 
     def mix(self, permutations: list[Permutation]) -> None:
@@ -437,10 +447,10 @@ class ElasticSgp(_ElasticGossip, Sgp):
 
 
 class ElasticAdPsgd(_ElasticGossip, AdPsgd):
-    """A request that a lost rank has not answered is withdrawn."""
+    """AD-PSGD for elastic jobs: requests to a failed rank are withdrawn."""
 
     def is_silent(self, peer: int) -> bool:
-        return self.comm.is_lost(peer)  # Others answer requests until all have left.
+        return self.comm.is_lost(peer)  # Other ranks answer requests until all have finished.
 
     def mix(self, permutations: list[Permutation]) -> None:
         self._withdraw_requests()
@@ -460,7 +470,7 @@ class ElasticAdPsgd(_ElasticGossip, AdPsgd):
             trains = any(p not in self.last_steps and not self.comm.is_lost(p) for p in peers)
             return self.channel.poll() or not (trains or self.requests) or None
 
-        while isinstance(message := self.channel.wait(poll, "the last steps of others"), Message):
+        while isinstance(message := self.channel.wait(poll, "the other ranks to finish"), Message):
             if message.kind == LEAVING:
                 self.last_steps[message.source] = message.number
             else:
@@ -468,7 +478,7 @@ class ElasticAdPsgd(_ElasticGossip, AdPsgd):
 
 
 Begin = Callable[[Setting, Topology, int], StrategyRunner]
-#: Kind -> the runner, and that in an elastic job.
+#: Maps each kind to its runners for fixed-size and for elastic jobs.
 KINDS: dict[str, tuple[Begin, Begin]] = {
     "dpsgd": (DPsgd, ElasticDPsgd),
     "sgp": (Sgp, ElasticSgp),

@@ -22,13 +22,12 @@ from hpc_dl.world import Group
 
 @dataclass(frozen=True)
 class Hogwild(Strategy):
-    """Add what each rank learns to the weights that its node shares; some of it may be lost.
+    """Add each rank's update to weights that its node shares, without locks.
 
-    Where that was measured, it was 0 to 2.3 % of the updates.
-
-    A rank's change is divided by the number of ranks on the node. Where there are several nodes,
-    the first rank of each averages its node's weights with those of one other node at a time, after
-    every so many of its steps, and waits for none: see ``gossip:kind=adpsgd``.
+    Concurrent writes can lose updates; 0 to 2.3% were lost in measurements. Each update is divided
+    by the number of ranks on the node. With several nodes, the first rank of each node averages the
+    shared weights with one other node every ``every`` steps, asynchronously, as in
+    ``gossip:kind=adpsgd``.
     """
 
     every: int = 8
@@ -42,7 +41,7 @@ class Hogwild(Strategy):
 
     @property
     def repeatable(self) -> bool:
-        """Return False: the order of writes differs between runs."""
+        """Always False: the order of writes differs between runs."""
         return False
 
     def begin(self, setting: Setting) -> StrategyRunner:
@@ -54,17 +53,17 @@ class _Hogwild(StrategyRunner):
         comm = setting.group.comm
         if not isinstance(comm, NodeMemory):
             raise UnsupportedError(
-                f"strategy 'hogwild' needs memory that ranks share, which the communicator "
-                f"{comm.name!r} does not have. Use MPI: init(comm='mpi') or HPC_DL_COMM=mpi"
+                f"strategy 'hogwild' needs shared memory, which the communicator {comm.name!r} "
+                "does not provide. Use MPI: init(comm='mpi') or HPC_DL_COMM=mpi"
             )
         self._model, self._every, self._comm = setting.model, every, comm
         self._base = setting.model.weights()
         """The shared weights after this rank's last step."""
         self._shared = comm.shared(self._base.nbytes).view(self._base.dtype)
         self._step_counts = comm.shared(8 * comm.local_size).view(np.int64)
-        """Steps that each rank of the node has added."""
+        """The number of updates that each rank of the node has added."""
         self._furthest = comm.shared(8 * (1 + len(setting.model.rates()))).view(np.float64)
-        """The most steps of any rank, then the rates of that rank, which hold for all."""
+        """The node's highest step count, followed by that rank's learning rates, which all use."""
         is_first = comm.local_rank == 0
         if is_first:
             self._shared[:] = self._base
@@ -76,7 +75,7 @@ class _Hogwild(StrategyRunner):
         self._version, self._steps = 0, 0
 
     def step(self, samples: float) -> StepResult:
-        """Add the change of one step to the shared weights, and continue from these."""
+        """Add one step's update to the shared weights, and continue from them."""
         self._model.apply(rates=self._rates())
         learned = self._model.weights() - self._base
         self._shared += learned / learned.dtype.type(self._comm.local_size)
@@ -92,7 +91,7 @@ class _Hogwild(StrategyRunner):
         return self.receipt(before, version, staleness)
 
     def _rates(self) -> Array | None:
-        """Return the rates of the rank with the most steps; None: it is this one."""
+        """Return the learning rates of the furthest rank, or None if that is this rank."""
         if self._steps < self._furthest[0]:
             return self._furthest[1:].copy()
         self._furthest[1:] = self._model.rates()
@@ -100,7 +99,7 @@ class _Hogwild(StrategyRunner):
         return None
 
     def _average_nodes(self, gossip: AdPsgd) -> None:
-        """Average with another node, while the ranks of this one go on writing."""
+        """Average with another node, while this node's ranks keep writing."""
         weights = self._shared.copy()
         self._shared += gossip.average(weights.copy()) - weights
 
@@ -117,6 +116,6 @@ class _Hogwild(StrategyRunner):
         self._comm.barrier()  # Now the next period may write.
 
     def traffic(self) -> Traffic:
-        """Return steps, bytes sent between nodes and seconds waited so far."""
+        """Return the steps, the bytes sent between nodes and the seconds spent waiting so far."""
         internode = Traffic(0, 0, 0.0) if self._gossip is None else self._gossip.traffic()
         return internode._replace(steps=self._steps)

@@ -20,7 +20,7 @@ from hpc_dl.strategies.periodic import Periodic
 
 @dataclass(frozen=True)
 class LocalSgd(Strategy):
-    """Average the weights after every so many steps.
+    """Local SGD: average the weights every ``every`` steps.
 
     With ``every=1`` and SGD, with or without momentum, this is an all-reduce of gradients. McDonald
     et al., "Distributed training strategies for the structured perceptron", 2010; Stich, "Local SGD
@@ -30,14 +30,14 @@ class LocalSgd(Strategy):
     every: int = 8
 
     name: ClassVar[str] = "local_sgd"
-    summary: ClassVar[str] = "train alone, average the weights every so many steps"
+    summary: ClassVar[str] = "take local steps, and average the weights periodically"
     travels: ClassVar[Travels] = Travels.DELTA
 
     def __post_init__(self) -> None:
         checks.at_least(1, every=self.every)
 
     def period(self, step: int) -> int:
-        """Return the steps between two averages, around so many steps from the begin."""
+        """Return the number of local steps per round at the given step of training."""
         return self.every
 
     @takes_tensors
@@ -47,7 +47,9 @@ class LocalSgd(Strategy):
 
 @dataclass(frozen=True)
 class PostLocal(LocalSgd):
-    """Average after each step until ``start``, then every so many; ``reverse``: the other way.
+    """Post-local SGD: average after every step until ``start``, and every ``every`` steps later.
+
+    ``reverse`` swaps the two phases.
 
     Lin et al., "Don't use large mini-batches, use local SGD", ICLR 2020.
     """
@@ -56,7 +58,7 @@ class PostLocal(LocalSgd):
     reverse: bool = False
 
     name: ClassVar[str] = "post_local"
-    summary: ClassVar[str] = "average after each step at first, later every so many (or reverse)"
+    summary: ClassVar[str] = "average after each step at first, and periodically later (or reverse)"
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -81,7 +83,7 @@ class _LocalSgd(Periodic):
 
 @dataclass(frozen=True)
 class DiLoCo(Strategy):
-    """Take a Nesterov step along the average change of the weights in ``every`` steps.
+    """DiLoCo: every ``every`` steps, take an outer Nesterov step along the average weight update.
 
     With ``lr=1,momentum=0`` this is local SGD. Douillard et al., "DiLoCo: distributed
     low-communication training of language models", 2023.
@@ -92,7 +94,7 @@ class DiLoCo(Strategy):
     momentum: float = 0.9
 
     name: ClassVar[str] = "diloco"
-    summary: ClassVar[str] = "train alone, then an outer Nesterov step along the average change"
+    summary: ClassVar[str] = "local steps, then an outer Nesterov step along the average update"
     travels: ClassVar[Travels] = Travels.DELTA
 
     def __post_init__(self) -> None:
@@ -115,7 +117,7 @@ class _DiLoCo(Periodic):
         return steps >= self._options.every
 
     def merge(self, learned: Flat, weights: Flat) -> Flat:
-        """Take the outer step, the same on all ranks."""
+        """Take the outer step, which is the same on all ranks."""
         lr, momentum = float(self._options.lr), float(self._options.momentum)
         self._velocity *= momentum
         self._velocity += learned
@@ -139,11 +141,12 @@ class _DiLoCo(Periodic):
 
 @dataclass(frozen=True)
 class FedAvg(Strategy):
-    """Average, weighted by samples, the models of a ``fraction`` of the ranks after each round.
+    """Federated averaging: each round averages a ``fraction`` of the ranks, weighted by samples.
 
-    The steps of the other ranks in that round are dropped. A round has ``every`` steps; a rank
-    that has not taken them after ``deadline`` seconds (0: none) averages what it has. McMahan et
-    al., "Communication-efficient learning of deep networks from decentralized data", AISTATS 2017.
+    The other ranks skip their steps in that round. A round has ``every`` steps; a rank that has not
+    completed them after ``deadline`` seconds (0 for no deadline) contributes its progress so far.
+    McMahan et al., "Communication-efficient learning of deep networks from decentralized data",
+    AISTATS 2017.
     """
 
     every: int = 8
@@ -152,7 +155,7 @@ class FedAvg(Strategy):
     seed: int = 0
 
     name: ClassVar[str] = "fedavg"
-    summary: ClassVar[str] = "rounds in which some ranks train, averaged by samples"
+    summary: ClassVar[str] = "rounds in which sampled ranks train, averaged by sample counts"
     travels: ClassVar[Travels] = Travels.DELTA
 
     def __post_init__(self) -> None:
@@ -163,11 +166,11 @@ class FedAvg(Strategy):
 
     @property
     def repeatable(self) -> bool:
-        """Whether two runs end alike: not where the clock ends a round."""
+        """Whether the strategy is deterministic, which it is unless a deadline ends the rounds."""
         return not self.deadline
 
     def clients(self, number: int, size: int) -> frozenset[int]:
-        """Return the ranks that train in a round (from 0); a pure function, for all ranks."""
+        """Return the ranks that train in round ``number``, counted from 0. All ranks agree."""
         order = generator(self.seed, "fedavg", number).permutation(size)
         return frozenset(order[: math.ceil(self.fraction * size)].tolist())
 
@@ -183,7 +186,7 @@ class _FedAvg(Periodic):
         self._round_start = time.monotonic()
 
     def train(self) -> bool:
-        """Take a step if this rank was drawn for the round."""
+        """Take a step if this rank was sampled for the round."""
         if self.local_steps == 0:
             self._round_start = time.monotonic()
         if self._comm.rank in self._options.clients(self.rounds, self.size):
@@ -192,7 +195,7 @@ class _FedAvg(Periodic):
         return False
 
     def due(self, steps: int) -> bool:
-        """Tell whether the round is over for this rank."""
+        """Return whether this rank has completed the round or missed its deadline."""
         late = 0 < self._options.deadline <= time.monotonic() - self._round_start
         return late or steps >= self._options.every
 
@@ -202,20 +205,18 @@ class _FedAvg(Periodic):
 
 @dataclass(frozen=True)
 class Easgd(Strategy):
-    """Every so many steps, draw each rank to a common centre by ``alpha``, and the centre to them.
+    """Elastic averaging SGD: periodically pull the ranks and a center variable toward each other.
 
-    The centre moves by ``alpha`` times the number of ranks towards their average, not beyond it;
-    it is the model at the end. Zhang, Choromanska, LeCun, "Deep learning with elastic averaging
-    SGD", NeurIPS 2015.
+    Every ``every`` steps, each rank moves toward the center by ``alpha``. The center moves toward
+    the ranks' average by ``alpha`` times the world size, but not beyond it, and is the final model.
+    Zhang, Choromanska, LeCun, "Deep learning with elastic averaging SGD", NeurIPS 2015.
     """
 
     every: int = 4
     alpha: float = 0.2
 
     name: ClassVar[str] = "easgd"
-    summary: ClassVar[str] = (
-        "train alone, pulled towards a common centre, and the centre towards the ranks"
-    )
+    summary: ClassVar[str] = "local steps, with the ranks and a center pulled toward each other"
     travels: ClassVar[Travels] = Travels.DELTA
 
     def __post_init__(self) -> None:
@@ -236,7 +237,7 @@ class _Easgd(Periodic):
         return steps >= self._options.every
 
     def merge(self, learned: Flat, weights: Flat) -> Flat:
-        """Pull this rank towards the centre, and the centre towards the average."""
+        """Pull this rank toward the center, and the center toward the average."""
         alpha = float(self._options.alpha)
         weights -= alpha * (weights - self.common)
         self.common += min(1.0, alpha * self.size) * learned

@@ -1,4 +1,4 @@
-"""Strategies with a parameter server: the optimizer runs where the parameters are.
+"""Parameter server strategies: synchronous, stale-synchronous, asynchronous and Downpour.
 
 Li et al., "Scaling distributed machine learning with the parameter server", OSDI 2014.
 """
@@ -16,11 +16,11 @@ from hpc_dl.strategies.server.worker import Worker
 
 @dataclass(frozen=True)
 class _ServerStrategy(Strategy):
-    """The common options.
+    """The options that all parameter server strategies share.
 
-    Servers are threads on the first ``servers`` ranks, in an elastic job on all. A job that was
-    started with servers of its own (``hpc-dl launch --servers 2``) uses those, and they may be lost
-    if ``replicas`` other servers have a copy of each shard.
+    Servers are threads on the first ``servers`` ranks, or on all ranks of an elastic job. A job
+    that was started with dedicated servers (``hpc-dl launch --servers 2``) uses those instead, and
+    survives their failure if ``replicas`` other servers have a copy of each shard.
     """
 
     servers: int = 1
@@ -35,7 +35,7 @@ class _ServerStrategy(Strategy):
         checks.at_least(0, replicas=self.replicas)
 
     def check(self, size: int) -> None:
-        """Refuse more servers than ranks."""
+        """Reject more servers than ranks."""
         if self.servers > size:
             raise OptionError(
                 f"strategy {self.name!r} with servers={self.servers} on {size} rank(s): servers "
@@ -44,16 +44,16 @@ class _ServerStrategy(Strategy):
 
     @property
     def elastic(self) -> bool:
-        """Return True: each rank has a server then, and another one a copy of what it holds."""
+        """Always True: in an elastic job every rank runs a server, which another one replicates."""
         return True
 
     @abstractmethod
     def rules(self) -> Rules:
-        """Return who waits for whom, and what is sent when."""
+        """Return the rules for staleness, and for when workers push and pull."""
 
     @property
     def repeatable(self) -> bool:
-        """Whether two runs end alike: only where all workers wait for each other."""
+        """Whether the strategy is deterministic, which it is only if all workers stay in step."""
         return self.rules().max_lead == 0
 
     def begin(self, setting: Setting) -> StrategyRunner:
@@ -62,12 +62,13 @@ class _ServerStrategy(Strategy):
 
 @dataclass(frozen=True)
 class ParameterServer(_ServerStrategy):
-    """Servers take the optimizer's steps, and workers compute gradients with their weights.
+    """Servers take the optimizer steps, and workers compute gradients with the servers' weights.
 
-    ``mode=sync``: a step takes one gradient of each worker, and all wait for it: an all-reduce.
-    ``ssp`` lets workers go on with weights that miss up to ``staleness`` steps (Ho et al.,
-    NeurIPS 2013). ``async``: each gradient is a step, and no worker waits; a gradient that has
-    missed more than ``staleness`` rounds of all workers is refused before it is sent.
+    With ``mode=sync``, each step waits for one gradient from every worker, like all-reduce. ``ssp``
+    (stale synchronous parallel; Ho et al., NeurIPS 2013) lets workers continue with weights that
+    are up to ``staleness`` steps old. With ``async``, every gradient is a step and no worker waits;
+    a gradient that is more than ``staleness`` rounds of all workers old is dropped before it is
+    sent.
     """
 
     mode: str = "sync"
@@ -90,7 +91,7 @@ class ParameterServer(_ServerStrategy):
 
 @dataclass(frozen=True)
 class Downpour(_ServerStrategy):
-    """Send every ``push`` steps and fetch every ``pull``; in between the optimizer runs here, too.
+    """Push every ``push`` steps and pull every ``pull`` steps, with local updates in between.
 
     Dean et al., "Large scale distributed deep networks", NeurIPS 2012.
     """
@@ -99,7 +100,7 @@ class Downpour(_ServerStrategy):
     pull: int = 5
 
     name: ClassVar[str] = "downpour"
-    summary: ClassVar[str] = "asynchronous servers, with intervals of their own to send and fetch"
+    summary: ClassVar[str] = "asynchronous servers, with separate push and pull intervals"
     optimizer: ClassVar[Place] = Place.BOTH
 
     def __post_init__(self) -> None:
@@ -112,9 +113,10 @@ class Downpour(_ServerStrategy):
 
 @dataclass(frozen=True)
 class AsyncLock(_ServerStrategy):
-    """Asynchronous servers to which a worker may send with probability ``p`` in each step.
+    """Asynchronous servers, to which a worker pushes with probability ``p`` in each step.
 
-    Otherwise it drops its gradient and takes the servers' weights: it never waits for a lock.
+    Otherwise the worker drops its gradient and pulls the servers' weights, so it never waits for a
+    lock.
     """
 
     p: float = 0.5

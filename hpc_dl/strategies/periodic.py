@@ -1,7 +1,7 @@
-"""Strategies with local steps and periodic averaging: local SGD, DiLoCo, FedAvg and EASGD.
+"""``Periodic``, the base class of strategies with local steps and periodic averaging.
 
-They share ``Periodic``, and differ in when ranks average (``due``) and in how they apply the
-average (``merge``). Their arithmetic works on NumPy arrays and on device tensors alike.
+Subclasses decide when the ranks average (``due``) and how they apply the average (``merge``). The
+built-in ones are in ``local_sgd``.
 """
 
 from abc import abstractmethod
@@ -21,13 +21,13 @@ class Periodic(StrategyRunner):
         """Start from the current weights, which are identical on all ranks."""
         self.model, self._comm = setting.model, setting.group.comm
         self.common: Flat = self.model.weights()
-        """The weights that all ranks had after the last round, or a centre that replaces them."""
+        """The global model: the weights after the last round, or EASGD's center variable."""
         self.steps = 0
-        """Steps that this rank has taken."""
+        """The number of steps that this rank has taken."""
         self.rounds = 0
-        """Averages so far, the same number on all ranks."""
+        """The number of averaging rounds so far, which is the same on all ranks."""
         self.local_steps = 0
-        """Steps since the last round."""
+        """The number of steps since the last round."""
         self._samples = 0.0
         self._average = WeightedAverage(setting)
 

@@ -1,7 +1,7 @@
-"""Find strategies by name: built in, or from packages that are installed.
+"""The registry of built-in and third-party strategies.
 
-A package offers one with an entry point in the group ``hpc_dl.strategies``, whose name is the
-strategy's and whose object is its class.
+A package registers a strategy class with an entry point in the group ``hpc_dl.strategies``, under
+the strategy's name.
 """
 
 from collections.abc import Mapping
@@ -61,7 +61,7 @@ def make(spec: "str | Mapping[str, Any] | Strategy | None") -> Strategy:
         return spec
     if not isinstance(spec, str | Mapping | None):
         raise OptionError(
-            f"strategy={spec!r}: give a name (valid: {', '.join(names())}), name:key=value, a "
+            f"strategy={spec!r}: pass a name (valid: {', '.join(names())}), name:key=value, a "
             "mapping with a 'name', or a Strategy"
         )
     parsed = STRATEGIES.spec_of("allreduce" if spec is None or spec == "" else spec)

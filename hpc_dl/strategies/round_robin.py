@@ -1,4 +1,4 @@
-"""Round robin: the common model goes from rank to rank in a fixed order.
+"""Round robin: the global model is passed from rank to rank in a fixed order.
 
 Langford, Smola, Zinkevich, "Slow learners are fast", NeurIPS 2009, section 2.
 """
@@ -16,26 +16,26 @@ from hpc_dl.strategies.codecs import ArrayCodec, DeltaCodec
 from hpc_dl.strategies.messages import MessageChannel, elastic_communicator, message_communicator
 from hpc_dl.sync import Traffic
 
-#: Kinds of messages: the common model, and that no rank trains any more.
+#: Message kinds: the global model, and the news that all ranks have finished.
 _MODEL, _END = 1, 2
 
 
 @dataclass(frozen=True)
 class RoundRobin(Strategy):
-    """Each rank in turn adds what it has learned to the common model, and goes on from there.
+    """Each rank in turn adds its update to the global model, and continues from the result.
 
-    A rank's turn comes after as many steps as there are ranks; meanwhile it trains alone. Its
-    change is divided by the number of ranks, as in an average.
+    A rank's turn comes once every ``size`` steps, and it takes local steps in between. Its update
+    is divided by the number of ranks, as in an average.
     """
 
     name: ClassVar[str] = "round_robin"
-    summary: ClassVar[str] = "the common model visits the ranks in a fixed order"
+    summary: ClassVar[str] = "the global model visits the ranks in a fixed order"
     travels: ClassVar[Travels] = Travels.WEIGHTS
     messages: ClassVar[bool] = True
 
     @property
     def elastic(self) -> bool:
-        """Return True: each rank has the common model then."""
+        """Always True: in an elastic job, every rank keeps a copy of the global model."""
         return True
 
     def begin(self, setting: Setting) -> StrategyRunner:
@@ -45,17 +45,17 @@ class RoundRobin(Strategy):
 
 
 class _Turn(NamedTuple):
-    """A rank's turn with the common model."""
+    """A rank's turn with the global model."""
 
     common: Array
     finished: int
-    """How many ranks in a row had taken their last step."""
+    """The number of consecutive ranks that had taken their last step."""
     all_finished: bool = False
-    """Whether no rank trains any more; ``finished`` then counts the ranks that know it."""
+    """Whether all ranks have finished; ``finished`` then counts the ranks that know it."""
 
 
 class _RoundRobin(StrategyRunner):
-    """One rank in the circle; the model begins at rank 0."""
+    """One rank of the ring. The global model starts at rank 0."""
 
     def __init__(self, setting: Setting):
         self._model = setting.model
@@ -71,19 +71,19 @@ class _RoundRobin(StrategyRunner):
         """Begin a training period with weights that all ranks have."""
         self._period_steps = 0
         self._base = weights.copy()
-        """The common model after this rank's last turn."""
+        """The global model after this rank's last turn."""
         self._residual = np.zeros_like(weights)
-        """What compression has left out of the common model."""
+        """The compression error of the global model that this rank last sent."""
         self._sent = DeltaCodec(self._codec(self._rank), weights)
         self._received = DeltaCodec(self._codec(self._previous), weights)
         self._waiting_turn = _Turn(self._base, 0) if self._rank == 0 else None
-        """A turn whose model is here already."""
+        """The next turn, if its model has already arrived."""
 
     def _codec(self, sender: int) -> ArrayCodec:
         return ArrayCodec(self._unit, self._model.dtype, self._policy, sender)
 
     def step(self, samples: float) -> StepResult:
-        """Train alone, and update the common model if it is this rank's turn."""
+        """Take a local step, and update the global model if it is this rank's turn."""
         self._model.apply()
         before = self.traffic()
         if self._is_next():
@@ -97,7 +97,7 @@ class _RoundRobin(StrategyRunner):
         return self._period_steps % self._size == self._rank
 
     def _next_turn(self) -> _Turn:
-        """Wait for the common model, unless it is here."""
+        """Wait for the global model, unless it has already arrived."""
         turn, self._waiting_turn = self._waiting_turn, None
         if turn is None:
             message = self._channel.receive(self._previous)
@@ -107,7 +107,7 @@ class _RoundRobin(StrategyRunner):
         return turn
 
     def _take(self, turn: _Turn, finished: bool) -> Array:
-        """Update the common model, send it on, and continue from it."""
+        """Update the global model, pass it on, and continue from it."""
         weights = self._model.weights()
         learned = (weights - self._base) / weights.dtype.type(self._size)
         common: Array = turn.common + learned + self._residual
@@ -123,7 +123,7 @@ class _RoundRobin(StrategyRunner):
         return common
 
     def finish(self) -> None:
-        """Send the common model on until all ranks in a row have taken their last step."""
+        """Keep passing the global model on until all ranks have taken their last step."""
         last = np.zeros_like(self._base)
         while not (turn := self._next_turn()).all_finished:
             common = self._take(turn, finished=True)
@@ -143,7 +143,7 @@ class _RoundRobin(StrategyRunner):
         return Traffic(self._steps, channel.bytes_sent, channel.wait_seconds, channel.bytes_dense)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of this rank; all ranks call this after the same step."""
+        """Return this rank's state. Every rank must call it after the same step."""
         if self._waiting_turn is None and self._is_next():
             self._waiting_turn = self._next_turn()
         return {
@@ -168,9 +168,10 @@ class _RoundRobin(StrategyRunner):
 
 
 class ElasticRoundRobin(StrategyRunner):
-    """Each rank has the common model, and gets each change of it: as many bytes as an all-reduce.
+    """Round robin for elastic jobs, in which the rank that holds the global model may fail.
 
-    Only the rank whose turn it is goes on from it, as where the model goes from rank to rank.
+    Every rank keeps the global model and receives each update to it, which costs as many bytes as
+    an all-reduce. As in the ring, only the rank whose turn it is continues from that model.
     """
 
     def __init__(self, setting: Setting):
@@ -178,11 +179,11 @@ class ElasticRoundRobin(StrategyRunner):
         self._average = WeightedAverage(setting)
         self._common = self._model.weights()
         self._base = self._common.copy()
-        """The common model after this rank's last turn."""
+        """The global model after this rank's last turn."""
         self._steps = self._turns = self._alone = 0
 
     def step(self, samples: float) -> StepResult:
-        """Train alone, and update the common model with what the rank in turn has learned."""
+        """Take a local step, and add the update of the rank in turn to the global model."""
         self._model.apply()
         self._steps += 1
         self._alone += 1
@@ -191,12 +192,12 @@ class ElasticRoundRobin(StrategyRunner):
         return self.receipt(before, self._turns, alone - 1)
 
     def _take_turn(self, leaving: bool) -> bool:
-        """Let the next rank update the common model; return whether no rank trains any more."""
+        """Let the next rank update the global model; return whether all ranks have finished."""
         members = self._comm.agreed_members
         is_own = members[self._turns % len(members)] == self._comm.member.number
         average = self._average(self._learned(), float(is_own), leaving)
         self._turns += 1
-        if average.has_weight:  # else that rank was lost
+        if average.has_weight:  # Otherwise that rank has failed.
             self._common += average.values / average.values.dtype.type(len(members))
         if is_own:
             self._go_on()
@@ -206,13 +207,13 @@ class ElasticRoundRobin(StrategyRunner):
         return self._model.weights() - self._base
 
     def _go_on(self) -> None:
-        """Continue from the common model."""
+        """Continue from the global model."""
         self._base = self._common.copy()
         self._model.assign(self._common)
         self._alone = 0
 
     def finish(self) -> None:
-        """Take turns until no rank trains any more, and add what all have learned since theirs."""
+        """Take turns until all ranks have finished, and then add their remaining updates."""
         while not self._take_turn(leaving=True):
             pass
         self._common += self._average(self._learned(), 1.0, leaving=True).values
@@ -225,7 +226,7 @@ class ElasticRoundRobin(StrategyRunner):
         return self._average.traffic()._replace(steps=self._steps)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of this rank; all ranks call this after the same step."""
+        """Return this rank's state. Every rank must call it after the same step."""
         return {
             "steps": self._steps,
             "turns": self._turns,

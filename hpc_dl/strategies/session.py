@@ -1,7 +1,4 @@
-"""The strategy of one optimizer, from its first step to its finish and through checkpoints.
-
-The adapters of all frameworks share this.
-"""
+"""The life cycle of an optimizer's strategy, shared by all adapters: start, finish, checkpoints."""
 
 import copy
 import logging
@@ -32,18 +29,19 @@ log = logging.getLogger("hpc_dl.strategies")
 
 
 class StrategySession:
-    """Begins a strategy with the first step, and finishes it at shutdown if the script does not."""
+    """Starts a strategy in the first step, and finishes it at shutdown if the script does not.
+
+    Every rank of ``process_set`` must create it.
+
+    Args:
+        policy: The compression to apply to messages.
+        label: The name of the adapter in error messages.
+
+    Raises:
+        OptionError: The strategy does not support this number of ranks.
+    """
 
     def __init__(self, strategy: Strategy, policy: Policy, process_set: ProcessSet, label: str):
-        """Prepare; all ranks of ``process_set`` call this alike.
-
-        Args:
-            policy: how messages are compressed.
-            label: names the adapter, in error messages.
-
-        Raises:
-            OptionError: a number of ranks that the strategy does not go with.
-        """
         if not process_set.included():
             raise OptionError(
                 f"strategy={strategy.name!r} on a rank outside of {process_set}; wrap the "
@@ -65,13 +63,13 @@ class StrategySession:
         self.finished = True
         """Whether all ranks have the same weights."""
         self._past = Traffic(0, 0, 0.0)
-        """The traffic of the sessions before ``restart``."""
+        """The traffic of earlier runners, and of the sessions before ``restart``."""
         self._loaded: dict[str, Any] = {}
-        """The loaded state from which the first step continues; empty: there is none."""
+        """The loaded state from which the first step resumes; empty if there is none."""
 
     @property
     def _description(self) -> str:
-        """What the description in a checkpoint must be equal to, to continue from its state."""
+        """The description that a checkpoint must match for the strategy to resume from it."""
         comm, compression = self._group.comm, self._policy.describe() or "none"
         on_servers = self.strategy.optimizer is not Place.WORKER
         servers = ", servers of its own" if on_servers and isinstance(comm, FaultTolerant) else ""
@@ -80,7 +78,7 @@ class StrategySession:
     def count_samples(self, number: float) -> None:
         """Set the number of samples behind the gradient, for this and later steps."""
         if not number > 0:
-            raise OptionError(f"count_samples({number}); give a number above 0")
+            raise OptionError(f"count_samples({number}); valid: a number above 0")
         self._samples = float(number)
 
     @property
@@ -89,7 +87,7 @@ class StrategySession:
 
     @property
     def chunks(self) -> Chunks | None:
-        """The parameters of each call of ``add_chunk``; None: only steps take gradients."""
+        """The parameter indices for each ``add_chunk`` call; None if nothing is sent early."""
         return None if self._overlapped is None else self._overlapped.chunks
 
     @property
@@ -100,19 +98,19 @@ class StrategySession:
     def add_chunk(self, number: int, gradients: Sequence[Flat | None]) -> None:
         """Offer gradients of the next step during backward, in the order of ``chunks``.
 
-        The arrays must stay as they are until that step.
+        The arrays must not change until that step.
         """
         early = None if self._overlapped is None else self._overlapped.begin(self._samples)
         if early is not None:
             early.add(number, gradients)
 
     def step(self, model: Model, is_final: bool = False, overflowed: bool = False) -> StepResult:
-        """Take one step with the gradient that ``model`` has.
+        """Take one step with the model's current gradient.
 
         Args:
-            is_final: ``add_chunk`` has got all of it, as it is now.
-            overflowed: loss scaling has dropped this rank's gradient. The step counts all the
-                same, so that the ranks stay in lockstep.
+            is_final: Whether ``add_chunk`` has received the full gradient, unchanged since.
+            overflowed: Whether loss scaling has dropped this rank's gradient. The step still
+                counts, so that the ranks stay in lockstep.
         """
         runner = self._get_runner(model, trains=True)
         assert runner is not None
@@ -125,27 +123,28 @@ class StrategySession:
         return self.last_result
 
     def finish_at_shutdown(self, model: Model) -> None:
-        """Finish also if the script ends without ``finish``: other ranks may still train."""
+        """Schedule ``finish`` for shutdown, because other ranks may still be training then."""
         self._unfinished.setdefault(self._key, lambda: self.finish(model))
 
     def restart(self, model: Model) -> "StrategySession":
-        """End a training period, and return the session of the next one, with other parameters.
+        """End a training period, and return a new session for a different set of parameters.
 
-        All ranks call this alike.
+        Collective: every rank must call it.
 
         Args:
-            model: has the parameters of the period that ends.
+            model: The model with the parameters of the period that ends.
 
         Raises:
-            OptionError: servers have the optimizer's state, which would be lost.
+            OptionError: The optimizer state is on servers, and would be lost.
         """
         if self._runner is None:
             return self
         if self.strategy.optimizer is not Place.WORKER and self._group.comm.size > 1:
             raise OptionError(
-                "layers were frozen, thawed or converted since the first step, and the servers of "
-                f"strategy {self.strategy.name!r} have the optimizer's state of those before: call "
-                "optimizer.finish() before that, and wrap a new optimizer after it"
+                "layers were frozen, unfrozen or converted since the first step, but the servers "
+                f"of strategy {self.strategy.name!r} hold optimizer state for the earlier "
+                "parameters: call optimizer.finish() before the change, and wrap a new optimizer "
+                "after it"
             )
         self.finish(model)
         other = StrategySession(self.strategy, self._policy, self._process_set, self._adapter)
@@ -153,43 +152,44 @@ class StrategySession:
         return other
 
     def _get_runner(self, model: Model, trains: bool) -> StrategyRunner | None:
-        """Return this rank's part in the strategy, which all ranks begin together.
+        """Return this rank's runner, which all ranks create together if necessary.
 
         Args:
-            trains: this rank is about to take a step.
+            trains: Whether this rank is about to take a step.
 
         Returns:
-            None: no rank trains, and there is no state to continue from.
+            None if no rank trains and there is no state to resume from.
         """
         previous = None
-        if self._is_outdated:  # Those that have joined begin, and so do all.
+        if self._is_outdated:  # The new ranks start a runner, so all ranks must.
             previous = self._runner
             self._past, self._runner, self._loaded = self.traffic(), None, {}
             self._generation = self._group.generation
         if self._runner is None:
-            self._unfinished.pop(self._key, None)  # If it cannot begin, it cannot finish.
+            self._unfinished.pop(self._key, None)  # If it fails to start, it cannot finish.
             self._runner = self._start(model, trains, previous)
         return self._runner
 
     @property
     def _is_outdated(self) -> bool:
-        """Whether ranks have joined since the strategy has begun."""
+        """Whether new ranks have been admitted since the strategy started."""
         return self._group.generation != self._generation
 
     def _start(
         self, model: Model, trains: bool, previous: StrategyRunner | None
     ) -> StrategyRunner | None:
-        """Give all ranks the same weights, unless they continue from a state, and begin.
+        """Equalize the weights, unless the ranks resume from a state, and create the runner.
 
         Args:
-            previous: this rank's part until others have joined.
+            previous: This rank's runner from before new ranks were admitted.
         """
         comm = self._group.comm
         setting = Setting(model, self._group, self._policy, self._label)
         if self._group.is_elastic and not self.strategy.elastic:
             raise UnsupportedError(
-                f"strategy {self.strategy.name!r} in an elastic job: it cannot go on without lost "
-                "ranks. Use another one, such as gossip:kind=adpsgd, or leave out --elastic"
+                f"strategy {self.strategy.name!r} is not supported in an elastic job: it cannot "
+                "continue after a rank failure. Use another one, such as gossip:kind=adpsgd, or "
+                "remove --elastic"
             )
         if stays_alone(comm):
             return SingleRank(setting)
@@ -217,7 +217,8 @@ class StrategySession:
         if not (resumes or comm.allgather_into_array(np.array([trains], np.int8)).any()):
             return None
         if isinstance(comm, BaseCommunicator):
-            # Starts its thread, which may be needed at shutdown, when Python 3.12 cannot start any.
+            # Start the communication thread now: it may be needed at shutdown, when Python 3.12 can
+            # no longer start threads.
             comm.submit(lambda: None).wait()
         runner = self.strategy.begin(setting)
         if obstacle:
@@ -248,9 +249,9 @@ class StrategySession:
             return None, str(error)
 
     def _share_weights(self, model: Model, previous: StrategyRunner | None) -> None:
-        """Give all ranks the common model: the weights of rank 0, or the average if they differ."""
+        """Give all ranks the global model: their average if they differ, else rank 0's weights."""
         comm = self._group.comm
-        # Runners on a device have no common part: they begin with the weights of rank 0.
+        # Runners on a device define no `common_part`, so they restart from rank 0's weights.
         if self._group.is_elastic and not self.is_on_device:
             part = None if previous is None else previous.common_part()
             values, weight = (model.weights(), 0.0) if part is None else (part, 1.0)
@@ -261,13 +262,13 @@ class StrategySession:
         model.assign(comm.broadcast(model.weights(), 0))
 
     def _resumes(self, loaded: Array) -> bool:
-        """Return whether all ranks have loaded a state, and with it weights of their own.
+        """Return whether all ranks have loaded a state, and with it their own weights.
 
         Args:
-            loaded: for each rank, whether it has.
+            loaded: For each rank, whether it has loaded one.
 
         Raises:
-            MismatchError: only some have; raised on all ranks.
+            MismatchError: Only some ranks have. Raised on every rank.
         """
         if loaded.min() != loaded.max():
             present, missing = (
@@ -275,19 +276,19 @@ class StrategySession:
             )
             raise MismatchError(
                 f"the state of strategy {self.strategy.name!r} was loaded on rank(s) {present}, "
-                f"and not on {missing}; load each rank's own on all ranks, or none"
+                f"and not on {missing}; load it on all ranks or on none"
             )
         return bool(loaded.min())
 
     def finish(self, model: Model) -> Mapping[int, int]:
-        """End a training period: all ranks call it, after any number of steps each, or none.
+        """End a training period. Every rank must call it, after any number of steps.
 
-        A rank that calls it early goes on communicating until all have. Afterwards all ranks have
-        the same weights, and may go on to train.
+        A rank that finishes early keeps communicating until all have finished. Afterwards all ranks
+        have the same weights, and training may continue.
 
         Returns:
-            The ranks lost in this period, by their numbers in it, and the steps that each had
-            taken: ``ShardedSampler.reshard`` deals out the rest of their samples.
+            The ranks that failed in this period, by their numbers in it, mapped to the steps that
+            each had taken. ``ShardedSampler.reshard`` redistributes their remaining samples.
         """
         runner = self._get_runner(model, trains=False)
         if runner is not None:
@@ -297,16 +298,16 @@ class StrategySession:
         return {} if runner is None else runner.lost
 
     def traffic(self) -> Traffic:
-        """Return steps, bytes sent and seconds waited so far."""
+        """Return the steps taken, the bytes sent and the seconds spent waiting so far."""
         if self._runner is None:
             return self._past
         now = self._runner.traffic()
         return sum_traffic([self._past, now])._replace(steps=self._past.steps + now.steps)
 
     def rank_state(self) -> dict[str, Any]:
-        """Return what a checkpoint saves of this rank beside its weights and optimizer.
+        """Return the per-rank state for a checkpoint, besides the weights and the optimizer.
 
-        All ranks call this after the same step.
+        Every rank must call it after the same step.
         """
         state = self._state_in_place()
         return flat.to_host(state) if self.is_on_device else state
@@ -316,25 +317,25 @@ class StrategySession:
         state = self._state_in_place()
         if self.is_on_device:
             return lambda: flat.to_host(state)
-        copied = copy.deepcopy(state)  # Other runners may return arrays that they go on changing.
+        copied = copy.deepcopy(state)  # Host runners may keep changing the arrays they return.
         return lambda: copied
 
     def _state_in_place(self) -> dict[str, Any]:
         state = self._loaded
-        if self._runner is not None:  # Those that have just joined have no part in its collectives.
+        if self._runner is not None:  # New ranks take no part in an old runner's collectives.
             state = {} if self._is_outdated else self._runner.state_dict()
         return {"strategy": self._description, "finished": self.finished, "replica": state}
 
     def load_rank_states(self, states: Sequence[Mapping[str, Any]], rank: int, size: int) -> None:
-        """Continue from the states of all ranks, if they were as many, with the same strategy.
+        """Load per-rank state, if the world size and the strategy are unchanged.
 
-        Otherwise the strategy begins anew with the weights of rank 0, and logs a warning.
+        Otherwise the strategy restarts from the weights of rank 0, and logs a warning.
 
         Raises:
-            OptionError: it would have to begin anew, and has begun already.
+            OptionError: The strategy would have to restart, but has already taken steps.
         """
         self._loaded = {}
-        if not states or self._is_outdated:  # An outdated one begins anew in any case.
+        if not states or self._is_outdated:  # An outdated strategy restarts anyway.
             return
         saved = states[rank if len(states) == size else 0]
         given = saved_strategy(saved) or "all-reduced gradients"
@@ -345,25 +346,25 @@ class StrategySession:
             elif saved["replica"]:
                 self._runner.load_state_dict(saved["replica"])
             return
-        mismatch = f"the checkpoint is of {given}, and this is {self._description}"
+        mismatch = f"the checkpoint was saved with {given}, and this is {self._description}"
         if self._runner is not None:
             raise OptionError(f"{mismatch}; load it before the first step")
         if self._group.comm.rank == 0:
             log.warning(
-                "%s. It begins anew with the weights of rank 0; what the others had not sent yet "
-                "is lost",
+                "%s. The strategy restarts from the weights of rank 0; updates that the other "
+                "ranks had not sent yet are lost",
                 mismatch,
             )
 
 
 class SingleRank(StrategyRunner):
-    """Takes the optimizer's own steps, where a strategy has one rank only."""
+    """The runner of any strategy on a single rank, which only takes plain optimizer steps."""
 
     def __init__(self, setting: Setting):
         self._model, self._steps = setting.model, 0
 
     def step(self, samples: float) -> StepResult:
-        """Take the optimizer's own step."""
+        """Take a plain optimizer step."""
         self._model.apply()
         self._steps += 1
         return StepResult(True, self._steps, 0, 0, 0.0)
@@ -376,51 +377,52 @@ class SingleRank(StrategyRunner):
 
 
 class NewRank(SingleRank):
-    """Lets a rank prepare its training until a running job takes it in."""
+    """The runner with which a new rank warms up until a running job admits it."""
 
     def __init__(self, setting: Setting):
         super().__init__(setting)
         self._group = setting.group
 
     def step(self, samples: float) -> StepResult:
-        """Take the optimizer's own step.
+        """Take a plain optimizer step.
 
         Raises:
-            UnsupportedError: so many that the script trains without the state of the others.
+            UnsupportedError: The rank has taken so many steps that the script is evidently training
+                without the state of the other ranks.
         """
         self._group.confirm(True)
         return super().step(samples)
 
 
 def saved_strategy(state: Mapping[str, Any]) -> str | None:
-    """Return the description of the strategy in a rank's state; None: plain all-reduce."""
-    found = state.get("strategy")  # A parameter may have this name, too, and a dict as its state.
+    """Return the strategy description in a rank's saved state, or None for plain all-reduce."""
+    found = state.get("strategy")  # A parameter may also have this name, with a dict state.
     return found if isinstance(found, str) else None
 
 
 def resumes_from_strategy(states: Sequence[Mapping[str, Any]]) -> bool:
-    """Return whether a checkpoint for all-reduced gradients was saved with another strategy.
+    """Return whether a checkpoint that plain all-reduce loads was saved with a strategy.
 
-    Then the ranks' weights are equal after ``finish``, but the states of their optimizers are not.
+    If so, the ranks' weights are equal after ``finish``, but their optimizer states are not.
 
     Raises:
-        OptionError: the strategy was not finished.
+        OptionError: The checkpoint was saved before ``finish``.
     """
     for state in states:
         if (found := saved_strategy(state)) is not None and not state["finished"]:
             raise OptionError(
-                f"the checkpoint is of {found}, with which each rank has weights of its own until "
-                "optimizer.finish(), and this optimizer needs equal ones; go on with the same "
-                "strategy, or from a checkpoint that was saved after finish()"
+                f"the checkpoint was saved with {found}, under which the ranks have different "
+                "weights until optimizer.finish(), but this optimizer needs equal ones; resume "
+                "with the same strategy, or from a checkpoint that was saved after finish()"
             )
     return any(map(saved_strategy, states))
 
 
 def refuse_sample_counts(number: float) -> NoReturn:
-    """Refuse ``count_samples`` where gradients are reduced during backward.
+    """Reject ``count_samples`` for plain all-reduce, which weights all ranks equally.
 
     Raises:
-        OptionError: names the strategy that weights gradients by samples.
+        OptionError: Always.
     """
     raise OptionError(
         f"count_samples({number:g}): strategy='allreduce' reduces gradients during backward, "
@@ -429,10 +431,10 @@ def refuse_sample_counts(number: float) -> NoReturn:
 
 
 def check_allreduce_options(strategy: Strategy, options: GradientOptions) -> None:
-    """Refuse options of ``DistributedOptimizer`` that only an all-reduce of gradients has.
+    """Reject the options of ``DistributedOptimizer`` that only plain all-reduce supports.
 
     Raises:
-        OptionError: names the option.
+        OptionError: Such an option is set.
     """
     given = {
         "op": options.op is not Op.AVERAGE and options.op.value,
@@ -442,6 +444,6 @@ def check_allreduce_options(strategy: Strategy, options: GradientOptions) -> Non
     for name, value in given.items():
         if value:
             raise OptionError(
-                f"{name}={value} goes with strategy='allreduce'; leave it out with "
+                f"{name}={value} is supported only with strategy='allreduce'; remove it to use "
                 f"strategy={strategy.name!r}"
             )

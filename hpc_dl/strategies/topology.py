@@ -1,4 +1,4 @@
-"""Topologies of gossip: which rank sends to which, as pure functions of the step.
+"""Gossip topologies: pure functions of the step that say which rank sends to which.
 
 A topology is a list of permutations: along each of them, every rank sends to one rank and receives
 from one. The average of permutation matrices is doubly stochastic, which is what gossip needs to
@@ -24,7 +24,7 @@ def ring(size: int, step: int, seed: int) -> list[Permutation]:
 
 
 def exponential(size: int, step: int, seed: int) -> list[Permutation]:
-    """Send to the rank 1, 2, 4, ... places further, in turn (Assran et al., ICML 2019)."""
+    """Send to the ranks at distances 1, 2, 4, ... in turn (Assran et al., ICML 2019)."""
     distances = max(1, math.ceil(math.log2(size)))
     return [_shift(size, 1 << step % distances)]
 
@@ -38,7 +38,7 @@ def torus(size: int, step: int, seed: int) -> list[Permutation]:
 
 
 def random(size: int, step: int, seed: int) -> list[Permutation]:
-    """Exchange with a partner that is drawn in each step; with odd ``size`` one rank has none."""
+    """Exchange with a random partner in each step. If ``size`` is odd, one rank has none."""
     order = generator(seed, "gossip", step).permutation(size)
     pairs, partner = size // 2, np.arange(size)
     partner[order[:pairs]] = order[pairs : 2 * pairs]
@@ -64,10 +64,10 @@ TOPOLOGIES: dict[str, Topology] = {
 
 
 def topology(name: str) -> Topology:
-    """Return the topology of this name.
+    """Look up a topology by name.
 
     Raises:
-        OptionError: there is none.
+        OptionError: The name is unknown.
     """
     if name not in TOPOLOGIES:
         raise OptionError.unknown("topology", name, TOPOLOGIES)

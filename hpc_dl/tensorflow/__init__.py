@@ -90,7 +90,7 @@ from hpc_dl.world import (
 )
 from hpc_dl.world.timeline import start_timeline, stop_timeline
 
-#: Names of ``hpc_dl.keras`` that Horovod has here, too.
+#: Names of ``hpc_dl.keras`` that Horovod also exports from this module.
 _FROM_KERAS = ("SyncBatchNormalization",)
 
 
@@ -130,7 +130,8 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     """
     if use_locking:
         raise OptionError(
-            "use_locking=True is of optimizers of TensorFlow 1, which are not served; valid: False"
+            "use_locking=True belongs to TensorFlow 1 optimizers, which are not supported; "
+            "valid: False"
         )
     return importlib.import_module("hpc_dl.keras").DistributedOptimizer(
         optimizer,

@@ -1,6 +1,6 @@
-"""The collectives other than all-reduce on TensorFlow tensors, with Horovod's names.
+"""Collectives on TensorFlow tensors, with Horovod's names.
 
-All run eagerly and in graphs, and are differentiable as Horovod's are.
+All of them work eagerly and in graphs, and are differentiable as in Horovod.
 """
 
 import importlib
@@ -38,14 +38,14 @@ def _numbered_name(name: str | None, number: int, count: int) -> str | None:
 def find_device_operations(
     comm: Any, tensors: Sequence[Any], op: Op | None = None, scale: float = 1.0
 ) -> Any:
-    """Return ``hpc_dl.tensorflow.device_ops`` if these tensors can stay on the GPU, else None.
+    """Return the module ``device_ops`` if these tensors can stay on the GPU, and otherwise None.
 
-    It needs torch, which is loaded only with the communicator of this name. Where ranks may be
-    lost, tensors are copied to the host: there a step is made again as a whole.
+    That module needs torch, which is loaded only with the ``torch`` communicator. Elastic jobs copy
+    tensors to the host, where an entire step can be repeated after a rank failure.
 
     Args:
-        op: combines them; None: they are only sent.
-        scale: a factor on the result.
+        op: The reduction op, or None if the tensors are only moved.
+        scale: A factor applied to the result.
     """
     if comm.name != "torch" or as_elastic(comm) is not None:
         return None
@@ -69,9 +69,9 @@ def why_not_on_device(comm: Any) -> str:
 
 
 def _choose_call(process_set: ProcessSet, tensors: Sequence[Any]) -> Callable[..., list[Any]]:
-    """Return ``host.call``, or what does the same with tensors of torch where these lie.
+    """Return ``host.call``, or its equivalent that passes torch tensors on the GPU.
 
-    The function that is called must not depend on which of both it gets.
+    The called function must accept both arrays and torch tensors.
     """
     on_device = find_device_operations(process_set.group().comm, tensors)
     call: Callable[..., list[Any]] = host.call if on_device is None else on_device.call
@@ -151,8 +151,8 @@ def grouped_allreduce(
     if sparse:
         if factors != ScaleFactors():
             raise UnsupportedError(
-                f"a scale factor ({factors.product}) does not go with tf.IndexedSlices; scale "
-                "their values, or pass tf.convert_to_tensor(slices)"
+                f"a scale factor ({factors.product}) is not supported with tf.IndexedSlices; "
+                "scale their values, or pass tf.convert_to_tensor(slices)"
             )
         slices = [tensors[i] for i in sparse]
         for i, slice_ in zip(sparse, allreduce_slices(slices, op, name, process_set), strict=True):
@@ -170,7 +170,7 @@ def grouped_allreduce(
 def allreduce_dense(
     tensors: Sequence[Any], op: Op, factors: ScaleFactors, name: str | None, process_set: ProcessSet
 ) -> list[Any]:
-    """Combine dense tensors; the gradient is combined by the same op, as in Horovod."""
+    """All-reduce dense tensors. As in Horovod, the gradient is reduced with the same op."""
     if not tensors:
         return []
     group = process_set.group()
@@ -180,10 +180,10 @@ def allreduce_dense(
     on_device = find_device_operations(group.comm, tensors, op, factors.product)
 
     if on_device is None and op is Op.ADASUM:
-        warn_of_host_copies(group, "tensors with op=Adasum", "TensorFlow combines them only there")
+        warn_of_host_copies(group, "tensors with op=Adasum", "TensorFlow reduces them only there")
 
     def on_host(*arrays: Array) -> list[Array]:
-        if op is Op.ADASUM and len(arrays) > 1:  # It combines each tensor by itself.
+        if op is Op.ADASUM and len(arrays) > 1:  # Adasum treats each tensor separately.
             return [on_host(array)[0] for array in arrays]
         flats = pack(arrays)
         for dtype, flat in flats.items():
@@ -215,10 +215,10 @@ def allreduce_dense(
 def allreduce_slices(
     slices: Sequence[Any], op: Op, name: str | None, process_set: ProcessSet
 ) -> list[Any]:
-    """Combine sparse tensors by gathering the rows of all ranks.
+    """All-reduce sparse tensors by gathering the rows of all ranks.
 
     Raises:
-        UnsupportedError: an op other than AVERAGE and SUM.
+        UnsupportedError: The op is neither ``Average`` nor ``Sum``.
     """
     if op not in (Op.AVERAGE, Op.SUM):
         raise UnsupportedError(
@@ -408,7 +408,7 @@ def reducescatter(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> Any:
-    """Reduce a tensor over all ranks, and return this rank's part along dimension 0.
+    """Reduce a tensor over all ranks, and return this rank's shard along dimension 0.
 
     This is differentiable. If the rows do not divide evenly, the first ranks get one extra row.
     """

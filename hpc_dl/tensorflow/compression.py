@@ -1,8 +1,4 @@
-"""Casts of gradients before they are sent, with Horovod's interface.
-
-A compressor is a class with ``compress(tensor) -> (tensor, context)`` and
-``decompress(tensor, context) -> tensor``.
-"""
+"""Horovod's ``Compression`` for TensorFlow: casts that are applied before tensors are sent."""
 
 from typing import Any, ClassVar
 
@@ -15,7 +11,7 @@ from hpc_dl.sync.horovod_casts import CastTable
 class Compressor:
     """Base class for Horovod-style compressors."""
 
-    #: The type in which floating-point tensors are sent, if the compressor is a plain cast.
+    #: The dtype in which floating-point tensors are sent, if the compressor is a plain cast.
     wire_dtype: ClassVar[Any] = None
 
     @classmethod
@@ -32,7 +28,7 @@ class Compressor:
 
 
 class NoneCompressor(Compressor):
-    """Send gradients as they are."""
+    """Send gradients uncompressed."""
 
 
 class FP16Compressor(Compressor):
@@ -61,12 +57,12 @@ parse_gradient_compression = CASTS.parse_gradient_compression
 
 
 def graph_cast(compression: Any) -> Any:
-    """Return the class that casts gradients in the graph.
+    """Return the compressor class that casts gradients inside the graph.
 
-    Compressors other than casts run on the host, and then the class does nothing.
+    Compressors other than casts run on the host; for them, the returned class does nothing.
 
     Args:
-        compression: what ``parse_gradient_compression`` has returned.
+        compression: The result of ``parse_gradient_compression``.
     """
     if isinstance(compression, Policy):
         return CASTS.get(compression.cast or "none")

@@ -1,7 +1,7 @@
 """Reduce TensorFlow's gradients on the GPU, chunk by chunk, while backward continues.
 
 Exporting a tensor through DLPack waits for every kernel that TensorFlow has launched, and a graph
-launches kernels far ahead of the GPU. Left alone, the second chunk would wait for the whole
+launches kernels far ahead of the GPU. Left alone, the second chunk would wait for the full
 backward pass. The graph therefore holds back the kernels of each chunk until the previous chunk has
 been exported, which idles the GPU briefly once per chunk. All other work overlaps with backward.
 
@@ -36,7 +36,7 @@ def chunk_bytes(total: int) -> int:
 
 
 def bucket_options() -> dict[str, Any]:
-    """Return the arguments of ``AllReduceStep`` for buckets on the current device."""
+    """Return the arguments of ``BucketedAllReduce`` for buckets on the current device."""
     device = torch_device()
 
     def make_buffers(layout: BucketLayout) -> list[torch.Tensor]:

@@ -23,7 +23,7 @@ _TYPES = (tf.bfloat16, tf.float16, tf.float32, tf.float64, tf.int64)
 
 
 def moves(comm: Any, tensors: Sequence[Any]) -> bool:
-    """Tell whether these tensors can be sent from the GPU, the same on all ranks."""
+    """Return whether these tensors can be sent from the GPU. All ranks get the same answer."""
     return (
         comm.name == "torch"
         and comm.size > 1
@@ -34,7 +34,7 @@ def moves(comm: Any, tensors: Sequence[Any]) -> bool:
 
 
 def supports(comm: Any, tensors: Sequence[Any], op: Op, scale: float) -> bool:
-    """Tell whether these tensors can be reduced on the GPU, the same on all ranks."""
+    """Return whether these tensors can be reduced on the GPU. All ranks get the same answer."""
     reduces = op is not Op.ADASUM and (scale == 1.0 or op in (Op.SUM, Op.AVERAGE))
     return reduces and moves(comm, tensors)
 

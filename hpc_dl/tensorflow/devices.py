@@ -1,4 +1,4 @@
-"""Give each rank its GPU, and report when gradients cannot be reduced on it."""
+"""Select each rank's GPU for TensorFlow, and warn when tensors must go through the host."""
 
 import ctypes
 import logging
@@ -77,7 +77,8 @@ def select_gpu(local_rank: int, local_size: int) -> None:
     try:
         if selects:
             tf.config.set_visible_devices(gpus[local_rank % len(gpus)], "GPU")
-        # On all of them: TensorFlow refuses visible GPUs that differ, and the script may show more.
+        # Enable it on all GPUs: TensorFlow rejects visible GPUs whose settings differ, and the
+        # script may make more of them visible.
         if False not in map(tf.config.experimental.get_memory_growth, gpus):
             for gpu in gpus:
                 tf.config.experimental.set_memory_growth(gpu, True)
@@ -105,7 +106,7 @@ def physical_index(logical: int) -> int:
 
 
 def check_own_gpu() -> None:
-    """Refuse ranks that share a GPU by accident.
+    """Reject ranks that share a GPU by accident.
 
     This is checked before the first step instead of in ``init``, because the script may still hide
     the GPUs and train on the CPU.

@@ -46,11 +46,13 @@ class TensorFlowState(ObjectState):
 
     def __init__(self, variables: Sequence[Any] | None = None, session: Any = None, **kwargs: Any):
         if session is not None:
-            raise UnsupportedError("session: of TensorFlow 1, which is not served; leave it out")
+            raise UnsupportedError(
+                "session belongs to TensorFlow 1, which is not supported; remove the argument"
+            )
         if not variables:
             raise OptionError(
-                "TensorFlowState needs the variables: TensorFlow 2 keeps no list of all. Give "
-                "variables=[*model.variables, *optimizer.variables]"
+                "TensorFlowState needs the variables, because TensorFlow 2 has no global list of "
+                "them. Pass variables=[*model.variables, *optimizer.variables]"
             )
         super().__init__(**kwargs)
         self.variables = list(variables)

@@ -1,4 +1,4 @@
-"""Broadcast variables and Python objects, and operations that return ranks and sizes.
+"""Broadcasts of variables and Python objects, and graph operations for ranks and sizes.
 
 The operations read ranks and sizes when they run, not when a graph is traced.
 """

@@ -1,7 +1,7 @@
-"""Reduce lists of gradients, eagerly and in graphs, for the tape and for Keras.
+"""Gradient reduction on TensorFlow, eagerly and in graphs, for gradient tapes and for Keras.
 
-The dense gradients of a step are reduced in fusion buckets, which a graph fills while it computes
-further gradients; of sparse ones (of embeddings) the rows that each rank has used are gathered.
+Dense gradients are reduced in buckets, which a graph fills while backward continues. Sparse
+gradients, such as those of embeddings, are reduced by gathering the rows that each rank has used.
 """
 
 import importlib
@@ -40,12 +40,18 @@ from hpc_dl.tensorflow.devices import check_own_gpu, warn_of_host_copies
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.collectives import ScaleFactors
 
-#: Returns reduced gradients, and whether the guard is due.
+#: Returns the reduced gradients, followed by whether a replica check is due.
 ReduceFunction = Callable[[], list[Any]]
 
 
 class TensorFlowReduction:
-    """Combines the gradients of one optimizer or tape over the ranks, step after step."""
+    """Reduces the gradients of one Keras optimizer or gradient tape on TensorFlow.
+
+    Args:
+        label: The name of the optimizer or tape in error messages.
+        find_rows: With a sharded optimizer, returns the rows of a variable that each rank owns.
+        shard: The ``shard`` argument of ``DistributedOptimizer``.
+    """
 
     def __init__(
         self,
@@ -55,11 +61,6 @@ class TensorFlowReduction:
         find_rows: FindRows | None = None,
         shard: str | None = None,
     ):
-        """Prepare; the ranks agree on the gradients in the first step.
-
-        Args:
-            label: names the optimizer or tape in error messages.
-        """
         check_own_gpu()
         self.group, self._options = group, options
         self._in_graph = graph_cast(options.compression)
@@ -76,16 +77,16 @@ class TensorFlowReduction:
     def __call__(
         self, gradients: Sequence[Gradient], guard: DeferredReplicaGuard, step: Any = None
     ) -> list[Any]:
-        """Return the combined gradients, None for those that are None.
+        """Return the reduced gradients. None stays None.
 
         Args:
-            gradients: with unique names, the same on all ranks.
-            guard: counts the steps of these variables, and compares them when it is due.
-            step: the number of the optimizer's step, where compression depends on it.
+            gradients: Gradients with unique names, which are the same on all ranks.
+            guard: Counts the steps of these variables, and periodically compares the replicas.
+            step: The optimizer's step number, if the compression depends on it.
 
         Raises:
-            MismatchError: on all ranks, if they reduce different gradients.
-            ReplicaDivergenceError: on all ranks, if their variables differ.
+            MismatchError: The ranks reduce different gradients. Raised on every rank.
+            ReplicaDivergenceError: The variables differ between ranks. Raised on every rank.
         """
         if self._options.sparse_as_dense:
             gradients = [
@@ -107,9 +108,9 @@ class TensorFlowReduction:
         return [results.get(g.name) for g in gradients]
 
     def traffic(self) -> Traffic:
-        """Return steps, bytes sent and seconds waited so far.
+        """Return the steps taken, the bytes sent and the seconds spent waiting so far.
 
-        The seconds are those on the host; Horovod's own operations wait in the graph.
+        Only waiting on the host is counted; Horovod's own operations wait inside the graph.
         """
         reduced = self.reducers.compression.traffic()
         rows = Traffic(0, 0, 0.0) if self._rows is None else self._rows.traffic
@@ -121,7 +122,7 @@ class TensorFlowReduction:
         )
 
     def _policy_of_rows(self) -> Policy:
-        """Return how rows are compressed; reducers have no policy for casts in the graph."""
+        """Return the policy for sparse rows. The reducers' policy omits casts done in the graph."""
         given = self._options.compression
         in_graph = isinstance(given, Policy) and self._policy is DENSE
         policy: Policy = given if in_graph else self.reducers.compression.policy
@@ -134,14 +135,14 @@ class TensorFlowReduction:
     def _reduce_dense(
         self, dense: Sequence[Gradient], guard: DeferredReplicaGuard, step: Any
     ) -> tuple[dict[str, Any], Any]:
-        """Return combined gradients by name, and whether the guard is due."""
+        """Return the reduced gradients by name, and whether a replica check is due."""
         options = self._options
         scaled = [g.value if options.predivide == 1 else g.value / options.predivide for g in dense]
         given = [
             g._replace(value=tf.convert_to_tensor(v)) for g, v in zip(dense, scaled, strict=True)
         ]
-        # Only gradients of variables have buckets: other sources may change their shape each step.
-        # Adasum combines each gradient by itself.
+        # Only gradients of variables use buckets: other sources may change shape in every step, and
+        # Adasum treats each gradient separately.
         buckets = options.op is not Op.ADASUM
         variables = [g for g in given if buckets and hasattr(g.source, "assign")]
         others = [g for g in given if not (buckets and hasattr(g.source, "assign"))]
@@ -167,7 +168,7 @@ class TensorFlowReduction:
             on_host = partial(in_buckets, variables)
             *combined, due = self._reduce_as_chosen(on_host, casts, variables)
         pairs = [self._in_graph.compress(g.value) for g in others]
-        # A graph would keep the name; where ranks join, names are counted anew.
+        # A graph would keep the name, but names are renumbered when new ranks are admitted.
         name = None if options.process_set.may_grow else f"{self.reducers.label}.tensors"
         reduced = allreduce_dense(
             [tensor for tensor, _ in pairs],
@@ -187,9 +188,9 @@ class TensorFlowReduction:
         casts: Sequence[ReduceFunction],
         variables: Sequence[Gradient],
     ) -> list[Any]:
-        """Reduce with the cast that ``auto`` has chosen for good, else on the host.
+        """Reduce with the cast that ``auto`` has settled on, or on the host if there is none.
 
-        The choice is read in each step, also in a graph.
+        The choice is read in every step, even in a graph.
         """
         names = [g.name for g in variables]
 
@@ -207,7 +208,7 @@ class TensorFlowReduction:
     def _reduce_in_buckets(
         self, sent: Sequence[Gradient], guard: DeferredReplicaGuard, own_bytes: int, step: Any
     ) -> list[Any]:
-        """Return the combined gradients, and whether the guard is due."""
+        """Return the reduced gradients, followed by whether a replica check is due."""
         names = [g.name for g in sent]
         groups = group_names(self._options.groups, names, [g.source for g in sent])
         on_device = self._device_path(sent)
@@ -240,7 +241,7 @@ class TensorFlowReduction:
     def _reduce_rows(
         self, sent: Sequence[Gradient], guard: DeferredReplicaGuard, find_rows: FindRows
     ) -> list[Any]:
-        """Return this rank's rows of the combined gradients, and whether the guard is due."""
+        """Return this rank's rows of the reduced gradients, and whether a replica check is due."""
         own, options = [find_rows(g.source) for g in sent], self._options
         warn_of_host_copies(self.group, "gradients", "TensorFlow shards them only there")
         if self._rows is None:
@@ -262,15 +263,16 @@ class TensorFlowReduction:
         rows: Sequence[tuple[int, ...]] | None = None,
         on_device: Any = None,
     ) -> list[Any]:
-        """Reduce gradients chunk by chunk; return the results, and whether the guard is due.
+        """Reduce gradients chunk by chunk; return the results and whether a replica check is due.
 
-        If an error has ended a graph that had sent some, the next completes that step, and all
-        ranks reduce once more; not where they have freed the gradients.
+        If an error interrupted a graph after it had sent some chunks, the next run completes that
+        step. All ranks then reduce again (see ``hpc_dl.sync.speculation``), unless the gradients
+        were freed.
 
         Args:
-            make: makes the reduction of a step.
-            rows: the shapes of its results, unless these are places in buckets.
-            on_device: the result of ``_device_path``.
+            make: Creates the reduction of a step.
+            rows: The shapes of the results, unless they are views of buckets.
+            on_device: The result of ``_device_path``.
         """
         parameters, frees = _parameters_of(sent), self._shard == "gradients"
         nbytes = [_nbytes(g.source) for g in sent]
@@ -284,7 +286,8 @@ class TensorFlowReduction:
         def outputs(reduced: list[Array]) -> list[Array]:
             if on_device is not None:
                 return reduced
-            if rows is None:  # TensorFlow may keep a result, and the next step overwrites buckets.
+            # Copy: TensorFlow may keep a result, and the next step overwrites the buckets.
+            if rows is None:
                 pairs = zip(reduced, parameters, strict=True)
                 reduced = [place.astype(p.dtype).reshape(p.shape) for place, p in pairs]
             return [*reduced, np.asarray(guard.due())]
@@ -292,7 +295,7 @@ class TensorFlowReduction:
         def at_once(*arrays: Array) -> list[Array]:
             return outputs(begin().reduce(arrays))
 
-        # In an elastic job a loss may end a graph anywhere.
+        # In an elastic job, a rank failure may interrupt a graph anywhere.
         if on_device is None and (len(chunks) == 1 or self.group.is_elastic):
             return host.call(at_once, [g.value for g in sent], types, results)
 
@@ -322,7 +325,7 @@ class TensorFlowReduction:
     def _reduce_with_horovod(
         self, sent: Sequence[Gradient], guard: DeferredReplicaGuard, own_bytes: int
     ) -> list[Any]:
-        """Reduce with Horovod's operations; return the results, and whether the guard is due."""
+        """Reduce with Horovod's ops; return the results and whether a replica check is due."""
         if not self.group.comm.hvd.nccl_built():  # type: ignore[attr-defined]
             warn_of_host_copies(self.group, "gradients", "this Horovod was built without NCCL")
         parameters = _parameters_of(sent)
@@ -336,7 +339,7 @@ class TensorFlowReduction:
             return [np.asarray(guard.due())]
 
         due = host.call(begin, [], [tf.bool], [[]])[0]
-        # After the agreement: Horovod would wait for ever for a gradient that a rank lacks.
+        # Run after the agreement, because Horovod would hang on a gradient that a rank lacks.
         with tf.control_dependencies([due]):
             tensors = [tf.identity(g.value) for g in sent]
         op, scale, label = self._options.op, self._options.predivide, self.reducers.label
@@ -355,7 +358,7 @@ def _reduce_as(
 
 
 def _parameters_of(gradients: Sequence[Gradient]) -> tuple[Parameter, ...]:
-    """Describe dense gradients; where a graph does not know a shape, it is that of the variable."""
+    """Describe dense gradients, using the variable's shape if the graph does not know theirs."""
     return tuple(
         Parameter(
             g.name,
@@ -376,7 +379,7 @@ def _nbytes(variable: Any) -> int:
 
 
 def _compare_replicas(due: Any, gradients: Sequence[Gradient], guard: DeferredReplicaGuard) -> None:
-    """Compare the variables, as they were before this step, over the ranks if it is due."""
+    """Compare the variables across the ranks before this step's update, if a check is due."""
     watched = [g for g in gradients if hasattr(g.source, "assign")]
     if not watched:
         return
@@ -403,19 +406,19 @@ def allreduce_rows(
     reducers: ReducerCache,
     count: Callable[[Traffic], None],
 ) -> list[Any]:
-    """Combine ``tf.IndexedSlices`` over the ranks.
+    """All-reduce ``tf.IndexedSlices`` by gathering their rows.
 
     Args:
-        op: AVERAGE or SUM.
-        policy: returns, in each call, how rows are compressed; see ``row_format``.
-        reducers: of the optimizer or tape, which they name.
-        count: receives the traffic of each gradient.
+        op: ``Average`` or ``Sum``.
+        policy: Returns the current compression policy for rows; see ``row_format``.
+        reducers: Provides the process group, and the name of the optimizer or tape.
+        count: Receives the traffic of each gradient.
 
     Returns:
-        ``tf.IndexedSlices``, which have each row once.
+        ``tf.IndexedSlices`` without duplicate rows.
 
     Raises:
-        UnsupportedError: another op.
+        UnsupportedError: The op is not supported.
     """
     for gradient in gradients:
         check_sparse_op(op, gradient.name)
@@ -459,7 +462,7 @@ def allreduce_rows(
 
 
 def _shape(source: Any) -> Any:
-    """Return the shape of a table, which may be a tensor of unknown static shape."""
+    """Return the shape of an embedding table, whose static shape may be unknown."""
     static = tf.TensorShape(source.shape)
     if static.is_fully_defined():
         return tf.constant(static.as_list(), tf.int64)

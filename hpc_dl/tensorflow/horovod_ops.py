@@ -1,8 +1,7 @@
-"""All-reduce with Horovod's own TensorFlow operations, where Horovod is the communicator.
+"""All-reduce with Horovod's own TensorFlow operations, for the ``horovod`` communicator.
 
-They run in Horovod's background thread, on the GPU over NCCL where it is built for that, and
-each starts as soon as its gradient is computed. Other communicators, and types that Horovod's
-operations do not support, reduce on the host.
+They run on Horovod's background thread, over NCCL if it was built with it, and each starts as soon
+as its gradient is computed. Dtypes that they do not support are reduced on the host.
 """
 
 import functools
@@ -23,9 +22,9 @@ from hpc_dl.world import Group
 _INPUTS = ("Placeholder", "PlaceholderWithDefault")
 #: Operations whose result may follow from the static shape of their inputs.
 _OF_SHAPES = ("Shape", "ShapeN", "Size", "Rank", "ZerosLike", "OnesLike")
-#: The supported types; bfloat16 is sent as float32.
+#: The supported dtypes; bfloat16 is sent as float32.
 _TYPES = (tf.bfloat16, tf.float16, tf.float32, tf.float64)
-#: Another type, for the tensors of ``detect_mismatch``.
+#: A dtype outside ``_TYPES``, for the markers of ``detect_mismatch``.
 _MARKER_TYPE = tf.uint8
 
 
@@ -46,17 +45,17 @@ def _wire_type(dtype: Any) -> Any:
 def allreduce(
     group: Group, tensors: Sequence[Any], op: Op, scale: float, name: str | None
 ) -> list[Any]:
-    """Combine tensors over the ranks into new ones; differentiable.
+    """All-reduce tensors out of place. This is differentiable.
 
     Args:
-        group: of a Horovod communicator.
-        scale: a factor on the results of SUM and AVERAGE.
-        name: the same on all ranks; by default that of the operation in the graph.
+        group: A group whose communicator is Horovod.
+        scale: A factor applied to sums and averages.
+        name: Must be the same on all ranks. Defaults to the tensor's name in the graph.
 
     Raises:
-        MismatchError: in eager code, if ranks pass different shapes or types. A graph
-            raises ``tf.errors.FailedPreconditionError`` with the same message.
-        UnsupportedError: a strategy of TensorFlow has several devices in this rank.
+        MismatchError: The ranks passed different shapes or dtypes. A graph raises
+            ``tf.errors.FailedPreconditionError`` with the same message instead.
+        UnsupportedError: A ``tf.distribute`` strategy uses several devices in this rank.
     """
     host.check_context()
     if not tf.executing_eagerly():
@@ -77,13 +76,13 @@ def allreduce(
 
 
 def detect_mismatch(group: Group, tensors: Sequence[Any], name: str | None) -> None:
-    """Raise an error if other ranks use Horovod's operations where this one reduces on the host.
+    """Raise an error if other ranks use Horovod's operations while this one reduces on the host.
 
-    Without it all would wait for ever. Horovod compares types and shapes of tensors with the same
-    name: this sends markers that differ in both from what the other ranks send.
+    Otherwise all ranks would hang. Horovod compares the dtypes and shapes of tensors with the same
+    name, so this sends markers that differ in both from anything that the other ranks send.
 
     Raises:
-        MismatchError: as ``allreduce``.
+        MismatchError: See ``allreduce``.
     """
     if group.comm.name != "horovod" or group.comm.size == 1:
         return
@@ -93,19 +92,19 @@ def detect_mismatch(group: Group, tensors: Sequence[Any], name: str | None) -> N
         return
     host.check_context()
     reduced = _allreduce(group.comm, markers, Op.SUM, 1.0, _names(tensors, name))
-    # TensorFlow removes an operation of Horovod whose result is not used.
+    # TensorFlow prunes a Horovod operation whose result is not used.
     host.call(lambda *_: [], reduced, [], [])
 
 
 def _names(tensors: Sequence[Any], name: str | None) -> list[str]:
-    """Name operations of a graph, by default after what they reduce, as Horovod does."""
+    """Name the operations of a graph, by default after their inputs, as Horovod does."""
     if name is not None:
         return [f"{name}.{i}" for i in range(len(tensors))]
     return [f"HorovodAllreduce_{re.sub('[^a-zA-Z0-9_]', '_', t.name)}" for t in tensors]
 
 
 def _graphs(group: Group) -> Callable[[Op, float, str | None], Any]:
-    """Return a function that makes the graphs of eager calls, cached with the group."""
+    """Return a factory of graphs for eager calls, which is cached with the group."""
 
     def make(op: Op, scale: float, name: str | None) -> Any:
         @tf.function(autograph=False)  # type: ignore[untyped-decorator]
@@ -146,7 +145,7 @@ def _prevent_folding(t: Any) -> Any:
     """Return a tensor that TensorFlow does not treat as a constant of the graph.
 
     TensorFlow considers Horovod's operation a pure function. On a constant it would run it once,
-    while it optimises the graph, before collectives that precede it in the program.
+    while it optimizes the graph, before collectives that precede it in the program.
     """
     return t if tf.executing_eagerly() or not _is_constant(t) else _through_host(t)
 
@@ -174,7 +173,7 @@ def _through_host(t: Any) -> Any:
 
 
 def _split_factor(dtype: Any, factor: float) -> tuple[float, float, float]:
-    """Split a factor into one before Horovod's operation, one within it and one after it."""
+    """Split a scale factor into those applied before, within and after Horovod's operation."""
     if dtype == tf.float16:  # The sum would overflow.
         return factor, 1.0, 1.0
     if dtype == tf.float64:  # The factors of Horovod's operation are float32.

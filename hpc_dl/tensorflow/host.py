@@ -1,11 +1,11 @@
-"""Call Python functions on host arrays: at once in eager code, in program order in a graph.
+"""Call Python functions from TensorFlow: immediately in eager mode, and in program order in graphs.
 
-TensorFlow runs the operations of a graph in any order that their inputs allow. Collectives
-must run in the same order on all ranks, so each of them reads and writes one counter: operations
-on one resource run in program order, also in conditionals, loops and nested functions.
+TensorFlow runs the operations of a graph in any order that their inputs allow, but collectives must
+run in the same order on all ranks. Each call therefore reads and writes one counter: operations on
+one resource run in program order, even in conditionals, loops and nested functions.
 
-In eager code some errors of this package are also errors of TensorFlow, since scripts for Horovod
-catch ``tf.errors``.
+In eager mode, some of this package's errors also derive from ``tf.errors``, which Horovod scripts
+catch.
 """
 
 import threading
@@ -29,7 +29,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 #: Takes arrays, which it must not change, and returns arrays.
 HostFunction = Callable[..., Sequence[Array]]
 _counter: Any = None
-#: Threads that trace at the same time would each make a counter, and a graph would get both.
+#: Threads that trace concurrently would each create a counter, and a graph would capture both.
 _making_counter = threading.Lock()
 
 
@@ -40,7 +40,7 @@ def without_autograph(function: F) -> F:
 
 
 def with_gradient(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Decorate a function that returns (results, function of their gradients)."""
+    """Apply ``tf.custom_gradient``, with a typed signature."""
     wrapped: Callable[..., Any] = tf.custom_gradient(function)
     return wrapped
 
@@ -51,16 +51,16 @@ def call(
     dtypes: Sequence[Any],
     shapes: Sequence[Any],
 ) -> list[Any]:
-    """Call ``function`` on the values of ``tensors``.
+    """Call ``function`` on the NumPy values of ``tensors``.
 
     Args:
-        tensors: dense tensors or variables.
-        dtypes: of the results.
-        shapes: of the results, as far as they are known when the graph is traced.
+        tensors: Dense tensors or variables.
+        dtypes: The dtypes of the results.
+        shapes: The shapes of the results, as far as they are known during tracing.
 
     Raises:
-        UnsupportedError: inside a function that XLA compiles, a graph of TensorFlow 1, or a
-            strategy of TensorFlow that has several devices in this rank.
+        UnsupportedError: The call is inside an XLA function, a TensorFlow 1 graph, or a
+            ``tf.distribute`` strategy that uses several devices in this rank.
     """
     check_context()
     if tf.executing_eagerly():
@@ -97,13 +97,13 @@ def call_by_chunks(
     shapes: Sequence[Any],
     one_by_one: bool = False,
 ) -> list[Any]:
-    """Call ``add`` with the number and the values of each chunk of tensors, and then ``finish``.
+    """Call ``add`` with the index and values of each chunk of tensors, and then ``finish``.
 
-    A graph makes each call as soon as it has those tensors, and goes on computing the others.
-    For ``dtypes`` and ``shapes``, which describe the results of ``finish``, see ``call``.
+    A graph makes each call as soon as its tensors are ready, and keeps computing the others.
+    ``dtypes`` and ``shapes`` describe the results of ``finish``, as in ``call``.
 
     Args:
-        one_by_one: it computes the tensors of a chunk only after the call before, to save memory.
+        one_by_one: Compute each chunk only after the previous call, to save memory.
     """
 
     def take(number: int, *arrays: Array) -> Sequence[Array]:
@@ -122,16 +122,16 @@ def call_by_chunks(
 
 
 def _is_leaf(op: Any) -> bool:
-    """Return whether nothing in this graph waits for an operation, so that it may come later."""
+    """Return whether nothing in the graph depends on an operation, so that it can be delayed."""
     is_used = op._control_outputs or any(output.consumers() for output in op.outputs)
     is_computed = op.inputs and not op._is_stateful
     return bool(is_computed and not is_used and op.graph is tf.compat.v1.get_default_graph())
 
 
 def count_ranks(process_set: ProcessSet, like: Any) -> Any:
-    """Return the number of ranks, to scale a tensor like this one.
+    """Return the number of ranks, as a factor for a tensor with the dtype of ``like``.
 
-    In a graph of a job whose ranks may change it is read whenever the graph runs.
+    In an elastic job, a graph reads the number each time it runs.
     """
     if tf.executing_eagerly() or not process_set.may_grow:
         return process_set.size()
@@ -146,9 +146,9 @@ def call_on_device(
     dtypes: Sequence[Any],
     shapes: Sequence[Any],
 ) -> list[Any]:
-    """Call ``function`` on eager tensors, on the GPU if they are there; it returns such tensors.
+    """Call ``function`` on eager tensors, without copying them to the host.
 
-    For the arguments and ``Raises`` see ``call``.
+    The function returns eager tensors. See ``call`` for the arguments and errors.
     """
     check_context()
     if tf.executing_eagerly():
@@ -173,7 +173,7 @@ def call_on_device(
 
 
 class OriginalErrors:
-    """A function that runs graphs, and raises the original errors of ``call`` in them."""
+    """Wraps a graph function, and re-raises the original error when a ``call`` in it fails."""
 
     def __init__(self, function: Callable[..., Any]):
         self.function = function
@@ -190,37 +190,38 @@ class OriginalErrors:
 
 
 def _call_counter() -> Any:
-    """Return the counter that puts calls in order."""
+    """Return the counter that orders the calls of a graph."""
     global _counter
     with _making_counter:
         if _counter is None:
-            # Not by tf.Variable: a tf.function refuses it from its second trace on, and the first
-            # may have had no collective, as where scripts build the optimizer's state on each rank.
+            # Not `tf.Variable`, which a `tf.function` rejects after its first trace. That trace may
+            # have had no collective, for example if the script builds the optimizer state on each
+            # rank.
             with tf.init_scope(), tf.device("CPU:0"):
                 _counter = ResourceVariable(0, trainable=False, dtype=tf.int64, name="hpc_dl_calls")
     return _counter
 
 
 def check_context() -> None:
-    """Refuse a context in which ranks cannot call a collective alike, or not at all."""
+    """Reject a context in which collectives cannot run, or not in the same order on all ranks."""
     _check_strategy()
     if not tf.executing_eagerly():
         check_graph()
 
 
 def _check_strategy() -> None:
-    """Refuse several devices in one rank, whose calls would have no fixed order."""
+    """Reject several devices in one rank, whose calls would have no fixed order."""
     replicas = tf.distribute.get_strategy().num_replicas_in_sync
     if replicas > 1 and current().comm.size > 1:
         raise UnsupportedError(
             f"{type(tf.distribute.get_strategy()).__name__} trains on {replicas} devices in this "
-            "rank, and collectives serve one for each rank. Leave the strategy out, and start as "
-            "many ranks as there are devices: hpc-dl launch -n N"
+            "rank, but collectives support one device per rank. Remove the strategy, and start "
+            "one rank per device: hpc-dl launch -n N"
         )
 
 
 def check_graph() -> None:
-    """Refuse a graph that cannot contain a collective."""
+    """Reject a graph that cannot contain a collective."""
     graph = tf.compat.v1.get_default_graph()
     if control_flow_util.GraphOrParentsInXlaContext(graph):
         raise UnsupportedError(
@@ -230,34 +231,34 @@ def check_graph() -> None:
         )
     if not tf.compat.v1.executing_eagerly_outside_functions():
         raise UnsupportedError(
-            "collectives run eagerly or in a tf.function, not in a graph of TensorFlow 1; "
-            "remove tf.compat.v1.disable_eager_execution() and sessions"
+            "collectives run eagerly or in a tf.function, not in a TensorFlow 1 graph; remove "
+            "tf.compat.v1.disable_eager_execution() and sessions"
         )
     if current().comm.name == "mpi":
         from mpi4py import MPI
 
         if MPI.Query_thread() < MPI.THREAD_SERIALIZED:
             raise UnsupportedError(
-                "TensorFlow runs a graph on threads of its own, and this MPI allows calls from "
-                "the main thread only. Use an MPI with MPI_THREAD_SERIALIZED or better, or run "
+                "TensorFlow runs graphs on its own threads, and this MPI allows calls from the "
+                "main thread only. Use an MPI with MPI_THREAD_SERIALIZED or better, or run "
                 "eagerly: model.compile(..., run_eagerly=True)"
             )
 
 
 class _TensorFlowError:
-    """Makes an error of this package also one of ``tf.errors``, which take other arguments."""
+    """Mixin that adapts this package's errors to the constructor of ``tf.errors``."""
 
     def __init__(self, message: str):
         super().__init__(None, None, message)  # type: ignore[call-arg]
         self.args = (message,)
 
     def __reduce__(self) -> Any:
-        """Pickle the package's own error; its class of both kinds has no name to import it by."""
+        """Pickle as the package's own error, because the combined class cannot be imported."""
         own = next(own for own, both in _TENSORFLOW_CLASSES.items() if isinstance(self, both))
         return as_tensorflow, (own(*self.args),)
 
 
-#: Errors of this package and, for each, a class of the same name that is also one of ``tf.errors``.
+#: Maps errors of this package to subclasses of the same name that also derive from ``tf.errors``.
 _TENSORFLOW_CLASSES: dict[type[errors.HpcDlError], type[errors.HpcDlError]] = {
     own: type(own.__name__, (_TensorFlowError, theirs, own), {"__doc__": own.__doc__})
     for own, theirs in (
@@ -270,8 +271,8 @@ _TENSORFLOW_CLASSES: dict[type[errors.HpcDlError], type[errors.HpcDlError]] = {
 
 
 def as_tensorflow(error: errors.HpcDlError) -> errors.HpcDlError:
-    """Return the error as one of ``tf.errors``, too, where there is one that fits.
+    """Convert an error to a class that also derives from ``tf.errors``, if one fits.
 
-    In eager code only: in a graph TensorFlow makes the error itself, with our message in it.
+    This is for eager mode only. In a graph, TensorFlow creates the error and includes our message.
     """
     return _TENSORFLOW_CLASSES.get(type(error), lambda _: error)(str(error))

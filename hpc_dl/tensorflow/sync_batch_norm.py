@@ -1,4 +1,4 @@
-"""The layer of the Keras adapter in the module from which scripts import it with Horovod."""
+"""Counterpart of ``horovod.tensorflow.sync_batch_norm``; it re-exports the Keras layer."""
 
 import importlib
 from typing import Any

@@ -1,4 +1,4 @@
-"""Gradient tapes whose gradients are combined over the ranks."""
+"""``DistributedGradientTape``: a gradient tape that reduces its gradients over the ranks."""
 
 import weakref
 from collections.abc import Sequence
@@ -40,7 +40,7 @@ class DistributedGradientTape(tf.GradientTape):
     >>> hvd.shutdown()
     """
 
-    # Apart from the state shared with the wrapped tape, which may be wrapped twice.
+    # Kept outside the state shared with the wrapped tape, which may be wrapped twice.
     __slots__ = ("_hpc_dl_local", "_hpc_dl_options")
 
     def __init__(
@@ -84,8 +84,8 @@ class DistributedGradientTape(tf.GradientTape):
             OptionError: An option is invalid, or two options are incompatible.
         """
         if not isinstance(gradtape, tf.GradientTape):
-            raise OptionError(f"gradtape={gradtape!r}; give a tf.GradientTape")
-        # Both share one state, so that either may be entered and left after this.
+            raise OptionError(f"gradtape={gradtape!r}; pass a tf.GradientTape")
+        # Both tapes share one state, so that either may be entered and exited afterwards.
         object.__setattr__(self, "__dict__", gradtape.__dict__)
         self._hpc_dl_options = gradient_options(
             op,
@@ -126,7 +126,7 @@ class DistributedGradientTape(tf.GradientTape):
         gradients = super().gradient(target, sources, output_gradients, unconnected_gradients)
         flat_sources = tf.nest.flatten(sources)
         names = unique_names([_name(i, s, use_generic_names) for i, s in enumerate(flat_sources)])
-        # Flattening leaves tf.IndexedSlices whole.
+        # Flattening keeps tf.IndexedSlices intact.
         flat = [
             Gradient(name, value, source)
             for name, value, source in zip(
@@ -197,9 +197,9 @@ class DistributedGradientTape(tf.GradientTape):
         return Traffic(0, 0, 0.0) if reduction is None else reduction.traffic()
 
     def _reduction(self) -> TensorFlowReduction | None:
-        """Return the reduction of these gradients, if there is one.
+        """Return the reduction for this tape's options, if it exists.
 
-        Only a step makes it, as all ranks take part in that; this may be called on one rank.
+        This never creates one, because that is collective and the caller may be a single rank.
         """
         options = self._hpc_dl_options
         if not options.combines:
@@ -250,7 +250,7 @@ def _name(number: int, source: Any, generic: bool) -> str:
 
 
 class _TapeState:
-    """The state of all tapes over one group of ranks: scripts make a new tape for each step."""
+    """The state shared by all tapes of a process group; scripts create a tape in each step."""
 
     def __init__(self) -> None:
         self.reductions: dict[Any, TensorFlowReduction] = {}
@@ -265,7 +265,7 @@ class _TapeState:
         return state
 
     def reduction(self, group: Group, options: GradientOptions) -> TensorFlowReduction:
-        """Return the reduction with these options; all ranks must call this."""
+        """Return the reduction for these options. Collective: every rank must call it."""
         key = _options_key(options)
         if key not in self.reductions:
             self.reductions[key] = TensorFlowReduction(group, options, "DistributedGradientTape")
@@ -274,7 +274,7 @@ class _TapeState:
         return self.reductions[key]
 
     def report_loss(self, options: GradientOptions, loss: float) -> None:
-        """Report a loss to the reduction with these options, now or when it is made."""
+        """Report a loss to the reduction with these options, now or once it is created."""
         key = _options_key(options)
         if key in self.reductions:
             self.reductions[key].reducers.compression.report_loss(loss)
@@ -282,9 +282,9 @@ class _TapeState:
             self._losses[key] = loss
 
     def guard(self, group: Group, sources: Sequence[Any], enabled: bool) -> DeferredReplicaGuard:
-        """Return the guard that counts the steps of these variables; the first identifies them.
+        """Return the replica guard of these sources, which their first variable identifies.
 
-        Tensors among the sources are new in each step, and are not compared.
+        Sources that are plain tensors are new in each step, and are not compared.
         """
         variable = next((source for source in sources if hasattr(source, "assign")), None)
         if variable is None:

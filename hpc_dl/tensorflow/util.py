@@ -1,4 +1,4 @@
-"""Helpers that scripts import from Horovod's module of this name."""
+"""Counterpart of ``horovod.tensorflow.util``: conversions between variables and references."""
 
 from typing import Any
 

@@ -1,8 +1,6 @@
-"""Casts of gradients before they are sent, with Horovod's interface.
+"""Horovod's ``Compression`` for PyTorch: casts that are applied before tensors are sent.
 
-A compressor is a class with ``compress(tensor) -> (tensor, context)`` and
-``decompress(tensor, context) -> tensor``. One that is a plain cast also names the type, so that
-gradients can be cast straight into their fusion buckets.
+A plain cast also declares its dtype, so that gradients can be cast directly into their buckets.
 """
 
 from typing import Any, ClassVar
@@ -15,7 +13,7 @@ from hpc_dl.sync.horovod_casts import CastTable
 class Compressor:
     """Horovod's compressor interface; subclass it to compress tensors one by one."""
 
-    #: The type in which floating-point tensors are sent, if the compressor is a plain cast.
+    #: The dtype in which floating-point tensors are sent, if the compressor is a plain cast.
     wire_dtype: ClassVar[torch.dtype | None] = None
 
     @classmethod

@@ -1,4 +1,4 @@
-"""The user's torch optimizer on a parameter server, for pieces of parameters."""
+"""Run the user's torch optimizer on a parameter server, which holds slices of the parameters."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -20,27 +20,27 @@ ELEMENTWISE_OPTIMIZERS = (
     *(torch.optim.Adam, torch.optim.AdamW, torch.optim.Adamax, torch.optim.NAdam),
     *(torch.optim.RAdam, torch.optim.Adagrad, torch.optim.Adadelta),
 )
-#: Attributes that a wrapped optimizer has beside its own.
+#: The attributes that wrapping adds to an optimizer.
 _ADDED = ("_strategy_session", "_model", "_given", "step")
 
 
 class Recipe(NamedTuple):
-    """Class, options and attributes of an optimizer, from which a server makes its own."""
+    """The class, options and attributes from which a server recreates an optimizer."""
 
     kind: type
     groups: list[tuple[dict[str, Any], set[str]]]
     """The options of each group, and the names of its parameters."""
     defaults: dict[str, Any]
     others: dict[str, Any]
-    """Attributes of its class beside torch's."""
+    """The attributes that the optimizer's class adds to those of ``torch.optim.Optimizer``."""
 
     @classmethod
     def of(cls, optimizer: Any, kind: type, names: Mapping[int, str]) -> "Recipe":
         """Describe an optimizer.
 
         Args:
-            kind: the user's class; ``optimizer`` may be of a subclass.
-            names: of the parameters, by their ``id``.
+            kind: The user's class; ``optimizer`` may be an instance of a subclass.
+            names: The names of the parameters, by their ``id``.
         """
         groups = [
             (
@@ -54,7 +54,7 @@ class Recipe(NamedTuple):
         return cls(kind, groups, optimizer.defaults, others)
 
     def make(self, groups: Sequence[dict[str, Any]]) -> Any:
-        """Return a new optimizer for groups of other parameters, with the same attributes."""
+        """Create an optimizer with the same attributes for other parameter groups."""
         made: Any = object.__new__(self.kind)
         torch.optim.Optimizer.__init__(made, groups, self.defaults)
         for key, value in self.others.items():
@@ -62,10 +62,10 @@ class Recipe(NamedTuple):
         return made
 
     def to_json(self) -> dict[str, Any]:
-        """Return the recipe as JSON, for another process.
+        """Serialize the recipe for a server process.
 
         Raises:
-            OptionError: another process could not make this optimizer.
+            OptionError: Another process could not recreate this optimizer.
         """
         return {
             "adapter": __name__,
@@ -77,13 +77,13 @@ class Recipe(NamedTuple):
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> "Recipe":
-        """Return the recipe that ``to_json`` has returned."""
+        """Deserialize the result of ``to_json``."""
         groups = [(options, set(names)) for options, names in values["groups"]]
         return cls(import_object(values["class"]), groups, values["defaults"], values["others"])
 
 
 def _to_json(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return options with plain numbers instead of tensors of one number."""
+    """Convert the scalar tensors among an optimizer's options to plain numbers."""
     result = {
         key: value.item() if isinstance(value, torch.Tensor) and value.numel() == 1 else value
         for key, value in options.items()
@@ -99,16 +99,15 @@ def _to_json(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def optimizers(recipe_json: Mapping[str, Any]) -> OptimizerFactory:
-    """Return a function that makes the optimizer of a recipe for pieces of parameters."""
+    """Return a factory that creates a recipe's optimizer for slices of parameters."""
     recipe = Recipe.from_json(recipe_json)
     return lambda pieces, weights: ShardOptimizer(recipe, pieces, weights)
 
 
 class ShardOptimizer:
-    """The user's optimizer on pieces of parameters; see ``hpc_dl.strategies.ServerOptimizer``."""
+    """A copy of the user's optimizer for one server shard; implements ``ServerOptimizer``."""
 
     def __init__(self, recipe: Recipe, pieces: Sequence[Piece], weights: Array):
-        """Create an optimizer of the same class and options, with a state of its own."""
         self._flat = weights.copy()
         whole, at = torch_view(self._flat), 0
         self._parts: list[torch.nn.Parameter] = []
@@ -147,11 +146,11 @@ class ShardOptimizer:
             group["lr"] = rate
 
     def weights(self) -> Array:
-        """Return all pieces, one after the other; valid until the next step."""
+        """Return the concatenated pieces. The array is valid until the next step."""
         return self._flat
 
     def state_dict(self) -> dict[str, Any]:
-        """Return weights and optimizer state, of arrays and numbers."""
+        """Return the weights and the optimizer state as arrays and numbers."""
         state = self._clone.state_dict()["state"]
         return {
             "weights": self._flat.copy(),
@@ -166,7 +165,7 @@ class ShardOptimizer:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load what ``state_dict`` returned."""
+        """Load a state that ``state_dict`` returned."""
         self._flat[:] = state["weights"]
         groups = self._clone.state_dict()["param_groups"]
         entries = {
@@ -177,6 +176,6 @@ class ShardOptimizer:
             for number, entry in state["state"].items()
         }
         self._clone.load_state_dict({"state": entries, "param_groups": groups})
-        if "rates" in state:  # Checkpoints of 0.1 have none.
+        if "rates" in state:  # Missing in checkpoints of the first release.
             own, self._worker_rates = state["rates"]
             change_rates(self._clone, rates_of(self._clone), own)

@@ -1,6 +1,6 @@
-"""Take the steps of a torch optimizer by a synchronisation strategy.
+"""Run a torch optimizer under a synchronization strategy.
 
-``TorchModel`` gives strategies the parameters and the optimizer as flat arrays.
+``TorchModel`` exposes the parameters and the optimizer to the strategy as flat arrays.
 """
 
 import copy
@@ -44,7 +44,7 @@ def wrap_with_strategy(
     """Wrap an optimizer; the result shares its parameters, options and state.
 
     Raises:
-        OptionError: an optimizer or an option that the strategy would ignore.
+        OptionError: The strategy does not support the optimizer or one of the options.
     """
     kind = type(optimizer)
     if isinstance(optimizer, SharedMomentum):
@@ -54,19 +54,20 @@ def wrap_with_strategy(
         )
     if isinstance(optimizer, torch.optim.LBFGS):
         raise OptionError(
-            "LBFGS computes several gradients in a step, and a strategy takes one; use "
+            "LBFGS computes several gradients per step, but a strategy uses only one; use "
             "strategy='allreduce', or another optimizer"
         )
     if not isinstance(compression, Policy):
         raise UnsupportedError(
-            f"compression={compression!r} is a class of Horovod's kind, which goes with "
-            "strategy='allreduce' only; give a name such as 'int8' (hpc-dl compress list)"
+            f"compression={compression!r} is a Horovod-style compressor, which is supported only "
+            "with strategy='allreduce'; pass a name such as 'int8' (hpc-dl compress list)"
         )
     hooks = (optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks)
     if strategy.optimizer is not Place.WORKER and any(hooks):
         raise OptionError(
-            f"{kind.__name__} has hooks on its steps, which strategy {strategy.name!r} takes on "
-            "servers, without them; do in the loop what they do, or use strategy='local_sgd'"
+            f"{kind.__name__} has step hooks, but strategy {strategy.name!r} takes its steps on "
+            "servers, without them; move their work into the training loop, or use "
+            "strategy='local_sgd'"
         )
     wrapped: Any = object.__new__(type(kind.__name__, (_StrategyOptimizer, kind), {}))
     wrapped._share(optimizer)
@@ -107,7 +108,8 @@ class _StrategyOptimizer(SharedParamGroups):
         self._notify_schedules()
         return loss
 
-    # torch wraps `step` to run the hooks of the optimizer, and the own step is wrapped already.
+    # Otherwise torch would wrap `step` to run the optimizer's hooks, which the original step
+    # already does.
     step.hooked = True  # type: ignore[attr-defined]
 
     def finish(self) -> Mapping[int, int]:
@@ -125,7 +127,7 @@ class _StrategyOptimizer(SharedParamGroups):
         return self._strategy_session.finish(self._model)
 
     def _update_model(self) -> None:
-        """Restart the strategy if layers were frozen, thawed or converted, on all ranks alike."""
+        """Restart the strategy if layers were frozen, unfrozen or converted on all ranks."""
         model = self._model.updated()
         if model is not None:
             self._strategy_session = self._strategy_session.restart(self._model)
@@ -178,15 +180,15 @@ class _StrategyOptimizer(SharedParamGroups):
         return self._strategy_session.traffic()
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Refuse further parameters.
+        """Reject new parameter groups once the optimizer is wrapped.
 
         Raises:
-            OptionError: the optimizer is wrapped already.
+            OptionError: The optimizer is already wrapped.
         """
         if "_model" in self.__dict__:
             raise OptionError(
-                "with a strategy call add_param_group() before DistributedOptimizer(), which "
-                "agrees with the other ranks on the parameters"
+                "with a strategy, call add_param_group() before DistributedOptimizer(), which "
+                "fixes the parameters across the ranks"
             )
         super().add_param_group(param_group)
 
@@ -249,7 +251,7 @@ class _StrategyOptimizer(SharedParamGroups):
     # --- for scripts that were written for all-reduce ---------------------------------
 
     def synchronize(self) -> None:
-        """Do nothing: gradients stay those of this rank until the step."""
+        """Do nothing: gradients stay local to this rank until the step."""
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
@@ -257,7 +259,7 @@ class _StrategyOptimizer(SharedParamGroups):
         yield
 
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """Do nothing: a step takes what all passes since ``zero_grad`` have added up."""
+        """Do nothing: a step uses all gradients accumulated since ``zero_grad``."""
 
     def report_loss(self, loss: float) -> None:
         """Do nothing: strategies do not suspend compression."""
@@ -272,13 +274,13 @@ class _StrategyOptimizer(SharedParamGroups):
 
 
 class EarlyGradients:
-    """Watches the backward pass of one step."""
+    """Passes gradients to ``allreduce:weighted=true`` during the backward pass of one step."""
 
     def __init__(self, session: StrategySession, parameters: Sequence[torch.Tensor]):
         """Hook the parameters, if the strategy can take gradients early."""
         self._session, self._parameters = session, parameters
         self._copies: dict[int, torch.Tensor | None] = {}
-        """Of what was sent: a script may change its gradients meanwhile."""
+        """Copies of the gradients that were sent, because a script may change the originals."""
         self._flush_is_queued = False
         self._hooks: ChunkHooks | None = None
         if (chunks := session.chunks) is not None and can_hook(parameters):
@@ -299,20 +301,20 @@ class EarlyGradients:
             Variable._execution_engine.queue_callback(self._flush)
 
     def _flush(self) -> None:
-        """Send the rest, so that all ranks have made the same calls before the script's next."""
+        """Send the remaining chunks, so that all ranks issue the same calls before the next one."""
         self._flush_is_queued = False
         # Reentrant checkpoints call backward() within backward().
         if self._hooks is not None and torch._C._current_autograd_node() is None:
             self._hooks.flush()
 
     def are_final(self) -> bool:
-        """Return whether the parameters have the gradients that backward has given."""
+        """Return whether the gradients are unchanged since backward sent them."""
         gradients = [p.grad for p in self._parameters]
         if self._hooks is None or len(self._copies) < len(gradients):
             return False
         if self._hooks.first_changed(gradients) is not None:
             return False
-        # The values, too: changes through `.data`, and those of a GradScaler, leave the version.
+        # Also compare values: changes through `.data` or by a GradScaler do not bump the version.
         pairs = [
             (copy, _values(gradient))
             for number, gradient in enumerate(gradients)
@@ -334,16 +336,15 @@ def _values(gradient: torch.Tensor) -> torch.Tensor:
 
 
 class TorchModel(AcceleratorModel):
-    """Parameters and optimizer as flat arrays; implements ``hpc_dl.strategies.Model``."""
+    """Exposes torch parameters and their optimizer as flat arrays; implements ``Model``.
+
+    Args:
+        kind: The class of the user's optimizer; ``optimizer`` is an instance of a subclass.
+        named: All parameters of the optimizer. Frozen ones are left out of the flat arrays.
+        on_server: Whether the optimizer also runs on parameter servers.
+    """
 
     def __init__(self, optimizer: Any, kind: type, named: NamedParameters, on_server: bool):
-        """Lay the parameters out in flat arrays.
-
-        Args:
-            kind: the class of the user's optimizer; ``optimizer`` is of a subclass.
-            named: all parameters of the optimizer; those that need no gradient are left out.
-            on_server: the optimizer runs on servers, too.
-        """
         self._optimizer, self._kind, self._all, self._on_server = optimizer, kind, named, on_server
         self._learns = [p.requires_grad for _, p in named]
         self._named = named = [(name, p) for name, p in named if p.requires_grad]
@@ -359,11 +360,11 @@ class TorchModel(AcceleratorModel):
 
     @property
     def parameters(self) -> list[torch.Tensor]:
-        """Those in the flat arrays."""
+        """The parameters in the flat arrays."""
         return [p for _, p in self._named]
 
     def updated(self) -> "TorchModel | None":
-        """Return a new model if layers were frozen, thawed or converted since, else None."""
+        """Return a new model if layers were frozen, unfrozen or converted, and otherwise None."""
         learn = [p.requires_grad for _, p in self._all]
         if learn == self._learns and self.dtype == _flat_dtype(self._named):
             return None
@@ -403,7 +404,7 @@ class TorchModel(AcceleratorModel):
         return [None if self._optimizer._overflowed else p.grad for _, p in self._named]
 
     def gradient(self) -> Flat:
-        """Return this step's gradient; zeros where there is none."""
+        """Return this step's flat gradient, with zeros for missing gradients."""
         return self._collect(self._gradients())
 
     def touched(self) -> Array:
@@ -416,7 +417,7 @@ class TorchModel(AcceleratorModel):
 
     @torch.no_grad()
     def _collect(self, tensors: Sequence[torch.Tensor | None]) -> Flat:
-        """Flatten tensors where they are; if the host needs them, copy them there at once."""
+        """Flatten tensors on their device, followed by a single copy if the host needs them."""
         device = self.device or self._accelerator()
         values = flat.zeros(self.unit.size, self.dtype, device)
         pairs = zip(self._views(values), tensors, strict=True)
@@ -428,7 +429,7 @@ class TorchModel(AcceleratorModel):
         return [whole[s.offset : s.stop].view(s.shape) for s in self.unit.segments]
 
     def _near_parameters(self, values: Flat) -> Flat:
-        """Return a flat array on the accelerator of the parameters, if they have one."""
+        """Move a flat array to the accelerator of the parameters, if they are on one."""
         device = self._accelerator() if self.device is None else None
         return values if device is None else copy_to_device(values, device)
 
@@ -444,7 +445,7 @@ class TorchModel(AcceleratorModel):
         rates: Array | None = None,
         touched: Array | None = None,
     ) -> None:
-        """Take the optimizer's own step, with this gradient or that of the parameters."""
+        """Take a step with the user's optimizer, by default with this rank's gradient."""
         if gradient is not None:
             present = np.ones(len(self._named), bool) if touched is None else touched
             for (_, p), has in zip(self._named, present, strict=True):
@@ -461,7 +462,7 @@ class TorchModel(AcceleratorModel):
         """Do nothing: torch's schedules count steps themselves."""
 
     def rates(self) -> Array:
-        """Return the numbers among the options of all groups, such as learning rates."""
+        """Return the numeric hyperparameters of all groups, such as learning rates."""
         return rates_of(self._optimizer)
 
     def server(self, pieces: Sequence[Piece], weights: Array) -> ShardOptimizer:
@@ -469,7 +470,7 @@ class TorchModel(AcceleratorModel):
         return ShardOptimizer(self._recipe(), pieces, weights)
 
     def recipe(self) -> dict[str, Any]:
-        """Return, as JSON, what another process needs to create such an optimizer."""
+        """Return a JSON description from which another process can recreate the optimizer."""
         return self._recipe().to_json()
 
     def _recipe(self) -> Recipe:
@@ -488,21 +489,21 @@ def _copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
 
 
 def _flat_dtype(named: NamedParameters) -> np.dtype[Any]:
-    """Return the type of flat arrays that hold these parameters without loss."""
+    """Return the dtype of flat arrays that hold these parameters without loss."""
     doubles = any(p.dtype in (torch.float64, torch.complex128) for _, p in named)
     return np.dtype(np.float64 if doubles else np.float32)
 
 
 def _check_real(named: NamedParameters, kind: type) -> None:
-    """Refuse complex parameters if the optimizer on servers may not treat them as pairs.
+    """Reject complex parameters, which servers store as pairs of real numbers.
 
     Raises:
-        OptionError: names the alternatives.
+        OptionError: A parameter is complex.
     """
     name = next((name for name, p in named if p.is_complex()), None)
     if name is not None:
         raise OptionError(
-            f"{kind.__name__} would run on servers, which hold complex numbers as pairs of real "
-            f"ones, and {name!r} is complex; use an optimizer of torch that treats each element by "
-            "itself, such as Adam, or strategy='local_sgd'"
+            f"{kind.__name__} would run on servers, which store complex numbers as pairs of real "
+            f"ones, and {name!r} is complex; use an elementwise optimizer from torch.optim, such "
+            "as Adam, or strategy='local_sgd'"
         )

@@ -1,4 +1,4 @@
-"""Broadcast the model and the optimizer of one rank when training begins."""
+"""The callback that broadcasts a model and its optimizer when training begins."""
 
 from collections.abc import Callable
 from typing import Any
@@ -48,11 +48,13 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
     def register_local_var(self, variable: Any) -> None:
         """Exclude a variable from the broadcast."""
         if not hasattr(variable, "assign"):
-            raise OptionError(f"local_variables: {variable!r} is no variable; give variables")
+            raise OptionError(
+                f"local_variables: {variable!r} is not a variable; pass Keras variables"
+            )
         self._local.add(variable)
 
     def on_train_begin(self, logs: Any = None) -> None:
-        """Broadcast if the model is built on all ranks; else as soon as there is data."""
+        """Broadcast now if the model is built on all ranks, and otherwise once data arrives."""
         self.broadcast_done = self.broadcast_done or global_process_set.is_single()
         if self.broadcast_done:
             return
@@ -77,7 +79,8 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
             self.model.optimizer.finish()
         if size() == 1 or is_distributed(self.model.optimizer):
             return
-        # ``FitCoordinator`` compares variables of optimizers in attributes, which may differ.
+        # `FitCoordinator` checks the variables of distributed optimizers in attributes, some of
+        # which may differ.
         others = {id(v) for d in distributions_of(self.model) for v in d.trained}
         variables = self.model.trainable_variables
         shared = [v for v in variables if v not in self._local and id(v) not in others]
@@ -85,11 +88,11 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         check_replicas(global_process_set.group().comm, named, f"epoch {epoch + 1}")
 
     def _build_and_broadcast(self, data: Any) -> None:
-        """Build the model if necessary, and broadcast it if that works on all ranks.
+        """Build the model if necessary, and broadcast it if that succeeds on all ranks.
 
         Raises:
-            UnsupportedError: on all ranks, if it does not work, and they would take several steps
-                with different weights.
+            UnsupportedError: The model cannot be built yet, and the ranks would take several steps
+                with different weights. Raised on every rank.
         """
         reason = ""
         try:
@@ -103,8 +106,8 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
             raise UnsupportedError(
                 f"model {self.model.name!r} cannot be built before its first batch "
                 f"({reasons[0]}), and with steps_per_execution={self.model.steps_per_execution} "
-                "ranks would take several steps with weights of their own; call the model on some "
-                "data before fit()"
+                "the ranks would take several steps with different weights; call the model on "
+                "some data before fit()"
             )
 
     def _broadcast(self) -> None:
@@ -125,7 +128,7 @@ def build_model(model: Any, data: Any) -> None:
     """Create the variables of a model, as its first batch would.
 
     Args:
-        data: the argument of the training function; no batch is taken from it.
+        data: The argument of the training function. No batch is consumed.
     """
     if is_built(model) or backend.NAME != "tensorflow":
         return  # On torch, Keras has built the model by now.
@@ -141,7 +144,7 @@ def build_model(model: Any, data: Any) -> None:
 
 
 def call_before_first_batch(model: Any, act: Callable[[Any], None]) -> None:
-    """Have ``fit`` call a function with its data, once, before the first batch.
+    """Make ``fit`` call ``act`` once with its data, before the first batch.
 
     Call this from ``on_train_begin``.
     """

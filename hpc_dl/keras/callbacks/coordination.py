@@ -1,4 +1,4 @@
-"""Coordinate ``model.fit`` over the ranks, so that they train one model and end together."""
+"""Coordinate ``model.fit`` across the ranks, so that they train one model and stop together."""
 
 import logging
 import sys
@@ -34,10 +34,10 @@ log = logging.getLogger("hpc_dl")
 
 
 class ModelCallback(keras.callbacks.Callback):
-    """Base of callbacks that need a model prepared for distributed training."""
+    """Base class of callbacks that need a model prepared for distributed training."""
 
     of_all_ranks = False
-    """Whether all ranks of the job have this callback, and so train one model."""
+    """Whether every rank of the job has this callback, which implies that they train one model."""
 
     def set_model(self, model: Any) -> None:
         """Prepare the model, before ``fit`` builds its training function."""
@@ -49,8 +49,8 @@ class ModelCallback(keras.callbacks.Callback):
 def prepare_model(model: Any) -> None:
     """Undo two choices of ``model.compile()`` that are incompatible with a distributed optimizer.
 
-    Under the policy mixed_float16 Keras puts the optimizer into a LossScaleOptimizer, which
-    must be the distributed one; on GPUs it compiles with XLA, which cannot hold collectives.
+    Under the policy ``mixed_float16``, Keras wraps the optimizer in a ``LossScaleOptimizer``, which
+    must become the distributed one. On GPUs it enables XLA, which cannot compile collectives.
     """
     outer = getattr(model, "optimizer", None)
     inner: Any = getattr(outer, "inner_optimizer", None)
@@ -60,8 +60,8 @@ def prepare_model(model: Any) -> None:
     combines = bool(distributions_of(model)) or type(model).train_step is not keras.Model.train_step
     if outer is not None and size() > 1 and rank() == 0 and not combines:
         log.warning(
-            "the optimizer of model %r is not distributed, so each rank trains by itself. Wrap it "
-            "in DistributedOptimizer; load a saved model with hpc_dl.keras.load_model",
+            "the optimizer of model %r is not distributed, so each rank trains independently. "
+            "Wrap it in DistributedOptimizer; load a saved model with hpc_dl.keras.load_model",
             model.name,
         )
     if backend.NAME != "tensorflow" or not combines or global_process_set.is_single():
@@ -73,21 +73,21 @@ def prepare_model(model: Any) -> None:
 
 
 def add_coordinator(model: Any, of_all_ranks: bool = False) -> "FitCoordinator | None":
-    """Append a ``FitCoordinator`` to the callbacks, from within the ``set_model`` of one of them.
+    """Append a ``FitCoordinator`` to the callbacks. Call this from a callback's ``set_model``.
 
-    ``fit`` checks right after the last callback whether the training is to stop.
-
-    Returns:
-        it, or the one that another callback has appended, if there is any.
+    It must come last, because ``fit`` reads ``stop_training`` right after the last callback.
 
     Args:
-        of_all_ranks: all ranks call this, and so train one model, also without a distributed
+        of_all_ranks: Every rank calls this, so they train one model even without a distributed
             optimizer.
+
+    Returns:
+        The new or existing coordinator, or None if there is nothing to coordinate.
     """
     callbacks = _calling_callback_list()
     if callbacks is None:
         return None
-    # Keras on torch may run callbacks after a batch on other threads, during the next batch.
+    # Otherwise Keras on torch may run a batch's callbacks on other threads, during the next batch.
     callbacks._async_train = False
     process_sets = [d.process_set for d in distributions_of(model)]
     known = [callback for callback in callbacks.callbacks if isinstance(callback, FitCoordinator)]
@@ -109,43 +109,41 @@ def _calling_callback_list() -> Any:
 
 
 class FitCoordinator(keras.callbacks.Callback):
-    """Runs after all other callbacks, and makes the ranks agree on what these have decided.
+    """Runs after all other callbacks, and makes the ranks agree on their decisions.
 
-    * A rank that ends the training (``model.stop_training``) ends it for all, after the same step.
+    * If one rank sets ``model.stop_training``, all ranks stop after the same step.
     * The ranks have the same learning rate in each epoch, and the same weights after it.
+
+    Args:
+        process_set: The ranks that train this model.
     """
 
     def __init__(self, process_set: ProcessSet):
-        """Make the callback.
-
-        Args:
-            process_set: the ranks that train this model.
-        """
         super().__init__()
         self._process_set = process_set
         self._group: Group | None = None
         self._distributions: list[OptimizerWrapper] = []
         self._same_steps = self._steps_known = self._wants_to_stop = self._warned = False
         self._ends_epoch = False
-        """Whether all ranks end this epoch after the present batch."""
+        """Whether all ranks end this epoch after the current batch."""
         self._batches = self._steps = self._last_check = self._next_check = self._generation = 0
         self._after_fit: list[Callable[[], object]] = []
         self._checked_at = self._check_seconds = 0.0
 
     def on_train_begin(self, logs: Any = None) -> None:
-        """Compare the numbers of batches of the ranks, if Keras knows them.
+        """Check that all ranks have the same number of batches, if Keras knows it.
 
         Raises:
-            MismatchError: on all ranks, if they differ.
+            MismatchError: The numbers differ. Raised on every rank.
         """
         backend.raise_original_errors(self.model)
         self._distributions = distributions_of(self.model)
-        # With a strategy ranks may be at different steps, and synchronise after each epoch.
+        # With a strategy, the ranks may be at different steps and synchronize after each epoch.
         self._same_steps = all(d.strategy_steps is None for d in self._distributions)
         self._group = self._process_set.group() if self._process_set.included() else None
         if self._group is not None:
             comm = self._group.comm
-            # Where ranks may be lost, the others continue, also when one stops.
+            # In a fault-tolerant job, the other ranks continue even if one stops.
             if stays_alone(comm) or (isinstance(comm, FaultTolerant) and not self._same_steps):
                 self._group = None
         self._wants_to_stop = self._ends_epoch = False
@@ -158,12 +156,12 @@ class FitCoordinator(keras.callbacks.Callback):
             self._compare_batches(self._exchange("begin of training", steps)[:, 0], "each epoch")
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
-        """Set the learning rates of the first rank on all ranks, if they differ."""
+        """Copy the first rank's learning rates to all ranks, if they differ."""
         self._batches = 0
         if self._group is None:
             return
         if self._generation != self._group.generation:
-            self.on_train_begin()  # as the ranks do that have joined since
+            self.on_train_begin()  # The newly admitted ranks make the same call.
         rates = [d.learning_rate for d in self._distributions if d.learning_rate is not None]
         table = self._exchange(f"begin of epoch {epoch + 1}", *(float(to_numpy(r)) for r in rates))
         for rate, values in zip(rates, table.T, strict=True):
@@ -171,16 +169,17 @@ class FitCoordinator(keras.callbacks.Callback):
             if differs.any():
                 ranks, other = self._process_set.ranks, int(differs.argmax())
                 self._warn(
-                    f"for epoch {epoch + 1} the learning rate was {values[0]:g} on rank {ranks[0]} "
-                    f"and {values[other]:g} on rank {ranks[other]}; all take the first"
+                    f"for epoch {epoch + 1} the learning rate was {values[0]:g} on rank "
+                    f"{ranks[0]} and {values[other]:g} on rank {ranks[other]}; all ranks use the "
+                    "former"
                 )
                 rate.assign(values[0])
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
-        """Check now and then whether a rank wants to stop within the epoch.
+        """Periodically check whether any rank wants to stop within the epoch.
 
         Args:
-            batch: the last one of those that were executed together.
+            batch: The last batch of this execution.
         """
         self._steps += batch + 1 - self._batches
         self._batches = batch + 1
@@ -195,8 +194,8 @@ class FitCoordinator(keras.callbacks.Callback):
         """Stop all ranks if one stops, and compare their weights.
 
         Raises:
-            MismatchError: on all ranks, if they had different numbers of batches.
-            ReplicaDivergenceError: on all ranks, if their weights differ.
+            MismatchError: The ranks had different numbers of batches. Raised on every rank.
+            ReplicaDivergenceError: The weights differ between ranks. Raised on every rank.
         """
         if self._ends_epoch:
             self._ends_epoch, self.model.stop_training = False, self._wants_to_stop
@@ -205,9 +204,9 @@ class FitCoordinator(keras.callbacks.Callback):
         for distribution in self._distributions:
             steps = distribution.strategy_steps
             if steps is not None and not steps.session.finished:
-                distribution.finish()  # BroadcastGlobalVariablesCallback does it, too
+                distribution.finish()  # BroadcastGlobalVariablesCallback also does this.
         if self._group.comm.negotiates and self._same_steps and not self._steps_known:
-            self._group.join()  # Over Horovod ranks with more batches would wait for ever.
+            self._group.join()  # Over Horovod, ranks with more batches would hang.
         stops = self._wants_to_stop or self.model.stop_training
         table = self._exchange(f"end of epoch {epoch + 1}", stops, self._batches)
         self._compare_batches(table[:, 1], f"epoch {epoch + 1}")
@@ -215,17 +214,17 @@ class FitCoordinator(keras.callbacks.Callback):
         self._compare_weights(f"epoch {epoch + 1}")
 
     def end_epoch(self) -> None:
-        """End the epoch after the present batch, and go on; all ranks call this in the same one."""
+        """End the epoch after the current batch. Every rank must call it in the same batch."""
         self._wants_to_stop = self._wants_to_stop or self.model.stop_training
         self._ends_epoch = self.model.stop_training = True
 
     def end_fit(self, then: Callable[[], object]) -> None:
-        """End ``fit`` after the present batch, and make a call then; all ranks call this alike."""
+        """End ``fit`` after the current batch, and then call ``then``. Every rank must call it."""
         self._wants_to_stop = self._ends_epoch = self.model.stop_training = True
         self._after_fit = [then]
 
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
-        """Make the ranks' weights equal, and what ``end_fit`` was given."""
+        """Equalize the weights of the ranks, and call the function passed to ``end_fit``."""
         if self._group is not None:
             self._equalize_weights()
         calls, self._after_fit = self._after_fit, []
@@ -233,20 +232,22 @@ class FitCoordinator(keras.callbacks.Callback):
             call()
 
     def _equalize_weights(self) -> None:
-        """Set the weights of the first rank on all ranks, if callbacks have restored others."""
+        """Broadcast the first rank's weights if callbacks have restored different ones."""
         try:
             self._compare_weights("the end of training")
         except ReplicaDivergenceError:
             first = self._process_set.ranks[0]
-            self._warn(f"ranks have restored different weights; all take those of rank {first}")
+            self._warn(
+                f"ranks have restored different weights; all ranks use those of rank {first}"
+            )
             local = [d.is_local for d in self._distributions]
             shared = [v for v in self.model.weights if not any(is_local(v) for is_local in local)]
             broadcast_variables(shared, first, self._process_set)
 
-    # --- what the ranks exchange ------------------------------------------------------
+    # --- collectives ------------------------------------------------------------------
 
     def _exchange(self, when: str, *numbers: float) -> Array:
-        """Return the numbers of all ranks at this point of ``fit``, a row for each rank."""
+        """All-gather some numbers at this point of ``fit``, and return one row per rank."""
         group = self._group
         assert group is not None
         row = np.array(numbers, np.float64)
@@ -255,7 +256,7 @@ class FitCoordinator(keras.callbacks.Callback):
         return table
 
     def _check_stop(self) -> None:
-        """Check whether a rank wants to stop, and plan the next check: about one each second."""
+        """Check whether any rank wants to stop, and schedule the next check in about a second."""
         start, steps = time.monotonic(), self._steps - self._last_check
         mine = (self._wants_to_stop, (start - self._checked_at) / steps, self._check_seconds)
         stops, seconds, check_seconds = self._exchange("step", *mine).T
@@ -270,9 +271,9 @@ class FitCoordinator(keras.callbacks.Callback):
             ranks, least, most = self._process_set.ranks, batches.argmin(), batches.argmax()
             raise MismatchError(
                 f"in {when} rank {ranks[least]} has {batches[least]:.0f} batches and rank "
-                f"{ranks[most]} has {batches[most]:.0f}: give model.fit() steps_per_epoch="
-                f"{batches[least]:.0f}, or the ranks equal shares of the data "
-                "(hpc_dl.data.ShardedSampler)"
+                f"{ranks[most]} has {batches[most]:.0f}: pass "
+                f"steps_per_epoch={batches[least]:.0f} to model.fit(), or give the ranks equal "
+                "shares of the data (hpc_dl.data.ShardedSampler)"
             )
 
     def _compare_weights(self, when: str) -> None:
@@ -281,17 +282,17 @@ class FitCoordinator(keras.callbacks.Callback):
         check_replicas(self._group.comm, ((name, to_numpy(v)) for name, v in named), when)
 
     def _warn(self, what: str) -> None:
-        """Warn once, on one rank, that a callback has decided differently on the ranks."""
+        """Warn once, on one rank, that a callback has made different decisions across ranks."""
         if not self._warned and self._process_set.rank() == 0:
             log.warning(
-                "%s. A callback has decided by metrics of one rank: put MetricAverageCallback in "
-                "front of callbacks that use them",
+                "%s. A callback has acted on the metrics of a single rank: put "
+                "MetricAverageCallback before the callbacks that use metrics",
                 what,
             )
         self._warned = True
 
 
 def distributions_of(model: Any) -> list[OptimizerWrapper]:
-    """Return the distributions of the model's optimizers: the compiled one, and attributes."""
+    """Return the wrappers of a model's distributed optimizers, compiled or in attributes."""
     optimizers = [getattr(model, "optimizer", None), *model_optimizers(model).values()]
     return [x.distribution for x in optimizers if x is not None and is_distributed(x)]

@@ -1,4 +1,4 @@
-"""Average metrics over the ranks."""
+"""Callbacks that average metrics over the ranks and report training progress."""
 
 import math
 from collections.abc import Sequence
@@ -16,23 +16,21 @@ from hpc_dl.world.reports import reporter
 
 
 class ReportLoss(ModelCallback):
-    """Reports the loss of each batch to the guard of compression."""
+    """Reports the loss of each batch to the compression guard."""
 
     def __init__(self) -> None:
-        """Make the callback."""
         super().__init__()
         self._reported = 0, 0.0
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
-        """Start a new mean, as Keras does."""
+        """Reset the running mean, as Keras does."""
         self._reported = 0, 0.0
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
-        """Report the loss of this rank, derived from the mean of the epoch that Keras has.
+        """Report this rank's loss, recovered from Keras' running mean over the epoch.
 
         Args:
-            batch: the last one of those that were executed together; it may be greater than the
-                number of batches of the epoch.
+            batch: The last batch of this execution. It may exceed the length of the epoch.
         """
         report = getattr(self.model.optimizer, "report_loss", None)
         if report is not None and logs and "loss" in logs:
@@ -97,18 +95,18 @@ class ReportCallback(keras.callbacks.Callback):
     def _report(self, values: dict[str, Any] | None) -> None:
         params = self.params or {}
         of = (params.get("steps") or 0) * params.get("epochs", 0) or None
-        show = bool(values) and not params.get("verbose")  # Else Keras shows its own progress.
+        show = bool(values) and not params.get("verbose")  # Otherwise Keras shows its own progress.
         reporter().report(values, self._done, of, self._epoch, show)
 
 
 def average(logs: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
-    """Return the averages over the ranks of the named numbers and arrays.
+    """Average the named numbers and arrays over the ranks.
 
     Args:
-        names: the same on all ranks, for values of the same shapes.
+        names: The keys in ``logs``. Names and shapes must be the same on all ranks.
 
     Raises:
-        MismatchError: on all ranks, if the names differ.
+        MismatchError: The names differ between ranks. Raised on every rank.
     """
     all_names = allgather_object(list(names))
     other = next(

@@ -1,4 +1,4 @@
-"""Save checkpoints during ``model.fit``, and the model with the best metric."""
+"""Callbacks that save checkpoints during ``model.fit``, or the model with the best metric."""
 
 import sys
 from typing import Any
@@ -13,17 +13,17 @@ from hpc_dl.keras.optimizer import is_distributed
 from hpc_dl.world import broadcast_object, rank
 
 _UNFINISHED = (
-    "fit() has ended in epoch {epoch}, as the ranks have changed and share the samples anew, and "
-    "was not called again. Call it in a loop, `while sampler.epoch < epochs:`; the training is "
-    "saved, and continues when the job is started again"
+    "fit() ended in epoch {epoch} because the set of ranks changed and the samples were "
+    "resharded, and it was not called again. Call it in a loop, `while sampler.epoch < epochs:`; "
+    "the training run is saved, and resumes when the job is restarted"
 )
 
 
 class PreserveRandomState(keras.callbacks.Callback):
-    """Restores torch's random state of before ``fit`` when training begins.
+    """Restores, when training begins, the random state that torch had before ``fit``.
 
-    On torch, ``fit`` first takes a batch to build the metrics, and the data loader draws random
-    numbers for it. So a resumed run would draw once more than one that was not interrupted.
+    On torch, ``fit`` first takes a batch to build the metrics, for which the data loader draws
+    random numbers. A resumed run would therefore draw once more than an uninterrupted one.
     """
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ class CheckpointCallback(PreserveRandomState):
         self._ends = False
         self._coordinator: FitCoordinator | None = None
         self._members: tuple[int, ...] = ()
-        """The ranks with which ``fit`` has begun, in a job whose ranks may change."""
+        """In an elastic job, the ranks with which ``fit`` started."""
         self._epoch, self._continues = 0, False
 
     def set_model(self, model: Any) -> None:
@@ -78,7 +78,7 @@ class CheckpointCallback(PreserveRandomState):
         self._coordinator = add_coordinator(model)
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
-        """Take over from the checkpointer the decision of when new ranks may join."""
+        """Take over from the checkpointer the decision of when to admit new ranks."""
         super().on_train_begin(logs)
         self._checkpoint.unfinished, self._continues = "", False
         if self._checkpoint.elastic is not None:
@@ -106,7 +106,7 @@ class CheckpointCallback(PreserveRandomState):
             self._report()
 
     def _report(self) -> None:
-        """Report a step; end ``fit`` if the data set has the samples of other ranks than now."""
+        """Report a step, and end ``fit`` if the dataset is sharded for an outdated set of ranks."""
         checkpoint = self._checkpoint
         checkpoint.step(self._done)
         ranks = checkpoint.elastic
@@ -117,7 +117,7 @@ class CheckpointCallback(PreserveRandomState):
             self._coordinator.end_fit(lambda: checkpoint.change_ranks(self._done))
 
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
-        """Save the result of the training."""
+        """Save the final checkpoint."""
         self._checkpoint.keeps_ranks = False
         if self._continues and self._epoch + 1 < (self.params or {}).get("epochs", 0):
             self._checkpoint.unfinished = _UNFINISHED.format(epoch=self._epoch + 1)
@@ -155,7 +155,8 @@ class BestModelCheckpoint(keras.callbacks.ModelCheckpoint):
             mode, save_freq = given, save_freq if mode == "auto" else mode
         if save_freq != "epoch":
             raise OptionError(
-                f"save_freq={save_freq!r}; valid: 'epoch', at the end of which metrics are averaged"
+                f"save_freq={save_freq!r}; valid: 'epoch', because metrics are averaged once per "
+                "epoch"
             )
         default = "best_model.weights.h5" if save_weights_only else "best_model.keras"
         super().__init__(

@@ -1,7 +1,7 @@
-"""Change the learning rate between or within epochs, and warm it up.
+"""Learning rate schedule and warm-up callbacks.
 
 Goyal et al., "Accurate, Large Minibatch SGD: Training ImageNet in 1 Hour", 2017: section 2.2
-for the warm-up, section 3 for the correction of momentum.
+for the warm-up, section 3 for momentum correction.
 """
 
 import math
@@ -14,12 +14,12 @@ from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.callbacks.coordination import ModelCallback
 from hpc_dl.world import current, rank
 
-#: Attributes of Keras' optimizers with velocities that contain the learning rate.
+#: The attributes in which Keras optimizers keep velocities that include the learning rate.
 _VELOCITIES = ("momentums", "_momentums")
 
 
 def size() -> int:
-    """Return the number of ranks; it is the same on all, so that they have one learning rate."""
+    """Return the world size that all ranks have agreed on, so that their learning rates match."""
     return agreed_size(current().comm)
 
 
@@ -51,7 +51,9 @@ class LearningRateScheduleCallback(ModelCallback):
         """
         super().__init__()
         if initial_lr is None:
-            raise OptionError("initial_lr is required: the learning rate that is multiplied")
+            raise OptionError(
+                "initial_lr is required: it is the learning rate that the multiplier scales"
+            )
         self.initial_lr, self.staircase = initial_lr, staircase
         self.start_epoch, self.end_epoch = start_epoch, end_epoch
         self.momentum_correction, self.steps_per_epoch = momentum_correction, steps_per_epoch
@@ -69,7 +71,7 @@ class LearningRateScheduleCallback(ModelCallback):
             steps = (self.params or {}).get("steps")
             if not steps:
                 raise OptionError(
-                    "Keras does not know how many batches an epoch of this data set has; pass "
+                    "Keras does not know how many batches an epoch of this dataset has; pass "
                     f"steps_per_epoch to {type(self).__name__}, or to model.fit()"
                 )
             self.steps_per_epoch = int(steps)
@@ -105,8 +107,8 @@ class LearningRateScheduleCallback(ModelCallback):
             optimizer.learning_rate = new
         except TypeError as error:
             raise OptionError(
-                "the optimizer was made with a LearningRateSchedule, which this callback cannot "
-                "change; make it with a number, or leave the callback out"
+                "the optimizer was created with a LearningRateSchedule, which this callback "
+                "cannot change; create it with a constant learning rate, or remove the callback"
             ) from error
         if self.momentum_correction and old > 0 and new != old:
             _scale_velocities(optimizer, new / old)
@@ -150,7 +152,9 @@ class LearningRateWarmupCallback(LearningRateScheduleCallback):
             verbose: If 1, rank 0 prints a line at the end of the warm-up.
         """
         if not 0 <= warmup_epochs < math.inf:
-            raise OptionError(f"warmup_epochs={warmup_epochs}; give a number of epochs, 0 or more")
+            raise OptionError(
+                f"warmup_epochs={warmup_epochs}; valid: a finite number of epochs, 0 or more"
+            )
 
         def multiplier(epoch: float) -> float:
             assert self.steps_per_epoch is not None
@@ -170,7 +174,7 @@ class LearningRateWarmupCallback(LearningRateScheduleCallback):
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Put the learning rate into the logs, and print a line at the end of the warm-up."""
         if self.end_epoch == epoch + 1:
-            self._set(self.initial_lr)  # the last execution began below it
+            self._set(self.initial_lr)  # The last execution started below the target.
         super().on_epoch_end(epoch, logs)
         if self.verbose and self.end_epoch == epoch + 1 and rank() == 0:
             print(f"\nEpoch {epoch + 1}: finished gradual learning rate warmup to {self._get():g}.")

@@ -1,3 +1,3 @@
-"""The Keras adapter under Horovod's other name: ``import hpc_dl.tensorflow.keras as hvd``."""
+"""Alias of ``hpc_dl.keras``, matching ``horovod.tensorflow.keras``."""
 
 from hpc_dl.keras import *  # noqa: F403

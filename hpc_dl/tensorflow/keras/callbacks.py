@@ -1,3 +1,3 @@
-"""The callbacks under Horovod's other name: ``from hpc_dl.tensorflow.keras import callbacks``."""
+"""Alias of ``hpc_dl.keras.callbacks``, matching ``horovod.tensorflow.keras.callbacks``."""
 
 from hpc_dl.keras.callbacks import *  # noqa: F403

@@ -1,3 +1,3 @@
-"""The elastic interface under Horovod's other name: ``import hpc_dl.tensorflow.keras.elastic``."""
+"""Alias of ``hpc_dl.keras.elastic``, matching ``horovod.tensorflow.keras.elastic``."""
 
 from hpc_dl.keras.elastic import *  # noqa: F403
