@@ -1,6 +1,5 @@
 """Hybrid sharding (HSDP): shard a model within each node, and replicate it across nodes."""
 
-import gc
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import zip_longest
@@ -9,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.torch.store import gather, job_of
 from hpc_dl.core.arrays.gpus import gpu_type
 from hpc_dl.core.launcher_env import find_place
@@ -22,12 +20,8 @@ from hpc_dl.errors import (
 )
 from hpc_dl.torch.backend.default_group import make_default_group
 from hpc_dl.torch.ddp.comm_hook import CommHookState
+from hpc_dl.torch.patches import live_optimizers
 from hpc_dl.world import current, is_initialized
-
-# FOLD IN:
-# Arrange the ranks of a job by their nodes, in a ``DeviceMesh`` of torch.
-#
-# Parameters that are sharded along its dimension ``shard`` cross only the links inside a node.
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -35,6 +29,8 @@ if TYPE_CHECKING:
 #: Dimensions of the mesh: equal local ranks of all nodes, which have copies of the same shards;
 #: ranks of a node that shard parameters; and those that compute one layer together.
 REPLICATE, SHARD, TENSOR = "replicate", "shard", "tp"
+#: Modules without a forward of their own, or that only call the modules in them.
+_CONTAINERS = (torch.nn.ModuleList, torch.nn.ModuleDict, torch.nn.Sequential)
 
 
 def node_mesh(
@@ -88,7 +84,7 @@ def _start_process_group(device_type: str) -> None:
             "`pip install torch`"
         )
     world = current().comm if is_initialized() else None
-    if isinstance(world, ElasticCommunicator):
+    if world is not None and current().group.is_elastic:
         raise UnsupportedError(
             "ranks of an elastic job may be lost, and with them the shards of a model that torch "
             "divides; start the job with a fixed number of ranks, and let a Checkpointer resume it"
@@ -139,9 +135,6 @@ def _nodes() -> list[str]:
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
-
-#: Modules without a forward of their own, or that only call the modules in them.
-_CONTAINERS = (torch.nn.ModuleList, torch.nn.ModuleDict, torch.nn.Sequential)
 
 
 def shard_in_node(
@@ -262,7 +255,7 @@ def _guard_optimizers(replaced: dict[str, torch.nn.Parameter]) -> None:
     They would silently train nothing. It is no error yet, because they may never be used again.
     """
     names = {id(p): name for name, p in replaced.items()}
-    for optimizer in [x for x in gc.get_objects() if issubclass(type(x), torch.optim.Optimizer)]:
+    for optimizer in live_optimizers():
         groups = getattr(optimizer, "param_groups", ())
         stale = {p: names[id(p)] for group in groups for p in group["params"] if id(p) in names}
         if stale:

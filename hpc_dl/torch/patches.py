@@ -1,11 +1,21 @@
-"""Keep ``torch.compile`` from tracing the Python code of a process group."""
+"""Patches of PyTorch's internals. Tested on torch 2.6 to 2.16; check them first after an upgrade.
 
-from collections.abc import Callable
+Two groups of patches cannot live here, because they must not import ``hpc_dl.torch``:
+``hpc_dl.torch_backend`` patches ``torch.distributed`` during ``import torch``, and
+``hpc_dl.observe.loader_timing`` times ``DataLoader`` for all adapters, from a lower layer.
+"""
+
+import gc
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeVar, cast
 
 import torch
 
 F = TypeVar("F", bound=Callable[..., Any])
+#: The function that ``Module.to()``, ``half()`` and the like apply to each parameter and buffer.
+Convert = Callable[[torch.Tensor], torch.Tensor]
 
 
 def untraced(function: F) -> F:
@@ -23,3 +33,79 @@ def untraced(function: F) -> F:
         return cast(F, cast(Any, torch.compiler).disable(function))
     vars(function)["_torchdynamo_disable"] = True  # nor may Dynamo inline it into a caller
     return function
+
+
+@contextmanager
+def replacing_parameters(
+    replace: Callable[[torch.nn.Parameter], torch.nn.Parameter],
+) -> Iterator[None]:
+    """Let modules register other parameters than they make."""
+    register = torch.nn.Module.register_parameter
+    copy: Any = torch.nn.Parameter.__deepcopy__
+    replaced: dict[int, torch.nn.Parameter] = {}
+
+    def register_parameter(
+        module: torch.nn.Module, name: str, param: torch.nn.Parameter | None
+    ) -> None:
+        if param is not None and id(param) not in replaced:  # else it is tied to one before
+            param = replace(param)
+            replaced[id(param)] = param
+        register(module, name, param)
+
+    def deepcopy(param: torch.nn.Parameter, memo: dict[int, Any]) -> torch.nn.Parameter:
+        # Copying a module does not register its parameters.
+        if id(param) not in memo:
+            made = memo[id(param)] = replace(copy(param, memo))
+            replaced[id(made)] = made
+        copied: torch.nn.Parameter = memo[id(param)]
+        return copied
+
+    torch.nn.Parameter.__deepcopy__ = deepcopy  # type: ignore[assignment,method-assign]
+    torch.nn.Module.register_parameter = register_parameter  # type: ignore[assignment,method-assign]
+    try:
+        yield
+    finally:
+        torch.nn.Parameter.__deepcopy__ = copy  # type: ignore[method-assign]
+        torch.nn.Module.register_parameter = register  # type: ignore[method-assign]
+
+
+@contextmanager
+def routing_conversions(convert: Callable[[Convert, torch.Tensor], torch.Tensor]) -> Iterator[None]:
+    """Route ``Module.to()`` and the like through ``convert``: they cannot copy missing values."""
+    apply: Any = torch.nn.Module._apply
+
+    def _apply(module: torch.nn.Module, fn: Convert, *args: Any, **kwargs: Any) -> Any:
+        is_routed = isinstance(fn, partial) and fn.func is convert  # by the parent module
+        return apply(module, fn if is_routed else partial(convert, fn), *args, **kwargs)
+
+    torch.nn.Module._apply = _apply  # type: ignore[assignment,method-assign]
+    try:
+        yield
+    finally:
+        torch.nn.Module._apply = apply  # type: ignore[method-assign]
+
+
+def share_overflows(scaler: Any, device: torch.device, maximum: Convert | None) -> None:
+    """Make a ``GradScaler`` see the non-finite gradients of all pipeline stages.
+
+    Args:
+        maximum: all-reduces a tensor over the stages; None if they are all on this rank.
+    """
+    if not scaler.is_enabled():
+        return
+    if scaler._scale is None:  # Only the last stage has a loss to scale.
+        scaler._lazy_init_scale_growth_tracker(device)
+    if maximum is not None:
+        vars(scaler)["_unscale_grads_"] = partial(_unscale, scaler, maximum)
+
+
+def _unscale(scaler: Any, maximum: Convert, *args: Any, **kwargs: Any) -> Any:
+    flags = type(scaler)._unscale_grads_(scaler, *args, **kwargs).values()
+    device = scaler._scale.device
+    found = sum((flag.to(device) for flag in flags), torch.zeros(1, device=device))
+    return {device: maximum(found)[0]}
+
+
+def live_optimizers() -> list[torch.optim.Optimizer]:
+    """Return all optimizers in this process; torch keeps no registry of them."""
+    return [x for x in gc.get_objects() if issubclass(type(x), torch.optim.Optimizer)]

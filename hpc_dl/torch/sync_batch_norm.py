@@ -9,17 +9,9 @@ from torch.autograd.function import once_differentiable
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.torch.collectives import allreduce
 from hpc_dl.world import Group, ProcessSet, global_process_set, is_initialized
 from hpc_dl.world.collectives import allreduce_in_group
-
-# FOLD IN:
-# Synchronized batch normalization on an accelerator: one all-reduce in each direction.
-#
-# PyTorch all-gathers the statistics of every rank. Here they are summed in float64 instead, which is
-# as accurate, sends the same few bytes at any world size, and lets a rank that has joined take part
-# with zeros.
 
 Tensor = torch.Tensor
 _FUSED_KERNELS = ("stats", "elemt", "backward_reduce", "backward_elemt")
@@ -33,148 +25,6 @@ class Moments(NamedTuple):
     """The biased variance."""
     samples: Tensor
     """The number of values per channel."""
-
-
-@_disable_dynamo
-@functools.cache
-def has_float64(device: torch.device) -> bool:
-    """Return whether a device computes in float64; some integrated and consumer GPUs do not."""
-    try:
-        torch.ones(1, dtype=torch.float64, device=device).square()
-    except (RuntimeError, TypeError):
-        return False
-    return True
-
-
-@functools.cache
-def has_fused_kernels(device_type: str) -> bool:
-    """Return whether a device has the kernels of ``torch.nn.SyncBatchNorm``."""
-    key = torch._C._dispatch_key_for_device(device_type)
-    has_kernel: Any = torch._C._dispatch_has_kernel_for_dispatch_key
-    return all(has_kernel(f"aten::batch_norm_{name}", key) for name in _FUSED_KERNELS)
-
-
-@_disable_dynamo  # Unlike torch.compiler.disable, this imports Dynamo lazily.
-def normalize(
-    x: Tensor, weight: Tensor | None, bias: Tensor | None, eps: float, group: Group
-) -> tuple[Tensor, Moments]:
-    """Normalize a batch with the statistics of all ranks. Collective: every rank must call it."""
-    x = _dense(x)
-    moments = _moments(x.detach(), eps, group)
-    apply: Any = _Normalize.apply
-    return apply(x, weight, bias, moments, eps, group), moments
-
-
-def _moments(x: Tensor, eps: float, group: Group) -> Moments:
-    channels = x.shape[1]
-    if x.numel():
-        if has_fused_kernels(x.device.type):
-            eps = eps or 1e-30  # Without any, the kernel returns 0 for a constant channel.
-            mean, invstd = torch.batch_norm_stats(x, eps)
-            variance = invstd.double().pow_(-2).sub_(eps)
-        else:
-            variance, mean = torch.var_mean(x.to(_wide(x)), _axes(x), correction=0)
-        mean = mean.double()
-        sums = torch.cat([mean, variance.double().addcmul_(mean, mean), mean.new_ones(1)])
-        sums.mul_(x.numel() // channels)
-    else:
-        sums = x.new_zeros(2 * channels + 1, dtype=torch.float64)
-    allreduce_in_group(group, sums, Op.SUM, 1.0, None)
-    samples = sums[-1]
-    mean, squares = (sums[:-1] / samples.clamp(min=1)).view(2, channels)
-    return Moments(mean, torch.addcmul(squares, mean, mean, value=-1).clamp_(min=0), samples)
-
-
-class _Normalize(torch.autograd.Function):
-    """Normalizes with given moments; backward accounts for their dependence on every batch."""
-
-    @staticmethod
-    def forward(
-        ctx: Any,
-        x: Tensor,
-        weight: Tensor | None,
-        bias: Tensor | None,
-        moments: Moments,
-        eps: float,
-        group: Group,
-    ) -> Tensor:
-        mean = moments.mean.to(_wide(x))
-        invstd = (moments.variance + eps).rsqrt_().to(mean.dtype)
-        ctx.save_for_backward(x, weight, mean, invstd)
-        ctx.samples, ctx.group = moments.samples, group
-        if not x.numel():
-            return torch.empty_like(x)
-        if has_fused_kernels(x.device.type):
-            return torch.batch_norm_elemt(x, weight, bias, mean, invstd, eps)
-        scale = invstd if weight is None else invstd * weight
-        y = (x - _by_channel(mean, x)).mul_(_by_channel(scale, x))
-        return (y if bias is None else y.add_(_by_channel(bias, x))).to(x.dtype)
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, grad: Tensor) -> Any:
-        x, weight, mean, invstd = ctx.saved_tensors
-        needs_input, needs_weight, needs_bias = ctx.needs_input_grad[:3]
-        grad, is_fused = _dense(grad), x.numel() > 0 and has_fused_kernels(x.device.type)
-        if is_fused:
-            sum_dy, sum_dy_xmu, grad_weight, grad_bias = torch.batch_norm_backward_reduce(
-                grad, x, mean, invstd, weight, needs_input, needs_weight, needs_bias
-            )
-        else:
-            centered = x - _by_channel(mean, x)
-            sum_dy, sum_dy_xmu = (
-                grad.sum(_axes(x), dtype=mean.dtype),
-                (grad * centered).sum(_axes(x)),
-            )
-            grad_weight, grad_bias = sum_dy_xmu * invstd, sum_dy
-        grad_input = None
-        if needs_input:
-            sums = torch.cat([sum_dy, sum_dy_xmu])
-            _allreduce_gradients(sums, ctx.group)
-            mean_dy, mean_dy_xmu = sums.div_(ctx.samples).view(2, -1)
-            if is_fused:
-                # The kernel divides by an int32 count, which thousands of ranks would overflow.
-                one = x.new_ones(1, dtype=torch.int32)
-                weight = None if weight is None else weight.to(mean.dtype)
-                grad_input = torch.batch_norm_backward_elemt(
-                    grad, x, mean, invstd, weight, mean_dy, mean_dy_xmu, one
-                )
-            else:
-                scale = invstd if weight is None else invstd * weight
-                projection = centered.mul_(_by_channel(mean_dy_xmu * invstd.square(), x))
-                grad_input = (grad - _by_channel(mean_dy, x)).sub_(projection)
-                grad_input = grad_input.mul_(_by_channel(scale, x)).to(x.dtype)
-        grads = grad_input, grad_weight if needs_weight else None, grad_bias if needs_bias else None
-        return *grads, None, None, None
-
-
-def _allreduce_gradients(sums: Tensor, group: Group) -> None:
-    """Sum over the ranks; a step that repeats the last one needs no agreement for it."""
-    # After the loss of a rank, only an agreed collective is repeated.
-    may_lose_ranks = isinstance(group.comm, ElasticCommunicator)
-    if not may_lose_ranks and group.skip_agreement(f"batch norm of {len(sums)}"):
-        comm: Any = group.comm
-        comm.allreduce(sums, Op.SUM)
-    else:
-        allreduce_in_group(group, sums, Op.SUM, 1.0, None)
-
-
-def _dense(x: Tensor) -> Tensor:
-    """Return ``x`` in a memory format that the kernels accept, keeping channels-last."""
-    formats = torch.channels_last, torch.channels_last_3d
-    return x if any(x.is_contiguous(memory_format=form) for form in formats) else x.contiguous()
-
-
-def _wide(x: Tensor) -> torch.dtype:
-    return torch.promote_types(x.dtype, torch.float32)
-
-
-def _axes(x: Tensor) -> list[int]:
-    return [0, *range(2, x.ndim)]
-
-
-def _by_channel(values: Tensor, x: Tensor) -> Tensor:
-    return values.view(-1, *[1] * (x.ndim - 2))
 
 
 class SyncBatchNorm(_BatchNorm):
@@ -318,3 +168,147 @@ class SyncBatchNorm(_BatchNorm):
             setattr(module, name, cls.convert_sync_batchnorm(child, process_set))
         result: torch.nn.Module = module
         return result
+
+
+# --- accelerators -------------------------------------------------------------------------
+
+
+@_disable_dynamo
+@functools.cache
+def has_float64(device: torch.device) -> bool:
+    """Return whether a device computes in float64; some integrated and consumer GPUs do not."""
+    try:
+        torch.ones(1, dtype=torch.float64, device=device).square()
+    except (RuntimeError, TypeError):
+        return False
+    return True
+
+
+@functools.cache
+def has_fused_kernels(device_type: str) -> bool:
+    """Return whether a device has the kernels of ``torch.nn.SyncBatchNorm``."""
+    key = torch._C._dispatch_key_for_device(device_type)
+    has_kernel: Any = torch._C._dispatch_has_kernel_for_dispatch_key
+    return all(has_kernel(f"aten::batch_norm_{name}", key) for name in _FUSED_KERNELS)
+
+
+@_disable_dynamo  # Unlike torch.compiler.disable, this imports Dynamo lazily.
+def normalize(
+    x: Tensor, weight: Tensor | None, bias: Tensor | None, eps: float, group: Group
+) -> tuple[Tensor, Moments]:
+    """Normalize a batch with the statistics of all ranks. Collective: every rank must call it."""
+    x = _dense(x)
+    moments = _moments(x.detach(), eps, group)
+    apply: Any = _Normalize.apply
+    return apply(x, weight, bias, moments, eps, group), moments
+
+
+def _moments(x: Tensor, eps: float, group: Group) -> Moments:
+    channels = x.shape[1]
+    if x.numel():
+        if has_fused_kernels(x.device.type):
+            eps = eps or 1e-30  # Without any, the kernel returns 0 for a constant channel.
+            mean, invstd = torch.batch_norm_stats(x, eps)
+            variance = invstd.double().pow_(-2).sub_(eps)
+        else:
+            variance, mean = torch.var_mean(x.to(_wide(x)), _axes(x), correction=0)
+        mean = mean.double()
+        sums = torch.cat([mean, variance.double().addcmul_(mean, mean), mean.new_ones(1)])
+        sums.mul_(x.numel() // channels)
+    else:
+        sums = x.new_zeros(2 * channels + 1, dtype=torch.float64)
+    allreduce_in_group(group, sums, Op.SUM, 1.0, None)
+    samples = sums[-1]
+    mean, squares = (sums[:-1] / samples.clamp(min=1)).view(2, channels)
+    return Moments(mean, torch.addcmul(squares, mean, mean, value=-1).clamp_(min=0), samples)
+
+
+class _Normalize(torch.autograd.Function):
+    """Normalizes with given moments; backward accounts for their dependence on every batch."""
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        x: Tensor,
+        weight: Tensor | None,
+        bias: Tensor | None,
+        moments: Moments,
+        eps: float,
+        group: Group,
+    ) -> Tensor:
+        mean = moments.mean.to(_wide(x))
+        invstd = (moments.variance + eps).rsqrt_().to(mean.dtype)
+        ctx.save_for_backward(x, weight, mean, invstd)
+        ctx.samples, ctx.group = moments.samples, group
+        if not x.numel():
+            return torch.empty_like(x)
+        if has_fused_kernels(x.device.type):
+            return torch.batch_norm_elemt(x, weight, bias, mean, invstd, eps)
+        scale = invstd if weight is None else invstd * weight
+        y = (x - _by_channel(mean, x)).mul_(_by_channel(scale, x))
+        return (y if bias is None else y.add_(_by_channel(bias, x))).to(x.dtype)
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, grad: Tensor) -> Any:
+        x, weight, mean, invstd = ctx.saved_tensors
+        needs_input, needs_weight, needs_bias = ctx.needs_input_grad[:3]
+        grad, is_fused = _dense(grad), x.numel() > 0 and has_fused_kernels(x.device.type)
+        if is_fused:
+            sum_dy, sum_dy_xmu, grad_weight, grad_bias = torch.batch_norm_backward_reduce(
+                grad, x, mean, invstd, weight, needs_input, needs_weight, needs_bias
+            )
+        else:
+            centered = x - _by_channel(mean, x)
+            sum_dy, sum_dy_xmu = (
+                grad.sum(_axes(x), dtype=mean.dtype),
+                (grad * centered).sum(_axes(x)),
+            )
+            grad_weight, grad_bias = sum_dy_xmu * invstd, sum_dy
+        grad_input = None
+        if needs_input:
+            sums = torch.cat([sum_dy, sum_dy_xmu])
+            _allreduce_gradients(sums, ctx.group)
+            mean_dy, mean_dy_xmu = sums.div_(ctx.samples).view(2, -1)
+            if is_fused:
+                # The kernel divides by an int32 count, which thousands of ranks would overflow.
+                one = x.new_ones(1, dtype=torch.int32)
+                weight = None if weight is None else weight.to(mean.dtype)
+                grad_input = torch.batch_norm_backward_elemt(
+                    grad, x, mean, invstd, weight, mean_dy, mean_dy_xmu, one
+                )
+            else:
+                scale = invstd if weight is None else invstd * weight
+                projection = centered.mul_(_by_channel(mean_dy_xmu * invstd.square(), x))
+                grad_input = (grad - _by_channel(mean_dy, x)).sub_(projection)
+                grad_input = grad_input.mul_(_by_channel(scale, x)).to(x.dtype)
+        grads = grad_input, grad_weight if needs_weight else None, grad_bias if needs_bias else None
+        return *grads, None, None, None
+
+
+def _allreduce_gradients(sums: Tensor, group: Group) -> None:
+    """Sum over the ranks; a step that repeats the last one needs no agreement for it."""
+    # After the loss of a rank, only an agreed collective is repeated.
+    if not group.is_elastic and group.skip_agreement(f"batch norm of {len(sums)}"):
+        comm: Any = group.comm
+        comm.allreduce(sums, Op.SUM)
+    else:
+        allreduce_in_group(group, sums, Op.SUM, 1.0, None)
+
+
+def _dense(x: Tensor) -> Tensor:
+    """Return ``x`` in a memory format that the kernels accept, keeping channels-last."""
+    formats = torch.channels_last, torch.channels_last_3d
+    return x if any(x.is_contiguous(memory_format=form) for form in formats) else x.contiguous()
+
+
+def _wide(x: Tensor) -> torch.dtype:
+    return torch.promote_types(x.dtype, torch.float32)
+
+
+def _axes(x: Tensor) -> list[int]:
+    return [0, *range(2, x.ndim)]
+
+
+def _by_channel(values: Tensor, x: Tensor) -> Tensor:
+    return values.view(-1, *[1] * (x.ndim - 2))

@@ -384,6 +384,7 @@ MISMATCHES = {
     "size and algorithm": (call_of(SUM, 1), call_of(SUM, 100_000)),
     "barrier": (dist.barrier, call_of(SUM)),
     "delegated": (call_of("gather"), call_of(SUM)),
+    "asynchronous gather": (call_of("gather", 9, mode="wait"), call_of("gather", mode="wait")),
     "large sizes": (call_of(SUM, 100_001), call_of(SUM, 100_000)),
     "empty": (call_of(SUM, 0), call_of(SUM)),
     "dtype": (call_of(SUM, dtype=torch.int32), call_of(SUM)),
@@ -397,13 +398,21 @@ MISMATCHES = {
             *("reduce_scatter_tensor SUM", "all_reduce_coalesced SUM"),
         )
     },
+    **{
+        f"asynchronous {name}": (call_of(name, 9, mode="wait"), call_of(name, mode="wait"))
+        for name in ("scatter", "reduce SUM")
+    },
+    "asynchronous all_to_all": (
+        call_of("all_to_all_single", dtype=torch.float64, mode="wait"),
+        call_of("all_to_all_single", mode="wait"),
+    ),
 }
 
 
 @pytest.mark.parametrize(
     ("transport", "name"),
     [
-        pytest.param(transport, name, marks=[pytest.mark.slow] if number > 3 else [])
+        pytest.param(transport, name, marks=[pytest.mark.slow] if number > 4 else [])
         for transport in TRANSPORTS
         for number, name in enumerate(MISMATCHES)
     ],
@@ -411,13 +420,31 @@ MISMATCHES = {
 def test_mismatched_calls_raise_on_all_ranks(gloo, transport, name):
     last, others = MISMATCHES[name]
     message = rf"rank 0 called \w+\(.*\), but rank {hvd.size() - 1} called \w+\("
-    if name == "delegated" and OLD_TORCH:
-        pytest.skip("this torch makes all gathers asynchronous, and leaves them to Gloo")
     with new_group(transport) as group:
         with pytest.raises(MismatchError, match=message):
             (last if hvd.rank() == hvd.size() - 1 else others)(group)
         with pytest.raises(MismatchError, match=message):
             dist.barrier(group)
+
+
+@pytest.mark.parametrize("mode", ["sync", "wait"])
+@pytest.mark.parametrize("name", ["all_to_all_single", "all_to_all"])
+def test_all_to_all_of_different_sizes_raises_on_all_ranks(own, name, mode):
+    with pytest.raises(MismatchError, match="sizes that do not match"):
+        call_of(name, 2 + hvd.rank(), mode=mode)(own)
+    call_of("all_to_all_single", mode=mode)(own)
+
+
+def test_a_first_asynchronous_gather_waits_for_no_rank(gloo):
+    with new_group("shared memory") as group:
+        if hvd.rank() > 0:
+            dist.recv(values(1), 0, group)
+        work, gathered = gather(values, 2, group=group, async_op=True)
+        for peer in range(1, hvd.size()) if hvd.rank() == 0 else ():
+            dist.send(values(1), peer, group)
+        dist.monitored_barrier(group)  # It calls Gloo directly, while the gather is queued.
+        work.wait()
+    assert [x[0] for x in gathered] == list(range(len(gathered)))
 
 
 # --- waiting --------------------------------------------------------------------------

@@ -7,6 +7,7 @@ the collective's first barrier, and between nodes a small sum travels with the c
 
 import functools
 import hashlib
+import reprlib
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
@@ -120,6 +121,38 @@ class Transport(Protocol):
 
     def allreduce(self, flat: Array, op: Op, scale: float) -> None: ...
     def allgather(self, flat: Array, results: Sequence[Array]) -> None: ...
+
+
+def check_all_to_all(
+    transport: Transport, rank: int, size: int, received: Sequence[int], sent: Sequence[int]
+) -> None:
+    """Check that every rank expects as many elements as the others send it. Collective.
+
+    The sender of each message adds a hash of its source, destination and length to a sum, and the
+    receiver subtracts it. So one all-reduce of one number checks all messages.
+
+    Raises:
+        MismatchError: the sizes do not match. Raised on all ranks.
+    """
+    outgoing = _hash_messages(rank * size + np.arange(len(sent)), sent)
+    incoming = _hash_messages(np.arange(len(received)) * size + rank, received)
+    balance = np.array([outgoing - incoming], np.int64)
+    transport.allreduce(balance, Op.SUM, 1.0)
+    if balance[0]:
+        raise MismatchError(
+            f"the ranks of this process group called all_to_all with sizes that do not match: rank "
+            f"{rank} sends {reprlib.repr(sent)} elements and expects {reprlib.repr(received)}. "
+            "Each rank must expect from another rank exactly what that rank sends to it"
+        )
+
+
+def _hash_messages(pairs: Array, lengths: Sequence[int]) -> int:
+    """Return the sum of 32-bit hashes of messages, given their rank pairs and lengths."""
+    odd = np.uint64(0x9E3779B97F4A7C15)
+    mixed = pairs.astype(np.uint64) * odd + np.array(lengths, np.int64).astype(np.uint64)
+    for _ in range(2):
+        mixed = (mixed ^ (mixed >> np.uint64(29))) * odd
+    return int((mixed >> np.uint64(32)).sum())
 
 
 class AgreementBetweenNodes:

@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
+import torch
 
 from hpc_dl.comm.factory import start_mpi
 from hpc_dl.comm.kernels import combine, reduce_in_place, scale_in_place
@@ -102,10 +103,7 @@ def retain_store_for_next_group(group: object, store: Any, size: int) -> None:
     It is not kept otherwise, because a later Gloo group would find stale addresses in it.
     """
     _retained_stores.clear()
-    underlying = store
-    while isinstance(underlying, dist.PrefixStore):
-        underlying = underlying.underlying_store
-    if not isinstance(underlying, dist.TCPStore):
+    if not isinstance(_underlying(store), dist.TCPStore):
         return
     process = os.getpid()
 
@@ -133,6 +131,45 @@ def make_gloo(member: Member, label: str, ranks: Sequence[int] | None = None) ->
     options._timeout = member.timeout
     options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
     return dist.ProcessGroupGloo(*given, options)
+
+
+class QueuedGloo:
+    """The Gloo group on which the communication thread runs delegated collectives.
+
+    Gloo pairs calls by their order, and torch's C++ code calls the process group's own Gloo backend
+    from other threads. The queue therefore needs a second one. Gloo connects all pairs of ranks, so
+    it is created on first use, after the ranks have agreed on that call.
+    """
+
+    def __init__(self, member: Member):
+        self._member = member
+        self._group: Any = None
+        if not hasattr(member.store, "clone"):  # before torch 2.8
+            self._group = self._connect(member)
+
+    def group(self) -> Any:
+        """Return the process group. Collective the first time."""
+        if self._group is None:
+            member = self._member
+            # Waiting on a TCPStore blocks its connection, which the main thread may need as well.
+            if isinstance(_underlying(member.store), dist.TCPStore):
+                member = member._replace(store=member.store.clone())
+            self._group = self._connect(member)
+        return self._group
+
+    @staticmethod
+    def _connect(member: Member) -> Any:
+        group = dist.ProcessGroup(member.store, member.rank, member.size)
+        kind = dist.ProcessGroup.BackendType.GLOO
+        group._register_backend(torch.device("cpu"), kind, make_gloo(member, "queued"))
+        group._set_default_backend(kind)
+        return group
+
+
+def _underlying(store: Any) -> Any:
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    return store
 
 
 def connect(member: Member, *, mpi: bool = True) -> Collectives:

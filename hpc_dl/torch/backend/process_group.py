@@ -29,9 +29,10 @@ from hpc_dl.comm.torch.devices import make_backend
 from hpc_dl.comm.torch.store import dist
 from hpc_dl.core.arrays import gpu_type
 from hpc_dl.errors import OptionError
-from hpc_dl.torch.backend.call_agreement import Call, describe_call
+from hpc_dl.torch.backend.call_agreement import Call, check_all_to_all, describe_call
 from hpc_dl.torch.backend.collectives import (
     Member,
+    QueuedGloo,
     agreement_of,
     connect,
     join,
@@ -45,7 +46,9 @@ from hpc_dl.torch.backend.tensors import (
     are_on_host,
     check_parts,
     check_whole,
+    copy_lists,
     make_contiguous,
+    split_sizes,
     tensors_in,
 )
 from hpc_dl.torch.backend.work import (
@@ -131,6 +134,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
                 group._register_backend(torch.device(device), kind, backend)
         for group in (self, self._torch):
             group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
+        self._queued_gloo = QueuedGloo(member)
         self._collectives = connect(member, mpi=mpi)
         self._agreement = agreement_of(self._collectives, size)
         self._bucket_files = BucketFiles(size)
@@ -166,7 +170,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         # Gloo also reduces the tensors of a longer list with each other.
         if len(listed) != 1 or not _is_reduced_here(listed, reduction):
             call = _describe("all_reduce", listed, reduction.name)
-            return self._delegate(self._torch.allreduce, call, (tensors, *options), named)
+            return self._delegate("allreduce", call, (tensors, *options), named)
         tensor, file, module = listed[0], None, _calling_module()
         if module == _BACKWARD and self._collectives.reads_files:
             file = self._bucket_files.find(tensor)
@@ -188,7 +192,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         reduction = _reduction(given)
         call = _describe("all_reduce_coalesced", listed, reduction.name)
         if not _is_reduced_here(listed, reduction) or len({x.dtype for x in listed}) > 1:
-            return self._delegate(self._torch.allreduce_coalesced, call, (tensors, *options), named)
+            return self._delegate("allreduce_coalesced", call, (tensors, *options), named)
 
         def reduce_all() -> None:
             for tensor in listed:
@@ -219,7 +223,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         root = _root(given)
         call = _describe("broadcast", listed, f"root {root}")
         if len(listed) != 1 or not are_dense(listed):
-            return self._delegate(self._torch.broadcast, call, (tensors, *options), named)
+            return self._delegate("broadcast", call, (tensors, *options), named)
         if not 0 <= root < self.size():
             raise OptionError(f"broadcast: invalid root rank {root}; valid: 0 to {self.size() - 1}")
 
@@ -237,7 +241,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         sources, parts = tensors_in(inputs), tensors_in(outputs)
         call = _describe("all_gather", sources)
         if len(sources) != 1 or not are_dense([*sources, *parts]):
-            return self._delegate(self._torch.allgather, call, (outputs, inputs, *options), named)
+            return self._delegate("allgather", call, (outputs, inputs, *options), named)
         check_parts("all_gather", parts, sources[0], self.size())
         gather = partial(self._allgather, parts, sources[0])
         return self._start_agreed(call, gather, parts, _given(options, named))
@@ -247,7 +251,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         """Gather every rank's tensor into one tensor."""
         if are_dense([output, input]):
             return self.all_gather_single_coalesced([output], [input], *options, **named)
-        method = _method(self._torch, "all_gather_single", "_allgather_base")
+        method = _method_name("all_gather_single", "_allgather_base")
         call = _describe("all_gather", [input])
         return self._delegate(method, call, (output, input, *options), named)
 
@@ -259,7 +263,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         call = _describe("all_gather", inputs)
         if len(outputs) != len(inputs) or not are_dense([*outputs, *inputs]):
             names = "all_gather_single_coalesced", "allgather_into_tensor_coalesced"
-            method = _method(self._torch, *names)
+            method = _method_name(*names)
             return self._delegate(method, call, (outputs, inputs, *options), named)
         pairs = list(zip(outputs, inputs, strict=True))
         for output, source in pairs:
@@ -288,7 +292,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         even = len(targets) == 1 and len({part.shape for part in parts}) == 1
         if not even or not _is_reduced_here([*targets, *parts], reduction):
             arguments = outputs, inputs, *options
-            return self._delegate(self._torch.reduce_scatter, call, arguments, named)
+            return self._delegate("reduce_scatter", call, arguments, named)
         check_parts("reduce_scatter", parts, targets[0], self.size())
         reduce = partial(self._reduce_scatter, targets[0], parts, reduction)
         return self._start_agreed(call, reduce, targets, given)
@@ -298,7 +302,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         """Reduce a tensor over all ranks, and write its r-th part to the output of rank r."""
         if are_dense([output, input]):
             return self.reduce_scatter_single_coalesced([output], [input], *options, **named)
-        method = _method(self._torch, "reduce_scatter_single", "_reduce_scatter_base")
+        method = _method_name("reduce_scatter_single", "_reduce_scatter_base")
         call = _describe("reduce_scatter", [input], _reduction(_given(options, named)).name)
         return self._delegate(method, call, (output, input, *options), named)
 
@@ -315,7 +319,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
                 check_whole("reduce_scatter_tensor", source, output, self.size())
         if len(outputs) != len(inputs) or not _is_reduced_here(tensors, reduction):
             names = "reduce_scatter_single_coalesced", "reduce_scatter_tensor_coalesced"
-            method = _method(self._torch, *names)
+            method = _method_name(*names)
             return self._delegate(method, call, (outputs, inputs, *options), named)
 
         def reduce_all() -> None:
@@ -357,40 +361,46 @@ class HpcDlProcessGroup(dist.ProcessGroup):
             f"{_reduction(given).name}, root {_root(given)}" if hasattr(given, "rootRank") else ""
         )
         call = _describe("reduce", tensors_in(arguments[:1]), detail)
-        return self._delegate(self._torch.reduce, call, arguments, named)
+        return self._delegate("reduce", call, arguments, named)
 
     @untraced
     def gather(self, *arguments: Any, **named: Any) -> Any:
         """Gather every rank's tensor into a list on the root rank."""
         root = _root(_given(arguments[2:], named))
         call = _describe("gather", tensors_in(arguments[1:2]), f"root {root}")
-        return self._delegate(self._torch.gather, call, arguments, named)
+        return self._delegate("gather", call, arguments, named)
 
     @untraced
     def scatter(self, *arguments: Any, **named: Any) -> Any:
         """Send each rank one tensor of the root rank's list."""
         root = _root(_given(arguments[2:], named))
         call = _describe("scatter", tensors_in(arguments[:1]), f"root {root}")
-        return self._delegate(self._torch.scatter, call, arguments, named)
+        return self._delegate("scatter", call, arguments, named)
 
     @untraced
     def allgather_coalesced(self, *arguments: Any, **named: Any) -> Any:
         """Gather each of several tensors into lists."""
         call = _describe("all_gather_coalesced", tensors_in(arguments[1:2]))
-        return self._delegate(self._torch.allgather_coalesced, call, arguments, named)
+        return self._delegate("allgather_coalesced", call, arguments, named)
 
     @untraced
     def alltoall(self, *arguments: Any, **named: Any) -> Any:
         """Send each rank one tensor of a list."""
-        call = _describe("all_to_all", tensors_in(arguments[:1]), sizes=False)
-        return self._delegate(self._torch.alltoall, call, arguments, named)
+        call = _describe("all_to_all", tensors_in(arguments[:2]), sizes=False)
+        sizes = [[x.numel() for x in tensors_in(tensors)] for tensors in arguments[:2]]
+        return self._delegate("alltoall", call, arguments, named, sizes)
 
     @untraced
     def all_to_all_single(self, *arguments: Any, **named: Any) -> Any:
         """Send each rank one part of a tensor."""
-        call = _describe("all_to_all_single", tensors_in(arguments[:1]), sizes=False)
-        method = _method(self._torch, "all_to_all_single", "alltoall_base")
-        return self._delegate(method, call, arguments, named)
+        call = _describe("all_to_all_single", tensors_in(arguments[:2]), sizes=False)
+        method = _method_name("all_to_all_single", "alltoall_base")
+        tensors, sizes = arguments[:2], []
+        if are_dense(tensors_in(tensors)):
+            keys = "output_split_sizes", "input_split_sizes"
+            splits = [*arguments[2:4], *(named[key] for key in keys if key in named)]
+            sizes = [split_sizes(*pair, self.size()) for pair in zip(tensors, splits, strict=False)]
+        return self._delegate(method, call, arguments, named, sizes)
 
     # Without these overrides torch would call its own backend while holding the GIL. It could then
     # wait forever for a Gloo thread that needs the GIL to free the tensors of an earlier call.
@@ -414,38 +424,43 @@ class HpcDlProcessGroup(dist.ProcessGroup):
 
     def _delegate(
         self,
-        method: Callable[..., Any],
+        method: str,
         call: Call,
         arguments: Sequence[Any],
         named: Mapping[str, Any],
+        sizes: Sequence[Sequence[int]] = (),
     ) -> Any:
         """Run a collective on torch's own backend. Its first argument holds the outputs.
 
-        The calling thread always issues it: Gloo pairs calls by their order, and torch's C++ code
-        also calls Gloo directly.
+        Gloo aborts the process on a mismatch, so it sees a CPU collective only after the ranks have
+        agreed on it. Device collectives are issued by the calling thread.
+
+        Args:
+            sizes: for an all-to-all, the elements to receive from each rank and to send to each.
         """
         if not are_on_host(tensors_in(arguments)):
-            return method(*arguments, **named)
-        blocking = _is_blocking(named.get("opts", arguments[-1]))
-        if blocking:
-            self._queue.run(partial(self._agreement.run, call))
-        # Gloo silently reads and writes the wrong elements of most non-contiguous tensors.
-        outputs: list[Buffer] = []
-        first, rest = make_contiguous(arguments[0], outputs), make_contiguous(arguments[1:], [])
-        work = method(first, *rest, **named)
+            return getattr(self._torch, method)(*arguments, **named)
+        arguments = copy_lists(arguments)  # The caller may reuse its lists.
+        modes = torch.is_inference_mode_enabled(), torch.is_grad_enabled()
 
-        def finish() -> None:
+        def run() -> None:
+            self._agreement.run(call)
+            if len(sizes) == 2:
+                check_all_to_all(self._collectives, self.rank(), self.size(), *sizes)
+            outputs: list[Buffer] = []
+            with torch.inference_mode(modes[0]), torch.set_grad_enabled(modes[1]):
+                # Gloo silently reads and writes the wrong elements of most non-contiguous tensors.
+                first = make_contiguous(arguments[0], outputs)
+                rest = make_contiguous(arguments[1:], [])
+                work = getattr(self._queued_gloo.group(), method)(first, *rest, **named)
             if work is not None:
-                with torch.inference_mode():  # some collectives write their outputs in wait()
+                with torch.inference_mode():  # Some collectives write their outputs in wait().
                     work.wait()
             for output in outputs:
                 output.write_back()
 
-        if blocking:
-            finish()
-            return COMPLETED
-        run = partial(self._agreement.run, call, finish)
-        return self._submit(run, tensors_in(arguments[0]), blocking=False)
+        blocking = _is_blocking(named.get("opts", arguments[-1]))
+        return self._submit(run, tensors_in(arguments[0]), blocking)
 
     # --- the queue ------------------------------------------------------------------
 
@@ -542,10 +557,9 @@ def _is_called_by_join() -> bool:
     return any(frame.f_code.co_name == "notify_join_context" for frame, _ in callers)
 
 
-def _method(group: Any, *names: str) -> Callable[..., Any]:
-    """Return a method by its present name, or by that in an older torch."""
-    found: Callable[..., Any] = next(getattr(group, name) for name in names if hasattr(group, name))
-    return found
+def _method_name(*names: str) -> str:
+    """Return the one of a method's present and former names that this torch has."""
+    return next(name for name in names if hasattr(dist.ProcessGroup, name))
 
 
 def _backends_of_torch(member: Member) -> list[tuple[str, Any, Any]]:

@@ -13,49 +13,6 @@ from hpc_dl.comm.shm.memory import SHARED_MEMORY
 from hpc_dl.core.arrays import host_view
 from hpc_dl.errors import OptionError
 
-# FOLD IN:
-# The gradient buckets of DDP, moved to memory that other ranks of the node can map.
-#
-# DDP allocates its buckets by itself. ``share_memory_`` of torch moves what a tensor and its views
-# have in common to a file in memory, so that neither DDP nor the gradients notice it.
-
-
-class BucketFiles:
-    """The files of buckets that still exist."""
-
-    def __init__(self, ranks: int) -> None:
-        self._ranks = ranks
-        self._files: dict[int, tuple[StorageWeakRef, BufferFile]] = {}
-
-    def find(self, bucket: torch.Tensor) -> BufferFile | None:
-        """Return the file of a bucket, which is moved to one when it is first reduced.
-
-        Only for the buckets of DDP: of another tensor, an array of NumPy may share the memory, and
-        would keep the address that it had.
-        """
-        storage: Any = bucket.untyped_storage()
-        if bucket.nbytes < FILE_BYTES or storage.nbytes() != bucket.nbytes:
-            return None
-        known = self._files.get(storage._cdata)
-        if known is not None and not known[0].expired():
-            return known[1]
-        self._files = {key: it for key, it in self._files.items() if not it[0].expired()}
-        if not storage.resizable() or not _has_room(2 * self._ranks * bucket.nbytes):
-            return None
-        descriptor, _ = storage._share_fd_cpu_()
-        file = BufferFile(descriptor)
-        self._files[storage._cdata] = StorageWeakRef(storage), file
-        return file
-
-
-def _has_room(nbytes: int) -> bool:
-    """Tell whether there is so much memory for files; its lack would end the process."""
-    if not os.path.isdir(SHARED_MEMORY):
-        return False
-    found = os.statvfs(SHARED_MEMORY)
-    return nbytes <= found.f_bavail * found.f_frsize
-
-
 _PLAIN_DISPATCH = torch.Tensor.__torch_dispatch__
 
 
@@ -102,6 +59,18 @@ def tensors_in(nested: Any) -> list[torch.Tensor]:
     if isinstance(nested, list | tuple):
         return [tensor for item in nested for tensor in tensors_in(item)]
     return []
+
+
+def copy_lists(nested: Any) -> Any:
+    """Copy the lists in an argument, but not their tensors."""
+    return [copy_lists(item) for item in nested] if isinstance(nested, list | tuple) else nested
+
+
+def split_sizes(tensor: torch.Tensor, rows: Sequence[int], size: int) -> list[int]:
+    """Return an all-to-all's number of elements per rank; without ``rows`` they are equal."""
+    if not rows:
+        return [tensor.numel() // size] * size
+    return [count * tensor.shape[1:].numel() for count in rows]
 
 
 def make_contiguous(nested: Any, buffers: list[Buffer]) -> Any:
@@ -152,3 +121,39 @@ def check_whole(name: str, whole: torch.Tensor, part: torch.Tensor, size: int) -
 
 def _describe(tensor: torch.Tensor) -> str:
     return f"{tensor.dtype} tensor of shape {tuple(tensor.shape)}"
+
+
+class BucketFiles:
+    """The files of buckets that still exist."""
+
+    def __init__(self, ranks: int) -> None:
+        self._ranks = ranks
+        self._files: dict[int, tuple[StorageWeakRef, BufferFile]] = {}
+
+    def find(self, bucket: torch.Tensor) -> BufferFile | None:
+        """Return the file of a bucket, which is moved to one when it is first reduced.
+
+        Only for the buckets of DDP: of another tensor, an array of NumPy may share the memory, and
+        would keep the address that it had.
+        """
+        storage: Any = bucket.untyped_storage()
+        if bucket.nbytes < FILE_BYTES or storage.nbytes() != bucket.nbytes:
+            return None
+        known = self._files.get(storage._cdata)
+        if known is not None and not known[0].expired():
+            return known[1]
+        self._files = {key: it for key, it in self._files.items() if not it[0].expired()}
+        if not storage.resizable() or not _has_space(2 * self._ranks * bucket.nbytes):
+            return None
+        descriptor, _ = storage._share_fd_cpu_()
+        file = BufferFile(descriptor)
+        self._files[storage._cdata] = StorageWeakRef(storage), file
+        return file
+
+
+def _has_space(nbytes: int) -> bool:
+    """Tell whether there is so much memory for files; its lack would end the process."""
+    if not os.path.isdir(SHARED_MEMORY):
+        return False
+    found = os.statvfs(SHARED_MEMORY)
+    return nbytes <= found.f_bavail * found.f_frsize
