@@ -5,7 +5,7 @@ import gc
 import itertools
 import logging
 import weakref
-from collections import UserDict
+from collections import UserDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -380,7 +380,7 @@ def assert_same_gradients(stage, alone):
 
 
 @pytest.mark.parametrize(("name", "schedule"), CASES)
-def test_losses_gradients_and_evaluation_equal_those_of_one_process(name, schedule, device):
+def test_losses_gradients_and_evaluation_equal_those_of_one_process(name, schedule, device, caplog):
     make, loss_fn, arrange, lengths = STYLES[name]
     alone, stage = both(make, arrange(*batch(0, device))[0], device, schedule)
     for step, length in enumerate(lengths):
@@ -391,6 +391,10 @@ def test_losses_gradients_and_evaluation_equal_those_of_one_process(name, schedu
         assert_same_gradients(stage, alone)
     expected = loss_fn(call(alone.eval(), x), target).detach()
     torch.testing.assert_close(stage.eval().evaluate(x, target, loss_fn), expected)
+    assert "pipeline:" not in caplog.text or (name, "'layers.0' reduces" in caplog.text) == (
+        "auxiliary loss",
+        True,
+    )
 
 
 def per_class(y, labels):
@@ -421,7 +425,7 @@ MASKED_LOSSES = {
 }
 
 
-def test_masked_losses_equal_those_of_one_process():
+def test_masked_losses_equal_those_of_one_process(caplog):
     x, labels = batch(0)
     alone, stage = both(Stack, x)
     wrong, one_class = [], labels.clone()
@@ -432,6 +436,7 @@ def test_masked_losses_equal_those_of_one_process():
         if not torch.allclose(stage.step(x, target, loss_fn), expected, atol=1e-6):
             wrong.append(name)
     assert not wrong
+    assert "pipeline:" not in caplog.text
     assert_same_gradients(stage, alone)
 
 
@@ -453,6 +458,53 @@ def test_masked_losses_that_cannot_be_weighted_log_a_warning(caplog):
         if not any(hvd.allgather_object("without weighting" in caplog.text)):
             silent.append(name)
     assert not silent
+
+
+def counted_in_python(y, labels):
+    return errors(y, labels).sum() / max(int((labels >= 0).sum().numpy()), 1)
+
+
+class MaskedByHand(Stack):
+    def forward(self, x, labels):
+        y = super().forward(x)
+        return Output(counted_in_python(y, labels), y)
+
+
+def compiled(y, labels):
+    return torch.compile(masked_mean, backend="eager", fullgraph=True)(y, labels)
+
+
+SPLIT_DEPENDENT = {
+    "counted in Python": Style(loss=counted_in_python),
+    "in the model": Style(MaskedByHand, own_loss, as_keywords),
+    "sum": Style(loss=lambda y, t: y.square().sum()),
+    "across samples": Style(loss=lambda y, t: y.var(0).mean()),
+    "Dice": Style(loss=lambda y, t: (y.sigmoid() * (t > 0)[..., None]).sum() / y.sigmoid().sum()),
+    "compiled": Style(loss=compiled),
+}
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.slow] if number > 1 else [])
+        for number, name in enumerate(SPLIT_DEPENDENT)
+    ],
+)
+def test_a_loss_that_depends_on_the_split_logs_a_warning(name, caplog):
+    make, loss_fn, arrange, _ = SPLIT_DEPENDENT[name]
+    x, target = arrange(*batch(0))
+    alone, stage = both(make, x)
+    calls, total = [], torch.zeros(())
+
+    def counting(output, target):
+        calls.append(1)
+        total.add_(1)
+        return loss_fn(output, target)
+
+    assert not torch.allclose(stage.step(x, target, counting), loss_fn(call(alone, x), target))
+    assert ("depends on the split" in caplog.text) == stage.has_result
+    assert len(calls) == total == stage.microbatches * stage.has_result
 
 
 @pytest.mark.parametrize("number", [lambda count: count, torch.Tensor.item], ids=["tensor", "int"])
@@ -600,6 +652,54 @@ def test_hooks_for_logging_see_only_real_tensors():
     assert {type(x) for tensors in seen for x in tensors} == {torch.Tensor}
 
 
+def test_hooks_from_before_the_split_see_only_real_tensors():
+    x, _ = batch(0)
+    torch.manual_seed(0)
+    model, kinds, norms, outputs = linears(), set(), [], []
+    alone = copy.deepcopy(model)
+    seen = weakref.WeakSet()  # A snapshot does not roll this back.
+
+    def observe(module, args, output):
+        seen.add(type(output))
+        kinds.add(type(args[0]))
+        norms.append(output.norm().item())
+        outputs.append(output.detach())
+
+    for layer in model:
+        layer.register_forward_hook(observe)
+    for whole in (model, alone):
+        whole[0].register_forward_hook(lambda _, __, y: 2 * y)
+    stage = hvd.pipeline(model, microbatches=4, example_inputs=x)
+    assert not kinds | {*norms, *outputs}
+    torch.testing.assert_close(stage.step(x, None, squares), squares(alone(x), None).detach())
+    assert sum(hvd.allgather_object(len(norms))) == 4 * depth()
+    assert kinds | set(seen) == {torch.Tensor}
+
+
+RECORDED = []
+
+
+class Recording(Stack):
+    def __init__(self):
+        super().__init__()
+        self.history = {"outputs": deque()}
+
+    def forward(self, x):
+        y = super().forward(x)
+        RECORDED.append(y)
+        self.history["outputs"].append(y)
+        return y
+
+
+def test_tracing_leaves_no_fake_tensors_behind():
+    RECORDED.clear()
+    _, stage = both(Recording, batch(0)[0])
+    assert not RECORDED
+    stage.step(batch(0, length=5)[0], None, squares)
+    for kept in (RECORDED, stage.module.history["outputs"]):
+        assert list(map(type, kept)) == [torch.Tensor] * stage.microbatches * stage.has_result
+
+
 # --- memory ---------------------------------------------------------------------------------
 
 
@@ -686,9 +786,56 @@ def test_a_loss_that_needs_what_the_last_stage_lacks_is_refused():
 
 
 @pytest.mark.usefixtures("_stages")
+@pytest.mark.slow
+def test_a_loss_that_needs_what_a_hook_collects_in_another_stage_is_refused():
+    x, _ = batch(0)
+    model, collected = linears(), {"terms": []}
+    model[0].register_forward_hook(lambda _, __, y: collected["terms"].append(y.square().mean()))
+    stage = hvd.pipeline(model, split(), 4, example_inputs=x)
+    assert collected == {"terms": []}
+    collected["terms"] = []
+    with pytest.raises(UnsupportedError, match="a forward hook stores it"):
+        stage.step(x, None, lambda y, _: y.mean() + sum(collected["terms"]))
+
+
+class StoredLoss(StoredPenalty):
+    def forward(self, x):
+        y, penalty, _ = super().forward(x)
+        return {"loss": y.mean() + penalty, "logits": y}
+
+
+class Selecting(nn.Linear):
+    def forward(self, x):
+        y = super().forward(x).reshape(-1, WIDTH)
+        return y[y[:, 0] > 0]
+
+
+class Selective(Stack):
+    layer = staticmethod(lambda: Selecting(WIDTH, WIDTH))
+
+
+class SkippedInEvaluation(Stack):
+    def forward(self, x):
+        return super().forward(x) if self.training else self.layers[0](x)
+
+
+@pytest.mark.usefixtures("_stages")
+@pytest.mark.slow
+def test_a_model_that_cannot_be_evaluated_is_reported_before_training(caplog):
+    _, stage = both(SkippedInEvaluation, batch(0)[0])
+    assert ("after eval(), a batch like example_inputs" in caplog.text) == (hvd.rank() == 0)
+    assert all(module.training for module in stage.module.modules())
+
+
+@pytest.mark.usefixtures("_stages")
 @pytest.mark.parametrize(
     ("make", "reason"),
-    [(SharedState, "'layers.0' passes on through"), (Accumulating, "no stage can begin with")],
+    [
+        (SharedState, "'layers.0' passes on through"),
+        (Accumulating, "no stage can begin with"),
+        (StoredLoss, "the model's loss cannot be computed"),
+        (Selective, "depends on its input's values"),
+    ],
 )
 @pytest.mark.slow
 def test_data_that_bypasses_the_arguments_of_layers_is_refused(make, reason):

@@ -122,6 +122,11 @@ class BatchMeans(TorchFunctionMode):
         self._is_training = torch.is_grad_enabled()
         self._means, self._has_read_count, self.is_reweighted = 0, False, False
 
+    @property
+    def has_warned(self) -> bool:
+        """Whether a loss that cannot be weighted has been reported."""
+        return bool(self._warned)
+
     def begin(self, batch: Sequence[Sequence[torch.Tensor]]) -> None:
         """Start a batch, given the input and target tensors of each of its micro-batches."""
         self._batch, self._totals = batch, {}

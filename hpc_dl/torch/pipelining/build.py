@@ -1,5 +1,6 @@
 """Divide a model over the ranks of a pipeline."""
 
+import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
@@ -30,10 +31,10 @@ from hpc_dl.torch.pipelining.partition import (
 from hpc_dl.torch.pipelining.runtime import Pipeline, connect, guard_save_pretrained
 from hpc_dl.torch.pipelining.schedules import check_stages, find_schedule
 from hpc_dl.torch.pipelining.stages import RandomStreams
-from hpc_dl.torch.pipelining.tracing import restoring
 from hpc_dl.world import CallSignature, Mesh, allgather_object, current
 from hpc_dl.world import mesh as make_mesh
 
+log = logging.getLogger("hpc_dl")
 Split = int | Sequence[str] | Callable[[Sequence[str]], Sequence[str]]
 
 
@@ -70,8 +71,8 @@ def build(
             return list(possible[: stages - 1])
         return balance(measure(layers, trace, device), possible, stages, microbatches)
 
-    with restoring(model):
-        trace = forward.trace(inputs)
+    with forward.dry_run():
+        trace = forward.trace(inputs, find_variable=True)
         cuts = Cuts(forward, trace, inputs, list(find_spans(model, layers, trace)))
         starts = [0, *choose_cuts(cuts, trace, split, choose)]
     if mesh is None:
@@ -105,7 +106,32 @@ def build(
     stages_of_example = result.prepare(inputs.given)
     stages_of_example.make_schedule()  # to refuse an unsupported number of micro-batches now
     stages_of_example.free_schedule()
+    warn_of_other_mode(forward, layout, stages_of_example.trace, inputs)
     return result
+
+
+def warn_of_other_mode(
+    forward: ForwardPass, layout: StageLayout, example: Trace, inputs: Inputs
+) -> None:
+    """Warn now if the model would be refused after ``eval()``, or after ``train()``.
+
+    This is no error, since a script may never switch modes, or may then pass other inputs.
+    """
+    if current().comm.rank:
+        return
+    modes = {module: module.training for module in forward.model.modules()}
+    other = not forward.model.training
+    try:
+        for module in modes:  # not by train(), which may have side effects
+            module.training = other
+        with forward.dry_run():
+            layout.following([call.layer for call in example.calls], forward.trace(inputs))
+    except Exception as error:
+        call = "train()" if other else "eval()"
+        log.warning("pipeline: after %s, a batch like example_inputs will fail: %s", call, error)
+    finally:
+        for module, mode in modes.items():
+            module.training = mode
 
 
 def initialize(model: torch.nn.Module, own: Collection[str], mesh: Mesh) -> None:

@@ -10,9 +10,7 @@ layer does, it is called again and that parameter is kept until it returns.
 import logging
 import math
 import random
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -20,12 +18,11 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpc_dl.errors import OptionError
+from hpc_dl.torch.patches import Convert, replacing_parameters, routing_conversions
 from hpc_dl.torch.pipelining.tracing import tensors_of
 
 log = logging.getLogger("hpc_dl")
 MakeModel = Callable[[], torch.nn.Module]
-#: What ``Module.to()``, ``half()`` and the like apply to each parameter and buffer.
-Convert = Callable[[torch.Tensor], torch.Tensor]
 
 
 def outline(make: MakeModel, device: torch.device) -> tuple[torch.nn.Module, list[str] | None]:
@@ -59,9 +56,9 @@ def outline(make: MakeModel, device: torch.device) -> tuple[torch.nn.Module, lis
             )
         return torch.empty(x.shape, **{**options, "device": "meta"})
 
-    rewind, obstacle = _rewinder(device), None
+    rewind, obstacle = rng_rewinder(device), None
     try:
-        with _registering(empty), _converting(convert):
+        with replacing_parameters(empty), routing_conversions(convert):
             model = _built(make)
         obstacle = next(
             (f"{n!r} has no values" for n, x in model.named_buffers() if x.is_meta), None
@@ -94,7 +91,7 @@ def _built(make: MakeModel) -> torch.nn.Module:
     return model
 
 
-def _rewinder(device: torch.device) -> Callable[[], None]:
+def rng_rewinder(device: torch.device) -> Callable[[], None]:
     """Return a function that resets the global random number generators to their current state."""
     module = None if device.type == "cpu" else torch.get_device_module(device)
     python, numpy, host = random.getstate(), np.random.get_state(), torch.get_rng_state()
@@ -129,11 +126,14 @@ def fill(
         order: the names that ``outline`` has returned.
         own: the parameters that keep their memory.
     """
-    kept, rewind = {number for number, name in enumerate(order) if name in own}, _rewinder(device)
+    kept, rewind = (
+        {number for number, name in enumerate(order) if name in own},
+        rng_rewinder(device),
+    )
     while True:
         memory = _ReusedMemory(kept, len(order))
         try:
-            with _registering(memory.register), _converting(memory.convert), memory:
+            with replacing_parameters(memory.register), routing_conversions(memory.convert), memory:
                 model = make()
             memory.check([*map(model.get_parameter, own), *model.buffers()])
         except Exception:
@@ -145,56 +145,6 @@ def fill(
         kept |= memory.missed
         model = torch.nn.Module()  # frees the attempt
         rewind()
-
-
-@contextmanager
-def _registering(
-    replace: Callable[[torch.nn.Parameter], torch.nn.Parameter],
-) -> Iterator[None]:
-    """Let modules register other parameters than they make."""
-    register = torch.nn.Module.register_parameter
-    copy: Any = torch.nn.Parameter.__deepcopy__
-    replaced: dict[int, torch.nn.Parameter] = {}
-
-    def register_parameter(
-        module: torch.nn.Module, name: str, param: torch.nn.Parameter | None
-    ) -> None:
-        if param is not None and id(param) not in replaced:  # else it is tied to one before
-            param = replace(param)
-            replaced[id(param)] = param
-        register(module, name, param)
-
-    def deepcopy(param: torch.nn.Parameter, memo: dict[int, Any]) -> torch.nn.Parameter:
-        # Copying a module does not register its parameters.
-        if id(param) not in memo:
-            made = memo[id(param)] = replace(copy(param, memo))
-            replaced[id(made)] = made
-        copied: torch.nn.Parameter = memo[id(param)]
-        return copied
-
-    torch.nn.Parameter.__deepcopy__ = deepcopy  # type: ignore[assignment,method-assign]
-    torch.nn.Module.register_parameter = register_parameter  # type: ignore[assignment,method-assign]
-    try:
-        yield
-    finally:
-        torch.nn.Parameter.__deepcopy__ = copy  # type: ignore[method-assign]
-        torch.nn.Module.register_parameter = register  # type: ignore[method-assign]
-
-
-@contextmanager
-def _converting(convert: Callable[[Convert, torch.Tensor], torch.Tensor]) -> Iterator[None]:
-    """Route ``Module.to()`` and the like through ``convert``: they cannot copy missing values."""
-    apply: Any = torch.nn.Module._apply
-
-    def _apply(module: torch.nn.Module, fn: Convert, *args: Any, **kwargs: Any) -> Any:
-        is_routed = isinstance(fn, partial) and fn.func is convert  # by the parent module
-        return apply(module, fn if is_routed else partial(convert, fn), *args, **kwargs)
-
-    torch.nn.Module._apply = _apply  # type: ignore[assignment,method-assign]
-    try:
-        yield
-    finally:
-        torch.nn.Module._apply = apply  # type: ignore[method-assign]
 
 
 def _converted(function: Convert, x: torch.Tensor, device: torch.device) -> dict[str, Any]:

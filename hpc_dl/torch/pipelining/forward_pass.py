@@ -12,7 +12,7 @@ tensors are carried along to the last stage, where the skipped layers return the
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
@@ -22,6 +22,7 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflat
 
 from hpc_dl.errors import HpcDlError, UnsupportedError
 from hpc_dl.torch.pipelining.outputs import all_tensors, entries, without_fakes
+from hpc_dl.torch.pipelining.side_effects import ForwardHooks, restoring
 from hpc_dl.torch.pipelining.tracing import (
     ESCAPED,
     RANDOM,
@@ -29,10 +30,7 @@ from hpc_dl.torch.pipelining.tracing import (
     ParameterUses,
     Source,
     forked_rng,
-    guarding_new_hooks,
     hidden,
-    hook_ids,
-    restoring,
     stand_in,
     with_stand_ins,
 )
@@ -103,6 +101,15 @@ class Trace(NamedTuple):
     """Pairs of calls where the second reads a tensor that the first stored instead of returning."""
     losses: set[int]
     """The calls that compute a cross-entropy."""
+    has_scalars: bool = False
+    """Whether the model's output contains a floating-point scalar, such as a loss."""
+    variable: frozenset[Source] = frozenset()
+    """The layers' return values whose shapes depend on the values of the inputs."""
+
+    def result(self, source: Source) -> torch.Tensor:
+        """Return the fake tensor for one of a layer's return values."""
+        x: torch.Tensor = tree_leaves(self.calls[source.call].result)[source.leaf]
+        return x
 
     def carried(self, cut: int) -> list[Source]:
         """Return the return values before a call from which the model's output is computed."""
@@ -114,7 +121,7 @@ class Trace(NamedTuple):
         carried = (
             torch.empty(x.shape, dtype=x.dtype, device="meta", requires_grad=source.requires_grad)
             for source in self.carried(cut)
-            for x in [tree_leaves(self.calls[source.call].result)[source.leaf]]
+            for x in [self.result(source)]
         )
         return (*self.calls[cut].received(), *carried)
 
@@ -180,14 +187,13 @@ class ForwardPass:
             layers: by name; none is part of another.
             device: where the model is computed.
         """
-        self._model, self._device = model, device
+        self.model, self._device = model, device
         self._fakes = FakeTensorMode(allow_non_fake_inputs=True)
         self._handler: Handler | None = None
         self.elsewhere: dict[str, str] = {}
         """Layer -> where it is, for those of other ranks."""
         self._delivered: Delivered | None = None
-        self._hooks = hook_ids(model)
-        """Hooks that are registered later observe the model, and are not part of it."""
+        self.hooks = ForwardHooks(model)
         self._layers = dict(layers)
         for name, layer in layers.items():
             layer.forward = partial(self._call, name, layer.forward)
@@ -251,12 +257,16 @@ class ForwardPass:
 
     # --- all layers, without values -------------------------------------------------------
 
+    @contextmanager
+    def dry_run(self) -> Iterator[list[tuple[torch.nn.Module, str, torch.Tensor]]]:
+        """Skip observing hooks in this context, and undo the model's side effects afterwards."""
+        hooks = [hook for _, _, hook in self.hooks.of_user()]
+        with restoring(self.model, hooks) as undone, self.hooks.guarded(None):
+            yield undone
+
     def retrace(self, inputs: "Inputs") -> Trace:
         """Trace a model that has been split, and leave no fake tensors in this rank's layers."""
-        with (
-            restoring(self._model) as undone,
-            guarding_new_hooks(self._model, self._hooks, None),
-        ):
+        with self.dry_run() as undone:
             trace = self.trace(inputs)
         # A loss that reads such an attribute of another rank's layer must fail, not omit the term.
         absent = {id(module) for name in self.elsewhere for module in self._layers[name].modules()}
@@ -265,13 +275,17 @@ class ForwardPass:
                 vars(module)[name] = self._detached(x)
         return trace
 
-    def trace(self, inputs: "Inputs") -> Trace:
+    def trace(self, inputs: "Inputs", find_variable: bool = False) -> Trace:
         """Record which layers the model calls and what they exchange, using fake tensors.
+
+        Args:
+            find_variable: also look for return values whose shapes depend on values.
 
         Raises:
             UnsupportedError: the model branches on values that layers compute.
         """
         calls, names, flow = list[LayerCall](), dict[int, str](), DataFlow()
+        variable: set[Source] = set()
 
         def call(name: str, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
             leaves, number = tree_leaves((args, kwargs)), len(calls)
@@ -282,7 +296,18 @@ class ForwardPass:
                 try:
                     result = forward(*args, **kwargs)
                 except Exception:  # for example, it routes tokens by their values
-                    result = self._call_with_values(name, forward, (args, kwargs), flow, number)
+                    run = partial(self._call_with_values, name, forward, (args, kwargs), flow)
+                    result = run(number)
+                    if find_variable:
+                        with suppress(Exception):  # The layer may need inputs in some range.
+                            pairs = zip(
+                                tree_leaves(result), tree_leaves(run(number, True)), strict=True
+                            )
+                            variable.update(
+                                Source(number, i)
+                                for i, (a, b) in enumerate(pairs)
+                                if _kind(a) != _kind(b)
+                            )
                 # Copies tell a returned tensor from the same tensor kept by a hook.
                 returned, spec = tree_flatten(tree_map(self._fake_copy, result))
             for i, x in enumerate(returned):
@@ -299,11 +324,11 @@ class ForwardPass:
             return fake
 
         uses = ParameterUses(names, lambda: len(calls))
-        with self._handled_by(call), hidden(self._model, hide, self._layers.values()):
+        with self._handled_by(call), hidden(self.model, hide, self._layers.values()):
             _fake_log.disabled = True  # It shows tracebacks of errors that are raised, too.
             try:
                 with torch.enable_grad(), forked_rng(self._device), uses, flow:
-                    output = inputs.call(self._model)
+                    output = inputs.call(self.model)
             except (RuntimeError, TypeError, ValueError) as error:
                 place = f"after the layer {calls[-1].layer!r}" if calls else "at its start"
                 raise UnsupportedError(
@@ -315,7 +340,10 @@ class ForwardPass:
                 _fake_log.disabled = False
         parts = entries(output) or {None: output}
         outputs = {key: flow.sources(all_tensors(part)) for key, part in parts.items()}
-        return Trace(calls, uses.found, outputs, flow.links, flow.losses)
+        has_scalars = any(not x.ndim and x.is_floating_point() for x in all_tensors(output))
+        return Trace(
+            calls, uses.found, outputs, flow.links, flow.losses, has_scalars, frozenset(variable)
+        )
 
     def _fake_copy(self, x: Any) -> Any:
         if not isinstance(x, torch.Tensor):
@@ -323,12 +351,20 @@ class ForwardPass:
         return self._detached(x).requires_grad_(x.requires_grad).clone()
 
     def _call_with_values(
-        self, name: str, forward: Callable[..., Any], arguments: Any, flow: DataFlow, number: int
+        self,
+        name: str,
+        forward: Callable[..., Any],
+        arguments: Any,
+        flow: DataFlow,
+        number: int,
+        is_random: bool = False,
     ) -> Any:
-        """Run a layer on constant weights and inputs, to learn the shapes of its outputs."""
+        """Run a layer on constant or random values, to learn the shapes of its outputs."""
 
         def real(x: torch.Tensor, value: float = 0.01) -> torch.Tensor:
             made = stand_in(x, value)
+            if is_random and made.is_floating_point():
+                made.detach().normal_(0.0, value)
             flow.add(made, [Source(number, ESCAPED)])
             return made
 
@@ -379,9 +415,9 @@ class ForwardPass:
             return present(fake) if min(trace.uses.get(name, {0})) > cut else fake
 
         no_traces = torch.no_grad(), forked_rng(self._device)
-        with self._handled_by(call), hidden(self._model, hide), no_traces[0], no_traces[1]:
+        with self._handled_by(call), hidden(self.model, hide), no_traces[0], no_traces[1]:
             try:
-                result = inputs.call(self._model)
+                result = inputs.call(self.model)
             except Exception as error:
                 lost = trace.unavailable(len(trace.calls)).values()
                 raise UnsupportedError(
@@ -403,6 +439,7 @@ class ForwardPass:
         inputs: "Inputs",
         reseed: Callable[[int], None],
         unobserved: Callable[[], AbstractContextManager[None]] = nullcontext,
+        record: Callable[[Source, torch.Tensor], None] | None = None,
     ) -> tuple[Any, "Delivered"]:
         """Compute the layers of one stage.
 
@@ -410,6 +447,7 @@ class ForwardPass:
             received: what the previous stage has sent; empty for the first stage.
             reseed: selects the random numbers of the stage that starts with a call.
             unobserved: returns a context for the layers that compute no loss.
+            record: is called with each return value of a layer that the output depends on.
 
         Returns:
             The tuple of tensors for the next stage, or the model's output in the last stage; and
@@ -422,6 +460,9 @@ class ForwardPass:
         count = len(received) - len(stage.carried_in)
         # Copies, because the model may modify them in place.
         carried = {s: x.clone() for s, x in zip(stage.carried_in, received[count:], strict=True)}
+        if record is not None:
+            for source, x in carried.items():
+                record(source, x)
 
         def skip(index: int) -> Any:
             given = {s.leaf: x for s, x in carried.items() if s.call == index and is_last}
@@ -463,15 +504,18 @@ class ForwardPass:
                 result = forward(*args, **kwargs)
             for source in stage.carried_out:
                 if source.call == index:
-                    expected = tree_leaves(trace.calls[index].result)[source.leaf]
                     x = tree_leaves(result)[source.leaf]
-                    carried[source] = _checked(name, x, expected).clone()
+                    carried[source] = _checked(name, x, trace.result(source)).clone()
+            if record is not None:
+                for source in trace.carried(len(trace.calls)):
+                    if source.call == index:
+                        record(source, tree_leaves(result)[source.leaf])
             return result
 
         reseed(0)
-        with self._handled_by(call), guarding_new_hooks(self._model, self._hooks, delivered):
+        with self._handled_by(call), self.hooks.guarded(delivered):
             try:
-                output = inputs.call(self._model)
+                output = inputs.call(self.model)
             except _Reached as end:
                 return end.arguments, delivered
         if not is_last:
@@ -480,6 +524,15 @@ class ForwardPass:
                 "pipeline needs the same sequence of layers in every step"
             )
         return without_fakes(output, stage.unavailable), delivered
+
+    def run_after_layers(
+        self, trace: Trace, results: Mapping[Source, torch.Tensor], inputs: "Inputs"
+    ) -> Any:
+        """Compute the model's output from the layers' return values, without running any layer."""
+        end = len(trace.calls)
+        stage = Stage.of(trace, range(end, end), ())
+        received = [results[source] for source in stage.carried_in]
+        return self.run(trace, stage, received, inputs, lambda call: None)[0]
 
 
 class Delivered(dict[int, torch.Tensor]):

@@ -148,6 +148,14 @@ def divide(batch: Any, microbatches: int) -> list[Any]:
     return [part(start) for start in range(0, size, rows)]
 
 
+def first_microbatches(batch: Any, count: int, microbatches: int) -> Any:
+    """Return the first ``count`` micro-batches of a batch as one batch."""
+    found = _map_tensors(lambda x: x[: len(x) // microbatches * count] if x.ndim else x, batch)
+    if isinstance(found, Mapping) and found.get(_LABEL_COUNT) is not None:
+        return with_entries(found, {_LABEL_COUNT: found[_LABEL_COUNT] * count / microbatches})
+    return found
+
+
 def check_target(x: Any, target: Any) -> None:
     """Refuse targets that do not belong to a batch, before ranks wait for each other.
 

@@ -18,6 +18,12 @@ from hpc_dl.world import allgather_object, current
 
 #: What a model may give its layers besides tensors: each rank has it.
 PLAIN = (type(None), bool, str, torch.dtype, torch.device)
+log = logging.getLogger("hpc_dl")
+#: A weight, its gradient, and the two averages of Adam.
+_COPIES_OF_WEIGHTS = 4
+#: How much slower than the best the slowest stage may be, for the sake of memory.
+_TOLERANCE = 1.05
+_REPEATS = 3
 
 
 def find_layers(
@@ -104,6 +110,16 @@ class Cuts:
         lost = self._trace.unavailable(cut)
         if lost and all(key in lost for key, found in self._trace.outputs.items() if found):
             return f"the model's output cannot be computed: {next(iter(lost.values()))}"
+        if "loss" in lost:
+            return f"the model's loss cannot be computed: {lost['loss']}"
+        shapes = [x.shape for x in self._trace.sent(cut)]
+        for source in sorted(self._trace.variable):
+            x = self._trace.result(source)
+            if source.call == cut - 1 and isinstance(x, torch.Tensor) and x.shape in shapes:
+                return (
+                    f"the shape of the tensor that {calls[source.call].layer!r} returns depends on "
+                    "its input's values, and stages exchange tensors of fixed shapes. Pad it"
+                )
         if not calls[cut].from_layers:
             return f"{calls[cut].layer!r} receives nothing from the layers before it"
         try:
@@ -194,12 +210,7 @@ def _too_many(stages: int, names: Sequence[str], cuts: Cuts) -> str:
     return message
 
 
-log = logging.getLogger("hpc_dl")
-#: A weight, its gradient, and the two averages of Adam.
-_COPIES_OF_WEIGHTS = 4
-#: How much slower than the best the slowest stage may be, for the sake of memory.
-_TOLERANCE = 1.05
-_REPEATS = 3
+# --- the costs of layers ------------------------------------------------------------------
 
 
 class Cost(NamedTuple):

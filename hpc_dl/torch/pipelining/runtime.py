@@ -31,136 +31,10 @@ from hpc_dl.torch.patches import share_overflows
 from hpc_dl.torch.pipelining.batch_means import BatchMeans
 from hpc_dl.torch.pipelining.forward_pass import ForwardPass, Inputs
 from hpc_dl.torch.pipelining.layout import StageLayout, batch_size, check_target, divide, tensors_in
+from hpc_dl.torch.pipelining.loss_check import Loss, LossCheck
 from hpc_dl.torch.pipelining.outputs import computed, join
-from hpc_dl.torch.pipelining.stages import Loss, RandomStreams, Rank, Stages
+from hpc_dl.torch.pipelining.stages import RandomStreams, Rank, Stages
 from hpc_dl.world import Mesh, allgather_object, broadcast_object, current
-
-
-def connect(mesh: Mesh, device: torch.device) -> Any:
-    """Return a process group of this rank's pipeline; all ranks call this.
-
-    Where the script has made no process group of all ranks, this makes one, which ends with the
-    job: torch makes smaller groups only beside it.
-
-    Args:
-        device: of the tensors that are sent.
-    """
-    if not (dist.is_available() and dist.is_gloo_available()):
-        raise MissingComponentError(
-            "a pipeline needs a torch with torch.distributed and gloo, which this one was built "
-            "without; `pip install torch`"
-        )
-    if isinstance(current().comm, ThreadsCommunicator):
-        raise UnsupportedError(
-            "ranks that are threads have no process group; start the pipeline with hpc-dl launch"
-        )
-    make_default_group(device.type)
-    ranks = allgather_object(dist.get_rank())
-    if dist.get_world_size() != len(ranks) or len(set(ranks)) != len(ranks):
-        raise HpcDlError(
-            f"the script's process group of torch.distributed has {dist.get_world_size()} ranks, "
-            f"and hpc_dl {len(ranks)}: a pipeline needs the same in both. Leave out "
-            "init_process_group(), and one is made here"
-        )
-    cache, key = mesh.pipeline.group().cache, ("pipeline", device.type)
-    everyone, group = cache.get(key, (None, None))
-    if everyone is not dist.group.WORLD:  # also where the script has made another one since
-        members = [ranks[rank] for rank in mesh.pipeline.ranks]
-        backend = dist.get_default_backend_for_device(device)
-        if device.type == "cpu":
-            backend = "gloo"  # also where HPC_DL_DDP_BACKEND names another, which has no messages
-        # Only the members meet, so that the number of pipelines does not matter.
-        group = dist.new_group(members, backend=backend, use_local_synchronization=True)
-        cache[key] = dist.group.WORLD, group
-    return group
-
-
-@contextmanager
-def naming_lost_ranks(mesh: Mesh) -> Iterator[None]:
-    """Leave it to the launcher to name a rank that was lost, which a broken connection does not.
-
-    Raises:
-        PeerFailedError: the launcher has not ended this rank.
-    """
-    try:
-        yield
-    except RuntimeError as error:
-        is_lost = "gloo" in str(error) or isinstance(error, dist.DistBackendError)
-        if not is_lost or isinstance(error, HpcDlError):
-            raise
-        time.sleep(LAUNCHER_GRACE)
-        ranks = ", ".join(str(rank) for rank in mesh.pipeline.ranks if rank != current().comm.rank)
-        raise PeerFailedError(
-            f"rank {current().comm.rank}: a rank of its pipeline ({ranks}) has ended; its error is "
-            "the cause. Start the same command again to go on from the last checkpoint "
-            f"({str(error).splitlines()[0]})"
-        ) from None
-
-
-class _TensorSpec(NamedTuple):
-    shape: tuple[int, ...]
-    dtype: torch.dtype
-    first_name: str
-    """Tied weights appear under several names, and are sent once."""
-
-
-def gather_state(
-    state: Mapping[str, Any], mesh: Mesh, group: Any, device: torch.device
-) -> dict[str, Any] | None:
-    """Return the entries of all stages in host memory on the pipeline's first rank, else None."""
-    names: dict[Any, str] = {}
-
-    def describe(name: str, x: Any) -> Any:
-        if not isinstance(x, torch.Tensor):
-            return x
-        key = x.data_ptr(), x.shape, x.stride(), x.dtype
-        return _TensorSpec(tuple(x.shape), x.dtype, names.setdefault(key, name))
-
-    own = {name: describe(name, x) for name, x in state.items()}
-    everything = allgather_object(own, process_set=mesh.pipeline)
-    ranks = dist.get_process_group_ranks(group)
-    if mesh.pipeline_rank:
-        for name in names.values():
-            dist.send(state[name].to(device).contiguous(), ranks[0], group)
-        return None
-    whole: dict[str, Any] = {}
-    for rank, specs in zip(ranks, everything, strict=True):
-        for name, spec in specs.items():
-            if not isinstance(spec, _TensorSpec):
-                whole[name] = spec
-            elif spec.first_name != name:
-                whole[name] = whole[spec.first_name]
-            elif rank == ranks[0]:
-                whole[name] = state[name].to("cpu", copy=True)
-            else:
-                received = torch.empty(spec.shape, dtype=spec.dtype, device=device)
-                dist.recv(received, rank, group)
-                whole[name] = received.cpu()
-    return whole
-
-
-def guard_save_pretrained(model: torch.nn.Module) -> None:
-    """Keep the ``save_pretrained`` of a split model from writing a model with missing weights."""
-    for module in model.modules():
-        if hasattr(type(module), "save_pretrained") and _is_incomplete(module):
-            save: Any = module.save_pretrained
-            vars(module)["save_pretrained"] = partial(_save_if_given, save)
-
-
-def _is_incomplete(model: torch.nn.Module) -> bool:
-    attributes = (x for module in model.modules() for x in vars(module).values())
-    return any(isinstance(x, FakeTensor) for x in attributes)
-
-
-def _save_if_given(save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    # Gathering here would hang the usual `if rank == 0: model.save_pretrained(...)`.
-    if kwargs.get("state_dict") is None and len(args) < 3:
-        raise UnsupportedError(
-            "save_pretrained() of a pipeline's module would save only this rank's layers. Call "
-            "save_pretrained() of the pipeline itself, on every rank"
-        )
-    return save(*args, **kwargs)
-
 
 #: For how many of the most recent input shapes the trace is kept, and the receive buffers.
 _KEPT_TRACES, _KEPT_SCHEDULES = 256, 8
@@ -197,7 +71,9 @@ class Pipeline:
         self.mesh, self.microbatches = layout.mesh, layout.microbatches
         self._layout, self._group, self._device = layout, group, device
         streams = RandomStreams(device, layout.mesh.data_rank)
-        self._rank = Rank(forward, parameters, group, device, streams, BatchMeans())
+        means = BatchMeans()
+        check = LossCheck(forward, means, device, layout.microbatches)
+        self._rank = Rank(forward, parameters, group, device, streams, means, check)
         self._stages: dict[Any, Stages] = {}
         self._scheduled: list[Stages] = []
         """The stages that have a schedule. Both collections end with the most recently used."""
@@ -370,7 +246,9 @@ class Pipeline:
         stages = self._stages.pop(key, None)
         if stages is None:
             trace = self._rank.forward.retrace(Inputs(microbatch))
-            self._example = self._example or [call.layer for call in trace.calls]
+            if self._example is None:
+                self._example = [call.layer for call in trace.calls]
+                self._rank.check.plan(trace)
             stages = Stages(self._rank, trace, self._layout.following(self._example, trace))
         self._stages[key] = stages
         if len(self._stages) > _KEPT_TRACES:
@@ -438,3 +316,135 @@ class Pipeline:
     def eval(self) -> "Pipeline":
         """Set the model to evaluation mode."""
         return self.train(False)
+
+
+# --- the process group --------------------------------------------------------------------
+
+
+def connect(mesh: Mesh, device: torch.device) -> Any:
+    """Return a process group of this rank's pipeline; all ranks call this.
+
+    Where the script has made no process group of all ranks, this makes one, which ends with the
+    job: torch makes smaller groups only beside it.
+
+    Args:
+        device: of the tensors that are sent.
+    """
+    if not (dist.is_available() and dist.is_gloo_available()):
+        raise MissingComponentError(
+            "a pipeline needs a torch with torch.distributed and gloo, which this one was built "
+            "without; `pip install torch`"
+        )
+    if isinstance(current().comm, ThreadsCommunicator):
+        raise UnsupportedError(
+            "ranks that are threads have no process group; start the pipeline with hpc-dl launch"
+        )
+    make_default_group(device.type)
+    ranks = allgather_object(dist.get_rank())
+    if dist.get_world_size() != len(ranks) or len(set(ranks)) != len(ranks):
+        raise HpcDlError(
+            f"the script's process group of torch.distributed has {dist.get_world_size()} ranks, "
+            f"and hpc_dl {len(ranks)}: a pipeline needs the same in both. Leave out "
+            "init_process_group(), and one is made here"
+        )
+    cache, key = mesh.pipeline.group().cache, ("pipeline", device.type)
+    everyone, group = cache.get(key, (None, None))
+    if everyone is not dist.group.WORLD:  # also where the script has made another one since
+        members = [ranks[rank] for rank in mesh.pipeline.ranks]
+        backend = dist.get_default_backend_for_device(device)
+        if device.type == "cpu":
+            backend = "gloo"  # also where HPC_DL_DDP_BACKEND names another, which has no messages
+        # Only the members meet, so that the number of pipelines does not matter.
+        group = dist.new_group(members, backend=backend, use_local_synchronization=True)
+        cache[key] = dist.group.WORLD, group
+    return group
+
+
+@contextmanager
+def naming_lost_ranks(mesh: Mesh) -> Iterator[None]:
+    """Leave it to the launcher to name a rank that was lost, which a broken connection does not.
+
+    Raises:
+        PeerFailedError: the launcher has not ended this rank.
+    """
+    try:
+        yield
+    except RuntimeError as error:
+        is_lost = "gloo" in str(error) or isinstance(error, dist.DistBackendError)
+        if not is_lost or isinstance(error, HpcDlError):
+            raise
+        time.sleep(LAUNCHER_GRACE)
+        ranks = ", ".join(str(rank) for rank in mesh.pipeline.ranks if rank != current().comm.rank)
+        raise PeerFailedError(
+            f"rank {current().comm.rank}: a rank of its pipeline ({ranks}) has ended; its error is "
+            "the cause. Start the same command again to go on from the last checkpoint "
+            f"({str(error).splitlines()[0]})"
+        ) from None
+
+
+# --- saving -------------------------------------------------------------------------------
+
+
+class _TensorSpec(NamedTuple):
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+    first_name: str
+    """Tied weights appear under several names, and are sent once."""
+
+
+def gather_state(
+    state: Mapping[str, Any], mesh: Mesh, group: Any, device: torch.device
+) -> dict[str, Any] | None:
+    """Return the entries of all stages in host memory on the pipeline's first rank, else None."""
+    names: dict[Any, str] = {}
+
+    def describe(name: str, x: Any) -> Any:
+        if not isinstance(x, torch.Tensor):
+            return x
+        key = x.data_ptr(), x.shape, x.stride(), x.dtype
+        return _TensorSpec(tuple(x.shape), x.dtype, names.setdefault(key, name))
+
+    own = {name: describe(name, x) for name, x in state.items()}
+    everything = allgather_object(own, process_set=mesh.pipeline)
+    ranks = dist.get_process_group_ranks(group)
+    if mesh.pipeline_rank:
+        for name in names.values():
+            dist.send(state[name].to(device).contiguous(), ranks[0], group)
+        return None
+    whole: dict[str, Any] = {}
+    for rank, specs in zip(ranks, everything, strict=True):
+        for name, spec in specs.items():
+            if not isinstance(spec, _TensorSpec):
+                whole[name] = spec
+            elif spec.first_name != name:
+                whole[name] = whole[spec.first_name]
+            elif rank == ranks[0]:
+                whole[name] = state[name].to("cpu", copy=True)
+            else:
+                received = torch.empty(spec.shape, dtype=spec.dtype, device=device)
+                dist.recv(received, rank, group)
+                whole[name] = received.cpu()
+    return whole
+
+
+def guard_save_pretrained(model: torch.nn.Module) -> None:
+    """Keep the ``save_pretrained`` of a split model from writing a model with missing weights."""
+    for module in model.modules():
+        if hasattr(type(module), "save_pretrained") and _is_incomplete(module):
+            save: Any = module.save_pretrained
+            vars(module)["save_pretrained"] = partial(_save_if_given, save)
+
+
+def _is_incomplete(model: torch.nn.Module) -> bool:
+    attributes = (x for module in model.modules() for x in vars(module).values())
+    return any(isinstance(x, FakeTensor) for x in attributes)
+
+
+def _save_if_given(save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    # Gathering here would hang the usual `if rank == 0: model.save_pretrained(...)`.
+    if kwargs.get("state_dict") is None and len(args) < 3:
+        raise UnsupportedError(
+            "save_pretrained() of a pipeline's module would save only this rank's layers. Call "
+            "save_pretrained() of the pipeline itself, on every rank"
+        )
+    return save(*args, **kwargs)

@@ -9,58 +9,18 @@ from typing import Any, NamedTuple
 import torch
 from torch.distributed.pipelining import PipelineStage
 
-from hpc_dl.comm import Op
 from hpc_dl.comm.torch.store import dist
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
-from hpc_dl.torch.collectives import allreduce
 from hpc_dl.torch.pipelining.batch_means import BatchMeans
 from hpc_dl.torch.pipelining.forward_pass import Delivered, ForwardPass, Inputs, Stage, Trace
 from hpc_dl.torch.pipelining.layout import StageLayout, divide, tensors_in
+from hpc_dl.torch.pipelining.loss_check import Loss, LossCheck
 from hpc_dl.torch.pipelining.outputs import computed
 from hpc_dl.torch.pipelining.schedules import Action, forward_order
-from hpc_dl.torch.pipelining.tracing import forked_rng
-from hpc_dl.world import Mesh
+from hpc_dl.torch.pipelining.tracing import forked_rng, rng_states
 
-
-def share_overflows(scaler: torch.amp.GradScaler, mesh: Mesh, device: torch.device) -> None:
-    """Let a scaler see the non-finite gradients of all stages."""
-    if not scaler.is_enabled():
-        return
-    if scaler._scale is None:  # Only the last stage has a loss to scale.
-        scaler._lazy_init_scale_growth_tracker(device)
-    if mesh.pipeline_size > 1:
-        vars(scaler)["_unscale_grads_"] = partial(_unscale, scaler, mesh)
-
-
-def _unscale(scaler: Any, mesh: Mesh, *args: Any, **kwargs: Any) -> Any:
-    flags = type(scaler)._unscale_grads_(scaler, *args, **kwargs).values()
-    device = scaler._scale.device
-    found = sum((flag.to(device) for flag in flags), torch.zeros(1, device=device))
-    return {device: allreduce(found, op=Op.MAX, process_set=mesh.pipeline)[0]}
-
-
-def refuse_unshared_scaler() -> None:
-    """Raise an error if the multiplication being intercepted is that of ``GradScaler.scale``.
-
-    Subclasses such as FSDP's ``ShardedGradScaler`` exchange their overflows themselves.
-    """
-    frame = sys._getframe(2)  # above the torch function mode
-    if frame.f_code is not torch.amp.GradScaler.scale.__code__:
-        return
-    if type(frame.f_locals["self"]).__module__.startswith("torch."):
-        raise OptionError(  # An operator would swallow UnsupportedError, which is a TypeError.
-            "loss_fn calls GradScaler.scale(), but only the last stage runs loss_fn, so the stages "
-            "would skip different steps and end up with different scales. Return the unscaled "
-            "loss, and pass the scaler to every rank's step(x, target, loss_fn, scaler=scaler)"
-        )
-
-
-# FOLD IN:
-# Give each stage and micro-batch its own random numbers, derived from the global generator.
-#
-# The ranks of a pipeline are usually seeded alike, so that they draw the same batches. If the model
-# used the global generators directly, stages would draw equal dropout masks, and the generators
-# would drift apart, after which one rank's inputs no longer match another's labels.
+#: Operations of torch, which a stage lists for its schedule.
+Ops = list[Any]
 
 
 class RandomStreams:
@@ -92,100 +52,13 @@ class RandomStreams:
             with (module := torch.get_device_module(self._device)).device(self._device):
                 module.manual_seed(seed)
         if not self.is_used:
-            self._seeded = self._states()
+            self._seeded = rng_states(self._device)
 
     def note_use(self) -> None:
         """Update ``is_used`` with the draws since the last ``select``."""
-        self.is_used = self.is_used or not all(map(torch.equal, self._seeded, self._states()))
-
-    def _states(self) -> list[torch.Tensor]:
-        if self._device.type == "cpu":
-            return [torch.get_rng_state()]
-        module = torch.get_device_module(self._device)
-        return [torch.get_rng_state(), module.get_rng_state(self._device)]
-
-
-# FOLD IN:
-# Let tensors travel between the stages of a pipeline while these compute.
-#
-# Torch's schedules ask for the tensors of a micro-batch when they need them, and wait. gloo sends
-# what the other rank has asked for, so no transfer would begin before. Here a stage asks for all that
-# it receives in a step at once: the buffers are there anyway.
-#
-# This needs neighbours that send tensors of one kind each, in the order of the micro-batches: a
-# single stage on each rank. NCCL exchanges with a neighbour one thing at a time, so that early
-# requests would keep back what is to be sent.
-
-#: Operations of torch, which a stage lists for its schedule.
-Ops = list[Any]
-
-
-class EarlyTransfers(PipelineStage):
-    """A stage that receives and sends by itself, and leaves nothing of it to the schedule."""
-
-    _microbatches = 0
-    _forward: dict[int, Ops]
-    """What is being received, by micro-batch."""
-    _backward: dict[int, Ops]
-    _sent: Ops
-
-    def begin(self, microbatches: int) -> None:
-        """Begin a step."""
-        self._microbatches = microbatches
-        self._forward, self._backward, self._sent = {}, {}, []
-
-    def end(self) -> None:
-        """Wait until all is sent."""
-        for work, _ in self._sent:
-            work.wait()
-        self._sent = []
-
-    def get_fwd_recv_ops(self, fwd_chunk_id: int) -> Ops:
-        """Ask for the inputs of all micro-batches, and for their gradients."""
-        if fwd_chunk_id == 0:
-            self._forward = self._request(super().get_fwd_recv_ops)
-            self._backward = self._request(super().get_bwd_recv_ops)
-        return []
-
-    def get_bwd_recv_ops(self, bwd_chunk_id: int) -> Ops:
-        """Return nothing: the gradients were asked for."""
-        return []
-
-    def get_fwd_send_ops(self, fwd_chunk_id: int) -> Ops:
-        """Send the results of a micro-batch."""
-        return self._send(super().get_fwd_send_ops(fwd_chunk_id))
-
-    def get_bwd_send_ops(self, bwd_chunk_id: int) -> Ops:
-        """Send the gradients of a micro-batch."""
-        return self._send(super().get_bwd_send_ops(bwd_chunk_id))
-
-    def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
-        """Wait for the inputs of a micro-batch, and compute it."""
-        for work, _ in self._forward.pop(fwd_chunk_id):
-            work.wait()
-        return super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
-
-    def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
-        """Wait for the gradients of a micro-batch, and compute those before."""
-        for work, _ in self._backward.pop(bwd_chunk_id):
-            work.wait()
-        return super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
-
-    def _request(self, ops: Callable[[int], Ops]) -> dict[int, Ops]:
-        return {number: _start(ops(number)) for number in range(self._microbatches)}
-
-    def _send(self, ops: Ops) -> Ops:
-        self._sent += _start(ops)
-        return []
-
-
-def _start(ops: Ops) -> Ops:
-    """Start operations; return them with their tensors, which have to stay until they end."""
-    return [(op.op(op.tensor, op.peer, op.group, op.tag), op.tensor) for op in ops]
-
-
-#: Returns the loss of a result and a target.
-Loss = Callable[[Any, Any], torch.Tensor]
+        self.is_used = self.is_used or not all(
+            map(torch.equal, self._seeded, rng_states(self._device))
+        )
 
 
 class Rank(NamedTuple):
@@ -199,6 +72,7 @@ class Rank(NamedTuple):
     device: torch.device
     streams: RandomStreams
     means: BatchMeans
+    check: LossCheck
 
 
 class Stages:
@@ -244,12 +118,14 @@ class Stages:
         """Drop the schedule, whose stages hold receive buffers for a whole batch."""
         self._torch_stages, self._schedule = [], None
 
-    def _run(self, stage: int, number: int, received: Sequence[torch.Tensor]) -> Any:
+    def _run(
+        self, stage: int, number: int, received: Sequence[torch.Tensor], record: Any = None
+    ) -> Any:
         """Run a stage on a micro-batch."""
         rank, inputs = self._rank, Inputs(self._inputs[number])
         reseed = partial(rank.streams.select, number)
         output, delivered = self.forward.run(
-            self.trace, self._own[stage], received, inputs, reseed, rank.means.paused
+            self.trace, self._own[stage], received, inputs, reseed, rank.means.paused, record
         )
         if torch.is_grad_enabled():
             self.delivered[stage, number] = delivered
@@ -272,6 +148,7 @@ class Stages:
         self._loss_fn, self._scaler, self.refusal = loss_fn, scaler, None
         parts = zip(self._inputs, self._targets, strict=True)
         self._rank.means.begin([tensors_in(x) + tensors_in(target) for x, target in parts])
+        self._rank.check.begin(loss_fn)
         self.make_schedule()
         losses = self._losses = []
         numbers = torch.arange(microbatches)
@@ -283,6 +160,8 @@ class Stages:
             self._schedule.step(numbers, target=numbers, microbatch=numbers)
             for stage in early:
                 stage.end()
+            if self.refusal is None:
+                self._rank.check.finish(self.trace, x, target, loss_fn)
         except RuntimeError as error:
             # Torch adds the shapes of the arguments to errors of the model, and hides their type.
             cause = error.__cause__
@@ -326,7 +205,11 @@ class Stages:
         assert self._loss_fn is not None
         means, is_alone = self._rank.means, self.layout.mesh.pipeline_size == 1
         with means.microbatch(number):
-            output = self._run(self.layout.last, number, received)
+            check = self._rank.check
+            output = self._run(
+                self.layout.last, number, received, check.recorder(number, self.trace)
+            )
+            check.record(number, self.trace, output)
             may_scale = is_alone and self._scaler is None
             means.on_product = (lambda: None) if may_scale else refuse_unshared_scaler
             try:
@@ -415,6 +298,70 @@ class _Stage(PipelineStage):
             return super().backward_weight_one_chunk(bwd_chunk_id, *args, **kwargs)
 
 
+class EarlyTransfers(PipelineStage):
+    """A stage that receives and sends by itself, and leaves nothing of it to the schedule."""
+
+    _microbatches = 0
+    _forward: dict[int, Ops]
+    """What is being received, by micro-batch."""
+    _backward: dict[int, Ops]
+    _sent: Ops
+
+    def begin(self, microbatches: int) -> None:
+        """Begin a step."""
+        self._microbatches = microbatches
+        self._forward, self._backward, self._sent = {}, {}, []
+
+    def end(self) -> None:
+        """Wait until all is sent."""
+        for work, _ in self._sent:
+            work.wait()
+        self._sent = []
+
+    def get_fwd_recv_ops(self, fwd_chunk_id: int) -> Ops:
+        """Ask for the inputs of all micro-batches, and for their gradients."""
+        if fwd_chunk_id == 0:
+            self._forward = self._request(super().get_fwd_recv_ops)
+            self._backward = self._request(super().get_bwd_recv_ops)
+        return []
+
+    def get_bwd_recv_ops(self, bwd_chunk_id: int) -> Ops:
+        """Return nothing: the gradients were asked for."""
+        return []
+
+    def get_fwd_send_ops(self, fwd_chunk_id: int) -> Ops:
+        """Send the results of a micro-batch."""
+        return self._send(super().get_fwd_send_ops(fwd_chunk_id))
+
+    def get_bwd_send_ops(self, bwd_chunk_id: int) -> Ops:
+        """Send the gradients of a micro-batch."""
+        return self._send(super().get_bwd_send_ops(bwd_chunk_id))
+
+    def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
+        """Wait for the inputs of a micro-batch, and compute it."""
+        for work, _ in self._forward.pop(fwd_chunk_id):
+            work.wait()
+        return super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
+
+    def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
+        """Wait for the gradients of a micro-batch, and compute those before."""
+        for work, _ in self._backward.pop(bwd_chunk_id):
+            work.wait()
+        return super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
+
+    def _request(self, ops: Callable[[int], Ops]) -> dict[int, Ops]:
+        return {number: _start(ops(number)) for number in range(self._microbatches)}
+
+    def _send(self, ops: Ops) -> Ops:
+        self._sent += _start(ops)
+        return []
+
+
+def _start(ops: Ops) -> Ops:
+    """Start operations; return them with their tensors, which have to stay until they end."""
+    return [(op.op(op.tensor, op.peer, op.group, op.tag), op.tensor) for op in ops]
+
+
 class _EarlyStage(_Stage, EarlyTransfers):
     """One stage, which exchanges tensors while it computes."""
 
@@ -439,6 +386,22 @@ class _StageModule(torch.nn.Module):
     def forward(self, *received: torch.Tensor, microbatch: torch.Tensor) -> Any:
         """Compute a micro-batch; see ``Stages.compute``."""
         return self._stages.compute(self._stage, int(microbatch), received if self._stage else ())
+
+
+def refuse_unshared_scaler() -> None:
+    """Raise an error if the multiplication being intercepted is that of ``GradScaler.scale``.
+
+    Subclasses such as FSDP's ``ShardedGradScaler`` exchange their overflows themselves.
+    """
+    frame = sys._getframe(2)  # above the torch function mode
+    if frame.f_code is not torch.amp.GradScaler.scale.__code__:
+        return
+    if type(frame.f_locals["self"]).__module__.startswith("torch."):
+        raise OptionError(  # An operator would swallow UnsupportedError, which is a TypeError.
+            "loss_fn calls GradScaler.scale(), but only the last stage runs loss_fn, so the stages "
+            "would skip different steps and end up with different scales. Return the unscaled "
+            "loss, and pass the scaler to every rank's step(x, target, loss_fn, scaler=scaler)"
+        )
 
 
 def _computed_loss(loss: torch.Tensor, target: torch.Tensor) -> torch.Tensor:

@@ -1,14 +1,13 @@
 """Let a model see other tensors in place of its parameters, and learn where it uses them."""
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves, tree_map
+from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
 #: Losses whose mean is taken over the labels that are not ignored, weighted by class.
@@ -162,6 +161,13 @@ def forked_rng(device: torch.device) -> AbstractContextManager[Any]:
     return torch.random.fork_rng(devices=[device], device_type=device.type)
 
 
+def rng_states(device: torch.device) -> list[torch.Tensor]:
+    """Return the states of the generators of the CPU and of a device."""
+    if device.type == "cpu":
+        return [torch.get_rng_state()]
+    return [torch.get_rng_state(), torch.get_device_module(device).get_rng_state(device)]
+
+
 class ParameterUses(TorchFunctionMode):
     """Notes which parameters are used outside of layers, and when."""
 
@@ -223,82 +229,3 @@ def with_stand_ins(
             if attributes.get(name) is x:
                 attributes[name] = fake
         torch.clear_autocast_cache()  # It would keep a copy of every layer.
-
-
-@contextmanager
-def restoring(model: torch.nn.Module) -> Iterator[list[tuple[torch.nn.Module, str, torch.Tensor]]]:
-    """Undo the changes of modules that store tensors in this context, such as caches.
-
-    Yields:
-        A list that afterwards holds the tensor attributes that were undone.
-    """
-    saved = []
-    for module in model.modules():
-        attributes = dict(vars(module))
-        contents = [(x, x.copy()) for x in attributes.values() if type(x) in (list, dict)]
-        saved.append((module, attributes, contents, _stored(module)))
-    undone: list[tuple[torch.nn.Module, str, torch.Tensor]] = []
-    try:
-        yield undone
-    finally:
-        for module, attributes, contents, tensors in saved:
-            if _stored(module).keys() <= tensors.keys():
-                continue
-            for name, x in vars(module).items():
-                if isinstance(x, torch.Tensor) and id(x) not in tensors:
-                    undone.append((module, name, x))
-            vars(module).clear()
-            vars(module).update(attributes)
-            for container, items in contents:
-                container.clear()
-                (container.extend if isinstance(container, list) else container.update)(items)
-
-
-def _stored(module: torch.nn.Module) -> dict[int, torch.Tensor]:
-    containers = [x for x in vars(module).values() if x is not module._modules and _may_store(x)]
-    return {id(x): x for x in tree_leaves(containers) if isinstance(x, torch.Tensor)}
-
-
-def _may_store(x: Any) -> bool:
-    return isinstance(x, torch.Tensor) or (type(x) in (tuple, list, dict) and len(x) > 0)
-
-
-def hook_ids(model: torch.nn.Module) -> set[int]:
-    """Return the ids of all forward hooks and pre-hooks in a model."""
-    return {key for m in model.modules() for key in (*m._forward_pre_hooks, *m._forward_hooks)}
-
-
-@contextmanager
-def guarding_new_hooks(
-    model: torch.nn.Module, old: Container[int], real: Mapping[int, torch.Tensor] | None
-) -> Iterator[None]:
-    """Skip the forward hooks that are not in ``old`` wherever they would see fake tensors.
-
-    Args:
-        real: the tensors that replace some fake ones, by id. None: skip these hooks everywhere.
-    """
-    suspended = []
-    for module in model.modules():
-        for hooks in (module._forward_pre_hooks, module._forward_hooks):
-            for key, hook in hooks.items():
-                # Transformers registers hooks on first use, and collects its outputs with them.
-                origin = getattr(hook, "__module__", None) or ""
-                if key not in old and not origin.startswith("transformers."):
-                    suspended.append((hooks, key, hook))
-    for hooks, key, hook in suspended:
-        hooks[key] = partial(_call_hook, hook, real)
-    try:
-        yield
-    finally:
-        for hooks, key, hook in suspended:
-            if key in hooks:
-                hooks[key] = hook
-
-
-def _call_hook(hook: Any, real: Mapping[int, torch.Tensor] | None, *args: Any) -> Any:
-    if real is None:
-        return None
-    fakes = {id(x) for x in tree_leaves(args) if isinstance(x, FakeTensor)}
-    if fakes - real.keys():
-        return None
-    return hook(*(tree_map(lambda x: real.get(id(x), x), args) if fakes else args))
