@@ -18,6 +18,7 @@ from torch.optim import lr_scheduler
 from torch.utils import data
 
 import hpc_dl.torch as hvd
+from hpc_dl.torch.lightning.unsaved_tensors import SAVED_BYTES
 
 BATCHES = 4  # In an epoch, on each rank.
 QUIET = {
@@ -331,6 +332,54 @@ class Manual(Net):
         return [torch.optim.Adam(part.parameters(), 0.01) for part in (self.backbone, self.head)]
 
 
+class ClearedInPlace(Manual):
+    """Each backward pass leaves gradients for the other optimizer, which discards them."""
+
+    def training_step(self, batch, index):
+        optimizer = self.optimizers()[index % 2]
+        optimizer.zero_grad(set_to_none=False)
+        self.manual_backward(Net.training_step(self, batch, index))
+        optimizer.step()
+
+
+class Alternating(Manual):
+    """Each optimizer applies the gradients of two batches."""
+
+    def training_step(self, batch, index):
+        optimizer = self.optimizers()[index % 2]
+        self.manual_backward(Net.training_step(self, batch, index))
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+class WithTensors(Net):
+    """Tensors outside the state dict, which affect the gradients."""
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.center, self.hidden, self.constant = torch.zeros(4), None, torch.ones(4)
+        self.head.register_buffer("seen", torch.zeros(()), persistent=False)
+
+    def loss(self, batch):
+        if self.training:
+            self.center.data.lerp_(batch.mean(0), 0.5)
+            self.head.seen += 1
+            previous = 0 if self.hidden is None else self.hidden[0]
+            self.hidden = (batch.mean() + previous / 2, batch.std())
+            batch = (batch - self.center * self.constant + previous) / self.head.seen
+        return super().loss(batch)
+
+
+class WithLargeTensor(Net):
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.bank = torch.zeros(SAVED_BYTES // 4 + 1)
+
+    def loss(self, batch):
+        self.bank[:100] += self.training
+        return super().loss(batch) / (1 + self.bank[0].item())
+
+
 class WithRunningBuffer(Net):
     """A buffer that the data changes, and that affects the gradients."""
 
@@ -528,6 +577,10 @@ CASES = {
         trainer=THREE,
     ),
     "manual optimization": Case(module=Manual),
+    "discarded gradients": Case(module=ClearedInPlace),
+    "carried gradients": Case(module=Alternating, warning="carried the gradient", exact=False),
+    "tensor attributes": Case(module=WithTensors),
+    "large tensor": Case(module=WithLargeTensor, warning="WithLargeTensor.bank", exact=False),
     "running buffer": Case(module=WithRunningBuffer),
     "mixed precision": Case(trainer={"precision": "bf16-mixed", "gradient_clip_val": 0.1}),
     "progress bar": Case(trainer={"enable_progress_bar": True}),

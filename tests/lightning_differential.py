@@ -244,7 +244,10 @@ def check_standalone_package():
 
 # DDP never reduces parameters that were frozen when it wrapped the model, and in manual
 # optimization it broadcasts no buffers.
-NOT_UNDER_DDP = ("epoch hooks", "fine-tuning", "manual optimization")
+NOT_UNDER_DDP = (
+    *("epoch hooks", "fine-tuning", "manual optimization"),
+    *("discarded gradients", "carried gradients"),
+)
 AGAINST_DDP = {name: case for name, case in CASES.items() if name not in NOT_UNDER_DDP} | {
     "collectives": Case(module=WithCollectives),
     "default sampler": Case(lambda _: sampled(data.DistributedSampler(Rows()))),
@@ -303,7 +306,7 @@ def checks(mode, strategy="hpc_dl", *names):
     choices["local_sgd"] = lambda: HpcDlStrategy(strategy="local_sgd:every=2")
     make = choices.get(strategy, lambda: strategy)
     if mode == "quick":
-        names = ("workers", "metrics", "epoch hooks", "stateful, no length")
+        names = ("workers", "metrics", "epoch hooks", "stateful, no length", "tensor attributes")
     if mode in ("quick", "chain", "resume"):
         for name in names or CASES:
             yield name, lambda name=name: check_resume(CASES[name], make, mode == "resume")

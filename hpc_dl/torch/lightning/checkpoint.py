@@ -114,6 +114,7 @@ class _CheckpointedFit:
             )
             wrap(part.metrics.results, "update_metrics", part.metrics.update)
             wrap(loop, "on_advance_end", part.metrics.end_epoch)
+            wrap(trainer.strategy, "optimizer_step", part.gradients.optimizer_step)
         wrap(loop, "setup_data", part.loaders.create)
         wrap(loop, "_load_combined_loader_states", part.loaders.before_first_iter)
         wrap(loop, "on_run_start", self._start_training)
@@ -175,6 +176,7 @@ class _CheckpointedFit:
     def close(self, error: BaseException | None) -> None:
         """Remove the wrappers, and release the checkpoint directory."""
         self._patches.remove()
+        self._part.gradients.close()
         if error is None:
             self._checkpoint.close()
         else:

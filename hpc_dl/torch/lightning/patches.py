@@ -1,11 +1,16 @@
-"""Wrap methods of single Lightning objects, at points of the loops that have no hook."""
+"""Patches of Lightning's internals. Tested on Lightning 2.4 and 2.6.
 
+One more is in ``hpc_dl.launch.lightning_guard``: it applies to scripts that import nothing of this
+package, so the launcher installs it without importing torch or Lightning.
+"""
+
+import functools
 from collections.abc import Callable
 from typing import Any
 
 
 class Patches:
-    """A set of wrapped methods, which can be removed together."""
+    """Wraps methods of single objects, at points of the loops that have no hook."""
 
     def __init__(self, is_active: Callable[[], bool]):
         """Start with no patches. While ``is_active()`` is false, the wrappers are bypassed."""
@@ -32,3 +37,35 @@ class Patches:
                 delattr(owner, name)
             else:
                 setattr(owner, name, previous)
+
+
+def intercept_strategy(package: Any, convert: Callable[[Any], None]) -> None:
+    """Pass the ``strategy`` argument of every Trainer of a package to ``convert`` first."""
+    connector = package.trainer.connectors.accelerator_connector._AcceleratorConnector
+    init = connector.__init__
+
+    @functools.wraps(init)
+    def converting_init(self: Any, *args: Any, **kwargs: Any) -> None:
+        convert(kwargs.get("strategy"))
+        init(self, *args, **kwargs)
+
+    connector.__init__ = converting_init
+
+
+def keep_sigterm_local(trainer: Any) -> None:
+    """Stop a Trainer from broadcasting its SIGTERM flag.
+
+    With a process group, Lightning broadcasts the flag in every step and reads it from the device.
+    That would stall the host, and make asynchronous ranks wait for each other.
+    """
+    signals = trainer._signal_connector
+    trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = _do_nothing
+    signals._sigterm_notifier_fn = functools.partial(_note_sigterm, signals)
+
+
+def _do_nothing() -> None:
+    pass
+
+
+def _note_sigterm(signals: Any, *_: Any) -> None:
+    signals.received_sigterm = True

@@ -21,17 +21,19 @@ from hpc_dl.torch.lightning.loaders import TrainLoaders
 from hpc_dl.torch.lightning.metrics import EpochMetrics
 from hpc_dl.torch.lightning.objects import decode, encode
 from hpc_dl.torch.lightning.package import is_a
+from hpc_dl.torch.lightning.unsaved_tensors import LIBRARIES, CarriedGradients, TensorAttributes
 
 log = logging.getLogger("hpc_dl")
 
 #: Entries of Lightning's checkpoint whose objects the script creates again at every start.
 _RECREATED = ("hyper_parameters", "hparams_", "datamodule_h", "lr_schedulers")
-_LIBRARIES = ("lightning", "pytorch_lightning", "hpc_dl")
 _BATCHES = "epoch_loop.batch_progress"
 
 
 class OptimizersPart:
     """A Trainer's optimizers, which do not exist yet when the checkpoint is read."""
+
+    averages_residuals = True
 
     def __init__(self, trainer: Any):
         self._trainer = trainer
@@ -88,6 +90,8 @@ class TrainerPart:
         self.optimizers = OptimizersPart(trainer)
         self.loaders = TrainLoaders(trainer, replay, self._warn_of_difference)
         self.metrics = EpochMetrics(trainer)
+        self.gradients = CarriedGradients(trainer, self._warn_of_difference)
+        self._tensors = TensorAttributes(trainer, self._warn_of_difference)
         self.saved: Mapping[str, Any] = {}
         """The state that was read, until training has resumed."""
         self._rank_states: Sequence[Any] = ()
@@ -152,10 +156,11 @@ class TrainerPart:
         }
 
     def rank_state(self) -> dict[str, Any]:
-        """Return this rank's position in the data, and its metrics."""
+        """Return this rank's position in the data, its metrics, and its tensor attributes."""
         epochs = self._loop.epoch_progress.current
         loaders = self.loaders.state(within_epoch=epochs.started > epochs.processed)
-        return self._encode({"loaders": loaders, "metrics": self.metrics.state()})
+        unsaved = {"tensors": self._tensors.state(), "gradients": self.gradients.state()}
+        return self._encode({"loaders": loaders, "metrics": self.metrics.state(), **unsaved})
 
     def _encode(self, state: Mapping[str, Any]) -> dict[str, Any]:
         left_out: list[str] = []
@@ -182,7 +187,7 @@ class TrainerPart:
         """Return the numbers, and the lengths of containers, in the user's module and callbacks."""
         found = {}
         for owner in (self._trainer.lightning_module, *self._trainer.callbacks):
-            if type(owner).__module__.partition(".")[0] in _LIBRARIES:
+            if type(owner).__module__.partition(".")[0] in LIBRARIES:
                 continue
             for name, value in vars(owner).items():
                 is_container = isinstance(value, list | dict | set | deque)
@@ -280,10 +285,12 @@ class TrainerPart:
         self._initial_modes = {key: getattr(owner, name) for key, owner, name in self._modes()}
         if not self.saved:
             original()
+            self._tensors.start()
             return
         within_epoch = self.is_within_epoch
         self._restore_training(within_epoch)
         original()
+        self._tensors.start()
         if self._trainer.should_stop and self._loop._can_stop_early:
             self._warn(
                 f"the run had stopped early at step {self._trainer.global_step}, and does not "
@@ -407,6 +414,10 @@ class TrainerPart:
     def _finish(self) -> None:
         self._saved_attributes = self.saved.get("attributes", {})
         self._load_metrics()
+        own = self._rank_states[self._rank % len(self._rank_states)] if self._rank_states else {}
+        if "tensors" in own:  # Earlier versions saved none.
+            self._tensors.load(decode(own["tensors"]))
+            self.gradients.load(own["gradients"])
         generators().load_rank_states([self._generators], 0, 1)
         self.optimizers.release()
         self.saved, self._rank_states, self._weights = {}, (), {}

@@ -4,7 +4,6 @@ The launcher starts the ranks, each with one device. Optimizers are wrapped by
 ``hvd.DistributedOptimizer``, and Lightning's own collectives use the same communicator.
 """
 
-import functools
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -22,6 +21,7 @@ from hpc_dl.errors import OptionError
 from hpc_dl.strategies import make
 from hpc_dl.torch.backend.default_group import make_default_group
 from hpc_dl.torch.lightning.package import STANDALONE, DDPStrategy, is_a, pl
+from hpc_dl.torch.lightning.patches import intercept_strategy, keep_sigterm_local
 from hpc_dl.world import current
 
 #: Reductions by the names that Lightning and torch have for them.
@@ -139,11 +139,7 @@ class _Strategy(_Base):
 
     def setup(self, trainer: Any) -> None:
         """Move the model to its device, and create the optimizers."""
-        # With a process group, Lightning broadcasts a SIGTERM flag in every step and reads it from
-        # the device. That would stall the host, and make asynchronous ranks wait for each other.
-        signals = trainer._signal_connector
-        trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = _do_nothing
-        signals._sigterm_notifier_fn = functools.partial(_note_sigterm, signals)
+        keep_sigterm_local(trainer)
         super(_ddp_class(self), self).setup(trainer)
 
     def teardown(self) -> None:
@@ -384,18 +380,13 @@ def _support_standalone_package(package: Any) -> None:
     """Let ``pytorch_lightning``, whose Trainer accepts only its own classes, use the strategy."""
     kind = type("HpcDlStrategy", (_Strategy, package.strategies.DDPStrategy), {})
     _register(package, kind)
-    connector = package.trainer.connectors.accelerator_connector._AcceleratorConnector
-    init = connector.__init__
 
-    @functools.wraps(init)
-    def converting_init(self: Any, *args: Any, **kwargs: Any) -> None:
-        strategy: Any = kwargs.get("strategy")
+    def convert(strategy: Any) -> None:
         if type(strategy) is HpcDlStrategy:  # In place, since the script may keep a reference.
             strategy.__class__ = kind
             _Strategy.__init__(strategy, *strategy._arguments)
-        init(self, *args, **kwargs)
 
-    connector.__init__ = converting_init
+    intercept_strategy(package, convert)
 
 
 _register(pl, HpcDlStrategy)
@@ -406,14 +397,6 @@ if pl.__name__ != STANDALONE:
 def _ddp_class(strategy: object) -> Any:
     """Return the ``DDPStrategy`` class of the Lightning package that a strategy belongs to."""
     return next(kind for kind in type(strategy).__mro__ if kind.__name__ == "DDPStrategy")
-
-
-def _do_nothing() -> None:
-    pass
-
-
-def _note_sigterm(signals: Any, *_: Any) -> None:
-    signals.received_sigterm = True
 
 
 def _is_subgroup(group: Any) -> bool:

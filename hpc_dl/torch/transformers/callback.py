@@ -1,19 +1,19 @@
 """The callback that stops a Trainer at a point from which it can resume."""
 
-import inspect
 import logging
 import time
 from pathlib import Path
 from typing import Any
 
-from transformers import Trainer, TrainerCallback
+from transformers import TrainerCallback
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint.divergence import DivergenceMonitor, diverged_error
 from hpc_dl.checkpoint.save_scheduler import Interval, SaveScheduler
 from hpc_dl.checkpoint.stop import Reason, StopWatcher, exit_after_save
 from hpc_dl.core.launcher_env import find_deadline
-from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.errors import OptionError
+from hpc_dl.torch.transformers.patches import move_to_end, running_trainer
 from hpc_dl.torch.transformers.resume import Resumption
 from hpc_dl.world import current
 
@@ -43,14 +43,8 @@ class CheckpointCallback(TrainerCallback):
             OptionError: The Trainer's checkpoints would not suffice to resume, or the ranks do not
                 train together.
         """
-        trainer, checkpoint = _running_trainer()
-        handler = trainer.callback_handler
-        if handler.callbacks[-1] is not self:
-            # Run last from now on, to see what the other callbacks decide. The handler is iterating
-            # over the old list, so appending to that repeats this call after theirs.
-            dispatching = handler.callbacks
-            handler.callbacks = [*(c for c in dispatching if c is not self), self]
-            dispatching.append(self)
+        trainer, checkpoint = running_trainer()
+        if move_to_end(trainer, self):  # to see what the other callbacks decide
             return
         hvd.init()
         _check_arguments(args)
@@ -177,20 +171,6 @@ class CheckpointCallback(TrainerCallback):
         self._resumption = None
         if not args.load_best_model_at_end:  # which has replaced the parameters
             self._monitor.agree(state.global_step)
-
-
-def _running_trainer() -> tuple[Any, str | None]:
-    """Return the Trainer that is calling, and the checkpoint that it resumes from.
-
-    Callbacks are given neither, so they are taken from the frame of the training loop.
-    """
-    frame = inspect.currentframe()
-    while frame is not None:
-        found = frame.f_locals
-        if isinstance(found.get("self"), Trainer) and "resume_from_checkpoint" in found:
-            return found["self"], found["resume_from_checkpoint"] or None
-        frame = frame.f_back
-    raise UnsupportedError("CheckpointCallback works only in transformers.Trainer.train()")
 
 
 def _check_arguments(args: Any) -> None:

@@ -5,12 +5,11 @@ data from the step count, so each rank adds a small file to the checkpoint with 
 and the state that the epoch started from.
 """
 
-import inspect
 import json
 import logging
 import random
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -27,102 +26,14 @@ from hpc_dl.checkpoint.format.tensors import type_name, type_of
 from hpc_dl.checkpoint.format.tree import flatten, unflatten
 from hpc_dl.checkpoint.snapshot import host_array
 from hpc_dl.errors import CheckpointError
-from hpc_dl.torch.transformers import resume as data_order
-
-# FOLD IN:
-# The state that determines the order of an epoch's samples, which the Trainer does not save.
-#
-# The Trainer resumes by starting the epoch again and skipping batches. That yields the same batches
-# only if the samplers and the RNGs are as they were at the start of the epoch.
-
-#: Packages whose samplers keep no state besides an epoch number or a generator.
-_KNOWN_SAMPLERS = ("torch.", "accelerate.", "transformers.", "hpc_dl.")
-
-
-def global_rng_state() -> Any:
-    """Return the states of the host's global RNGs, as JSON."""
-    return _encode([random.getstate(), np.random.get_state(), torch.get_rng_state()])
-
-
-def set_global_rng_state(encoded: Any) -> None:
-    """Load a result of `global_rng_state`."""
-    python, numpy, cpu = _decode(encoded)
-    random.setstate(python)
-    np.random.set_state(numpy)
-    torch.set_rng_state(cpu)
-
-
-def sampler_states(loader: Any) -> Any:
-    """Return the states of a loader's samplers and generators, as JSON.
-
-    Raises:
-        CheckpointError: A sampler's ``state_dict`` holds objects that cannot be saved.
-    """
-    return _encode(
-        {
-            path: x.get_state() if isinstance(x, torch.Generator) else x.state_dict()
-            for path, x in _stateful(loader)
-        }
-    )
-
-
-def set_sampler_states(loader: Any, encoded: Any) -> None:
-    """Load a result of `sampler_states`."""
-    states: Mapping[str, Any] = _decode(encoded)
-    for path, x in _stateful(loader):
-        if path in states:
-            (x.set_state if isinstance(x, torch.Generator) else x.load_state_dict)(states[path])
-
-
-def opaque_samplers(loader: Any) -> list[str]:
-    """Return the names of custom samplers that offer no way to return to an epoch."""
-    return [
-        type(sampler).__name__
-        for _, sampler in _samplers(loader)
-        if not f"{type(sampler).__module__}.".startswith((*_KNOWN_SAMPLERS, "builtins."))
-        and not any(hasattr(sampler, name) for name in ("set_epoch", "state_dict", "generator"))
-    ]
-
-
-def _samplers(owner: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield the chain of samplers inside a loader, outermost first."""
-    for name in ("batch_sampler", "sampler"):
-        if (inner := getattr(owner, name, None)) is not None:
-            yield f"{path}{name}", inner
-            yield from _samplers(inner, f"{path}{name}.")
-            return
-
-
-def _stateful(loader: Any) -> Iterator[tuple[str, Any]]:
-    for path, owner in [("loader", loader), *_samplers(loader)]:
-        if isinstance(generator := getattr(owner, "generator", None), torch.Generator):
-            yield f"{path}.generator", generator
-        if owner is not loader and hasattr(owner, "load_state_dict"):
-            yield path, owner
-
-
-def _encode(state: Any) -> Any:
-    structure, tensors, _ = flatten(state)
-    arrays = {path: host_array(tensor) for path, tensor in tensors.items()}
-    stored = {path: [type_name(a.dtype), a.shape, a.tobytes().hex()] for path, a in arrays.items()}
-    return [structure, stored]
-
-
-def _decode(encoded: Any) -> Any:
-    structure, stored = encoded
-    arrays = {
-        path: np.frombuffer(bytearray.fromhex(data), type_of(dtype)).reshape(shape)
-        for path, (dtype, shape, data) in stored.items()
-    }
-    return unflatten(structure, arrays)
-
+from hpc_dl.torch.transformers.patches import unwrap_epochs, wrap_epochs
 
 log = logging.getLogger("hpc_dl")
 
+#: Packages whose samplers keep no state besides an epoch number or a generator.
+_KNOWN_SAMPLERS = ("torch.", "accelerate.", "transformers.", "hpc_dl.")
 #: The number of steps after each start in which the data loader's use of the RNGs is observed.
 _OBSERVED_STEPS = 4
-#: The arguments of ``Trainer._run_epoch`` that say where it starts; older versions lack it.
-_POSITION_ARGUMENTS = {"epoch", "epochs_trained", "steps_trained_in_current_epoch"}
 
 _RANDOM_DATA = (
     "the dataset or the collator draws from a global RNG, so the rest of this epoch gets different "
@@ -181,7 +92,7 @@ class Resumption:
 
     def release(self) -> None:
         """Give the Trainer its own epoch loop back."""
-        vars(self._trainer).pop("_run_epoch", None)
+        unwrap_epochs(self._trainer)
 
     # --- following the training ------------------------------------------------------------
 
@@ -193,16 +104,16 @@ class Resumption:
             return
         self._position.rng, self._position.samplers = saved.rng, saved.samplers
         if saved.samplers is not None:
-            data_order.set_sampler_states(self._loader, saved.samplers)
+            set_sampler_states(self._loader, saved.samplers)
         if saved.rng is not None:  # The Trainer loads the checkpoint's RNG state after skipping.
-            data_order.set_global_rng_state(saved.rng)
+            set_global_rng_state(saved.rng)
         if saved.batches:  # The callbacks have now seen this epoch begin twice.
             self._restore_callbacks()
 
     def _record_start(self) -> None:
-        self._position.rng = data_order.global_rng_state()
+        self._position.rng = global_rng_state()
         try:
-            self._position.samplers = data_order.sampler_states(self._loader)
+            self._position.samplers = sampler_states(self._loader)
         except CheckpointError as error:
             self._position.inexact = [f"the sampler's state could not be saved: {error}"]
 
@@ -222,12 +133,12 @@ class Resumption:
         elif (
             self._position.batches and self._state.global_step <= self._first_step + _OBSERVED_STEPS
         ):
-            self._rng_after_step = data_order.global_rng_state()
+            self._rng_after_step = global_rng_state()
 
     def after_fetch(self) -> None:
         """Note whether fetching the batches has drawn random numbers."""
         before, self._rng_after_step = self._rng_after_step, None
-        if before is not None and before != data_order.global_rng_state():
+        if before is not None and before != global_rng_state():
             self._loader_uses_rng = True
             if self._resumed_within_epoch:
                 self._warn([_RANDOM_DATA])
@@ -361,7 +272,7 @@ class Resumption:
         causes = [
             f"if the sampler {name} keeps state between epochs, that is lost; give it set_epoch() "
             "or state_dict()"
-            for name in (data_order.opaque_samplers(self._loader) if saved.epoch else ())
+            for name in (opaque_samplers(self._loader) if saved.epoch else ())
         ]
         if getattr(self._loader, "persistent_workers", False):
             causes.append("persistent data loader workers are seeded again, which shifts the RNG")
@@ -374,14 +285,9 @@ class Resumption:
 
     def _wrap_epochs(self) -> bool:
         """Make the Trainer's epochs start at our position; return whether that is possible."""
-        run_epoch = getattr(self._trainer, "_run_epoch", None)
-        if run_epoch is None or not _POSITION_ARGUMENTS.issubset(
-            inspect.signature(run_epoch).parameters
-        ):
-            return False
         start: dict[str, int] = {}
 
-        def run_from_position(**arguments: Any) -> None:
+        def run_from_position(run_epoch: Callable[..., None], **arguments: Any) -> None:
             if self._is_finished:
                 self._trainer.control.should_training_stop = True
                 return
@@ -390,5 +296,85 @@ class Resumption:
                 start["steps_trained_in_current_epoch"] = self._position.batches
             run_epoch(**{**arguments, **start, "epoch": self._position.epoch})
 
-        self._trainer._run_epoch = run_from_position
-        return True
+        return wrap_epochs(self._trainer, run_from_position)
+
+
+# --- the state that determines the order of an epoch's samples ---------------------------
+
+
+def global_rng_state() -> Any:
+    """Return the states of the host's global RNGs, as JSON."""
+    return _encode([random.getstate(), np.random.get_state(), torch.get_rng_state()])
+
+
+def set_global_rng_state(encoded: Any) -> None:
+    """Load a result of `global_rng_state`."""
+    python, numpy, cpu = _decode(encoded)
+    random.setstate(python)
+    np.random.set_state(numpy)
+    torch.set_rng_state(cpu)
+
+
+def sampler_states(loader: Any) -> Any:
+    """Return the states of a loader's samplers and generators, as JSON.
+
+    Raises:
+        CheckpointError: A sampler's ``state_dict`` holds objects that cannot be saved.
+    """
+    return _encode(
+        {
+            path: x.get_state() if isinstance(x, torch.Generator) else x.state_dict()
+            for path, x in _stateful(loader)
+        }
+    )
+
+
+def set_sampler_states(loader: Any, encoded: Any) -> None:
+    """Load a result of `sampler_states`."""
+    states: Mapping[str, Any] = _decode(encoded)
+    for path, x in _stateful(loader):
+        if path in states:
+            (x.set_state if isinstance(x, torch.Generator) else x.load_state_dict)(states[path])
+
+
+def opaque_samplers(loader: Any) -> list[str]:
+    """Return the names of custom samplers that offer no way to return to an epoch."""
+    return [
+        type(sampler).__name__
+        for _, sampler in _samplers(loader)
+        if not f"{type(sampler).__module__}.".startswith((*_KNOWN_SAMPLERS, "builtins."))
+        and not any(hasattr(sampler, name) for name in ("set_epoch", "state_dict", "generator"))
+    ]
+
+
+def _samplers(owner: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the chain of samplers inside a loader, outermost first."""
+    for name in ("batch_sampler", "sampler"):
+        if (inner := getattr(owner, name, None)) is not None:
+            yield f"{path}{name}", inner
+            yield from _samplers(inner, f"{path}{name}.")
+            return
+
+
+def _stateful(loader: Any) -> Iterator[tuple[str, Any]]:
+    for path, owner in [("loader", loader), *_samplers(loader)]:
+        if isinstance(generator := getattr(owner, "generator", None), torch.Generator):
+            yield f"{path}.generator", generator
+        if owner is not loader and hasattr(owner, "load_state_dict"):
+            yield path, owner
+
+
+def _encode(state: Any) -> Any:
+    structure, tensors, _ = flatten(state)
+    arrays = {path: host_array(tensor) for path, tensor in tensors.items()}
+    stored = {path: [type_name(a.dtype), a.shape, a.tobytes().hex()] for path, a in arrays.items()}
+    return [structure, stored]
+
+
+def _decode(encoded: Any) -> Any:
+    structure, stored = encoded
+    arrays = {
+        path: np.frombuffer(bytearray.fromhex(data), type_of(dtype)).reshape(shape)
+        for path, (dtype, shape, data) in stored.items()
+    }
+    return unflatten(structure, arrays)
