@@ -35,7 +35,7 @@ TRAINING = Path(__file__).with_name("elastic_training.py")
 START_TIMEOUT, END_TIMEOUT = 120.0, 30.0
 
 
-class Plan(NamedTuple):
+class FailureSchedule(NamedTuple):
     """What happens to each job."""
 
     seconds: float
@@ -78,7 +78,7 @@ class Way:
     waits_for_nodes = True
     """Whether the job has a rank less until there is a node."""
 
-    def command(self, folder: Path, plan: Plan) -> list[str]:
+    def command(self, folder: Path, plan: FailureSchedule) -> list[str]:
         """Return the command of the job, which writes into ``folder``."""
         raise NotImplementedError
 
@@ -88,7 +88,7 @@ class Way:
     def add_nodes(self, folder: Path) -> None:
         """Provide a node for each rank that was lost long enough ago."""
 
-    def _training(self, loop: str, folder: Path, plan: Plan) -> list[str]:
+    def _training(self, loop: str, folder: Path, plan: FailureSchedule) -> list[str]:
         options = {"--step": plan.step, "--losses": plan.loss_every}
         words = [str(word) for option in options.items() for word in option]
         return [str(TRAINING), loop, str(folder), *words]
@@ -100,7 +100,7 @@ class Elastic(Way):
     def __init__(self, comm: str = "tcp"):
         self.name, self._comm = f"elastic, over {comm}", comm
 
-    def command(self, folder: Path, plan: Plan) -> list[str]:
+    def command(self, folder: Path, plan: FailureSchedule) -> list[str]:
         launch = [sys.executable, "-m", "hpc_dl.cli", "launch", "-n", str(RANKS)]
         options = ["--elastic", f"{LEAST}:{RANKS}", "--env", f"HPC_DL_COMM={self._comm}"]
         training = self._training("hpc_dl", folder, plan)
@@ -112,7 +112,7 @@ class Restart(Way):
 
     name, waits_for_nodes = "restart from a checkpoint", False
 
-    def command(self, folder: Path, plan: Plan) -> list[str]:
+    def command(self, folder: Path, plan: FailureSchedule) -> list[str]:
         launch = [sys.executable, "-m", "hpc_dl.cli", "launch", "-n", str(RANKS)]
         return [*launch, "--max-restarts", "1000", *self._training("hpc_dl", folder, plan)]
 
@@ -128,7 +128,7 @@ class Horovod(Way):
         """When each is there."""
         self._node_after = node_after
 
-    def command(self, folder: Path, plan: Plan) -> list[str]:
+    def command(self, folder: Path, plan: FailureSchedule) -> list[str]:
         script = folder / "hosts.sh"
         script.write_text(f'#!/bin/sh\ncat "{folder}/hosts"\n')
         script.chmod(0o700)
@@ -167,7 +167,7 @@ def why_not_horovod() -> str:
     return "" if horovod.torch.gloo_built() else "Horovod was built without Gloo"
 
 
-def run(way: Way, plan: Plan, seed: int) -> Measured:
+def run(way: Way, plan: FailureSchedule, seed: int) -> Measured:
     """Run a job, kill a rank now and then, and end it."""
     chooser = random.Random(seed)
     with tempfile.TemporaryDirectory() as name, open(Path(name, "output"), "w+") as output:
@@ -186,7 +186,7 @@ def run(way: Way, plan: Plan, seed: int) -> Measured:
 
 def _disturb(
     way: Way,
-    plan: Plan,
+    plan: FailureSchedule,
     folder: Path,
     job: "subprocess.Popen[bytes]",
     output: IO[str],
@@ -247,7 +247,7 @@ def _end(job: "subprocess.Popen[bytes]", folder: Path) -> None:
 # --- results -------------------------------------------------------------------------------
 
 
-def useful_share(found: Measured, plan: Plan, waits_for_nodes: bool) -> float:
+def useful_share(found: Measured, plan: FailureSchedule, waits_for_nodes: bool) -> float:
     """Return the useful part of the time of the present ranks."""
     steps = [step for step in found.steps if found.began < step.time <= found.ended]
     useful = sum(step.size for step in steps) * undisturbed(steps)
@@ -280,7 +280,9 @@ def delays(found: Measured) -> tuple[list[float], list[float]]:
     return losses, joins
 
 
-def table(found: Mapping[str, Measured], shares: Mapping[str, float], plan: Plan) -> Results:
+def table(
+    found: Mapping[str, Measured], shares: Mapping[str, float], plan: FailureSchedule
+) -> Results:
     """Compare the ways."""
     rows = []
     for name, measured in found.items():
@@ -343,7 +345,7 @@ def main(
     only: str | None,
 ) -> None:
     """Compare elastic jobs with restarts, and with Horovod."""
-    plan = Plan(seconds, loss_every, node_after, step)
+    plan = FailureSchedule(seconds, loss_every, node_after, step)
     ways: list[Way] = [Elastic("tcp"), Elastic("torch"), Restart()]
     if reason := why_not_horovod():
         click.echo(f"without {Horovod.name}: {reason}")

@@ -23,12 +23,12 @@ class Restless(Strategy):
     summary: ClassVar[str] = "average the weights less and less often"
     travels: ClassVar[Travels] = Travels.DELTA
 
-    def begin(self, setting: Setting) -> "Part":
+    def begin(self, setting: Setting) -> "RestlessRunner":
         """Begin on one rank."""
-        return Part(setting, self.longest)
+        return RestlessRunner(setting, self.longest)
 
 
-class Part(Periodic):
+class RestlessRunner(Periodic):
     """One rank's part in it."""
 
     def __init__(self, setting: Setting, longest: int):

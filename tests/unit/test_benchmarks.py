@@ -128,7 +128,7 @@ def test_useful_time_is_that_of_steps_that_count(load: Any) -> None:
     steps = [bench.Step(float(number), number, 4) for number in range(1, 5)]
     steps += [bench.Step(float(number + 1), number, 3) for number in range(5, 10)]
     found = bench.Measured(steps, losses=[4.5], began=0.0, ended=10.0)
-    plan = bench.Plan(10.0, 30.0, node_after=20.0, step=1.0)
+    plan = bench.FailureSchedule(10.0, 30.0, node_after=20.0, step=1.0)
     assert bench.useful_share(found, plan, waits_for_nodes=True) == (4 * 4 + 5 * 3) / (40 - 5.5)
     assert bench.delays(found) == ([1.0], [])
     (row,) = bench.table({"this": found}, {"this": 0.5}, plan).rows
