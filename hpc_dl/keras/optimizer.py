@@ -294,6 +294,8 @@ class OptimizerWrapper:
             "load_compression_state": load,
             "rank_state": self.rank_state,
             "load_rank_states": self.load_rank_states,
+            # After a resize, a Checkpointer need not read the residuals of every former rank.
+            "averages_residuals": True,
             "distribution": self,
             "consolidate_state": self.consolidate_state,
             "gather_during_forward": self.gather_during_forward,

@@ -83,6 +83,8 @@ class _StrategyOptimizer(SharedParamGroups):
     _strategy_session: StrategySession
     _model: "TorchModel"
     _early: "EarlyGradients | None" = None
+    averages_residuals = True
+    """Lets a ``Checkpointer`` skip the other ranks' arrays after a resize, which restarts."""
     _overflowed = False
     """Whether the gradients of the current step are not finite, and must not be used."""
 

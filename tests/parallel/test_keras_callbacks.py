@@ -246,7 +246,7 @@ def test_an_optimizer_in_an_attribute_is_found(caplog):
     net.optimizers = {"generator": hvd.DistributedOptimizer(keras.optimizers.SGD(0.1))}
     net.compile("sgd", jit_compile=True)
     hvd.callbacks.MetricAverageCallback().set_model(net)
-    assert "trains by itself" not in caplog.text
+    assert "trains independently" not in caplog.text
     assert net.jit_compile == (BACKEND != "tensorflow" or hvd.size() == 1)
 
 
@@ -281,7 +281,7 @@ def test_local_variables_are_not_broadcast(rows):
     net.fit(*shard(0, rows), batch_size=6, verbose=0, callbacks=[callback])
     assert np.array_equal(net.get_weights()[0], before[0])
     assert np.array_equal(net.get_weights()[2], model(seed=0).get_weights()[2])
-    with pytest.raises(OptionError, match="no variable"):
+    with pytest.raises(OptionError, match="not a variable"):
         hvd.callbacks.BroadcastGlobalVariablesCallback(0, local_variables=[1])
 
 

@@ -368,7 +368,7 @@ def test_loss_scaling_around_a_distributed_optimizer_is_refused(rows):
     net = model()
     inner = hvd.DistributedOptimizer(keras.optimizers.SGD(0.1))
     outer = keras.optimizers.LossScaleOptimizer(inner)
-    with pytest.raises(UnsupportedError, match="Wrap the other way round"):
+    with pytest.raises(UnsupportedError, match="Wrap them in the opposite order"):
         apply(outer, gradients(net, *shard(0, rows)), net.trainable_variables)
 
 
@@ -430,9 +430,9 @@ def test_bad_options_are_named():
     sgd = keras.optimizers.SGD
     with pytest.raises(OptionError, match="Keras 3 optimizer"):
         hvd.DistributedOptimizer("sgd")
-    with pytest.raises(OptionError, match="distributed already"):
+    with pytest.raises(OptionError, match="already distributed"):
         hvd.DistributedOptimizer(hvd.DistributedOptimizer(sgd(0.1)))
-    with pytest.raises(OptionError, match="inside this one"):
+    with pytest.raises(OptionError, match="the inner optimizer"):
         hvd.DistributedOptimizer(
             keras.optimizers.LossScaleOptimizer(hvd.DistributedOptimizer(sgd(0.1)))
         )

@@ -160,7 +160,7 @@ def test_float8_does_not_go_with_other_strategies():
     net.quantize("float8")
     optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(0.01), strategy="local_sgd:every=2")
     zeros = [keras.ops.zeros(v.shape) for v in net.trainable_variables]
-    with pytest.raises(OptionError, match=r"inputs_scale.* is a scale of float8"):
+    with pytest.raises(OptionError, match=r"inputs_scale.* is a float8 scale"):
         optimizer.apply(zeros, net.trainable_variables)
 
 

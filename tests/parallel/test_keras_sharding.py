@@ -198,7 +198,7 @@ def test_what_cannot_be_divided_is_refused_before_the_first_step():
     net = model()
     optimizer = wrap(adam(0.1))
     optimizer.build(net.trainable_variables)
-    with pytest.raises(OptionError, match="name local variables before"):
+    with pytest.raises(OptionError, match="register local variables before"):
         optimizer.register_local_var(net.trainable_variables[0])
     if hvd.rank() == 0:
         optimizer.iterations.assign(5)  # as if this rank alone had loaded a model

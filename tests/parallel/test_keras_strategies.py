@@ -71,14 +71,14 @@ def test_fit_ends_with_equal_weights(spec):
 
 
 def test_options_that_servers_cannot_support_are_refused():
-    with pytest.raises(OptionError, match="global_clipnorm would mean something else"):
+    with pytest.raises(OptionError, match="global_clipnorm would have a different meaning"):
         hvd.DistributedOptimizer(training.OPTIMIZERS["clipped"](), strategy="parameter_server")
 
 
 def test_variables_of_one_rank_are_refused():
     layer = keras.layers.Dense(2)
     layer.build((None, 3))
-    with pytest.raises(OptionError, match="local ones go with strategy='allreduce'"):
+    with pytest.raises(OptionError, match="supported only with strategy='allreduce'"):
         hvd.PartialDistributedOptimizer(
             keras.optimizers.SGD(0.1), strategy="local_sgd", local_layers=layer
         )

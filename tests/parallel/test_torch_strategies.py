@@ -109,7 +109,7 @@ def test_options_that_a_strategy_would_ignore_are_refused():
     for optimizer in (onebit, torch.optim.LBFGS(parameters)):
         with pytest.raises(OptionError, match="use strategy='allreduce'"):
             hvd.DistributedOptimizer(optimizer, strategy="local_sgd")
-    with pytest.raises(OptionError, match="op=sum goes with strategy='allreduce'"):
+    with pytest.raises(OptionError, match="op=sum is supported only with strategy='allreduce'"):
         hvd.DistributedOptimizer(
             torch.optim.SGD(parameters, lr=0.1), op=hvd.Sum, strategy="local_sgd"
         )

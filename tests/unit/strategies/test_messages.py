@@ -61,7 +61,7 @@ def test_a_long_wait_is_logged(caplog: pytest.LogCaptureFixture) -> None:
         comm.watchdog.warn_seconds = 0.05
         channel = MessageChannel(comm)
         if comm.rank == 0:
-            while "rank 1 of 2 has waited for a message of rank 0" not in caplog.text:
+            while "rank 1 of 2 has waited for a message from rank 0" not in caplog.text:
                 time.sleep(0.01)
             channel.send(1, kind=1)
         else:

@@ -39,7 +39,7 @@ def test_a_name_and_its_default_options_make_the_same_strategy(name: str) -> Non
         ("async_lock:p=0", r"p=0; valid: above 0, up to 1"),
         ("async_lock:p=1.5", r"p=1.5; valid: above 0, up to 1"),
         ({"every": 3}, r"a mapping needs a 'name'"),
-        (3, r"strategy=3: give a name"),
+        (3, r"strategy=3: pass a name"),
     ],
 )
 def test_an_invalid_spec_names_the_valid_ones(spec, message: str) -> None:
@@ -60,7 +60,7 @@ def test_a_communicator_without_messages_names_the_remedy(name: str) -> None:
 
 
 def test_hogwild_names_the_communicator_that_has_shared_memory() -> None:
-    with pytest.raises(UnsupportedError, match=r"needs memory that ranks share.*Use MPI"):
+    with pytest.raises(UnsupportedError, match=r"needs shared memory.*Use MPI"):
         begin("hogwild", SerialCommunicator(), LeastSquares(), "none")
 
 

@@ -85,7 +85,7 @@ def test_hooks_on_steps_are_refused_where_servers_take_the_steps() -> None:
         return optimizer
 
     trained(make, torch.ones(2), "local_sgd", steps=1)
-    with pytest.raises(OptionError, match="SGD has hooks on its steps"):
+    with pytest.raises(OptionError, match="SGD has step hooks"):
         trained(make, torch.ones(2), "parameter_server", steps=1)
 
 

@@ -245,7 +245,7 @@ def test_another_strategy_restarts_with_equal_weights(
     with caplog.at_level(logging.WARNING):
         ends = run_threads(SIZE, lambda comm: resume("local_sgd:every=4", comm, before=before))
     assert len({again for _, again in ends}) == 1
-    assert caplog.text.count("It begins anew with the weights of rank 0") == 1
+    assert caplog.text.count("The strategy restarts from the weights of rank 0") == 1
 
 
 def test_an_allreduce_may_follow_a_finished_strategy() -> None:
@@ -265,7 +265,7 @@ def test_an_allreduce_may_follow_a_finished_strategy() -> None:
 
 
 def test_an_allreduce_cannot_continue_an_unfinished_strategy() -> None:
-    with pytest.raises(OptionError, match=r"is of LocalSgd\(every=8\) on 3 rank\(s\)"):
+    with pytest.raises(OptionError, match=r"saved with LocalSgd\(every=8\) on 3 rank\(s\)"):
         run_threads(SIZE, lambda comm: resume("allreduce", comm, before="local_sgd"))
 
 
@@ -325,7 +325,7 @@ def test_thawing_layers_is_an_error_with_servers() -> None:
         optimizer.finish()
         steps(net, optimizer, range(1))
 
-    with pytest.raises(OptionError, match="frozen, thawed or converted since the first step"):
+    with pytest.raises(OptionError, match="frozen, unfrozen or converted since the first step"):
         ends(train)
 
 
