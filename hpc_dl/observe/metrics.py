@@ -6,6 +6,7 @@ import math
 import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any, Self, TypeGuard
 
@@ -63,10 +64,21 @@ class MetricsWriter:
         Raises:
             OptionError: a value that JSON cannot hold.
         """
+        self.rewind([*before, values], len(before))
+
+    def rewind(self, records: Sequence[Mapping[str, Any]], unchanged: int) -> None:
+        """Make ``records`` the contents of the file.
+
+        Args:
+            records: All records, oldest first.
+            unchanged: How many lines at the start of the file to keep instead of rewriting them.
+                Those that are missing are written from ``records``.
+        """
         self._file.seek(0)
-        kept = [line for line in (self._file.readline() for _ in before) if line.endswith(b"\n")]
-        self._file.truncate(sum(map(len, kept)))
-        for record in (*before[len(kept) :], values):
+        with open(self._file.fileno(), "rb", closefd=False) as buffered:
+            kept = [len(line) for line in islice(buffered, unchanged) if line.endswith(b"\n")]
+        self._file.truncate(sum(kept))
+        for record in records[len(kept) :]:
             self.write(record)
 
     def close(self) -> None:

@@ -48,72 +48,129 @@ def format_metrics(values: Values) -> str:
     return "  ".join(parts)
 
 
-class Progress:
-    """The progress display of one run."""
+class _Display:
+    """A progress bar on a terminal, and plain lines elsewhere."""
+
+    def __init__(self, console: Console, title: str = "", total: int | None = None) -> None:
+        self._console = console
+        self._bar = make_bar(console)
+        self._task = self._bar.add_task(title, total=total, metrics="")
+        self._is_drawn = False
+        #: The time before which the metrics are not read again.
+        self._next = 0.0
+
+    def close(self) -> None:
+        """Stop updating the bar and leave it on the screen. Closing twice has no effect."""
+        if self._is_drawn:
+            self._is_drawn = False
+            self._bar.stop()
+
+    def _start(self) -> None:
+        self._is_drawn = True
+        self._bar.start()
+
+    def _update(self, title: str, values: Values, **position: Any) -> None:
+        self._bar.update(self._task, description=title, metrics=format_metrics(values), **position)
+
+    def _print(self, *parts: str) -> None:
+        self._console.print(Text("  ".join(filter(None, parts))), soft_wrap=True)
+
+
+class Progress(_Display):
+    """Shows the progress of ``epochs`` epochs of ``steps`` steps; a log gets one line per epoch."""
 
     def __init__(self, epochs: int, steps: int, console: Console | None = None):
-        """Prepare to show ``epochs`` epochs of ``steps`` steps each."""
         self._epochs, self._steps = epochs, steps
-        self._console = console or make_console()
-        self._shown = 0.0
-        self._bar = make_bar(self._console)
-        self._task = self._bar.add_task(self._title(1), total=epochs * steps, metrics="")
+        super().__init__(console or make_console(), self._title(1), epochs * steps)
 
     def step(self, epoch: int, values: Callable[[], Values], done: int | None = None) -> None:
-        """Count one step of ``epoch`` (from 1).
+        """Count one step.
 
         Args:
-            epoch: the number of the epoch.
-            values: returns the metrics; called some times a second at most.
-            done: how many steps of the epoch are complete; None: one more than before.
+            epoch: The current epoch, starting at 1.
+            values: Returns the metrics. It is called at most a few times per second.
+            done: The completed steps of this epoch. Defaults to the previous number plus one.
         """
         if done is None:
             self._bar.advance(self._task)
         else:
             self._bar.update(self._task, completed=(epoch - 1) * self._steps + done)
         now = time.monotonic()
-        if self._console.is_terminal and now - self._shown >= UPDATE_SECONDS:
-            self._shown = now
-            self._bar.update(
-                self._task, description=self._title(epoch), metrics=format_metrics(values())
-            )
+        if self._console.is_terminal and now >= self._next:
+            self._next = now + UPDATE_SECONDS
+            self._update(self._title(epoch), values())
 
     def epoch(self, epoch: int, values: Values) -> None:
-        """Show the metrics at the end of ``epoch`` (from 1)."""
+        """Show the metrics at the end of ``epoch``, which starts at 1."""
         if self._console.is_terminal:
-            self._update(epoch, values, completed=epoch * self._steps)
+            shown = {name: values[name] for name in BAR_METRICS if name in values}
+            self._update(self._title(epoch), shown, completed=epoch * self._steps)
         else:
-            line = Text(f"{self._title(epoch)}  {format_metrics(values)}")
-            self._console.print(line, soft_wrap=True)
-
-    def _update(self, epoch: int, values: Values, completed: int | None = None) -> None:
-        shown = {name: values[name] for name in BAR_METRICS if name in values}
-        self._bar.update(
-            self._task,
-            completed=completed,
-            description=self._title(epoch),
-            metrics=format_metrics(shown),
-        )
+            self._print(self._title(epoch), format_metrics(values))
 
     def resume_after(self, epoch: int, step: int) -> None:
-        """Start after so many epochs, and so many steps of the next."""
+        """Move the bar past ``epoch`` full epochs and ``step`` steps of the next one."""
         completed = epoch * self._steps + step
         self._bar.update(self._task, completed=completed, description=self._title(epoch + 1))
         if not self._console.is_terminal:
-            text = f"{self._title(epoch + 1)}  resumes after step {step} of {self._steps}"
-            self._console.print(Text(text), soft_wrap=True)
+            self._print(self._title(epoch + 1), f"resumes after step {step} of {self._steps}")
 
-    go_on_after = resume_after  # its name in the first release
+    go_on_after = resume_after  # The former name.
 
     def __enter__(self) -> Self:
-        self._bar.start()
+        self._start()
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._bar.stop()
+        self.close()
 
     def _title(self, epoch: int) -> str:
         return f"epoch {epoch:{len(str(self._epochs))}}/{self._epochs}"
+
+
+class StepProgress(_Display):
+    """Shows the progress of a loop whose length may be unknown; a log gets an occasional line."""
+
+    def __init__(self, console: Console):
+        super().__init__(console)
+        self._begin = time.monotonic()
+
+    def show(
+        self,
+        title: str,
+        step: int,
+        steps: int | None,
+        left: float | None,
+        values: Callable[[], Values],
+    ) -> None:
+        """Show a step if an update is due.
+
+        Args:
+            title: The text before the metrics.
+            step: The number of completed steps.
+            steps: The total number of steps, if known.
+            left: The estimated remaining seconds, if known.
+            values: Returns the metrics. It is called only if they are shown.
+        """
+        now = time.monotonic()
+        is_last = step == steps
+        if now < self._next and not is_last:
+            return
+        if steps is not None and self._can_draw():
+            self._next = now + UPDATE_SECONDS
+            self._update(title, values(), completed=step, total=steps)
+            self._start()
+            return
+        self._next = now + min(LONGEST_PAUSE, max(FIRST_PAUSE, (now - self._begin) / 60))
+        remaining = "" if left is None or is_last else f"{timedelta(seconds=round(left))} left"
+        self._print(title, format_metrics(values()), remaining)
+
+    def _can_draw(self) -> bool:
+        """Return whether the output is a terminal on which tqdm is not drawing."""
+        if self._is_drawn:
+            return True
+        tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
+        return self._console.is_terminal and not getattr(tqdm, "_instances", None)
 
 
 def make_bar(console: Console) -> rich.progress.Progress:
@@ -142,66 +199,3 @@ def make_console() -> Console:
     except (OSError, ValueError):  # no terminal, or no file at all
         return Console()
     return Console() if drawable else Console(force_terminal=False)
-
-
-class StepProgress:
-    """The progress display of a loop whose length may be unknown."""
-
-    def __init__(self, console: Console):
-        """Prepare to show it on this console."""
-        self._console = console
-        self._bar: rich.progress.Progress | None = None
-        self._begin, self._next = time.monotonic(), 0.0
-
-    def show(
-        self,
-        title: str,
-        step: int,
-        steps: int | None,
-        left: float | None,
-        values: Callable[[], Values],
-    ) -> None:
-        """Show a step, if it is time for that.
-
-        Args:
-            title: what stands before the metrics.
-            step: how many steps are complete.
-            steps: how many there will be; None: that is not known.
-            left: the seconds that they will take.
-            values: returns the metrics; it is called only if they are shown.
-        """
-        now = time.monotonic()
-        is_last = step == steps
-        if now < self._next and not is_last:
-            return
-        if steps is not None and self._has_screen():
-            self._next = now + UPDATE_SECONDS
-            self._update_bar(title, step, steps, format_metrics(values()))
-            return
-        self._next = now + min(LONGEST_PAUSE, max(FIRST_PAUSE, (now - self._begin) / 60))
-        parts = [title, format_metrics(values())]
-        if left is not None and not is_last:
-            parts.append(f"{timedelta(seconds=round(left))} left")
-        self._console.print(Text("  ".join(filter(None, parts))), soft_wrap=True)
-
-    def _has_screen(self) -> bool:
-        """Tell whether a bar can be drawn: on a terminal, unless tqdm draws there."""
-        if self._bar is not None:
-            return True
-        tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
-        return self._console.is_terminal and not getattr(tqdm, "_instances", None)
-
-    def _update_bar(self, title: str, step: int, steps: int, metrics: str) -> None:
-        if self._bar is None:
-            self._bar = make_bar(self._console)
-            self._bar.add_task(title, total=steps, metrics=metrics)
-            self._bar.start()
-        self._bar.update(
-            self._bar.task_ids[0], completed=step, total=steps, description=title, metrics=metrics
-        )
-
-    def close(self) -> None:
-        """Leave the bar as it is; does nothing the second time."""
-        if self._bar is not None:
-            self._bar.stop()
-            self._bar = None

@@ -1,32 +1,25 @@
 """Record what a script reports of its training by ``hvd.report``."""
 
-import json
 import logging
 import operator
 import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from hpc_dl.core.files import replace_file
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.observe.divergence import NON_FINITE, describe_divergence, mark_non_finite, non_finite
 from hpc_dl.observe.heartbeat import HeartbeatWriter, RunPositionWriter
 from hpc_dl.observe.metrics import (
-    MetricsWriter,
-    read_metrics,
     steps_over_epochs,
     to_json,
     training_steps,
-    write_summary,
 )
 from hpc_dl.observe.progress import StepProgress, make_console
 from hpc_dl.observe.provenance import record_start, versions
-from hpc_dl.observe.recorder import peak_memory
-from hpc_dl.observe.run_directory import METRICS, SUMMARY, make_run_folder
-from hpc_dl.observe.trackers import Trackers
+from hpc_dl.observe.recorder import Record, RunRecorder, make_summary
+from hpc_dl.observe.run_directory import SUMMARY, make_run_folder
 
 log = logging.getLogger("hpc_dl")
 #: So many reports of the same metrics are all recorded, later ones after a pause in seconds.
@@ -34,7 +27,6 @@ ALL_RECORDED, PAUSE = 1000, 1.0
 #: Keys of a record that the recorder sets. A metric of such a name gets the prefix `RENAMED`.
 _RESERVED = ("seconds", "steps_per_second", NON_FINITE)
 RENAMED = "reported_"
-Record = Mapping[str, Any]
 
 
 class Reporter:
@@ -141,10 +133,10 @@ class ReportRecorder:
         self.folder = make_run_folder(folder, script, goes_on=True)
         self._script, self._is_start = script, is_start
         self.ranks = 1
-        self.trackers = Trackers(self.folder)
+        self._recorder = RunRecorder(self.folder)
+        self.trackers = self._recorder.trackers
         self._progress = StepProgress(make_console())
         self._begin = begin
-        self._metrics: MetricsWriter | None = None
         self._position: RunPositionWriter | None = None
         self._step, self._stride = 0, 1
         """The last step, and how many there were between the last two reports."""
@@ -180,7 +172,7 @@ class ReportRecorder:
         values = {k: v.detach() if hasattr(v, "detach") else v for k, v in values.items()}
         values = _rename(values, _RESERVED)
         names = tuple(values)
-        if self._metrics is None:
+        if not self._recorder.is_open:
             _numbers(values)  # They may be refused.
             step = self._resume(names, step, epoch)
         step = self._step + 1 if step is None else step
@@ -248,21 +240,14 @@ class ReportRecorder:
         if self._before is None or self._step != self._before[0]:
             self._before = self._step, now
         record["seconds"] = now - self._begin
-        record = mark_non_finite(record)
-        assert self._metrics is not None
-        try:
-            self._metrics.write(record)
-        except OSError as error:
-            log.warning("%s: a record is lost (%s)", self._metrics.path, error)
         # Weights & Biases ignores steps that go back.
-        self.trackers.write(record | {"step": self._earlier + self._step})
+        self._recorder.write(mark_non_finite(record), step=self._earlier + self._step)
 
     # --- earlier starts, and steps back -----------------------------------------------------
 
     def _resume(self, names: Sequence[str], step: int | None, epoch: int | None) -> int:
         """Open the metrics, which earlier starts may have written; return the present step."""
-        path = self.folder / METRICS
-        records = read_metrics(path) if path.exists() else []
+        records = self._recorder.read()
         last = records[-1] if records else {}
         if step is None:
             step = training_steps(records)[-1] + 1 if records else 1
@@ -299,9 +284,7 @@ class ReportRecorder:
             self._epoch, self._epoch_begin, self._before = (self._epoch or 1) + 1, step, None
             self._begin_epoch(step)
             return
-        assert self._metrics is not None
-        self._metrics.close()
-        records = read_metrics(self._metrics.path)
+        records = self._recorder.read()
         kept = _keep_before(records, names, step, self._epoch if epoch is None else epoch)
         self._drop(records, kept, step)
         self._before = None
@@ -313,24 +296,23 @@ class ReportRecorder:
     def _drop(self, records: Sequence[Record], kept: Sequence[Record], step: int) -> None:
         """Open the metrics with those records only that are kept before ``step``."""
         self._earlier = steps_over_epochs([*training_steps(kept), step])[-1] - step
-        path = self.folder / METRICS
         if len(kept) < len(records):
             log.info("%d records of steps that are repeated are dropped", len(records) - len(kept))
-            replace_file(path, [json.dumps(record).encode() + b"\n" for record in kept])
-        self._metrics = MetricsWriter(path)
+        unchanged = next(
+            (n for n, record in enumerate(kept) if record is not records[n]), len(kept)
+        )
+        self._recorder.rewind(kept, unchanged)
 
     # --- the end ----------------------------------------------------------------------------
 
     def close(self, complete: bool) -> None:
         """Close the files; write the summary of a run that is complete."""
         self._progress.close()
-        if self._metrics is None:
+        if not self._recorder.is_open:
             return
         if self._unwritten is not None:
             self._write(tuple(self._unwritten), self._unwritten, at_once=True)
-        self.trackers.close()
-        self._metrics.close()
-        self._metrics = None
+        self._recorder.close()
         if complete:
             if reason := describe_divergence(self.folder):
                 log.warning("the run has diverged: %s", reason)
@@ -339,14 +321,11 @@ class ReportRecorder:
                 "steps": self._earlier + self._step,
                 "world_size": self.ranks,
                 "versions": versions(),
-                "seconds": time.monotonic() - self._begin,
-                "steps_per_second": self._speed(),
-                **peak_memory(),
-                "finished": datetime.now(UTC).isoformat(timespec="seconds"),
             }
-            summary = facts | _rename(_numbers(self._latest), facts)
+            summary = make_summary(facts, time.monotonic() - self._begin, "steps", self._speed())
+            summary |= _rename(_numbers(self._latest), summary)
             try:
-                write_summary(self.folder / SUMMARY, summary)
+                self._recorder.write_summary(summary)
             except DataError as error:
                 log.warning("%s", error)
 

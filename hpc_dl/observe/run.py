@@ -1,10 +1,8 @@
 """Record a training run: its metrics, progress, speed, and the summary at its end."""
 
-import logging
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Self
 
@@ -14,14 +12,11 @@ from rich.table import Table
 
 from hpc_dl.observe.divergence import describe_divergence, mark_non_finite
 from hpc_dl.observe.heartbeat import HeartbeatWriter, RunPositionWriter
-from hpc_dl.observe.metrics import MetricsWriter, to_json, write_summary
+from hpc_dl.observe.metrics import to_json
 from hpc_dl.observe.plots import check_matplotlib, curve
 from hpc_dl.observe.progress import Progress, Values, make_console
-from hpc_dl.observe.recorder import peak_memory
-from hpc_dl.observe.run_directory import CURVE, METRICS, SUMMARY
-from hpc_dl.observe.trackers import Trackers
-
-log = logging.getLogger("hpc_dl")
+from hpc_dl.observe.recorder import RunRecorder, make_summary
+from hpc_dl.observe.run_directory import CURVE
 
 
 class Run:
@@ -89,9 +84,9 @@ class Run:
     def _record_into(self, folder: Path) -> None:
         check_matplotlib()
         self._folder = folder
-        self._metrics = self._open.enter_context(MetricsWriter(folder / METRICS))
-        self._trackers = Trackers(folder)
-        self._open.callback(self._trackers.close)
+        self._recorder = RunRecorder(folder)
+        self._recorder.open()
+        self._open.callback(self._recorder.close)
         self._progress = Progress(*self._length, self._console)
         self._position = RunPositionWriter(
             folder, *self._length, lambda: self._watch.seconds, self._counted
@@ -175,19 +170,13 @@ class Run:
         self._records.append(mark_non_finite(record))
         if self._folder is None:
             return
-        try:
-            self._write_metrics()
-        except OSError as error:
-            log.warning(
-                "%s: cannot be written (%s); the next epoch tries again", self._metrics.path, error
-            )
-        self._trackers.write(to_json(record))
+        self._recorder.write(self._records[-1], after=self._records[:-1])
         self._progress.epoch(self.epoch, {**values, self._rate: rate})
 
     def _write_metrics(self) -> None:
         """Write the records that are not in the file yet."""
         if self._records:
-            self._metrics.write_after(self._records[:-1], self._records[-1])
+            self._recorder.rewind(self._records, len(self._records) - 1)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the run and its records, for a checkpoint."""
@@ -223,15 +212,10 @@ class Run:
         self.close()
         if self._folder is None:
             return
-        summary = {
-            **facts,
-            "seconds": self._watch.seconds,
-            self._rate: _images_per_second(*self._measured()),
-            **peak_memory(),
-            "finished": datetime.now(UTC).isoformat(timespec="seconds"),
-        }
+        rate = _images_per_second(*self._measured())
+        summary = make_summary(facts, self._watch.seconds, self._counted, rate)
         curve(self._records, self._folder / CURVE, str(facts.get("job", "")))
-        write_summary(self._folder / SUMMARY, summary)
+        self._recorder.write_summary(summary)
         self._console.print(result_table(summary, self._folder))
         self._facts = None
 
