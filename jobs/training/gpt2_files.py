@@ -18,9 +18,9 @@ from hpc_dl.checkpoint.format.tensors import TensorFile, write_tensors
 from hpc_dl.core.arrays import StoredTensor, host_view
 from hpc_dl.core.arrays.tensor_shard import read_box
 from hpc_dl.core.files import replace_file
-from hpc_dl.data import Bytes, Tokenizer, TokenizerFile
+from hpc_dl.data import Bytes, Tokenizer, TokenizerFile, hub
 from hpc_dl.data.text.tokens import bytes_as_json
-from hpc_dl.errors import CheckpointError, DataError, MissingComponentError, OptionError
+from hpc_dl.errors import CheckpointError, DataError, OptionError
 from hpc_dl.jobs.models.gpt_torch import EPSILON, GPT, Sizes
 from hpc_dl.world import Mesh, ProcessSet, allgather_object, broadcast_object, rank
 
@@ -247,21 +247,10 @@ def save_pretrained(
 
 
 def _download(name: str) -> Path:
-    """Return the folder to which the files of a model were downloaded, now or earlier."""
-    try:
-        from huggingface_hub import hf_hub_download
-    except ImportError as error:
-        raise MissingComponentError(
-            f"{name} is no folder, and models are downloaded by the package huggingface_hub, which "
-            "is not installed; run `pip install 'hpc_dl[transformers]'`"
-        ) from error
-    try:
-        return Path(
-            [hf_hub_download(name, file) for file in (TOKENIZER, WEIGHTS, CONFIG)][-1]
-        ).parent
-    except Exception as error:  # many kinds, of the network and of names
-        reason = (str(error).strip() or repr(error)).splitlines()[0]
-        raise OptionError(
-            f"{name} is neither a folder nor a model that can be downloaded ({reason}). On nodes "
-            f"without internet, run `hf download {name}` on the login node first"
-        ) from error
+    """Download a model from the Hub unless it is cached, and return its directory."""
+    subject, remedy = (
+        f"{name} is not a directory",
+        f"run `hf download {name}` on a login node first",
+    )
+    paths = [hub.download(name, file, subject, remedy) for file in (TOKENIZER, WEIGHTS, CONFIG)]
+    return paths[-1].parent
