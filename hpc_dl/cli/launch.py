@@ -103,6 +103,12 @@ def _check_timeline(path: Path, may_lose_ranks: bool) -> str:
 )
 @click.option("--no-prefix", is_flag=True, help="Do not prefix output lines with the rank.")
 @click.option(
+    "--no-merge",
+    is_flag=True,
+    help="Print every line of every rank. By default, a job with more than 16 ranks merges the "
+    "lines that several ranks print at the same time.",
+)
+@click.option(
     "--mpirun",
     metavar="PATH",
     help="The mpirun executable. Default: $HPC_DL_MPIRUN, then the one in this Python "
@@ -215,6 +221,7 @@ def command(
     timeline: Path | None,
     script: str,
     arguments: tuple[str, ...],
+    no_merge: bool = False,
 ) -> None:
     """Run a Python script on several ranks, on this machine or over ssh.
 
@@ -271,5 +278,24 @@ def command(
         discover=discover,
         spares=spares,
         elastic_timeout=elastic_timeout,
+        merge_output=not no_merge,
     )
-    sys.exit(launch_with_restarts(request, max_restarts, sys.stdout.buffer, sys.stderr.buffer).code)
+    sys.exit(_launch(request, max_restarts, run_dir))
+
+
+def _launch(request: Request, restarts: int, run: Path | None) -> int:
+    """Run the job and return its exit code; record that for a run that reports no metrics."""
+    streams = sys.stdout.buffer, sys.stderr.buffer
+    if run is None:
+        return launch_with_restarts(request, restarts, *streams).code
+    from hpc_dl.cli.run_status import has_records, record_exit  # These import NumPy.
+    from hpc_dl.observe.run_directory import END
+
+    (run / END).unlink(missing_ok=True)
+    result = launch_with_restarts(request, restarts, *streams)
+    if not has_records(run):
+        try:
+            record_exit(run, result.code, result.message)
+        except OSError as error:
+            click.echo(f"hpc-dl launch: cannot write {run / END}: {error.strerror}", err=True)
+    return result.code

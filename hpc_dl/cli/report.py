@@ -27,6 +27,7 @@ from hpc_dl.cli.run_status import (
     is_running,
     last_error,
     progress,
+    status_from_exit,
     task_state,
 )
 from hpc_dl.core.step_clock import PARTS
@@ -258,6 +259,10 @@ def _state(run: Path, summary: Mapping[str, Any], runs_now: bool) -> tuple[str, 
     done, outcome = progress(run, runs_now), record.outcome(run)
     if runs_now:
         return "running", "", done
+    if (ended := status_from_exit(run)) is not None:
+        if ended.state == "failed":
+            return "failed", "bad", ended.message
+        outcome = "saved" if ended.code else "finished"
     if outcome == "finished":
         return "complete", "good", done
     if outcome == "saved":

@@ -1,11 +1,14 @@
 """The status of submitted runs, from Slurm and from the files in their directories."""
 
 import errno
+import json
+import os
 import re
 import shlex
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,7 +22,7 @@ from hpc_dl.observe import divergence
 from hpc_dl.observe.divergence import describe_divergence
 from hpc_dl.observe.heartbeat import POSITION, last_heartbeat, read_run_position
 from hpc_dl.observe.provenance import read_starts
-from hpc_dl.observe.run_directory import METRICS, SUMMARY
+from hpc_dl.observe.run_directory import END, METRICS, SUMMARY
 from hpc_dl.observe.step_times import read_last
 
 #: Seconds between two calls of Slurm: at first, and after some time.
@@ -258,7 +261,7 @@ def wait_for(run: Path) -> int:
 
 def is_launched(run: Path) -> bool:
     """Tell whether a folder holds a run that was not submitted."""
-    known = (METRICS, POSITION, SUMMARY, divergence.DIVERGED)
+    known = (METRICS, POSITION, SUMMARY, divergence.DIVERGED, END)
     return not (run / record.SUBMIT).exists() and any((run / name).exists() for name in known)
 
 
@@ -291,9 +294,34 @@ def is_running(run: Path) -> bool:
     return last_heartbeat(run)[1]
 
 
+def record_exit(run: Path, code: int, message: str) -> None:
+    """Record how a launched job ended. Only its owner can read the file: errors may quote tokens."""
+    end = {"code": code, "message": message.partition("\n")[0]}
+    record.write_private(run / END, json.dumps(end) + "\n")
+
+
+def has_records(run: Path) -> bool:
+    """Return whether the ranks or Slurm have left files that show how far a run is."""
+    return any((run / name).exists() for name in (record.SUBMIT, METRICS, POSITION, SUMMARY))
+
+
+def status_from_exit(run: Path) -> JobStatus | None:
+    """Return the status of a launched run that has ended without reporting any metrics."""
+    if has_records(run):  # They may be from a later start, without the launcher.
+        return None
+    with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
+        end = json.loads((run / END).read_text())
+        code = int(end["code"])
+        state = {0: "finished", os.EX_TEMPFAIL: "stopped"}.get(code, "failed")
+        return JobStatus(run, "", state, str(end["message"]), 0, "", code)
+    return None
+
+
 def launched_status(run: Path) -> JobStatus:
     """Return the status of such a run, from its files alone."""
     latest, runs_now = last_heartbeat(run)
+    if not runs_now and (ended := status_from_exit(run)) is not None:
+        return mark_diverged(ended)
     complete = (run / SUMMARY).exists()
     state = "running" if runs_now else "finished" if complete else "stopped"
     changes = read_size_changes(run)[1:]

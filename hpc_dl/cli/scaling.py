@@ -19,7 +19,7 @@ from rich.table import Table
 
 from hpc_dl.cli.options import given_options, host_options, read_host_options
 from hpc_dl.cli.output import console
-from hpc_dl.cli.run_status import job_statuses, wait_for
+from hpc_dl.cli.run_status import job_statuses, record_exit, wait_for
 from hpc_dl.cli.submit import JobRequest, ScriptCommand, job_settings, submit_job
 from hpc_dl.core.launcher_env import RUN_DIR
 from hpc_dl.errors import DataError, OptionError
@@ -35,12 +35,12 @@ from hpc_dl.observe import make_run_folder
 from hpc_dl.observe.heartbeat import read_run_position
 from hpc_dl.observe.metrics import read_metrics, steps_over_epochs, training_steps
 from hpc_dl.observe.plots import check_matplotlib, scaling_chart
-from hpc_dl.observe.run_directory import METRICS
+from hpc_dl.observe.run_directory import END, METRICS
 from hpc_dl.observe.step_times import read_last
 from hpc_dl.sync.auto.step_recorder import VARIABLE
 
 #: What is compared, in the run directory; and how a run ended that was launched here.
-KEY, END = "scaling.json", "end.json"
+KEY = "scaling.json"
 LOG = "job.log"
 
 FORMATS = ("text", "csv", "json")
@@ -139,8 +139,7 @@ def launch_size(
         result = launch(request, output, output)
     if result.interrupted and result.code >= 128:  # The user ends the other sizes, too.
         raise SystemExit(result.code)
-    end = {"code": result.code, "message": result.message.partition("\n")[0]}
-    (place / END).write_text(json.dumps(end) + "\n")
+    record_exit(place, result.code, result.message)
 
 
 def first_hosts(hosts: str | None, ranks: int) -> list[str]:

@@ -19,7 +19,7 @@ from hpc_dl.core.launcher_env import EXPECTED_SIZE
 from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.launch import processes, protocol
 from hpc_dl.launch.hostfile import assign_ranks, read_host_list
-from hpc_dl.launch.job import Job, show_message, until_started
+from hpc_dl.launch.job import Job, show_message, shutdown_scale, until_started
 from hpc_dl.launch.job_result import JobObservations, JobResult, determine_result
 from hpc_dl.launch.mpirun import Mpirun
 from hpc_dl.launch.protocol import ExitReport
@@ -109,7 +109,7 @@ def _run_once(job: Job, screen: Screen) -> JobResult:
     output = _TaggedOutput(
         screen, next(tag for option, tag in _TAGS.items() if option in job.command)
     )
-    timer = _StopTimer(job.timeout)
+    timer = _StopTimer(job.timeout, _TERMINATE_TIMEOUT * shutdown_scale(job.size))
     try:
         mpirun = subprocess.Popen(
             list(job.command),
@@ -168,7 +168,7 @@ def _forward_output(
             if screen.full:  # nothing is read, so that the ranks wait for the slow reader
                 time.sleep(_POLL_INTERVAL)
                 continue
-            for key, _ in selector.select(_POLL_INTERVAL if screen.blocked else 1.0):
+            for key, _ in selector.select(_POLL_INTERVAL if screen.blocked else 0.2):
                 data = os.read(key.fd, 1 << 16)
                 for line in key.data.feed(data) if data else key.data.close():
                     output.add_line(line, key.fileobj is mpirun.stderr)
@@ -206,7 +206,8 @@ class _TaggedOutput:
 class _StopTimer:
     """When the job must end, and the signals that end it."""
 
-    def __init__(self, timeout: float | None) -> None:
+    def __init__(self, timeout: float | None, kill_delay: float) -> None:
+        self._kill_delay = kill_delay
         self.expired = False
         self.stop_signal: int | None = None
         self._at = float("inf") if timeout is None else time.monotonic() + timeout
@@ -228,5 +229,5 @@ class _StopTimer:
         if time.monotonic() < self._at:
             return None
         number = signal.SIGKILL if self.expired else signal.SIGTERM
-        self.expired, self._at = True, time.monotonic() + _TERMINATE_TIMEOUT
+        self.expired, self._at = True, time.monotonic() + self._kill_delay
         return number

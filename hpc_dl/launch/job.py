@@ -14,6 +14,7 @@ from functools import partial
 from types import FrameType
 
 from hpc_dl.core.launcher_env import EXPECTED_SIZE
+from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch import processes, protocol
 from hpc_dl.launch.connections import RankConnections
@@ -42,6 +43,10 @@ TERMINATE_TIMEOUT = 2.0
 MPIRUN_TIMEOUT = 10.0
 #: Seconds that child processes of the ranks may outlive a job that succeeded.
 CHILDREN_TIMEOUT = 1.0
+#: Seconds for which the launcher keeps killing the processes that a job has left behind.
+KILL_TIMEOUT = 2.0
+#: The launcher holds three descriptors per rank, and the soft limit is often 1,024 or less.
+_RANKS_WITHIN_FILE_LIMIT = 64
 #: Seconds for which an unfinished line of rank 0 holds back the lines of other ranks.
 _LINE_TIMEOUT = 0.3
 _POLL_INTERVAL = 0.1
@@ -70,6 +75,15 @@ class Job:
     may_lose_ranks: bool = False
     is_elastic: bool = False
     """``command`` also decides which failures end the job, and may start more ranks."""
+
+
+def shutdown_scale(size: int) -> float:
+    """Return the factor on the shutdown timeouts of a job with ``size`` ranks.
+
+    >>> [shutdown_scale(size) for size in (2, 16, 64, 512, 8192)]
+    [1.0, 1.0, 3.0, 6.0, 10.0]
+    """
+    return max(1.0, math.log2(size) - 3)
 
 
 def show_message(
@@ -119,12 +133,14 @@ def until_started(run: Callable[[], JobResult]) -> JobResult:
 
 
 def _run_once(job: Job, screen: Screen, terminal: Terminal | None) -> JobResult:
+    if job.size > _RANKS_WITHIN_FILE_LIMIT:
+        raise_open_file_limit()
     connections = RankConnections(screen)
     try:
         return _JobRun(job, screen, connections, terminal).run()
     finally:
         try:
-            processes.kill_remaining(connections.path)
+            processes.kill_remaining(connections.path, KILL_TIMEOUT * shutdown_scale(job.size))
         finally:
             connections.close()
 
@@ -136,6 +152,7 @@ class _JobRun:
         self, job: Job, screen: Screen, connections: RankConnections, terminal: Terminal | None
     ) -> None:
         self._job = job
+        self._scale = shutdown_scale(job.size)
         self._screen = screen
         self._connections = connections
         self._terminal = terminal
@@ -225,23 +242,25 @@ class _JobRun:
                 self._handle_signal(signals.popleft(), mpirun, now)
             if deadline is not None and now > deadline and not self._timed_out:
                 self._timed_out = True
-                self._schedule(now, (0, signal.SIGQUIT), (TRACEBACK_TIMEOUT, signal.SIGTERM))
+                delay = TRACEBACK_TIMEOUT * self._scale
+                self._schedule(now, (0, signal.SIGQUIT), (delay, signal.SIGTERM))
             if self._has_failed_rank():
                 timeout = FAILURE_TIMEOUT if self._stop_signal is None else STOP_TIMEOUT
+                timeout *= self._scale
                 if not self._scheduled or self._scheduled[0][0] > now + timeout:
                     self._schedule(now + timeout, (0, signal.SIGTERM))
             self._send_due_signals(mpirun, now)
             if self._outlives_ranks(now):
                 mpirun.terminate()
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    mpirun.wait(TERMINATE_TIMEOUT)
+                    mpirun.wait(TERMINATE_TIMEOUT * self._scale)
                 code = 0
                 break
         limit = time.monotonic() + CHILDREN_TIMEOUT
         while code == 0 and self._connections.open and not signals and time.monotonic() < limit:
             self._poll()
         # Without a process that could write more, the rest of the output has an end.
-        processes.kill_remaining(self._connections.path)
+        processes.kill_remaining(self._connections.path, KILL_TIMEOUT * self._scale)
         self._connections.drain()
         while self._read_mpirun_output(pipe):
             pass
@@ -261,7 +280,7 @@ class _JobRun:
         ):
             return False
         self._finished_at = min(self._finished_at, now)
-        return now > self._finished_at + MPIRUN_TIMEOUT
+        return now > self._finished_at + MPIRUN_TIMEOUT * self._scale
 
     def _poll(self) -> None:
         self._connections.poll(_POLL_INTERVAL)
@@ -324,7 +343,7 @@ class _JobRun:
         processes.send_signal(ranks if complete else [mpirun.pid], number)
         if self._scheduled:  # a job that is being ended already gets no more time
             return
-        timeout = STOP_TIMEOUT
+        timeout = STOP_TIMEOUT * self._scale
         if any(processes.has_handler(rank, signal.SIGTERM) for rank in ranks):
             timeout = self._job.grace
             name = signal.Signals(number).name
@@ -342,7 +361,7 @@ class _JobRun:
             at += delay
             self._scheduled.append((at, number))
         if steps[-1][1] != signal.SIGKILL:
-            self._scheduled.append((at + TERMINATE_TIMEOUT, signal.SIGKILL))
+            self._scheduled.append((at + TERMINATE_TIMEOUT * self._scale, signal.SIGKILL))
 
     def _send_due_signals(self, mpirun: "subprocess.Popen[bytes]", now: float) -> None:
         while self._scheduled and now >= self._scheduled[0][0]:

@@ -40,6 +40,8 @@ _FINAL_CODES = (0, 2, os.EX_TEMPFAIL)
 _ELASTIC_COMMUNICATORS = ("", "auto", "tcp", "torch")
 #: The longest pause between two starts, in seconds: a failed host may need minutes to come back.
 LONGEST_PAUSE = 60.0
+#: A job with at most this many ranks prints every line of every rank.
+MAX_UNMERGED_RANKS = 16
 
 
 @dataclass(frozen=True)
@@ -83,6 +85,7 @@ class Request:
     elastic_timeout: float = DEFAULT_ELASTIC_TIMEOUT
     spares: int = 0
     discover: str = ""
+    merge_output: bool = False
 
     def __post_init__(self) -> None:
         if self.servers < 0:
@@ -174,6 +177,7 @@ def launch(request: Request, out: BinaryIO, err: BinaryIO) -> JobResult:
         prefix=request.prefix and (request.ranks > 1 or bool(request.elastic)),
         colour=(coloured and interactive, coloured and err.isatty()),
         terminal=interactive and not request.is_remote,
+        merge_repeats=request.merge_output and request.ranks > MAX_UNMERGED_RANKS,
     )
     mpirun = None if request.servers or request.elastic else _find_mpirun(request, screen)
     job = plan_job(request, mpirun, os.environ)

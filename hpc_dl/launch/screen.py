@@ -6,14 +6,19 @@ terminal, so that its progress bar draws itself as if the rank ran alone.
 
 import contextlib
 import fcntl
+import itertools
+import math
 import os
 import pty
+import re
 import select
 import signal
 import struct
 import termios
-from collections.abc import Iterator
-from dataclasses import dataclass
+import time
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from types import FrameType
 from typing import BinaryIO
 
@@ -23,6 +28,13 @@ LONGEST_LINE = 1 << 20
 BUFFER_LIMIT = 1 << 20
 #: Bytes of an unfinished line that are kept, to draw it again.
 _LONGEST_BAR = 4096
+#: Seconds after a line's first occurrence in which its repeats by other ranks are collected.
+MERGE_SECONDS = 1.0
+#: Longer lines are never merged, which bounds the memory for recent lines.
+_LONGEST_MERGED = 4096
+#: A rank's number in a message, as in PyTorch's ``[rank3]:``.
+_RANK = re.compile(rb"\b([Rr]ank ?)(\d+)\b")
+
 _CLEAR_LINE = b"\r\x1b[2K"
 _SHOW_CURSOR = b"\x1b[?25h"
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
@@ -49,6 +61,7 @@ class Screen:
         prefix: bool,
         colour: tuple[bool, bool],
         terminal: bool,
+        merge_repeats: bool = False,
     ) -> None:
         #: Both go to the same file; a single writer then keeps their order.
         self.merged = _same_file(out, err)
@@ -57,6 +70,8 @@ class Screen:
         self._prefix = prefix
         self._colour = colour
         self._terminal = terminal
+        # Without a prefix, a merged line could not show which ranks it stands for.
+        self._repeats = RepeatedLines() if merge_repeats and prefix else None
         #: The visible part of rank 0's unfinished line.
         self._drawn = b""
         self._held_lines: list[tuple[NonBlockingWriter, bytes]] = []
@@ -77,6 +92,7 @@ class Screen:
         Raises:
             OSError: a reader has closed its end, or the disk is full.
         """
+        self._write_repeats(time.monotonic())
         self._out.write_buffered()
         self._err.write_buffered()
 
@@ -87,6 +103,8 @@ class Screen:
             timeout: discard the rest, with a note, when a reader takes nothing for this many
                 seconds.
         """
+        self._write_repeats(math.inf)
+        self.show_held_lines()
         self.write_buffered()  # errors first: the rest of the output may take long
         discarded = self._out.close(timeout)
         if discarded:
@@ -96,8 +114,16 @@ class Screen:
 
     def write_line(self, text: bytes, rank: int | None = None, *, error: bool = False) -> None:
         """Write one line of a rank, or (without a rank) of the launcher."""
-        if rank is not None and self._prefix:
-            text = _rank_prefix(rank, self._colour[error]) + text
+        if rank is None or not self._prefix:
+            self._write(text, error)
+        elif self._repeats is None or self._repeats.add(text, rank, error, time.monotonic()):
+            self._write(_rank_prefix([rank], self._colour[error]) + text, error)
+
+    def _write_repeats(self, now: float) -> None:
+        for text, ranks, error in self._repeats.expire(now) if self._repeats else ():
+            self._write(_rank_prefix(ranks, self._colour[error]) + text, error)
+
+    def _write(self, text: bytes, error: bool) -> None:
         writer = self._err if error else self._out
         if self._drawn:
             self._held_lines.append((writer, text + b"\n"))
@@ -123,6 +149,7 @@ class Screen:
 
     def restore_terminal(self) -> None:
         """Show the cursor and finish the line, in case rank 0 was ended while it drew."""
+        self._write_repeats(math.inf)
         self.show_held_lines()
         if self._terminal:
             self._out.write(_SHOW_CURSOR + (b"\n" if self._drawn else b""))
@@ -134,8 +161,72 @@ class Screen:
             writer.write(text)
 
 
-def _rank_prefix(rank: int, colour: bool) -> bytes:
-    text = b"[%d] " % rank
+@dataclass
+class _RecentLine:
+    """A line that was printed recently, and the ranks that have repeated it."""
+
+    #: How often each rank has written it.
+    counts: Counter[int] = field(default_factory=Counter)
+    #: For each time that it was printed, the lines that were withheld, by rank.
+    repeats: list[dict[int, bytes]] = field(default_factory=list)
+
+
+class RepeatedLines:
+    """Collects the lines that several ranks write at about the same time.
+
+    The first occurrence of a line is printed immediately. Repeats by other ranks are withheld for
+    at most `MERGE_SECONDS`, and then printed as one line with all their ranks, so nothing is lost.
+    Lines also count as equal if each names its own rank.
+    """
+
+    def __init__(self) -> None:
+        self._lines: dict[tuple[bytes, bool], _RecentLine] = {}
+        self._deadlines: deque[tuple[float, tuple[bytes, bool]]] = deque()
+
+    def add(self, text: bytes, rank: int, error: bool, now: float) -> bool:
+        """Register a rank's line, and return whether to print it now."""
+        if len(text) > _LONGEST_MERGED:
+            return True
+        own = b"%d" % rank
+        key = _RANK.sub(lambda match: match[1] + b"*" if match[2] == own else match[0], text), error
+        line = self._lines.get(key)
+        if line is None:
+            line = self._lines[key] = _RecentLine()
+            self._deadlines.append((now + MERGE_SECONDS, key))
+        occurrence = line.counts[rank]
+        line.counts[rank] += 1
+        if occurrence == len(line.repeats):  # No other rank has written it this often.
+            line.repeats.append({})
+            return True
+        line.repeats[occurrence][rank] = text
+        return False
+
+    def expire(self, now: float) -> Iterator[tuple[bytes, list[int], bool]]:
+        """Yield the withheld lines that are due: the text, its ranks, and whether it is stderr."""
+        while self._deadlines and self._deadlines[0][0] <= now:
+            _, key = self._deadlines.popleft()
+            pattern, error = key
+            for repeats in filter(None, self._lines.pop(key).repeats):
+                texts = set(repeats.values())
+                yield texts.pop() if len(texts) == 1 else pattern, sorted(repeats), error
+
+
+def _format_ranks(ranks: Iterable[int]) -> bytes:
+    """Format sorted ranks as ranges.
+
+    >>> _format_ranks([0, 2, 3, 4, 7])
+    b'0,2-4,7'
+    """
+    ranges = []
+    for _, group in itertools.groupby(enumerate(ranks), lambda pair: pair[1] - pair[0]):
+        first, *rest = (rank for _, rank in group)
+        ranges.append(b"%d-%d" % (first, rest[-1]) if rest else b"%d" % first)
+    return b",".join(ranges)
+
+
+def _rank_prefix(ranks: list[int], colour: bool) -> bytes:
+    rank = ranks[0]
+    text = b"[%d] " % rank if len(ranks) == 1 else b"[%s] " % _format_ranks(ranks)
     return b"\x1b[%dm%s\x1b[0m" % (_COLOURS[rank % len(_COLOURS)], text) if colour else text
 
 

@@ -10,6 +10,8 @@ from hpc_dl.errors import OptionError
 
 METRICS, SUMMARY, CURVE = "metrics.jsonl", "summary.json", "curve.png"
 STARTS = "starts.jsonl"
+#: The exit code and failure message of a job that was launched without Slurm.
+END = "end.json"
 
 
 def make_run_folder(given: str | os.PathLike[str] | None, job: str, goes_on: bool = False) -> Path:

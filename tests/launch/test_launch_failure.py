@@ -1,5 +1,6 @@
 """A rank that fails ends the job at once; its traceback and exit code are the job's."""
 
+import json
 import os
 import signal
 import socket
@@ -11,6 +12,7 @@ from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
+from click.testing import CliRunner
 from launches import (
     LIMIT,
     LIMIT_WHEN_READY,
@@ -22,6 +24,7 @@ from launches import (
     mpirun_with_left_files,
 )
 
+from hpc_dl.cli import main
 from hpc_dl.launch import job
 
 
@@ -396,3 +399,34 @@ def test_a_given_mpirun_must_exist_also_for_one_rank(
     assert done.returncode == 1
     assert "$HPC_DL_MPIRUN names '/nope/mpirun'" in done.stderr
     assert done.stdout == ""
+
+
+def test_a_run_without_metrics_shows_how_it_ended(launch: Launch, tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    for script, state, reported in (
+        ("raise ValueError('no data')", "failed", "failed: rank 0 failed with exit code 1"),
+        ("pass", "finished", "complete"),
+    ):
+        launch(script, options=("--run-dir", run), ranks=1)
+        status = CliRunner().invoke(main, ["status", str(run), "--json"])
+        assert status.exit_code == 0, status.output
+        assert json.loads(status.output)[0]["state"] == state
+        assert CliRunner().invoke(main, ["report", str(run)]).output.startswith(reported)
+
+
+def test_an_elastic_job_does_not_report_the_ranks_that_a_failure_ends(launch: Launch) -> None:
+    script = """
+from hpc_dl import world
+from hpc_dl.comm.abort import before_end
+world.init_framework()
+world.current().comm.barrier()
+if RANK == 1:
+    time.sleep(0.3)
+    before_end.append(lambda: time.sleep(0.5))  # The other rank exits first.
+    raise ValueError("the true error")
+time.sleep(1000)
+"""
+    done = launch(script, options=("--elastic", "1:2"))
+    assert done.code == 1
+    assert "the true error" in done.err
+    assert "exit code 69" not in done.err

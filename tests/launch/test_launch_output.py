@@ -175,3 +175,11 @@ def test_ranks_share_memory_in_a_folder_of_their_job(launch: Launch) -> None:
     assert [folder, first, second] == other
     assert first.startswith("sm_segment.")
     assert not Path(folder).exists()
+
+
+@pytest.mark.slow
+def test_a_large_job_merges_repeated_lines_unless_told_not_to(launch: Launch) -> None:
+    patient = "import hpc_dl.launch.screen as screen; screen.MERGE_SECONDS = 1000.0"
+    merged = launch("print('hello')", ranks=17, change=patient)
+    assert re.fullmatch(r"\[\d+\] hello\n\[[\d,-]+\] hello\n", merged.out)
+    assert launch("print('hello')", ranks=17, options=("--no-merge",)).out.count("hello") == 17

@@ -1,5 +1,6 @@
 """Call Slurm's programs with a timeout, and explain their errors."""
 
+import os
 import re
 import shlex
 import subprocess
@@ -11,6 +12,8 @@ from hpc_dl.launch.slurm.settings import Settings
 
 #: Seconds for one call; a busy controller is slow.
 TIMEOUT = 60.0
+#: Overrides `TIMEOUT`, here and in the supervisor.
+TIMEOUT_VARIABLE = "HPC_DL_SLURM_TIMEOUT"
 _CONTROLLER_DOWN = (
     "Slurm's controller does not answer; `scontrol ping` shows when it is back; jobs continue"
 )
@@ -65,10 +68,24 @@ _EXPLANATIONS: Sequence[tuple[str, type[HpcDlError], str]] = (
 _NAME = re.compile(r"^\s+(\S+)$|\b(pmix_v\d+)\b", re.MULTILINE)
 
 
+def default_timeout() -> float:
+    """Return the seconds to wait for a Slurm command.
+
+    Raises:
+        OptionError: ``HPC_DL_SLURM_TIMEOUT`` has an invalid value.
+    """
+    text = os.environ.get(TIMEOUT_VARIABLE)
+    if not text:
+        return TIMEOUT
+    if not (text.isdecimal() and 0 < int(text) <= 86400):
+        raise OptionError(f"{TIMEOUT_VARIABLE}={text!r}: expected seconds, from 1 to 86400")
+    return float(text)
+
+
 def call(
     program: str,
     *arguments: str,
-    timeout: float = TIMEOUT,
+    timeout: float | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> str:
     """Run one of Slurm's programs and return what it prints.
@@ -85,6 +102,8 @@ def call(
         NoAnswerError: the timeout is over.
         LaunchError: it fails for another reason.
     """
+    hint = f" (raise {TIMEOUT_VARIABLE} to wait longer)" if timeout is None else ""
+    timeout = default_timeout() if timeout is None else timeout
     try:
         done = run_program([program, *arguments], timeout, environment)
     except FileNotFoundError:
@@ -94,7 +113,7 @@ def call(
         ) from None
     except subprocess.TimeoutExpired:
         raise NoAnswerError(
-            f"{program} did not answer within {timeout:g} s: {_CONTROLLER_DOWN}"
+            f"{program} did not answer within {timeout:g} s{hint}: {_CONTROLLER_DOWN}"
         ) from None
     if done.returncode == 0:
         return done.stdout

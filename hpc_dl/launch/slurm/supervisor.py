@@ -484,8 +484,11 @@ def call(*command: str) -> Optional[str]:
 def try_call(*command: str) -> Optional[str]:
     """Return what a program prints; None if it fails or does not answer."""
     pipe = subprocess.PIPE
+    # `hpc-dl submit` rejects invalid values. Here, one must not prevent a requeue.
+    given = os.environ.get("HPC_DL_SLURM_TIMEOUT", "")
+    timeout = int(given) if given.isdecimal() and 0 < int(given) <= 86400 else 60
     try:
-        done = subprocess.run(command, stdout=pipe, stderr=pipe, timeout=60)
+        done = subprocess.run(command, stdout=pipe, stderr=pipe, timeout=timeout)
     except (OSError, subprocess.TimeoutExpired):
         return None
     # Slurm refuses to requeue a job that it has requeued itself.

@@ -5,6 +5,7 @@ import itertools
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import BinaryIO
 
 import pytest
@@ -14,6 +15,7 @@ from hypothesis import strategies as st
 from hpc_dl.launch.screen import (
     BUFFER_LIMIT,
     LONGEST_LINE,
+    MERGE_SECONDS,
     LineSplitter,
     NonBlockingWriter,
     Screen,
@@ -216,3 +218,47 @@ def test_a_stream_without_a_descriptor_is_written_at_once() -> None:
     assert stream.tell() == BUFFER_LIMIT + 1
     assert not writer.full
     assert writer.close(None) == 0
+
+
+def merging_screen(monkeypatch: pytest.MonkeyPatch, clock: list[float]):
+    monkeypatch.setattr("hpc_dl.launch.screen.time", SimpleNamespace(monotonic=lambda: clock[0]))
+    out, err = io.BytesIO(), io.BytesIO()
+    options = {"prefix": True, "colour": (False, False), "terminal": False}
+    return Screen(out, err, merge_repeats=True, **options), out, err
+
+
+def test_repeats_of_many_ranks_follow_as_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = [0.0]
+    screen, out, err = merging_screen(monkeypatch, clock)
+    for rank in range(8192):
+        screen.write_line(b"[rank%d]: rank 9000 is slow" % rank, rank, error=rank == 5)
+    assert out.getvalue() == b"[0] [rank0]: rank 9000 is slow\n"
+    assert err.getvalue() == b"[5] [rank5]: rank 9000 is slow\n"
+    clock[0] = MERGE_SECONDS
+    screen.write_buffered()
+    assert out.getvalue().splitlines()[1:] == [b"[1-4,6-8191] [rank*]: rank 9000 is slow"]
+
+
+@given(
+    st.lists(
+        st.tuples(
+            st.integers(0, 3), st.sampled_from([b"a", b"", b"rank 1", b"rank 2"]), st.booleans()
+        )
+    )
+)
+def test_merging_loses_no_line(lines: list[tuple[int, bytes, bool]]) -> None:
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        clock = [0.0]
+        screen, out, _ = merging_screen(monkeypatch, clock)
+        for rank, text, waits in lines:
+            screen.write_line(text, rank)
+            clock[0] += 0.6 * waits
+            screen.write_buffered()
+        screen.close()
+    found = []
+    for line in out.getvalue().splitlines():
+        ranks, _, text = line[1:].partition(b"] ")
+        for ends in (part.split(b"-") for part in ranks.split(b",")):
+            numbers = range(int(ends[0]), int(ends[-1]) + 1)
+            found += [(rank, text.replace(b"*", b"%d" % rank)) for rank in numbers]
+    assert sorted(found) == sorted(line[:2] for line in lines)

@@ -1,11 +1,12 @@
 """What Slurm says of jobs is understood, and its silence is explained."""
 
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
-from hpc_dl.launch.slurm import programs, record
+from hpc_dl.launch.slurm import programs, record, supervisor
 from hpc_dl.launch.slurm.jobs import explain_reason, find, parse
 from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.record import Record
@@ -93,3 +94,23 @@ def test_a_torn_history_is_read_as_far_as_it_goes(tmp_path: Path) -> None:
     (tmp_path / "slurm").mkdir()
     (tmp_path / "slurm" / "history").write_text("10 7 0 started on n1\n\nx y\n20 7 1 sav")
     assert [event.words for event in record.history(tmp_path)] == ["started on n1", "sav"]
+
+
+def test_a_variable_sets_the_timeout_of_slurm_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(command, *arguments, **options):
+        timeouts.append(options.get("timeout") or arguments[0])
+        raise subprocess.TimeoutExpired(command, 0)
+
+    timeouts: list[float] = []
+    monkeypatch.setattr(programs, "run_program", run)
+    monkeypatch.setattr(subprocess, "run", run)
+    for value in ("", "300"):
+        monkeypatch.setenv("HPC_DL_SLURM_TIMEOUT", value)
+        with pytest.raises(LaunchError, match="raise HPC_DL_SLURM_TIMEOUT"):
+            call("squeue")
+        assert supervisor.try_call("squeue") is None
+    monkeypatch.setenv("HPC_DL_SLURM_TIMEOUT", "soon")
+    with pytest.raises(OptionError, match="from 1 to 86400"):
+        call("squeue")
+    supervisor.try_call("squeue")
+    assert timeouts == [60, 60, 300, 300, 60]
