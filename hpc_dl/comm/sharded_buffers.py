@@ -1,8 +1,8 @@
-"""Reduce-scatter and all-gather of flat buffers of which each rank has certain ranges.
+"""Reduce-scatter and all-gather for ZeRO's flat buffers, whose shards may differ in size.
 
-The ranks of a node read each other's buffers where they lie, in shared memory: each byte is read
-once by the rank that needs it. Between nodes, ranks with the same number on their nodes exchange
-what these need.
+The ranks of a node read each other's buffers directly in shared memory, so each byte is read once,
+by the rank that needs it. Between nodes, ranks with the same local rank exchange their shards.
+Large jobs use all-reduces instead.
 """
 
 import logging
@@ -22,7 +22,7 @@ from hpc_dl.errors import HpcDlError
 log = logging.getLogger("hpc_dl.comm")
 T = TypeVar("T")
 
-#: Ranges of a flat buffer, each from its first element to the one after its last.
+#: Half-open (start, stop) ranges of a flat buffer.
 Ranges = Sequence[tuple[int, int]]
 #: The most ranks that exchange exactly their shards. That takes a Python call per rank and a
 #: message per node; in larger jobs these cost more than the additional bytes of an all-reduce.
@@ -30,26 +30,25 @@ MAX_EXCHANGING_RANKS = 256
 
 
 class Buffer(NamedTuple):
-    """A flat buffer on each rank."""
+    """A flat buffer that is allocated on every rank."""
 
     own: Any
-    """An array, or a tensor on a GPU."""
+    """This rank's array or device tensor."""
     views: list[Any]
-    """Those of all ranks that share memory with this one, in their order."""
+    """The buffers of all ranks that share memory with this one, by local rank."""
 
 
 class GatheredBuffers(Protocol):
-    """Buffers of which each rank changes a part; all ranks make the same calls in one order."""
+    """Allocates and all-gathers sharded buffers. Every method is collective."""
 
     def allocate(self, nbytes: int) -> Buffer:
-        """Return buffers of bytes, which are zero."""
+        """Return a zeroed byte buffer."""
 
     def allgather(self, buffer: Buffer, ranges: Sequence[Ranges]) -> None:
-        """Overwrite the ranges of the other ranks with what these have there.
+        """Overwrite the ranges of the other ranks with their values.
 
         Args:
-            buffer: any type.
-            ranges: by rank.
+            ranges: The ranges that each rank owns, by rank.
         """
 
 
@@ -61,15 +60,15 @@ def host_shards(comm: Communicator) -> "HostShards | AllReduceShards":
 
 
 class HostShards:
-    """The collectives on host memory."""
+    """Reduce-scatter and all-gather of host buffers, through shared memory within each node."""
 
     def __init__(self, comm: Communicator):
-        """Find the ranks that share memory; all ranks of ``comm`` call this."""
+        """Find the ranks that share memory. Collective: every rank must call it."""
         self._rank = comm.rank
         self._nodes = _nodes(comm)
         """The ranks of each node."""
         self._cross: Communicator | None = comm
-        """One rank of each node, all with the same number there; None where there is one node."""
+        """The ranks with this local rank, one per node; None if there is only one node."""
         self._barrier: NodeBarrier | None = None
         self._group: CommunicatorGroup | None = None
         if len(self._nodes[0]) > 1:
@@ -78,7 +77,7 @@ class HostShards:
         self._local = ranks.index(comm.rank)
 
     def _share_memory(self, comm: Communicator) -> None:
-        """Let the ranks of each node share memory, or treat each as a node of its own."""
+        """Set up shared memory within each node; if that fails, treat every rank as a node."""
         node, cross = comm, None
         if len(self._nodes) > 1:
             place = next(
@@ -90,10 +89,12 @@ class HostShards:
         group = CommunicatorGroup(node)
         try:
             barrier = NodeBarrier(group)
-            if isinstance(comm, BaseCommunicator):  # also for a rank that is lost on another node
+            if isinstance(comm, BaseCommunicator):  # Also detect failures on other nodes.
                 barrier.failure = comm.failure
-        except HpcDlError as error:  # on all ranks of this node
-            log.warning("ranks of one node send messages to each other: %s", error)
+        except HpcDlError as error:  # It is raised on all ranks of this node.
+            log.warning(
+                "shared memory is unavailable, so the ranks of a node exchange messages: %s", error
+            )
             barrier = None
         if CommunicatorGroup(comm).all(barrier is not None):
             self._group, self._barrier, self._cross = group, barrier, cross
@@ -101,13 +102,13 @@ class HostShards:
             self._nodes = [[rank] for rank in range(comm.size)]
 
     def allocate(self, nbytes: int, used: int | None = None) -> Buffer:
-        """Return buffers of bytes; see ``Shards``.
+        """Return a zeroed byte buffer.
 
         Args:
-            used: those at the front of this rank's that are ever touched; None: all.
+            used: How many leading bytes of this rank's buffer are ever accessed. None means all.
 
         Raises:
-            HpcDlError: on all ranks of the node: there is not enough shared memory.
+            HpcDlError: There is not enough shared memory. It is raised on all ranks of the node.
         """
         if self._group is None:
             own = np.zeros(nbytes, np.uint8)
@@ -144,7 +145,7 @@ class HostShards:
         _reduce(self._cross.alltoall(sent), 0, outs, op, between)
 
     def allgather(self, buffer: Buffer, ranges: Sequence[Ranges]) -> None:
-        """Exchange the ranges; see ``Shards``."""
+        """Overwrite the ranges of the other ranks with their values."""
         own = buffer.own
         if self._cross is not None and len(self._nodes) > 1:
             sent = np.concatenate([own[:0], *(own[lo:hi] for lo, hi in ranges[self._rank])])
@@ -158,15 +159,15 @@ class HostShards:
                 for ranks in self._nodes:
                     for lo, hi in ranges[ranks[local]]:
                         own[lo:hi] = view[lo:hi]
-        self._wait()  # Who goes on may change its part.
+        self._wait()  # No rank may modify its shard while others still read it.
 
     @property
     def is_one_node(self) -> bool:
-        """Whether there are several ranks, and all share memory."""
+        """Whether there are several ranks, and all of them share memory."""
         return self._cross is None
 
     def in_rank_order(self, items: Iterable[T]) -> Iterator[T]:
-        """Yield each when the ranks before this one are done with it; only if ``is_one_node``."""
+        """Yield each item once the lower ranks are done with it. Requires ``is_one_node``."""
         assert self._barrier is not None
         return self._barrier.in_rank_order(items)
 
@@ -202,18 +203,18 @@ class AllReduceShards:
 
 
 class PrivateHostBuffers:
-    """``GatheredBuffers`` where ranks may be lost: those that are left can make a call again."""
+    """``GatheredBuffers`` for elastic jobs, where the survivors of a failure repeat the call."""
 
     def __init__(self, comm: Communicator):
         self._comm = comm
 
     def allocate(self, nbytes: int) -> Buffer:
-        """Return buffers of bytes; see ``GatheredBuffers``."""
+        """Return a zeroed byte buffer."""
         own = np.zeros(nbytes, np.uint8)
         return Buffer(own, [own])
 
     def allgather(self, buffer: Buffer, ranges: Sequence[Ranges]) -> None:
-        """Exchange the ranges; see ``GatheredBuffers``."""
+        """Overwrite the ranges of the other ranks with their values."""
         if not any(ranges):
             return
         comm, own = self._comm, buffer.own
@@ -246,7 +247,7 @@ def _gather_by_allreduce(comm: Communicator, flat: Any, own: Ranges) -> Any:
 def _reduce(
     buffers: Sequence[Array], start: int, outs: Sequence[Array], op: Op, scale: float
 ) -> None:
-    """Combine what buffers have from ``start`` on into flat arrays, one after the other."""
+    """Reduce the buffers from element ``start`` on, filling ``outs`` one after the other."""
     for out in outs:
         parts = [buffer[start : start + len(out)] for buffer in buffers]
         reduce_in_place(parts, 0, len(out), op, scale, out=[out])
@@ -254,7 +255,7 @@ def _reduce(
 
 
 def fill(buffer: Any, ranges: Ranges, values: Any) -> None:
-    """Write values, which follow each other, to the ranges of a buffer."""
+    """Scatter concatenated values to some ranges of a buffer."""
     at = 0
     for lo, hi in ranges:
         buffer[lo:hi] = values[at : at + hi - lo]
@@ -262,7 +263,7 @@ def fill(buffer: Any, ranges: Ranges, values: Any) -> None:
 
 
 def _nodes(comm: Communicator) -> list[list[int]]:
-    """Return the ranks that share memory, node by node; each alone where nodes differ in size."""
+    """Group the ranks by shared memory. If the nodes differ in size, every rank is a group."""
     own = f"{shared_memory_of_this_process()} {comm.cross_rank if comm.cross_size > 1 else 0}"
     names = [x.tobytes() for x in comm.allgather(np.frombuffer(own.encode(), np.uint8))]
     by_name: dict[bytes, list[int]] = {}
@@ -275,7 +276,7 @@ def _nodes(comm: Communicator) -> list[list[int]]:
 
 
 class CommunicatorGroup:
-    """The ranks of a communicator, as ``NodeGroup``."""
+    """Adapts a communicator to the ``NodeGroup`` protocol."""
 
     def __init__(self, comm: Communicator):
         self.rank, self.size, self._comm = comm.rank, comm.size, comm
@@ -285,5 +286,5 @@ class CommunicatorGroup:
         return self._comm.allgather(np.frombuffer(text, np.uint8))[0].tobytes()
 
     def all(self, succeeded: bool) -> bool:
-        """Tell whether all ranks have succeeded, once all of them have called this."""
+        """Return whether all ranks succeeded. This is also a barrier."""
         return bool(self._comm.allgather_into_array(np.array([succeeded], np.int64)).all())

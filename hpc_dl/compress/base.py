@@ -1,18 +1,18 @@
-"""The interface of compressors: pure encoding with explicit state.
+"""The compressor interface: pure encoding with explicit state.
 
-A compressor works on flat float32 arrays, whatever framework the gradient came from. Derive from
-one of three classes; it decides which collective the engine (``hpc_dl.reduce``) uses:
+A compressor works on flat float32 arrays, regardless of the framework. Its base class determines
+which collectives the engine (``hpc_dl.sync``) uses:
 
-* ``AllReduced`` yields buffers that can be summed (LINEAR, GLOBAL_SCALE, MULTI_ROUND),
-* ``Codec`` encodes to bytes that must be decoded before they are summed (TWO_PHASE),
+* ``AllReduced`` yields buffers that can be summed (LINEAR, GLOBAL_SCALE, MULTI_ROUND).
+* ``Codec`` encodes to bytes that must be decoded before they are summed (TWO_PHASE).
 * ``Sparsifier`` selects entries (GATHER).
 
-Compressors are frozen dataclasses: their fields are the options of the spec string. Class
-attributes state what a compressor can do and what it goes with.
+Compressors are frozen dataclasses whose fields are the options of the spec string. Class attributes
+declare their capabilities and requirements.
 
-A step that is not finite on any rank, or whose sum is not, changes nothing on any rank: residuals,
-momentum and state are as before it. The engine passes copies and keeps them only if the step
-counts, so a compressor need not handle that.
+If any rank's gradient, or the sum, is not finite, the step leaves residuals, momentum and state
+unchanged on all ranks. The engine passes copies and commits them only after a finite step, so a
+compressor need not handle this.
 """
 
 import inspect
@@ -30,8 +30,8 @@ Array = NDArray[Any]
 Floats = NDArray[np.float32]
 Bytes = NDArray[np.uint8]
 
-#: A compressor's state between steps. Its arrays may be changed in place; changes are kept if the
-#: step counts.
+#: A compressor's state between steps. Its arrays may be modified in place; the changes are
+#: committed if the step is finite.
 State = dict[str, Array]
 
 
@@ -124,23 +124,24 @@ class Compressor(ABC):
 
     name: ClassVar[str]
     reduction: ClassVar[Reduction]
-    #: What it sends, in one line; ``hpc-dl compress list`` shows it.
+    #: A one-line description of the encoding, shown by ``hpc-dl compress list``.
     summary: ClassVar[str] = ""
 
     #: Whether it converges only with error feedback, which is then on by default.
     needs_feedback: ClassVar[bool] = False
-    #: Whether the average is about as large as the gradient; if not, error feedback is refused.
+    #: Whether the average has about the magnitude of the gradient. If not, error feedback is
+    #: rejected.
     keeps_scale: ClassVar[bool] = True
-    #: Whether the average varies about as the gradient does; if not, adaptive optimizers, which
-    #: divide by that variance, are refused with error feedback.
+    #: Whether the average has about the variance of the gradient. If not, it is rejected with error
+    #: feedback and an adaptive optimizer, which divides by that variance.
     keeps_variance: ClassVar[bool] = True
     #: Whether its residual is a momentum, so that the optimizer must have none.
     owns_momentum: ClassVar[bool] = False
-    #: Whether one rank alone can decode what another has encoded: strategies that send messages
-    #: from rank to rank need that.
+    #: Whether a single rank can decode another's encoding, as strategies with point-to-point
+    #: messages require.
     point_to_point: ClassVar[bool] = False
     #: The implementation for tensors on a GPU: a class or function in ``hpc_dl.compress.device``
-    #: that is called with the compressor, such as ``codecs.DeviceLevels``. It must give the same
+    #: that is called with the compressor, such as ``codecs.DeviceLevels``. It must produce the same
     #: bytes. Subclasses do not inherit it, since they may encode differently. Without it gradients
     #: are encoded on the host.
     device_kernels: ClassVar[str] = ""
@@ -205,7 +206,7 @@ class Codec(Compressor):
 
     reduction: ClassVar[Reduction] = Reduction.TWO_PHASE
     point_to_point: ClassVar[bool] = True
-    #: Whether the sum is a vote, for which the summing rank encodes its own values, too.
+    #: Whether the sum is a vote, in which case the summing rank also encodes its own values.
     votes: ClassVar[bool] = False
 
     @property
@@ -243,11 +244,11 @@ class Codec(Compressor):
 
 
 class FusedCodec(Codec):
-    """A codec that adds the residual while it encodes: one function for both."""
+    """A codec that adds the residual and encodes in a single pass."""
 
     @abstractmethod
     def _encode(self, x: Floats, residual: Floats | None, key: int) -> Bytes:
-        """Encode ``x``, or ``x + residual``, where ``residual`` becomes the error."""
+        """Encode ``x``, or ``x + residual`` and store the encoding error in ``residual``."""
 
     @abstractmethod
     def _decode(self, payload: Bytes, out: Floats, add: bool) -> None:
@@ -258,7 +259,7 @@ class FusedCodec(Codec):
         return self._encode(x, None, key)
 
     def encode_with_residual(self, x: Floats, residual: Floats, key: int) -> Bytes:
-        """Encode ``x + residual``; ``residual`` becomes the error of that encoding."""
+        """Encode ``x + residual``, and store the encoding error in ``residual``."""
         return self._encode(x, residual, key)
 
     def decode(self, payload: Bytes, out: Floats) -> None:
@@ -276,7 +277,7 @@ class Sparsifier(Compressor):
     reduction: ClassVar[Reduction] = Reduction.GATHER
     needs_feedback: ClassVar[bool] = True
     point_to_point: ClassVar[bool] = True
-    #: Whether the number of entries is known beforehand; otherwise the ranks agree on it.
+    #: Whether the number of entries is known in advance. If not, the ranks exchange their counts.
     fixed: ClassVar[bool] = True
 
     @abstractmethod
@@ -305,11 +306,11 @@ class Sparsifier(Compressor):
 
 
 class FusedSparsifier(Sparsifier):
-    """A sparsifier without state that adds the residual while it selects: one function for both."""
+    """A stateless sparsifier that adds the residual and selects in a single pass."""
 
     @abstractmethod
     def _select(self, x: Floats, residual: Floats | None, unit: Unit, step: Step) -> Sparse:
-        """Select from ``x``, or from ``x + residual``, where ``residual`` becomes the others."""
+        """Select from ``x``, or from ``x + residual`` and leave the rest in ``residual``."""
 
     def select(self, x: Floats, state: State, unit: Unit, step: Step) -> Sparse:
         """Select from ``x``."""
@@ -318,5 +319,5 @@ class FusedSparsifier(Sparsifier):
     def select_with_residual(
         self, x: Floats, residual: Floats, state: State, unit: Unit, step: Step
     ) -> Sparse:
-        """Select from ``x + residual``; ``residual`` becomes what is not selected."""
+        """Select entries from ``x + residual``, and leave the rest in ``residual``."""
         return self._select(x, residual, unit, step)

@@ -1,8 +1,8 @@
-"""Casts of float32 to 16 bits and back, the baseline of all other compressors.
+"""Casts from float32 to 16 bits and back, the baseline for all other compressors.
 
-NumPy casts bfloat16 value by value, and float16 without the processor's instructions for it.
-bfloat16 has a kernel here; for float16 torch, which uses those instructions, is taken if it is
-loaded.
+NumPy converts bfloat16 one value at a time, and float16 without hardware instructions. So bfloat16
+has its own kernel here, and float16 uses torch's vectorized conversion if torch is already
+imported.
 """
 
 import sys
@@ -18,7 +18,7 @@ from hpc_dl.core.compiled import Kernel
 
 
 class Cast(AllReduced):
-    """Sends another type. Without error feedback the engine casts straight into the bucket."""
+    """Sends gradients in another dtype. Without error feedback, they are cast into the bucket."""
 
     reduction: ClassVar[Reduction] = Reduction.LINEAR
     point_to_point: ClassVar[bool] = True
@@ -26,11 +26,11 @@ class Cast(AllReduced):
 
     @property
     def row_dtype(self) -> np.dtype[np.generic]:
-        """The type that it sends."""
+        """The dtype on the wire, which also applies to sparse gradients."""
         return self.wire_dtype
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return the bytes of the cast values."""
+        """Return the size of the cast values."""
         return unit.size * self.wire_dtype.itemsize
 
     def rounds(
@@ -66,7 +66,7 @@ class Float16(Cast):
 
 
 class _BFloat16:
-    """The type bfloat16; ``ml_dtypes`` is imported when it is first read."""
+    """Descriptor for the bfloat16 dtype, which imports ``ml_dtypes`` on first access."""
 
     def __get__(self, owner: object, kind: type | None = None) -> np.dtype[np.generic]:
         return bfloat16()
@@ -115,7 +115,7 @@ from_bfloat16 = Kernel(_from_bfloat16, _from_bfloat16_reference)
 
 
 def narrow(x: Floats, dtype: np.dtype[Any]) -> Array:
-    """Return ``x`` in another type; values beyond its range become infinite."""
+    """Cast ``x`` to another dtype. Values outside its range become infinite."""
     out = np.empty(x.shape, dtype)
     if is_bfloat16(dtype):
         to_bfloat16(x.view(np.uint32), out.view(np.uint16))

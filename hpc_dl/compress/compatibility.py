@@ -1,11 +1,12 @@
-"""What compressors go with: error feedback, optimizers, and strategies that send messages.
+"""Check compressors against error feedback, optimizers and point-to-point strategies.
 
-The compressors' class attributes say what they can do; here is what follows from them. Pairs that
-are known not to converge are refused.
+The rules follow from the compressors' class attributes. Combinations that are known not to converge
+are rejected.
 
-Error feedback delays what is not sent. Optimizers that are linear in the gradient tolerate that.
-Those that divide by a running size of the gradient take the delayed sum for a larger gradient. And
-momentum before compression must not be applied again after it.
+Error feedback delays the part of the gradient that is not sent. Optimizers that are linear in the
+gradient tolerate this, but those that normalize by its running magnitude mistake the delayed sum
+for a larger gradient. Momentum that is applied before compression must not be applied again
+afterward.
 """
 
 from collections.abc import Callable, Iterable
@@ -18,7 +19,7 @@ from hpc_dl.compress.scheme import Scheme
 from hpc_dl.errors import OptionError
 
 Family = Literal["sgd", "adaptive", "sign", "other"]
-_ANYWAY = "hpc_dl.compress.unchecked(compression) lets it pass"
+_ANYWAY = "hpc_dl.compress.unchecked(compression) disables this check"
 
 
 class OptimizerTraits(NamedTuple):
@@ -28,12 +29,13 @@ class OptimizerTraits(NamedTuple):
     """The name of its class."""
     family: Family
     momentum: float = 0.0
-    """Its own momentum, the largest of its groups; not the averages of an adaptive optimizer."""
+    """The largest momentum of its groups. The moving averages of adaptive optimizers do not count.
+    """
     shared_momentum: float = 0.0
     """The beta of the momentum that it expects instead of gradients after the warm-up."""
 
 
-#: An optimizer of which nothing is known.
+#: The traits of an unknown optimizer.
 UNKNOWN = OptimizerTraits("optimizer", "other")
 
 
@@ -50,10 +52,10 @@ def unchecked(compression: Any) -> Policy:
 
 
 def check_error_feedback(policy: Policy) -> None:
-    """Refuse schemes that converge with no optimizer.
+    """Reject error feedback settings that do not converge with any optimizer.
 
     Raises:
-        OptionError: names the remedy.
+        OptionError: The policy has such a setting.
     """
     if not policy.checked:
         return
@@ -65,13 +67,13 @@ def check_error_feedback(policy: Policy) -> None:
 
 
 def check_optimizer(optimizer: OptimizerTraits, policy: Policy) -> tuple[Policy, list[str]]:
-    """Check that an optimizer and a policy go together.
+    """Check that an optimizer is compatible with a compression policy.
 
     Returns:
-        The policy, of an automatic choice without the candidates that are refused; and warnings.
+        The policy, without the incompatible candidates if it is ``auto``, and a list of warnings.
 
     Raises:
-        OptionError: a pair that is known not to converge; names the remedy.
+        OptionError: The combination is known not to converge.
     """
     if not policy.checked:
         return policy, []
@@ -103,25 +105,25 @@ def _examine(optimizer: OptimizerTraits, policy: Policy) -> tuple[list[str], lis
 
 
 def error_feedback_error(scheme: Scheme) -> str | None:
-    """Return why a scheme converges with no optimizer, with the remedy."""
+    """Return why a scheme cannot converge with any optimizer, and the remedy; None if it can."""
     inner = scheme.compressor
     if inner.needs_feedback and scheme.residual == "off":
         return (
-            f"compression={scheme.name!r} with error_feedback=off loses for good what it does "
-            "not send, and does not converge (Karimireddy et al., ICML 2019); leave "
+            f"compression={scheme.name!r} with error_feedback=off permanently discards what it "
+            "does not send, and does not converge (Karimireddy et al., ICML 2019); leave "
             "error_feedback at its default"
         )
     if not inner.keeps_scale and scheme.residual != "off":
         return (
-            f"compression={scheme.name!r} with error_feedback={scheme.residual}: what it sends "
-            "is not as large as the gradient, so the residual grows without bound; use 'onebit', "
-            "whose signs have a scale, or error_feedback=off"
+            f"compression={scheme.name!r} with error_feedback={scheme.residual}: its encoding "
+            "does not preserve the magnitude of the gradient, so the residual grows without "
+            "bound; use 'onebit', whose signs have a scale, or error_feedback=off"
         )
     return None
 
 
 def optimizer_error(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
-    """Return why a scheme does not go with an optimizer, with the remedy."""
+    """Return why a scheme is incompatible with an optimizer, and the remedy; None if it is not."""
     tests: tuple[Callable[[OptimizerTraits, Scheme], str | None], ...] = (
         _momentum_error,
         _shared_momentum_error,
@@ -131,61 +133,61 @@ def optimizer_error(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
 
 
 def _momentum_error(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
-    """Momentum before compression excludes momentum in the optimizer."""
+    """Check that momentum is not applied both before compression and in the optimizer."""
     if not scheme.momentum and not scheme.compressor.owns_momentum:
         return None
-    subject = f"compression={scheme.name!r} takes momentum before it compresses"
+    subject = f"compression={scheme.name!r} applies momentum before compression"
     if optimizer.family in ("adaptive", "sign"):
         return (
-            f"{subject}, which {optimizer.name} would take for a gradient; use SGD with "
+            f"{subject}, which {optimizer.name} would mistake for a gradient; use SGD with "
             "momentum=0, or a compression without momentum"
         )
     if optimizer.momentum:
         return (
             f"{subject}, and {optimizer.name} has momentum={optimizer.momentum:g}: it would be "
-            f"taken twice; give {optimizer.name} momentum=0 and keep that of the compression"
+            f"applied twice; set momentum=0 in {optimizer.name}, and keep that of the compression"
         )
     return None
 
 
 def _shared_momentum_error(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
-    """The ranks must average what the optimizer expects."""
+    """Check that the ranks average what the optimizer expects: gradients or momentum."""
     if scheme.shared_momentum != optimizer.shared_momentum:
         return (
             f"compression={scheme.name!r} averages momentum with beta={scheme.shared_momentum:g}, "
-            f"and {optimizer.name} expects beta={optimizer.shared_momentum:g} (0: gradients); "
-            "use OneBitAdam or OneBitLamb with the compression that they bring along"
+            f"and {optimizer.name} expects beta={optimizer.shared_momentum:g} (0: gradients); use "
+            "OneBitAdam or OneBitLamb with their built-in compression"
         )
     if optimizer.shared_momentum and not scheme.compressor.keeps_scale:
         return (
             f"compression={scheme.name!r} sends signs without a scale, and {optimizer.name} "
-            "divides momentum by the size of the gradient; use 'onebit'"
+            "divides momentum by the magnitude of the gradient; use 'onebit'"
         )
     return None
 
 
 def _variance_error(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
-    """Adaptive optimizers need the variance of the gradient."""
+    """Check that an adaptive optimizer sees the variance of the gradient."""
     corrected = scheme.residual != "off" and not optimizer.shared_momentum
     if optimizer.family == "adaptive" and corrected and not scheme.compressor.keeps_variance:
         return (
-            f"compression={scheme.name!r} with {optimizer.name} does not converge: the variance "
-            "of what is sent is not that of the gradient (Tang et al., ICML 2021); use OneBitAdam "
-            "or OneBitLamb of this package, which compress the momentum, or SGD"
+            f"compression={scheme.name!r} with {optimizer.name} does not converge: the encoding "
+            "does not preserve the variance of the gradient (Tang et al., ICML 2021); use this "
+            "package's OneBitAdam or OneBitLamb, which compress the momentum, or SGD"
         )
     return None
 
 
 def optimizer_warning(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
-    """Return what to check with a pair that may well converge."""
+    """Return a warning for a combination that may converge but should be validated, or None."""
     if optimizer.family not in ("adaptive", "sign") or optimizer.shared_momentum:
         return None
     if scheme.residual != "off":
         remedy = ", or use OneBitAdam" if optimizer.family == "adaptive" else ""
         return (
-            f"compression={scheme.name!r} keeps what it does not send for later, which suits "
-            f"optimizers that are linear in the gradient; {optimizer.name} is not. Compare the "
-            f"accuracy with a run without compression{remedy}"
+            f"compression={scheme.name!r} uses error feedback, which suits optimizers that are "
+            f"linear in the gradient; {optimizer.name} is not. Compare the accuracy with a run "
+            f"without compression{remedy}"
         )
     if not scheme.compressor.keeps_scale:
         return (
@@ -197,25 +199,25 @@ def optimizer_warning(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
 
 
 def check_messages(policy: Policy) -> None:
-    """Refuse compression that does not go with messages between two ranks.
+    """Reject compression that cannot be used for point-to-point messages.
 
     Raises:
-        OptionError: says why, and what is valid.
+        OptionError: The policy has such a compressor. The message lists the valid ones.
     """
     errors = [(rule.scheme.name, message_error(rule.scheme)) for rule in policy.rules]
     if policy.auto is not None:
-        errors = [("auto", "is chosen by the time of all-reduces")]
+        errors = [("auto", "is chosen by timing all-reduces")]
     for name, reason in errors:
         if reason is not None:
             valid = [n for n in BUILT_IN if n != "none" and message_error(make(n)) is None]
             raise OptionError(
-                f"compression={name!r} {reason}, and this strategy sends messages from rank to "
-                f"rank; valid here: {', '.join(valid)}"
+                f"compression={name!r} {reason}, and this strategy sends point-to-point messages; "
+                f"valid here: {', '.join(valid)}"
             )
 
 
 def device_support(kind: type[Compressor]) -> str:
-    """Say where a compressor with default options runs when gradients are on an accelerator."""
+    """Describe where a compressor with default options runs for gradients on an accelerator."""
     if not vars(kind).get("device_kernels"):
         return "through the host"
     if getattr(kind, "fixed", True):
@@ -224,10 +226,10 @@ def device_support(kind: type[Compressor]) -> str:
 
 
 def message_error(scheme: Scheme) -> str | None:
-    """Return why a scheme does not go with messages of gradients or of changes of weights."""
+    """Return why a scheme cannot encode point-to-point gradients or weight deltas, or None."""
     inner = scheme.compressor
     if scheme.momentum or inner.owns_momentum:
-        return "takes momentum before it compresses"
+        return "applies momentum before compression"
     if not inner.point_to_point:
         return "needs all-reduces"
     if not inner.keeps_scale:
@@ -249,8 +251,8 @@ def family_of(names: Iterable[str]) -> Family:
     return "sgd" if any("sgd" in name for name in lower) else "other"
 
 
-#: Parts of the names of optimizers that divide by a running size of the gradient, or of its
-#: second moments (Shampoo, SOAP), or of the curvature (Sophia, AdaHessian).
+#: Substrings of the names of optimizers that normalize by the running magnitude of the gradient, by
+#: its second moments (Shampoo, SOAP), or by the curvature (Sophia, AdaHessian).
 _ADAPTIVE = (
     "adabelief",
     "adabound",
@@ -277,7 +279,7 @@ _ADAPTIVE = (
     "sophia",
     "yogi",
 )
-#: Whole names of adaptive optimizers that are parts of other words.
+#: Names of adaptive optimizers that must match exactly, because they occur within other words.
 _ADAPTIVE_NAMES = ("came",)
-#: Parts of the names of optimizers that take the sign of the gradient or of a momentum.
+#: Substrings of the names of optimizers that take the sign of the gradient or of a momentum.
 _SIGN = ("lion", "rprop", "signsgd", "signum", "tiger")

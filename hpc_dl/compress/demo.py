@@ -1,4 +1,4 @@
-"""Decoupled momentum (DeMo): the largest cosine coefficients of each rank's momentum."""
+"""Decoupled momentum (DeMo): send the largest DCT coefficients of each rank's momentum."""
 
 import functools
 from collections.abc import Iterator
@@ -12,9 +12,9 @@ from hpc_dl.compress.base import Floats, FusedSparsifier, Sparse, Step, Unit
 from hpc_dl.core.compiled import Kernel
 from hpc_dl.errors import OptionError
 
-#: Chunks that are transformed together: a megabyte, which stays in the cache.
+#: The number of chunks that are transformed at once: one megabyte, which stays in the cache.
 _CHUNKS_AT_ONCE = 4096
-#: Values that are transformed to cosine coefficients together.
+#: The length of the DCT.
 CHUNK = 64
 
 
@@ -28,7 +28,7 @@ def dct_basis() -> Floats:
 
 
 class _Range(NamedTuple):
-    """A part of a flat array: whole chunks, or a tail shorter than one."""
+    """A range of a flat array: either complete chunks, or a tail shorter than a chunk."""
 
     start: int
     stop: int
@@ -48,7 +48,7 @@ def _ranges(unit: Unit) -> tuple[_Range, ...]:
 
 
 def _pieces(unit: Unit) -> Iterator[_Range]:
-    """Yield the ranges, cut into pieces that stay in the cache."""
+    """Yield the ranges of a unit, split into cache-sized pieces."""
     length = _CHUNKS_AT_ONCE * CHUNK
     for start, stop in _ranges(unit):
         for lo in range(start, stop, length):
@@ -57,20 +57,20 @@ def _pieces(unit: Unit) -> Iterator[_Range]:
 
 @dataclass(frozen=True)
 class Demo(FusedSparsifier):
-    """The largest cosine coefficients of each chunk of 64 of the momentum.
+    """Send the largest DCT coefficients of each chunk of 64 momentum values.
 
-    The residual is the momentum: it decays, gradients are added, and what is sent is subtracted.
-    The optimizer must have no momentum of its own; without error feedback there is none at all. The
-    end of a parameter that fills no chunk is not transformed. Peng, Quesnelle, Kingma: "DeMo:
-    decoupled momentum optimization", 2024.
+    The residual is the momentum: it decays, gradients are added to it, and the coefficients that
+    are sent are subtracted. The optimizer must have no momentum of its own; without error feedback
+    there is none at all. A parameter's tail that does not fill a chunk is not transformed. Peng,
+    Quesnelle, Kingma: "DeMo: decoupled momentum optimization", 2024.
 
-    Learning rates and results of their optimizer do not carry over, as it does more: it steps with
-    the sign of the average, averages a coefficient only over the ranks that sent it, and transforms
-    matrices in tiles of up to 64 x 64, where this transforms rows of 64.
+    The paper's learning rates and results do not carry over, because its optimizer does more: it
+    steps with the sign of the average, averages a coefficient only over the ranks that sent it, and
+    transforms matrices in tiles of up to 64 x 64 rather than in rows of 64.
 
     Args:
-        k: number of coefficients that are sent of each chunk.
-        decay: factor on the momentum in each step; 1 for no decay.
+        k: The number of coefficients that are sent per chunk.
+        decay: The factor on the momentum in each step; 1 disables the decay.
     """
 
     k: int = 4
@@ -82,16 +82,18 @@ class Demo(FusedSparsifier):
 
     def __post_init__(self) -> None:
         if not 1 <= self.k <= CHUNK:
-            raise OptionError(f"k={self.k}; give coefficients of a chunk, from 1 to {CHUNK}")
+            raise OptionError(
+                f"k={self.k}; give the number of coefficients per chunk, from 1 to {CHUNK}"
+            )
         if not 0 <= self.decay <= 1:
             raise OptionError(f"decay={self.decay}; give a number from 0 to 1")
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return an int32 and a float32 for each coefficient."""
+        """Return the payload size: an int32 and a float32 per coefficient."""
         return 8 * self._capacity(_ranges(unit))
 
     def restore(self, total: Floats, out: Floats, unit: Unit) -> None:
-        """Transform summed coefficients back; ``out`` is other memory than ``total``."""
+        """Apply the inverse DCT to summed coefficients. ``out`` must not alias ``total``."""
         np.copyto(out, total)
         for piece in _pieces(unit):
             if piece.whole:
@@ -99,7 +101,7 @@ class Demo(FusedSparsifier):
                 np.matmul(_chunks(total[part]), dct_basis(), out=_chunks(out[part]))
 
     def _capacity(self, ranges: tuple[_Range, ...]) -> int:
-        """Return how many coefficients are sent at most; zeros are not."""
+        """Return the maximum number of coefficients that are sent; zeros are skipped."""
         return sum(
             (stop - start) // CHUNK * self.k + min(self.k, (stop - start) % CHUNK)
             for start, stop in ranges
@@ -156,14 +158,14 @@ def _select_loop(
     values: Any,
 ) -> int:
     found = 0
-    width = basis.shape[0]  # No constant, so that loops are vectorised and not unrolled.
+    width = basis.shape[0]  # Not a constant, so that loops are vectorized, not unrolled.
     ranks = np.empty(width, np.uint32)
     places = np.empty(width, np.int64)
     for start in range(0, len(coefficients), width):
         chunk = coefficients[start : start + width]
         bits = chunk.view(np.uint32)
-        # One integer for each value, unique in its chunk: its magnitude but for the last six bits,
-        # and its place.
+        # A sort key that is unique within the chunk: the magnitude, with its lowest six bits
+        # replaced by the position.
         for j in range(width):
             ranks[j] = (bits[j] & np.uint32(0x7FFFFFC0)) | (np.uint32(63) - np.uint32(j))
         selected = 0
@@ -221,7 +223,7 @@ def _select_loop_reference(
 
 
 #: (coefficients, basis, count, residual, use_residual, indices, values) -> number of entries:
-#: select the ``count`` largest coefficients of each whole chunk, without zeros; if
+#: select the ``count`` largest coefficients of each full chunk, without zeros; if
 #: ``use_residual``, subtract their basis vectors from ``residual``. Magnitudes whose relative
 #: difference is below 2**-17 count as equal.
 select_coefficients = Kernel(_select_loop, _select_loop_reference)

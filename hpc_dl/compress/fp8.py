@@ -1,6 +1,6 @@
-"""Eight-bit floats (e4m3, without infinity), on a scale of the largest magnitude of each block.
+"""FP8 quantization (e4m3, without infinity), scaled by the largest magnitude of each block.
 
-Values are rounded to the nearest, ties to even: normal numbers by a carry into the bits that stay,
+Values are rounded to nearest, ties to even: normal numbers by a carry into the retained bits, and
 subnormal ones by the rounding of a float32 sum.
 """
 
@@ -15,11 +15,11 @@ from hpc_dl.compress.numerics import LIMIT, TINY
 from hpc_dl.core.arrays import type_named
 from hpc_dl.core.compiled import Kernel
 
-#: The largest e4m3.
+#: The largest e4m3 value.
 LARGEST_E4M3 = np.float32(448)
-#: The bits, as a float32, of the smallest normal e4m3.
+#: The float32 bit pattern of the smallest normal e4m3 value.
 _NORMAL = np.uint32(np.float32(2.0**-6).view(np.uint32))
-#: Float32 numbers from here on are as far apart as subnormal e4m3 are.
+#: At this magnitude, float32 values have the spacing of subnormal e4m3 values.
 _SHIFT = np.float32(2.0**14)
 _SHIFT_BITS = np.uint32(_SHIFT.view(np.uint32))
 _ONE, _NOTHING = np.float32(1), np.float32(0)
@@ -28,7 +28,7 @@ _MAGNITUDE = np.uint32(0x7FFFFFFF)
 
 @dataclass(frozen=True)
 class Float8(FusedCodec):
-    """The type e4m3: 4 bits of precision, on a scale of the largest magnitude of each block.
+    """Quantize to e4m3, with 4 bits of precision, scaled by each block's largest magnitude.
 
     Micikevicius et al., "FP8 formats for deep learning", 2022; a scale for each block: Peng
     et al., "FP8-LM: training FP8 large language models", 2023.
@@ -45,11 +45,11 @@ class Float8(FusedCodec):
 
     @property
     def align(self) -> int:
-        """Shards consist of whole blocks."""
+        """The block size, since shards consist of full blocks."""
         return self.block
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return a byte for each value and four for each block."""
+        """Return the payload size: one byte per value and four per block."""
         return self._header(unit.size) + unit.size
 
     def _header(self, size: int) -> int:
@@ -70,7 +70,7 @@ class Float8(FusedCodec):
 
 
 def _values() -> Floats:
-    """Return the value of each code: 4 bits of exponent from -6 on, 3 of mantissa."""
+    """Return the value of each code: 4 exponent bits starting at -6, and 3 mantissa bits."""
     codes = np.arange(128)
     exponent, mantissa = np.maximum(codes >> 3, 1), np.where(codes >> 3, 8, 0) + (codes & 7)
     values = np.ldexp(mantissa.astype(np.float32), exponent - 10)

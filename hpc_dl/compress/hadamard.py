@@ -1,10 +1,10 @@
-"""Compressed sensing: random +-1 projections of blocks, and sparse blocks recovered from them.
+"""Compressed sensing for ``sketch``: project blocks randomly, and recover sparse blocks.
 
-A block of 1024 is multiplied by random signs and by a Hadamard matrix, and a random choice of
-rows is kept: +-1 projections for ten additions an entry (Ailon and Chazelle, "Approximate
-nearest neighbors and the fast Johnson-Lindenstrauss transform", STOC 2006). The transform treats a
-block as 32 by 32 entries, columns first, then rows, and leaves them transposed. So it is its own
-transpose, and 1024 times its own inverse.
+A block of 1024 values is multiplied by random signs and by a Hadamard matrix, and a random subset
+of the rows is kept. This yields +-1 projections for ten additions per entry (Ailon and Chazelle,
+"Approximate nearest neighbors and the fast Johnson-Lindenstrauss transform", STOC 2006). The
+transform treats a block as a 32 x 32 matrix, processes columns and then rows, and leaves the result
+transposed. It is therefore its own transpose, and 1024 times its own inverse.
 """
 
 from typing import Any
@@ -20,7 +20,7 @@ BLOCK = 1024
 SIDE = 32
 #: Bits of a magnitude that are compared to find the largest entries: the exponent and 8 more.
 _BITS = 16
-#: Most steps of conjugate gradients to fit the selected entries.
+#: The maximum number of conjugate gradient steps for fitting the selected entries.
 SOLVER_STEPS = 8
 #: Squared residual, relative to the squared projections, that counts as zero.
 TOLERANCE = 1e-12
@@ -146,7 +146,7 @@ def _recover(
             for j in range(fitted):
                 a[rows[j]] = np.float32(residual[j])
             _transform(a, b)
-            # Find the largest entries then by bisection, since counting is vectorised.
+            # Find the largest entries by bisection, since counting is vectorized.
             for j in range(BLOCK):
                 z[j] = np.float32(best[j]) + sign[j] * b[j] * share
             bits = z.view(np.uint32)
@@ -295,8 +295,7 @@ def _least_squares(matrix: NDArray[np.float64], y: NDArray[np.float64]) -> NDArr
 
 
 #: (y, key, rows, fitted, keep, steps, parity, out, sums): recover blocks of ``keep`` entries from
-#: their projections ``y``. The first ``fitted`` of each block are fitted. The others are held back
-#: to check: ``sums`` grows by the sum of their products with the projections of the recovered
-#: block, and by the sum of the latter's squares. The reference gives the same result but for
-#: rounding.
+#: their projections ``y``. The first ``fitted`` projections of each block are fitted, and the
+#: others are held out for validation: ``sums`` accumulates their products with the projections of
+#: the recovered block, and the squares of the latter. The reference agrees up to rounding.
 recover = Kernel(_recover, _recover_reference)

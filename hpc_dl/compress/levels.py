@@ -1,4 +1,11 @@
-"""Codecs that round to evenly spaced levels, block by block: int8, int4 and QSGD."""
+"""Blockwise uniform quantization: int8, int4 and QSGD.
+
+A block is encoded as a midpoint, a step size, and a few bits per value. The kernels keep it in the
+L1 cache, and their loops have no branches. They find its range on integers that sort like the
+floats, since compilers vectorize only integer maxima. Values are measured from the midpoint rather
+than from one end, so no difference overflows. A byte holds values that are ``part`` apart, so
+packing needs no shuffle.
+"""
 
 
 # The authors' code for CGX, torch_cgx, is under the AGPL: work only from the paper.
@@ -16,8 +23,8 @@ from hpc_dl.compress.random import uniform, uniform_of
 from hpc_dl.core.compiled import Kernel
 from hpc_dl.errors import OptionError
 
-#: The range of a block: from its least to its largest value, or as far on both sides of zero as its
-#: largest magnitude or its Euclidean norm.
+#: The range of a block: from its minimum to its maximum, or symmetric around zero up to its largest
+#: magnitude or its Euclidean norm.
 MIN_MAX, MAX, L2 = 0, 1, 2
 _ONE, _HALF, _NOTHING = np.float32(1), np.float32(0.5), np.float32(0)
 _MAGNITUDE = np.int32(0x7FFFFFFF)
@@ -26,52 +33,52 @@ _WIDTHS = (2, 4, 8)
 
 
 def check_block(block: int) -> None:
-    """Refuse a block whose codes do not end at the end of a byte.
+    """Check that the codes of a block end at a byte boundary.
 
     Raises:
-        OptionError: not a multiple of 8, or not above 0.
+        OptionError: ``block`` is not a positive multiple of 8.
     """
     if block <= 0 or block % 8:
         raise OptionError(f"block={block}; give a multiple of 8, above 0")
 
 
 class Levels(FusedCodec):
-    """What codecs with evenly spaced levels share; subclasses are dataclasses."""
+    """Base class for uniform quantizers. Subclasses are dataclasses."""
 
-    #: Whether each block's middle is sent; otherwise it is zero.
+    #: Whether each block's midpoint is sent; otherwise it is zero.
     has_middle: ClassVar[bool]
-    #: Values that share a step and a middle.
+    #: The number of values that share a step size and a midpoint.
     block: int
 
     @property
     @abstractmethod
     def width(self) -> int:
-        """Bits for each value: 2, 4 or 8."""
+        """The number of bits per value: 2, 4 or 8."""
 
     @property
     @abstractmethod
     def kind(self) -> int:
-        """The range of a block: ``MIN_MAX``, ``MAX`` or ``L2`` of ``level_kernels``."""
+        """The range of a block: ``MIN_MAX``, ``MAX`` or ``L2``."""
 
     @property
     @abstractmethod
     def random(self) -> bool:
-        """Whether values are rounded at random."""
+        """Whether rounding is stochastic."""
 
     @property
     def align(self) -> int:
-        """Shards consist of whole blocks."""
+        """The block size, since shards consist of full blocks."""
         return self.block
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return the bits of all values, and four bytes for each block's step and middle."""
+        """Return the payload size: the codes, and four bytes for each step size and midpoint."""
         return self._header(unit.size) + -(-unit.size * self.width // 8)
 
     def _header(self, size: int) -> int:
         return 4 * (1 + self.has_middle) * -(-size // self.block)
 
     def _parts(self, payload: Bytes, size: int) -> tuple[Floats, Floats, Bytes]:
-        """Return views of the middles, the steps and the codes."""
+        """Return views of the midpoints, the step sizes and the codes."""
         header = self._header(size)
         numbers = payload[:header].view(np.float32)
         if self.has_middle:
@@ -101,7 +108,7 @@ class Levels(FusedCodec):
 
 
 class MinMaxLevels(Levels):
-    """Levels from the least to the largest value of a block."""
+    """A uniform quantizer whose levels span each block from its minimum to its maximum."""
 
     has_middle: ClassVar[bool] = True
     kind: ClassVar[int] = MIN_MAX
@@ -109,13 +116,13 @@ class MinMaxLevels(Levels):
 
     @property
     def random(self) -> bool:
-        """Whether values are rounded at random."""
+        """Whether rounding is stochastic."""
         return self.stochastic
 
 
 @dataclass(frozen=True)
 class Int8(MinMaxLevels):
-    """256 levels between the least and the largest of each ``block`` values.
+    """Quantize to 256 levels between the minimum and the maximum of each ``block`` values.
 
     Rounds to the nearest level, or with ``stochastic`` up or down at random, which is unbiased.
     Markov et al., "CGX: adaptive system support for communication-efficient deep learning",
@@ -137,7 +144,7 @@ class Int8(MinMaxLevels):
 
 @dataclass(frozen=True)
 class Int4(MinMaxLevels):
-    """16 levels between the least and the largest of each ``block`` values.
+    """Quantize to 16 levels between the minimum and the maximum of each ``block`` values.
 
     At four bits, rounding to the nearest level needs error feedback; ``stochastic`` rounding is
     unbiased and needs none. Markov et al., Middleware 2022.
@@ -162,9 +169,9 @@ class Int4(MinMaxLevels):
 
 @dataclass(frozen=True)
 class Qsgd(Levels):
-    """Sign and level in ``bits`` bits, relative to each block's norm; unbiased.
+    """Quantize stochastically to ``bits`` bits, relative to each block's norm; unbiased.
 
-    Four bits are 7 levels on both sides of zero. ``norm=max`` has the smaller error;
+    Four bits encode 7 levels on each side of zero. ``norm=max`` has the smaller error;
     ``norm=l2`` is the paper's, and rounds most values to zero. Alistarh et al., "QSGD:
     communication-efficient SGD via gradient quantization and encoding", NeurIPS 2017.
     """
@@ -188,12 +195,12 @@ class Qsgd(Levels):
 
     @property
     def width(self) -> int:
-        """Bits for each value."""
+        """The number of bits per value."""
         return self.bits
 
     @property
     def kind(self) -> int:
-        """The range of a block: as far on both sides of zero as its norm."""
+        """The range of a block, which is symmetric around zero up to the chosen norm."""
         return _NORMS[self.norm]
 
 
@@ -298,12 +305,12 @@ def _encode(
 
 
 def _order(words: NDArray[np.int32]) -> NDArray[np.int32]:
-    """Map floats' bits to integers in the same order, and back."""
+    """Map the bits of floats to integers that sort like them. This is its own inverse."""
     return words ^ ((words >> 31) & _MAGNITUDE)
 
 
 def _range(values: Floats, kind: int, half: np.float32) -> tuple[np.float32, ...]:
-    """Return a block's middle, its step, and the number of levels on each side that are finite."""
+    """Return a block's midpoint, its step size, and the number of finite levels on each side."""
     places = _order(values.view(np.int32))
     ends = _order(np.array([places.min(), places.max()], np.int32)).view(np.float32)
     least, largest = max(ends[0], -LIMIT), min(ends[1], LIMIT)

@@ -1,7 +1,7 @@
-"""Natural compression: sign and exponent, rounded at random.
+"""Natural compression: stochastic rounding to a power of two.
 
-A float32 lies between two powers of two, at the place that its mantissa gives. Adding a random
-mantissa carries into the exponent with the probability that makes rounding unbiased.
+The mantissa of a float32 is its position between two powers of two. Adding a random mantissa
+carries into the exponent with exactly the probability that makes the rounding unbiased.
 """
 
 from dataclasses import dataclass
@@ -29,7 +29,7 @@ _MAGNITUDE = np.uint32(0x7FFFFFFF)
 
 @dataclass(frozen=True)
 class Natural(FusedCodec):
-    """Round at random to the power of two below or above; unbiased.
+    """Round stochastically to the next lower or higher power of two; unbiased.
 
     A sign and seven bits of exponent: from 2**-63 to 2**63, and zero. Values below are rounded
     to zero or 2**-63, those above become 2**63. Horvath et al., "Natural compression for
@@ -41,7 +41,7 @@ class Natural(FusedCodec):
     device_kernels: ClassVar[str] = "codecs.DeviceNatural"
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return a byte for each value."""
+        """Return the payload size: one byte per value."""
         return unit.size
 
     def _encode(self, x: Floats, residual: Floats | None, key: int) -> Bytes:
@@ -115,7 +115,8 @@ def _decode_reference(codes: Bytes, out: Floats, add: bool) -> None:
     np.copyto(out, out + values if add else values)
 
 
-# A kernel runs the loop compiled by numba, or without numba the reference: the same bytes.
+# A kernel runs the numba-compiled loop, or the reference without numba. Both produce the same
+# bytes.
 
 #: (x, residual, use_residual, key, codes): round ``x``; or, if ``use_residual``, ``x + residual``,
 #: where ``residual`` becomes the error.

@@ -1,7 +1,8 @@
-"""Which parameter is compressed how: rules on name, shape and size.
+"""Compression policies: rules that select a scheme by a parameter's name, shape and size.
 
-Small and one-dimensional parameters (biases, norms) are a thousandth of the bytes, but compressing
-them does most of the harm. So they are not compressed unless a rule says so.
+Small and one-dimensional parameters (biases, norms) make up a thousandth of the bytes, but
+compressing them does most of the harm, so they stay uncompressed unless a rule says otherwise.
+``policy_of`` converts every form of the ``compression=`` argument to a policy.
 """
 
 import fnmatch
@@ -18,12 +19,12 @@ from hpc_dl.compress.scheme import Scheme, scheme_of
 from hpc_dl.core.arrays import is_bfloat16
 from hpc_dl.errors import OptionError
 
-#: By default parameters of fewer bytes are not compressed,
+#: By default, parameters of fewer bytes are not compressed.
 MIN_BYTES = 64 << 10
-#: nor are those of fewer dimensions.
+#: By default, parameters with fewer dimensions are not compressed.
 MIN_NDIM = 2
 _UNCOMPRESSED = Scheme(NoCompression())
-#: Option of ``Limits`` -> test of a number, and the allowed numbers in words.
+#: For each float option of ``Limits``: its validator, and a description of the valid range.
 _ALLOWED: dict[str, tuple[Callable[[float], bool], str]] = {
     "min_cosine": (lambda x: -1 <= x <= 1, "from -1 to 1"),
     "max_residual": (lambda x: x > 0, "above 0"),
@@ -58,7 +59,7 @@ class Limits:
         for name, least in (("every", 0), ("max_not_finite", 1), ("pause", 1), ("tries", 1)):
             value = getattr(self, name)
             if type(value) is not int or value < least:
-                raise OptionError(f"limits: {name}={value!r}; give a whole number from {least} on")
+                raise OptionError(f"limits: {name}={value!r}; give an integer of at least {least}")
         for name, (allowed, range_text) in _ALLOWED.items():
             value = getattr(self, name)
             if type(value) not in (int, float) or not allowed(value):
@@ -96,12 +97,12 @@ class Rule(NamedTuple):
 
 
 class WireFormat(NamedTuple):
-    """How a gradient is sent."""
+    """The format in which a gradient is sent."""
 
     dtype: np.dtype[np.generic]
-    """The type of its bucket."""
+    """The dtype of its bucket."""
     scheme: Scheme | None
-    """None for an all-reduce of the bucket in its own type."""
+    """The compression scheme, or None for a plain all-reduce of the bucket."""
 
 
 def _wire_format(scheme: Scheme, dtype: np.dtype[np.generic]) -> WireFormat:
@@ -247,7 +248,7 @@ def policy_of(
         policy = policy._replace(limits=_limits(limits))
     if seed is not None:
         if type(seed) is not int or not 0 <= seed < 1 << 32:
-            raise OptionError(f"seed={seed!r}; give a whole number from 0 to {(1 << 32) - 1}")
+            raise OptionError(f"seed={seed!r}; give an integer from 0 to {(1 << 32) - 1}")
         policy = policy._replace(seed=seed)
     return policy
 
@@ -284,13 +285,15 @@ def _policy(compression: Any) -> Policy:
 
 
 def _checked(auto: Auto) -> Auto:
-    """Refuse bad options now and not after the first steps; make the candidates hashable."""
+    """Validate ``Auto`` now rather than after the first steps, and make its candidates hashable."""
     if not auto.candidates:
-        raise OptionError("Auto: candidates are empty; give what to choose from")
+        raise OptionError("Auto: candidates are empty; give at least one scheme to choose from")
     if auto.steps < 1:
         raise OptionError(f"Auto: steps={auto.steps}; give 1 or more")
     if not 0 <= auto.gain < 1:
-        raise OptionError(f"Auto: gain={auto.gain}; give a part of a step, from 0 to below 1")
+        raise OptionError(
+            f"Auto: gain={auto.gain}; give a fraction of the step time, from 0 to below 1"
+        )
     schemes = [(candidate, _scheme(candidate)) for candidate in auto.candidates]
     hashable = (given if isinstance(given, str) else scheme for given, scheme in schemes)
     return auto._replace(candidates=tuple(hashable))
@@ -329,17 +332,17 @@ def _scheme(compression: Any) -> Scheme:
 def shared_momentum(compression: Any, beta: float, freeze_step: int) -> Policy:
     """Return the policy of 1-bit Adam and 1-bit LAMB, which average momentum after a warm-up.
 
-    Until ``freeze_step`` gradients are averaged uncompressed, then compressed momentum (Tang et
-    al., "1-bit Adam", ICML 2021). That includes all parameters, however small, as the optimizer
-    expects momentum for all of them.
+    Gradients are averaged uncompressed until ``freeze_step``, and compressed momentum afterward
+    (Tang et al., "1-bit Adam", ICML 2021). This applies to all parameters, however small, since the
+    optimizer expects momentum for each of them.
 
     Args:
-        compression: a spec string, a mapping, a compressor or a scheme.
-        beta: of the momentum.
-        freeze_step: steps of the warm-up.
+        compression: A spec string, a mapping, a compressor or a scheme.
+        beta: The decay of the momentum.
+        freeze_step: The number of warm-up steps.
 
     Raises:
-        OptionError: bad values, or a compression that cannot be combined with them.
+        OptionError: A value is out of range, or conflicts with the compression.
     """
     if not 0 < beta < 1:
         raise OptionError(f"beta={beta} of the momentum; give a number between 0 and 1")
@@ -347,14 +350,14 @@ def shared_momentum(compression: Any, beta: float, freeze_step: int) -> Policy:
         raise OptionError(f"freeze_step={freeze_step}; give a number of steps, 1 or more")
     if compression == "auto" or isinstance(compression, Auto):
         raise OptionError(
-            "compression='auto' chooses for gradients, and here it is momentum that is sent; give "
-            "a compressor such as 'onebit'"
+            "compression='auto' chooses a scheme for gradients, but this optimizer sends "
+            "momentum; give a compressor such as 'onebit'"
         )
     rule = only("*", compression, min_bytes=0, min_ndim=0)
     if rule.scheme.warmup not in (0, freeze_step):
         raise OptionError(
-            f"warmup={rule.scheme.warmup} and freeze_step={freeze_step}: both are the steps in "
-            "which gradients are not compressed; give freeze_step only"
+            f"warmup={rule.scheme.warmup} and freeze_step={freeze_step} both set the number of "
+            "uncompressed steps; give freeze_step only"
         )
     scheme = rule.scheme._replace(warmup=freeze_step, shared_momentum=beta)
     return Policy((rule._replace(scheme=scheme),))

@@ -1,7 +1,13 @@
 """PowerSGD: low-rank approximation of gradients by power iteration.
 
 Vogels, Karimireddy, Jaggi: "PowerSGD: practical low-rank gradient compression", NeurIPS 2019.
-``PowerSgd.factorise`` is their algorithm 1; the matrix operations are in ``low_rank``.
+``PowerSgd.factorise`` is their algorithm 1.
+
+NumPy computes the products before an all-reduce, which only this rank uses. Results after an
+all-reduce must be bitwise equal on all ranks, whatever their hardware, so that the replicas stay
+equal; these have kernels here. Thin matrices are stored transposed, one direction per row, so that
+loops run along memory. Sums are taken in float64, where squares of float32 neither overflow nor
+underflow.
 """
 
 import functools
@@ -18,37 +24,36 @@ from hpc_dl.compress.random import generator, hash_of, hashed, key_of
 from hpc_dl.core.compiled import Kernel
 from hpc_dl.errors import OptionError
 
-#: Rows that are multiplied at once, so that they stay in the cache.
+#: The number of rows that are multiplied at once, so that they stay in the cache.
 _ROWS = 64
-#: Partial sums of a scalar product.
+#: The number of partial sums in a dot product.
 LANES = 16
-#: A direction depends on those before it if subtracting these leaves no more than this part of its
-#: norm.
+#: A direction is linearly dependent if orthogonalization leaves at most this fraction of its norm.
 DEPENDENT = 1e-6
-#: Attempts to find a direction that does not depend on those before it.
+#: The number of attempts to draw a linearly independent direction.
 _TRIES = 8
-#: Columns of a row that stay in the first-level cache while the directions are added up.
+#: The number of columns that stay in the L1 cache while the directions are summed.
 _COLUMNS = 512
 
 
 class MatrixOps:
-    """The operations on arrays of the host. P and Q are of shape (rank, length) unless noted."""
+    """PowerSGD's operations on host arrays. P and Q have the shape (rank, length) unless noted."""
 
     def empty(self, size: int) -> Any:
-        """Return a flat array."""
+        """Return an uninitialized flat array."""
         return np.empty(size, np.float32)
 
     def to_host(self, x: Any) -> Floats:
-        """Return the values as an array on the host, which may be ``x``."""
+        """Return ``x`` as a host array, which may be ``x`` itself."""
         values: Floats = x
         return values
 
     def from_host(self, x: Floats) -> Any:
-        """Return the values of ``x``, which may be ``x`` itself."""
+        """Return a host array in this class's array type, which may be ``x`` itself."""
         return x
 
     def join(self, parts: Sequence[Any], out: Any) -> None:
-        """Write flat arrays one after the other."""
+        """Concatenate flat arrays into ``out``."""
         np.concatenate(parts, out=out)
 
     def multiply_m_q(self, m: Any, q: Any, out: Any) -> None:
@@ -62,22 +67,22 @@ class MatrixOps:
         np.matmul(p, m, out=out)
 
     def multiply_p_q(self, p: Any, q: Any, m: Any, out: Any, residual: Any) -> None:
-        """Write P Qᵀ, and M - P Qᵀ to ``residual`` if given; the same bytes on all machines."""
+        """Write P Qᵀ, and M - P Qᵀ to ``residual`` if given, with the same bits on all machines."""
         multiply(p, q, m, out, out if residual is None else residual, residual is not None)
 
 
 @dataclass(frozen=True)
 class PowerSgd(AllReduced):
-    """Each matrix M as a product P Qᵀ of two thin ones, which all-reduce can average.
+    """Approximate each matrix M by a low-rank product P Qᵀ, whose factors can be all-reduced.
 
-    A parameter of more than two dimensions is reshaped to the matrix that is nearest to a square.
-    Vectors, and matrices that would not shrink by half at least, are sent uncompressed, in the same
-    buffer as P.
+    A parameter with more than two dimensions is reshaped to the most nearly square matrix. Vectors,
+    and matrices that would not shrink by at least half, are sent uncompressed in the same buffer as
+    P.
 
     Args:
-        rank: columns of the thin matrices.
-        iterations: power iterations in each step; each costs two more all-reduces.
-        warm_start: begin each step with the Q of the step before, instead of a random one.
+        rank: The rank of the approximation.
+        iterations: The number of power iterations per step; each costs two all-reduces.
+        warm_start: Whether to start from the previous step's Q instead of a random one.
     """
 
     rank: int = 4
@@ -93,10 +98,10 @@ class PowerSgd(AllReduced):
     def __post_init__(self) -> None:
         for option in ("rank", "iterations"):
             if getattr(self, option) < 1:
-                raise OptionError(f"{option}={getattr(self, option)}; give a number from 1 on")
+                raise OptionError(f"{option}={getattr(self, option)}; give a number of at least 1")
 
     def init(self, unit: Unit) -> State:
-        """Draw each parameter's Q, stored transposed, from its name."""
+        """Draw each parameter's initial Q, stored transposed and seeded by the parameter's name."""
         if not self.warm_start:
             return {}
         return {
@@ -105,7 +110,7 @@ class PowerSgd(AllReduced):
         }
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return four bytes for each value of P, Q and the uncompressed parameters."""
+        """Return the payload size: four bytes per value of P, Q and the uncompressed parameters."""
         layout = layout_of(unit, self.rank)
         return 4 * (layout.dense_size + self.iterations * (layout.p_size + layout.q_size))
 
@@ -118,14 +123,14 @@ class PowerSgd(AllReduced):
     def rounds_with(
         self, ops: MatrixOps, x: Any, out: Any, residual: Any, state: State, unit: Unit, step: Step
     ) -> Generator[Round, None, None]:
-        """Do the work of ``rounds`` with the operations of ``ops``; ``state`` is on the host."""
+        """Run ``rounds`` with the operations of ``ops``. ``state`` stays on the host."""
         factors = yield from self.factorise(ops, x, state, unit, step)
         factors.expand(ops, x, out, residual)
 
     def factorise(
         self, ops: MatrixOps, x: Any, state: State, unit: Unit, step: Step
     ) -> Generator[Round, None, "Factors"]:
-        """Yield the rounds, and return the average in factors; ``x`` stays as it is."""
+        """Yield the rounds, and return the factors of the average. ``x`` is not modified."""
         layout = layout_of(unit, self.rank)
         ms = [matrix.of(x) for matrix in layout.matrices]
         q_all = ops.from_host(self.initial_q(layout, state, step))
@@ -167,7 +172,7 @@ class PowerSgd(AllReduced):
         return layout.transposed_ps(ops.from_host(rows))
 
     def initial_q(self, layout: "_FactorLayout", state: State, step: Step) -> Floats:
-        """Return the Q of all matrices with which a step begins."""
+        """Return the concatenated Q of all matrices at the start of a step."""
         q_all = np.empty(layout.q_size, np.float32)
         for matrix, out in zip(layout.matrices, layout.qs(q_all), strict=True):
             name = matrix.segment.name
@@ -187,7 +192,7 @@ class PowerSgd(AllReduced):
 
 
 class Factors(NamedTuple):
-    """The average over the ranks: P and Q of each matrix, and the other parameters."""
+    """The factorized average over the ranks: each matrix's P and Q, and the dense parameters."""
 
     layout: "_FactorLayout"
     ps: list[Any]
@@ -195,7 +200,7 @@ class Factors(NamedTuple):
     dense: Any
 
     def is_finite(self) -> bool:
-        """Tell, on the host, whether the average surely is: no value of P is larger than 1."""
+        """Return whether the average is certain to be finite, given that |P| <= 1. Host only."""
         return is_finite(self.dense) and is_finite(self.q_all * np.float32(2 * self.layout.rank))
 
     def expand(self, ops: MatrixOps, x: Any, out: Any, residual: Any) -> None:
@@ -288,7 +293,7 @@ def layout_of(unit: Unit, rank: int) -> _FactorLayout:
 
 
 def _matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
-    """Return the shape nearest to a square, so that P and Q are small.
+    """Return the most nearly square shape, so that P and Q are small.
 
     Frameworks differ in where they put the output channels of a convolution.
     """
@@ -396,7 +401,7 @@ orthonormalise = Kernel(_orthonormalise, _orthonormalise_reference)
 def _multiply(p: Any, q: Any, x: Any, out: Any, residual: Any, use_residual: bool) -> None:
     rank, height = p.shape
     width = q.shape[1]
-    # ``x`` may be ``out`` or ``residual``, and no loop over arrays that overlap is vectorised.
+    # ``x`` may be ``out`` or ``residual``, and no loop over arrays that overlap is vectorized.
     row, rest = np.empty(_COLUMNS, np.float32), np.empty(_COLUMNS, np.float32)
     for i in range(height):
         for start in range(0, width, _COLUMNS):

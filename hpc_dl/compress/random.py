@@ -1,11 +1,11 @@
-"""Random numbers by key and counter: the same on every machine, in any order of use.
+"""Counter-based random numbers, which are the same on every machine and in any order of use.
 
-The global generators are never touched. A key is made of (seed, name, step, ...). The n-th number
-of a key is a hash of key and n, so kernels need no state, and ranks with the same key draw the same
-numbers.
+The global generators are never touched. A key is derived from (seed, name, step, ...), and its n-th
+number is a hash of the key and n. Kernels therefore need no state, and ranks with the same key draw
+the same numbers.
 
-The numbers decide what is sent, so these functions never change. Nor could ``hash_of`` and
-``uniform_of``: cached loops hold them as they were when the loop was compiled.
+These numbers determine the payloads, so the functions must never change. In addition, numba's cache
+keeps ``hash_of`` and ``uniform_of`` as they were when a loop was compiled.
 """
 
 from typing import Any
@@ -24,7 +24,7 @@ _ULP = np.float32(2.0**-24)
 
 
 def key_of(*parts: int | str) -> int:
-    """Return a 32-bit key made of all parts.
+    """Return a 32-bit key derived from all arguments.
 
     >>> key_of(0, "weight", 3) == key_of(0, "weight", 3) != key_of(0, "weight", 4)
     True
@@ -58,7 +58,7 @@ def generator(*parts: int | str) -> np.random.Generator:
 
 @called_by_loops
 def hash_of(key: Any, counter: Any) -> Any:
-    """Return 32 random bits for one counter, those of ``hashed``; for compiled loops."""
+    """Return the 32 bits of ``hashed`` for a single counter, in compiled loops."""
     h = np.uint32(np.uint32(counter) * GOLDEN + np.uint32(key))
     h = np.uint32(np.uint32(h ^ (h >> np.uint32(16))) * MIX)
     h = np.uint32(np.uint32(h ^ (h >> np.uint32(16))) * MIX)
@@ -67,6 +67,6 @@ def hash_of(key: Any, counter: Any) -> Any:
 
 @called_by_loops
 def uniform_of(key: Any, counter: Any) -> Any:
-    """Return one number in [0, 1), that of ``uniform``; for compiled loops."""
+    """Return the number of ``uniform`` for a single counter, in compiled loops."""
     # Only signed integers have vector instructions for this cast.
     return np.float32(np.int32(hash_of(key, counter) >> np.uint32(8))) * _ULP

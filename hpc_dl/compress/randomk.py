@@ -1,4 +1,4 @@
-"""Random-k: random entries, the same on all ranks."""
+"""Random-k sparsification: all ranks send the same randomly chosen entries."""
 
 from collections.abc import Generator
 from dataclasses import dataclass
@@ -11,26 +11,26 @@ from hpc_dl.compress.base import AllReduced, Floats, Reduction, Round, State, St
 from hpc_dl.compress.random import hashed, key_of
 from hpc_dl.compress.topk import check_ratio, count_of
 
-#: Longest run of entries that are drawn together: four cache lines.
+#: The longest run of consecutive entries that is drawn as one: four cache lines.
 MAX_RUN = 64
-#: Fewest runs that are drawn, if there are enough entries.
+#: The minimum number of runs to draw, if there are enough entries.
 MIN_RUNS = 16
 
 
 @dataclass(frozen=True)
 class RandomK(AllReduced):
-    """The same random entries of all ranks, so all-reduce sums them and no index is sent.
+    """Send the same random entries on all ranks, so they can be all-reduced without indices.
 
-    Runs of up to 64 entries are drawn, so that memory is read by cache lines: one run from each of
-    equal parts of the gradient, so that a hash gives them sorted and without repetition. Each entry
-    has the same probability. Konecny et al., "Federated learning: strategies for improving
-    communication efficiency", 2016; with error feedback: Stich et al., "Sparsified SGD with
-    memory", NeurIPS 2018.
+    Runs of up to 64 entries are drawn, so that memory is read in cache lines. One run is drawn from
+    each of several equal strata of the gradient, so a hash yields them sorted and without
+    repetition. Every entry has the same probability. Konecny et al., "Federated learning:
+    strategies for improving communication efficiency", 2016; with error feedback: Stich et al.,
+    "Sparsified SGD with memory", NeurIPS 2018.
 
     Args:
-        ratio: the part of the entries to send.
-        scale: divide by that part, which makes the average unbiased. Ignored with error feedback,
-            which sends the other entries later.
+        ratio: The fraction of the entries to send.
+        scale: Whether to divide by ``ratio``, which makes the average unbiased. It is ignored with
+            error feedback, which sends the other entries later.
     """
 
     ratio: float = 0.01
@@ -49,7 +49,7 @@ class RandomK(AllReduced):
         return not self.scale
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return four bytes for each entry of the runs, which are padded at the end."""
+        """Return the payload size: four bytes per entry, with the last run padded."""
         run, count, _ = self._runs(unit.size)
         return 4 * run * count
 
@@ -96,7 +96,7 @@ def _runs_of(flat: Floats, run: int) -> Floats:
 def draw(key: int, count: int, total: int) -> NDArray[np.int64]:
     """Draw ``count`` of ``total`` numbers, sorted, each with the same probability.
 
-    The numbers form a ring with a random start, which is cut into ``count`` parts as equal as
+    The numbers form a ring with a random start, which is cut into ``count`` strata as equal as
     possible; one number is drawn from each.
     """
     bounds = np.arange(count + 1, dtype=np.int64) * total // count

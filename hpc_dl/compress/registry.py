@@ -1,7 +1,7 @@
-"""Find compressors by name, and make them from spec strings.
+"""The registry of compressors: look them up by name, and create schemes from spec strings.
 
-Other packages offer compressors with entry points in the group ``hpc_dl.compressors``: the name is
-that of the compressor, the object is its class.
+Other packages register compressors as entry points in the group ``hpc_dl.compressors``, which map a
+compressor's name to its class.
 """
 
 import dataclasses
@@ -52,23 +52,23 @@ class _Required(str):
     """The type of ``REQUIRED``, which is compared by identity."""
 
 
-#: The default of options that have none.
+#: Marks options that have no default.
 REQUIRED = _Required("required")
 
-#: Options of every scheme, beside those of its compressor -> help.
+#: The options that every scheme accepts besides those of its compressor, with their help texts.
 SCHEME_OPTIONS = {
-    "error_feedback": "fp32, bf16, int8 or off: keep what was not sent, in this type",
+    "error_feedback": "fp32, bf16, int8 or off: keep the compression error, stored in this type",
     "momentum": "apply momentum before compression; the optimizer must have none",
-    "warmup": "number of first steps that send gradients uncompressed",
+    "warmup": "number of initial steps in which gradients are sent uncompressed",
 }
 
 
 def _check(name: str, kind: type[Compressor]) -> None:
-    """Refuse a plugin whose objects cannot be hashed, compared and shared."""
+    """Reject a plugin whose instances cannot be hashed, compared and shared."""
     if getattr(kind, "name", None) != name:
         raise ValueError(f"its name is {getattr(kind, 'name', None)!r}, its entry point's {name!r}")
     if not (dataclasses.is_dataclass(kind) and kind.__dataclass_params__.frozen):
-        raise TypeError(f"{kind.__name__} is no frozen dataclass; write @dataclass(frozen=True)")
+        raise TypeError(f"{kind.__name__} is not a frozen dataclass; write @dataclass(frozen=True)")
 
 
 COMPRESSORS: Registry[Compressor] = Registry(
@@ -87,12 +87,12 @@ def find(name: str) -> type[Compressor]:
     """Return a compressor's class.
 
     Raises:
-        OptionError: there is none of this name.
+        OptionError: No compressor has this name.
     """
     if name == "auto":
         raise OptionError(
-            "compression 'auto' stands alone, without options, for all gradients; where one "
-            f"compressor is wanted, name it: {', '.join(names())}"
+            "compression 'auto' takes no options and applies to all gradients; where a single "
+            f"compressor is required, name one of: {', '.join(names())}"
         )
     if name not in BUILT_IN and name not in COMPRESSORS.plugins:
         raise OptionError.unknown("compression", name, [*names(), "auto"])

@@ -1,4 +1,4 @@
-"""Residuals: what a rank has not sent yet, stored between steps in one of several types."""
+"""Error-feedback residuals, stored between steps as float32, bfloat16 or int8."""
 
 from abc import ABC, abstractmethod
 from typing import Any
@@ -12,35 +12,35 @@ from hpc_dl.compress.numerics import TINY
 from hpc_dl.core.arrays import bfloat16
 from hpc_dl.core.compiled import Kernel
 
-#: Values that share a scale in ``Int8Residual``.
+#: The number of values that share a scale in ``Int8Residual``.
 BLOCK = 1024
 
 
 class Residual(ABC):
-    """A flat array of float32, perhaps stored in a smaller type."""
+    """A flat float32 residual, which may be stored in a narrower dtype."""
 
     @abstractmethod
     def load(self) -> Floats:
         """Return a copy of the values."""
 
     def plus(self, x: Floats) -> Floats:
-        """Return the sum with ``x``, in new memory."""
+        """Return the sum of the residual and ``x`` in a new array."""
         values = self.load()
         values += x
         return values
 
     @abstractmethod
     def store(self, values: Floats) -> None:
-        """Store these values; the caller must not use the array any more."""
+        """Store these values, taking ownership of the array."""
 
     @property
     @abstractmethod
     def nbytes(self) -> int:
-        """The bytes it takes."""
+        """The memory that the residual occupies."""
 
 
 class Float32Residual(Residual):
-    """Stored as float32, without loss."""
+    """A residual that is stored losslessly as float32."""
 
     def __init__(self, size: int):
         self.values = np.zeros(size, np.float32)
@@ -59,12 +59,12 @@ class Float32Residual(Residual):
 
     @property
     def nbytes(self) -> int:
-        """Four bytes for each value."""
+        """The memory used: four bytes per value."""
         return self.values.nbytes
 
 
 class BFloat16Residual(Residual):
-    """Stored as bfloat16, in half the memory; the rounding error is lost."""
+    """A residual that is stored as bfloat16, in half the memory; rounding errors are lost."""
 
     def __init__(self, size: int):
         self._values = np.zeros(size, bfloat16())
@@ -81,14 +81,15 @@ class BFloat16Residual(Residual):
 
     @property
     def nbytes(self) -> int:
-        """Two bytes for each value."""
+        """The memory used: two bytes per value."""
         return self._values.nbytes
 
 
 class Int8Residual(Residual):
-    """Stored as int8, in a quarter of the memory; the rounding error is lost.
+    """A residual that is stored as int8, in a quarter of the memory. The rounding error is
+    discarded.
 
-    Each block has a scale: 127 steps up to its largest magnitude.
+    Each block has a scale that maps its largest magnitude to 127.
     """
 
     def __init__(self, size: int):
@@ -108,12 +109,12 @@ class Int8Residual(Residual):
 
     @property
     def nbytes(self) -> int:
-        """One byte for each value, four for each block."""
+        """The memory used: one byte per value and four per block."""
         return self._levels.nbytes + self._scales.nbytes
 
 
 def make_residual(kind: str, size: int) -> Residual | None:
-    """Make a residual of zeros; None for ``off``."""
+    """Create a zeroed residual, or return None for ``off``."""
     if kind == "off":
         return None
     if kind == "fp32":

@@ -1,7 +1,7 @@
-"""Sparse gradients: some rows of a table, such as an embedding, and their encoding.
+"""Encode sparse gradients, which consist of some rows of a table such as an embedding.
 
-A payload holds the row numbers, ascending and without repetition, then the scales of int8, then the
-values. The number of rows follows from its length.
+A payload holds the unique row indices in ascending order, then the scales if the values are int8,
+then the values. The number of rows follows from its length.
 """
 
 import math
@@ -21,19 +21,19 @@ _FLOAT32, _INT8 = np.dtype(np.float32), np.dtype(np.int8)
 
 
 class SparseRows(NamedTuple):
-    """Some rows of a table."""
+    """The nonzero rows of a sparse gradient."""
 
     numbers: NDArray[np.int64]
-    """Ascending, each once."""
+    """The unique row indices, in ascending order."""
     values: Array
-    """Of shape (rows, width)."""
+    """The values, of shape (rows, width)."""
 
 
 def sum_rows(numbers: Array, values: Array) -> SparseRows:
-    """Add up rows of the same number; 16-bit values are added in float32.
+    """Sum the rows that have the same index. 16-bit values are accumulated in float32.
 
     Args:
-        values: of shape (rows, width).
+        values: An array of shape (rows, width).
     """
     unique, places = np.unique(numbers, return_inverse=True)
     out = np.zeros((len(unique), values.shape[1]), _wide(values.dtype))
@@ -42,33 +42,33 @@ def sum_rows(numbers: Array, values: Array) -> SparseRows:
 
 
 class RowFormat(NamedTuple):
-    """How the rows of one table are sent; made by ``row_format``."""
+    """The wire format for the rows of one table; see ``row_format``."""
 
     width: int
-    """Values of a row."""
+    """The number of values in a row."""
     dtype: np.dtype[Any]
-    """Of the gradient's values."""
+    """The dtype of the gradient."""
     wire: np.dtype[Any]
-    """Of the values on the wire; int8 comes with a float32 scale for each row."""
+    """The dtype of the values on the wire; int8 comes with a float32 scale per row."""
     number: np.dtype[Any]
-    """Of the row numbers on the wire."""
+    """The dtype of the row indices on the wire."""
 
     @property
     def row_bytes(self) -> int:
-        """The bytes of a row on the wire."""
+        """The size of a row on the wire."""
         return self.number.itemsize + _value_bytes(self.width, self.wire)
 
     @property
     def plain_row_bytes(self) -> int:
-        """The bytes of an uncompressed row: its values, and an int64."""
+        """The size of an uncompressed row, including its int64 index."""
         return 8 + _value_bytes(self.width, self.dtype)
 
     def describe(self) -> str:
-        """Return the types in words; ranks compare them."""
+        """Describe the dtypes, for comparison between ranks."""
         return f"{self.dtype.name} as {self.wire.name} by {self.number.name}"
 
     def encode(self, rows: SparseRows) -> Bytes:
-        """Encode rows; with int8, a row with a value that is not finite becomes NaN."""
+        """Encode rows. With int8, a row that has a non-finite value becomes all NaN."""
         payload = np.empty(len(rows.numbers) * self.row_bytes, np.uint8)
         numbers, scales, values = self._cut(payload)
         numbers[:] = rows.numbers
@@ -91,7 +91,7 @@ class RowFormat(NamedTuple):
         return payload
 
     def decode(self, payload: Bytes) -> SparseRows:
-        """Return the rows; 16-bit values and int8 as float32."""
+        """Decode rows. 16-bit and int8 values are returned as float32."""
         numbers, scales, values = self._cut(payload)
         if self.wire.itemsize > 2:
             out = values
@@ -121,11 +121,11 @@ class RowFormat(NamedTuple):
 def row_format(
     policy: Policy, name: str, shape: Sequence[int], dtype: Any, sparse_dims: int = 1
 ) -> RowFormat:
-    """Return how a table's rows are sent: in the ``row_dtype`` of the policy's compressor.
+    """Return the wire format of a table's rows, from the ``row_dtype`` of the policy's compressor.
 
     Args:
-        shape: of the table.
-        sparse_dims: the number of first dimensions that number the rows.
+        shape: The shape of the table.
+        sparse_dims: The number of leading dimensions that index the rows.
     """
     dtype = np.dtype(dtype)
     width = math.prod(shape[sparse_dims:])

@@ -1,4 +1,4 @@
-"""A compressor with its options in training: error feedback, momentum correction, warm-up.
+"""Schemes: compressors combined with error feedback, momentum correction and warm-up.
 
 Each decorator returns a new scheme, so nested calls read from the inside out:
 
@@ -11,7 +11,7 @@ from typing import NamedTuple, Union
 from hpc_dl.compress.base import Compressor, Sparsifier
 from hpc_dl.errors import OptionError
 
-#: Types of residuals; "off" means no error feedback.
+#: The storage types of residuals; "off" disables error feedback.
 RESIDUALS = ("fp32", "bf16", "int8", "off")
 
 
@@ -54,7 +54,7 @@ Compressible = Union[Compressor, "Scheme"]
 
 
 def scheme_of(inner: Compressible) -> Scheme:
-    """Return a scheme; a compressor that needs error feedback gets it."""
+    """Wrap a compressor in a scheme, with error feedback if it needs that."""
     if isinstance(inner, Scheme):
         return inner
     return Scheme(inner, "fp32" if inner.needs_feedback else "off", inner.default_momentum)
@@ -98,7 +98,7 @@ def momentum_correction(inner: Compressible, momentum: float = 0.9) -> Scheme:
         )
     if momentum and not isinstance(scheme.compressor, Sparsifier):
         raise OptionError(
-            f"momentum correction goes with compressors that select entries, not with "
+            "momentum correction is supported only for compressors that select entries, not for "
             f"{scheme.name}; leave the momentum to the optimizer"
         )
     return scheme._replace(momentum=momentum)

@@ -1,4 +1,4 @@
-"""One bit for each value: its sign, with a scale for each block or without one (signSGD)."""
+"""One-bit compression: send signs, with a scale per block (onebit) or without (signSGD)."""
 
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -10,13 +10,13 @@ from hpc_dl.compress.numerics import LANES, ordered_sum
 from hpc_dl.compress.random import hash_of, hashed
 from hpc_dl.core.compiled import Kernel
 
-#: Values that share a scale.
+#: The number of values that share a scale.
 BLOCK = 1024
 
 
 @dataclass(frozen=True)
 class OneBit(FusedCodec):
-    """The sign of each value, and the mean magnitude of each block of 1024.
+    """Send the sign of each value, and the mean magnitude of each block of 1024.
 
     Karimireddy et al., "Error feedback fixes SignSGD", ICML 2019; the summing rank encodes with a
     residual of its own (Tang et al., "DoubleSqueeze", ICML 2019).
@@ -30,7 +30,7 @@ class OneBit(FusedCodec):
     device_kernels: ClassVar[str] = "codecs.DeviceOneBit"
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return a bit for each value and four bytes for each block."""
+        """Return the payload size: one bit per value and four bytes per block."""
         return unit.size / 8 + 4 * -(-unit.size // BLOCK)
 
     def _encode(self, x: Floats, residual: Floats | None, key: int) -> Bytes:
@@ -47,7 +47,7 @@ class OneBit(FusedCodec):
 
 @dataclass(frozen=True)
 class SignSgd(Codec):
-    """The sign of each value without a scale, by majority vote of the ranks.
+    """Send only the sign of each value, and take the majority vote of the ranks.
 
     The result is ``scale`` or ``-scale``: choose the learning rate for that. Zeros and tied votes
     become either with the same probability, so there is no drift.
@@ -65,7 +65,7 @@ class SignSgd(Codec):
     device_kernels: ClassVar[str] = "codecs.DeviceSignSgd"
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return a bit for each value."""
+        """Return the payload size: one bit per value."""
         return unit.size / 8
 
     def encode(self, x: Floats, key: int) -> Bytes:

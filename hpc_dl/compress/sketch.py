@@ -1,9 +1,9 @@
-"""Linear sketches, from whose sum over the ranks the large entries can be recovered.
+"""Linear sketches, which can be all-reduced and from which the large entries can be recovered.
 
-Count sketch: each run of entries is added, with random signs, at a random place of each table. Runs
-instead of single entries make long loops and few memory accesses. Two entries of different runs
-still collide with a probability of one in the table's width, since runs begin anywhere in the
-table, which is a ring. In memory, tables are longer than their ring by one run.
+In the count sketch, each run of entries is added, with random signs, at a random position of each
+table. Runs allow long loops with few memory accesses. Two entries of different runs still collide
+with probability 1/width, since a run may start anywhere in the table, which wraps around. In
+memory, each table is extended by one run.
 """
 
 import functools
@@ -24,37 +24,37 @@ from hpc_dl.core.compiled import Kernel
 from hpc_dl.errors import OptionError
 
 KINDS = ("count", "projection")
-#: Numbers of a sketch for each entry that can be recovered.
+#: The size of a sketch per entry that can be recovered.
 NUMBERS_PER_ENTRY = {"count": 50, "projection": 5}
 #: Longest run of entries that is hashed as one.
 MAX_RUN = 64
-#: Tables of which the median is taken.
+#: The number of tables over which the median is taken.
 MEDIAN_TABLES = 5
 Words = NDArray[np.uint32]
-#: Tables of a count sketch: those of the median, and one to check the recovered entries.
+#: The tables of a count sketch: those for the median, and one to validate the recovered entries.
 TABLES = MEDIAN_TABLES + 1
 
 
 @dataclass(frozen=True)
 class Sketch(AllReduced):
-    """A linear sketch, summed by all-reduce, from which the largest entries are recovered.
+    """All-reduce a linear sketch of the gradient, and recover the largest entries from it.
 
-    ``count``: a count sketch of five tables; the entries with the largest medians are kept.
-    Charikar, Chen, Farach-Colton, ICALP 2002; for gradients: Ivkin et al., NeurIPS 2019, and
-    Rothchild et al., "FetchSGD", ICML 2020. ``projection``: compressed sensing of each block
-    of 1024 by random +-1 projections and hard thresholding pursuit, which is iterative hard
-    thresholding with least squares in each step (Foucart, SIAM J. Numer. Anal., 2011). A part
-    of each sketch is held back to check the recovered entries: these are scaled to be nearest to
-    the gradient, so that error feedback converges even where few entries can be recovered.
-    Entries beyond 1e36 may overflow, which counts as a gradient that is not finite.
+    ``count`` is a count sketch with five tables, which keeps the entries with the largest medians
+    (Charikar, Chen, Farach-Colton, ICALP 2002; for gradients: Ivkin et al., NeurIPS 2019, and
+    Rothchild et al., "FetchSGD", ICML 2020). ``projection`` is compressed sensing of each block of
+    1024, with random +-1 projections and hard thresholding pursuit, which is iterative hard
+    thresholding with a least-squares fit in each step (Foucart, SIAM J. Numer. Anal., 2011).
+
+    Part of each sketch is held out to validate the recovered entries. These are scaled to be
+    closest to the gradient, so that error feedback converges even if few entries can be recovered.
+    Entries beyond 1e36 may overflow, which counts as a non-finite gradient.
 
     Args:
         kind: ``count`` or ``projection``.
-        ratio: the size of the sketch, relative to the gradient.
-        keep: the part of the entries that is recovered, not more than ``ratio``. 0 takes as many
-            as a sketch of this size allows: a 50th of its numbers with ``count``, a 5th with
-            ``projection``.
-        recovery_steps: most steps of the pursuit; ``projection`` only.
+        ratio: The size of the sketch, relative to the gradient.
+        keep: The fraction of the entries to recover, at most ``ratio``. 0 selects as many as the
+            sketch allows: 1/50 of its size with ``count``, and 1/5 with ``projection``.
+        recovery_steps: The maximum number of pursuit steps, for ``projection`` only.
     """
 
     kind: str = "count"
@@ -73,14 +73,14 @@ class Sketch(AllReduced):
         check_ratio(self.ratio)
         if not 0 <= self.keep <= self.ratio:
             raise OptionError(
-                f"keep={self.keep}; give the part of the entries to recover, not more than "
+                f"keep={self.keep}; give the fraction of the entries to recover, not more than "
                 f"ratio={self.ratio}, or 0 for as many as possible"
             )
         if self.recovery_steps < 1:
-            raise OptionError(f"recovery_steps={self.recovery_steps}; give a number from 1 on")
+            raise OptionError(f"recovery_steps={self.recovery_steps}; give a number of at least 1")
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return four bytes for each number of the sketch."""
+        """Return the payload size: four bytes per element of the sketch."""
         return 4 * self._sketch(unit.size, 0).length
 
     def rounds(

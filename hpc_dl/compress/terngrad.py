@@ -1,7 +1,7 @@
-"""TernGrad: minus one, zero or one at random, times a scale that all ranks share.
+"""TernGrad: stochastic quantization to -1, 0 or 1, times a scale that all ranks share.
 
-Values are packed in lanes of a few bits, wide enough that a sum over the ranks never carries into
-the next lane. A lane holds the value plus one, so sums are never negative.
+Values are packed into lanes of a few bits, wide enough that the sum over the ranks never carries
+into the next lane. A lane holds the value plus one, so sums are never negative.
 """
 
 from collections.abc import Generator, Iterator
@@ -26,18 +26,18 @@ from hpc_dl.compress.random import key_of, uniform, uniform_of
 from hpc_dl.core.compiled import Kernel
 from hpc_dl.errors import OptionError
 
-#: Values that are packed together: a word holds values that are ``part`` apart.
+#: The number of values that are packed together. A word holds values that are ``part`` apart.
 BLOCK = 1024
-#: Partial sums of squares.
+#: The number of partial sums of squares.
 LANES = 8
 _ONE, _NOTHING = np.float32(1), np.float32(0)
 
 
 def lane_bits(size: int) -> int:
-    """Return the bits that hold the sum of 0, 1 or 2 over ``size`` ranks.
+    """Return the lane width that holds the sum of 0, 1 or 2 over ``size`` ranks.
 
     Raises:
-        OptionError: more ranks than 16 bits can count.
+        OptionError: The sum does not fit into 16 bits.
 
     >>> lane_bits(4), lane_bits(8)
     (4, 8)
@@ -45,12 +45,14 @@ def lane_bits(size: int) -> int:
     for bits in (2, 4, 8, 16):
         if 2 * size < 1 << bits:
             return bits
-    raise OptionError(f"terngrad on {size} ranks; it can count up to 32767, choose another")
+    raise OptionError(
+        f"terngrad on {size} ranks; it supports at most 32767, so choose another compressor"
+    )
 
 
 @dataclass(frozen=True)
 class TernGrad(AllReduced):
-    """Ternary values whose expectation is the gradient, summed in lanes of a few bits.
+    """Quantize to unbiased ternary values, which are all-reduced in lanes of a few bits.
 
     The scale is the largest magnitude of each parameter on any rank. Gradients are clipped before
     that, at ``clip`` standard deviations (about zero, so constant gradients stay); 0 does not clip.
@@ -71,7 +73,7 @@ class TernGrad(AllReduced):
             )
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return a float32 for each parameter, a lane for each value, and padding."""
+        """Return the payload size: a float32 per parameter, a lane per value, and padding."""
         return 4 * len(unit.segments) + _nbytes(unit, lane_bits(size))
 
     def rounds(
@@ -118,7 +120,7 @@ def _nbytes(unit: Unit, bits: int) -> int:
 
 
 def _length(segment: Segment, bits: int) -> int:
-    """Return the words of a parameter; each parameter begins with a new word."""
+    """Return the number of words for a parameter, which always starts at a word boundary."""
     per = max(1, 8 // bits)
     return -(-segment.size // per)
 

@@ -1,4 +1,4 @@
-"""Entries of large magnitude: the largest ones, those above a threshold, and DGC."""
+"""Magnitude-based sparsification: top-k, a fixed threshold, and deep gradient compression."""
 
 import math
 from dataclasses import dataclass
@@ -12,21 +12,21 @@ from hpc_dl.compress.random import key_of
 from hpc_dl.core.compiled import Kernel
 from hpc_dl.errors import OptionError
 
-#: Entries from which the threshold is estimated.
+#: The size of the sample from which the threshold is estimated.
 SAMPLE_SIZE = 1 << 14
 #: Lower bound of thresholds, so that zeros are never sent.
 SMALLEST_NORMAL = float(np.finfo(np.float32).tiny)
-#: The part of the entries that ``Threshold`` is assumed to send where the data are not known.
+#: The fraction of the entries that cost estimates assume ``Threshold`` sends.
 NOMINAL_RATIO = 0.01
-#: Stages of DGC's ramp; each sends a quarter of the one before.
+#: The number of stages in DGC's ramp; each sends a quarter as much as the previous one.
 RAMP_STAGES = 4
-#: Values that are compared together: one large entry makes the loop examine each of them.
+#: The number of values that are compared at once. A group is scanned only if it has a large entry.
 _GROUP = 32
 _NOTHING = np.empty(0, np.float32)
 
 
 class Largest(FusedSparsifier):
-    """Sends a ``ratio`` of the entries, those of largest magnitude."""
+    """Base class for sparsifiers that send the ``ratio`` of entries with the largest magnitude."""
 
     ratio: float
     sample: bool = True
@@ -36,11 +36,11 @@ class Largest(FusedSparsifier):
         return count_of(size, self.ratio)
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return an int32 and a float32 for each entry, after the ramp if there is one."""
+        """Return the payload size after any ramp: an int32 and a float32 per entry."""
         return 8 * count_of(unit.size, self.ratio)
 
     def density(self, unit: Unit, step: Step) -> float:
-        """Return the part of the entries that is sent in this step."""
+        """Return the fraction of the entries that is sent in this step."""
         return self.count(unit.size, step) / max(unit.size, 1)
 
     def _select(self, x: Floats, residual: Floats | None, unit: Unit, step: Step) -> Sparse:
@@ -49,7 +49,7 @@ class Largest(FusedSparsifier):
 
 @dataclass(frozen=True)
 class TopK(Largest):
-    """The ``ratio`` of entries with the largest magnitude in each bucket.
+    """Send the ``ratio`` of entries with the largest magnitude in each bucket.
 
     ``sample=true`` finds candidates with a threshold estimated from a sample, in one pass over
     the gradient, and sorts only those. Aji and Heafield, "Sparse communication for
@@ -69,7 +69,7 @@ class TopK(Largest):
 
 @dataclass(frozen=True)
 class Threshold(FusedSparsifier):
-    """Every entry whose magnitude, with its residual, reaches ``value``.
+    """Send every entry whose magnitude, including its residual, is at least ``value``.
 
     Their number depends on the data, so the ranks agree on it in each step.
     Strom, "Scalable distributed DNN training using commodity GPU cloud computing",
@@ -87,10 +87,10 @@ class Threshold(FusedSparsifier):
 
     def __post_init__(self) -> None:
         if not 0 < self.value < math.inf:
-            raise OptionError(f"value={self.value}; give the least magnitude to send, above 0")
+            raise OptionError(f"value={self.value}; give the smallest magnitude to send, above 0")
 
     def payload_bytes(self, unit: Unit, size: int) -> float:
-        """Return an int32 and a float32 for 1 % of the entries; the real part is up to the data."""
+        """Return the payload size for 1% of the entries; the actual size depends on the data."""
         return 8 * count_of(unit.size, NOMINAL_RATIO)
 
     def _select(self, x: Floats, residual: Floats | None, unit: Unit, step: Step) -> Sparse:
@@ -99,19 +99,19 @@ class Threshold(FusedSparsifier):
 
 @dataclass(frozen=True)
 class Dgc(Largest):
-    """Deep gradient compression: the largest entries of a momentum that each rank keeps.
+    """Deep gradient compression: send the largest entries of each rank's accumulated momentum.
 
-    The optimizer must have no momentum of its own. The residual is velocity, and the momentum of
-    entries that were sent is reset. Lin et al., "Deep gradient compression", ICLR 2018.
+    The optimizer must have no momentum of its own. The residual accumulates velocity, and the
+    momentum of the entries that were sent is reset. Lin et al., "Deep gradient compression", ICLR
+    2018.
 
     Args:
-        ratio: the part of the entries to send.
-        momentum: of the velocity.
-        ramp: first steps in which 25 %, 6.25 %, 1.6 % and 0.4 % are sent, a quarter of the steps
-            each, where that is more than ``ratio``.
-        clip: largest norm of a bucket's average gradient, 0 for any. Each rank clips its own
-            gradient at ``clip`` over the square root of the number of ranks, before the residual is
-            added.
+        ratio: The fraction of the entries to send.
+        momentum: The momentum of the velocity.
+        ramp: The number of warm-up steps. Their four quarters send 25%, 6.25%, 1.6% and 0.4% of
+            the entries, but at least ``ratio``.
+        clip: The maximum norm of a bucket's average gradient; 0 disables clipping. Each rank clips
+            its own gradient at ``clip / sqrt(world size)`` before the residual is added.
     """
 
     ratio: float = 0.001
@@ -134,11 +134,11 @@ class Dgc(Largest):
 
     @property
     def default_momentum(self) -> float:
-        """The option ``momentum``."""
+        """The value of the ``momentum`` option."""
         return self.momentum
 
     def prepare(self, gradient: Floats, size: int) -> None:
-        """Clip the norm."""
+        """Clip the norm of this rank's gradient."""
         if self.clip:
             norm = _norm(gradient)
             limit = self.clip / math.sqrt(size)
@@ -163,13 +163,15 @@ def _norm(x: Floats) -> float:
 
 
 def check_ratio(ratio: float) -> None:
-    """Refuse a ratio that is no part of a whole.
+    """Check that a ratio is a valid fraction.
 
     Raises:
-        OptionError: not above 0, or above 1.
+        OptionError: ``ratio`` is not in (0, 1].
     """
     if not 0 < ratio <= 1:
-        raise OptionError(f"ratio={ratio}; give the part of the entries to send, above 0 up to 1")
+        raise OptionError(
+            f"ratio={ratio}; give the fraction of the entries to send, above 0 up to 1"
+        )
 
 
 def count_of(size: int, ratio: float) -> int:
@@ -180,12 +182,12 @@ def count_of(size: int, ratio: float) -> int:
 def select_largest(
     x: Floats, residual: Floats | None, count: int, sample: bool, step: Step
 ) -> Sparse:
-    """Select the ``count`` largest entries.
+    """Select the ``count`` entries of largest magnitude.
 
     Args:
-        residual: if given, select from ``x + residual``; it becomes what is not selected.
-        sample: find candidates with an estimated threshold, in one pass, and sort only those. In
-            the rare case of too few candidates, fewer entries are selected.
+        residual: If given, select from ``x + residual``, and leave the rest in it.
+        sample: Whether to find candidates in one pass with an estimated threshold, and sort only
+            those. In the rare case of too few candidates, fewer entries are selected.
     """
     if sample and sample_suffices(len(x), count):
         wanted = candidate_count(len(x), count)
@@ -208,7 +210,7 @@ def select_largest(
 
 
 def sample_suffices(size: int, count: int) -> bool:
-    """Tell whether a sample can estimate the threshold of the ``count`` largest entries."""
+    """Return whether a sample can estimate the threshold of the ``count`` largest entries."""
     return size > 4 * SAMPLE_SIZE and count < size // 4
 
 
@@ -227,7 +229,7 @@ def sample_start(size: int, step: Step) -> int:
 
 
 def _largest_of(candidates: Sparse, residual: Floats | None, count: int) -> Sparse:
-    """Keep the ``count`` largest; the others go back to ``residual``."""
+    """Keep the ``count`` largest candidates, and return the others to ``residual``."""
     indices, values = candidates
     if len(values) <= count:
         return candidates
@@ -242,13 +244,13 @@ def _mask_of_largest(magnitudes: Floats, count: int) -> NDArray[np.bool_]:
     surplus = len(magnitudes) - count
     threshold = np.partition(magnitudes, surplus)[surplus]
     mask: NDArray[np.bool_] = magnitudes >= threshold
-    equal = np.flatnonzero(magnitudes == threshold)  # Perhaps not all of these.
+    equal = np.flatnonzero(magnitudes == threshold)  # Some ties may have to be dropped.
     mask[equal[len(equal) - (np.count_nonzero(mask) - count) :]] = False
     return mask
 
 
 def select_above(x: Floats, residual: Floats | None, threshold: float, capacity: int) -> Sparse:
-    """Select the first ``capacity`` entries of at least a threshold."""
+    """Select the first ``capacity`` entries whose magnitude is at least ``threshold``."""
     indices, values = np.empty(capacity, np.int32), np.empty(capacity, np.float32)
     bound = np.float32(max(threshold, SMALLEST_NORMAL))
     memory = _NOTHING if residual is None else residual
@@ -277,7 +279,7 @@ def _select(
     size, capacity, found = len(x), len(indices), 0
     for start in range(0, size, _GROUP):
         stop = min(start + _GROUP, size)
-        # Without branches, so that the compiler vectorises it; most groups end here.
+        # Without branches, so that the compiler vectorizes it; most groups end here.
         above = 0
         if use_residual:
             if stop == start + _GROUP:

@@ -1,6 +1,6 @@
 """Gradient sharding for Keras on an accelerator: reduce each chunk, keep only this rank's rows.
 
-Keras variables are assigned to ranks whole or by rows, so the ranks' shares of one chunk can be
+Keras variables are assigned to ranks unsplit or by rows, so the ranks' shards in one chunk can be
 very uneven. A reduce-scatter would pad them all to the largest; an all-reduce needs no padding.
 """
 
@@ -29,7 +29,7 @@ from hpc_dl.world import CallSignature, Group
 
 
 class DeviceRows:
-    """The settings and the traffic of one optimizer's reduction."""
+    """The settings and traffic counters of one optimizer's sharded reduction on a device."""
 
     def __init__(self, group: Group, label: str, op: Op, scale: float, casts: Policy):
         self.group, self.op, self.scale, self.casts = group, op, scale, casts
@@ -38,7 +38,7 @@ class DeviceRows:
 
 
 class _Pending(NamedTuple):
-    """An all-reduce of some gradients that has been started."""
+    """An all-reduce of some gradients that is in flight."""
 
     call: int
     """Its index among the calls of the step."""

@@ -193,7 +193,7 @@ def test_what_cannot_be_divided_is_refused_before_the_first_step():
         def update_step(self, gradient, variable, learning_rate):
             super().update_step(gradient + np.random.normal(), variable, learning_rate)
 
-    with pytest.raises(UnsupportedError, match="Noisy updates each variable by"):
+    with pytest.raises(UnsupportedError, match="Noisy depends on the others"):
         wrap(Noisy(0.1))
     net = model()
     optimizer = wrap(adam(0.1))
@@ -318,7 +318,7 @@ def test_a_model_that_is_moved_later_is_named():
     take_given(net, optimizer, [0])
     kernel = net.trainable_variables[0].value
     kernel.data = kernel.data.clone()
-    with pytest.raises(HpcDlError, match="move the model before"):
+    with pytest.raises(HpcDlError, match="move the model first"):
         take_given(net, optimizer, [1])
 
 

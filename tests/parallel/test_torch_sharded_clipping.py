@@ -129,7 +129,7 @@ def test_what_needs_a_whole_gradient_is_an_error():
     backward(net, optimizer, 0)
     p = optimizer.param_groups[1]["params"][0]
     for use in (lambda: p.grad.norm(dim=1), lambda: p.grad.square().sum()):
-        with pytest.raises(UnsupportedError, match=r"clip_grad_norm_ .* leave shard out"):
+        with pytest.raises(UnsupportedError, match=r"clip_grad_norm_, .* without shard="):
             use()
 
 

@@ -321,7 +321,7 @@ def test_optimizers_that_sharding_would_change_are_refused(name):
     make, reason = REFUSED[name]
     net = model("cpu")
     given = make(net.parameters()) if name == "LBFGS" else None
-    with pytest.raises(UnsupportedError, match=f"cannot be sharded: .*{reason}.* Leave shard= out"):
+    with pytest.raises(UnsupportedError, match=f"cannot be sharded: .*{reason}.* Remove shard="):
         make_optimizer(lambda groups: given or make(groups), net, shard="optimizer")
 
 

@@ -1,9 +1,9 @@
 """Compression kernels for tensors on an accelerator, with the same results as on the host.
 
-The kernels are plain torch operations. Each rounds its result as IEEE 754 says: products and sums
-are not fused, and a sum takes one operation for each term, in the host's order. Division needs
-care; see ``base.divide``. They run on any device, also on the CPU. Only PowerSGD differs from the
-host, by rounding.
+The kernels are plain torch operations that round as IEEE 754 specifies: products and sums are not
+fused, and a sum takes one operation per term, in the host's order. Division needs care; see
+``base.divide``. They run on any device, including the CPU. Only PowerSGD differs from the host, by
+rounding.
 
 This package imports torch, so the core imports it only when it is given a tensor.
 """

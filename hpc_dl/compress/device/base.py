@@ -1,7 +1,7 @@
-"""The base class of codecs on tensors, and arithmetic with the host's rounding.
+"""The base class of codecs for tensors, and arithmetic that rounds as on the host.
 
-A GPU needs few large operations, so all shards of a bucket are encoded together. Each shard's
-payload is then cut from the numbers of all blocks and the codes of all values.
+A GPU needs few, large operations, so all shards of a bucket are encoded together. Each shard's
+payload is then sliced from the per-block numbers and the per-value codes.
 """
 
 from abc import ABC, abstractmethod
@@ -21,7 +21,7 @@ _MASK = 0xFFFFFFFF
 
 
 class Shard(NamedTuple):
-    """A part of a flat tensor that is encoded to a payload of its own."""
+    """A range of a flat tensor that is encoded to its own payload."""
 
     start: int
     stop: int
@@ -32,30 +32,31 @@ class Encoded(NamedTuple):
     """The encoding of a flat tensor."""
 
     numbers: torch.Tensor
-    """float32, of shape (numbers of a block, blocks)."""
+    """The float32 scales and midpoints, of shape (numbers per block, blocks)."""
     codes: torch.Tensor
-    """Bytes."""
+    """The packed codes, as bytes."""
 
 
 class DeviceCodec(ABC):
-    """Encodes tensors to the bytes to which a ``Codec`` encodes arrays.
+    """Encodes tensors to the same bytes as the corresponding ``Codec`` produces for arrays.
 
-    A payload consists of the blocks' numbers, such as scales, kind by kind, and then the codes.
+    A payload consists of the blocks' numbers, such as scales, grouped by kind, followed by the
+    codes.
     """
 
-    #: Values that share their numbers; a multiple of 8. Shards begin at multiples of it.
+    #: The number of values that share their numbers, a multiple of 8. Shards are aligned to it.
     block: int
-    #: Bits of a code.
+    #: The number of bits per code.
     width: int
-    #: Float32 numbers for each block.
+    #: The number of float32 values per block.
     numbers: int = 0
     #: Whether random numbers are needed.
     random: bool = False
-    #: Values that share a random number.
+    #: The number of values that share a random number.
     values_per_draw: int = 1
     #: Alias of ``values_per_draw``.
     drawn_for: int = 1
-    #: Whether ``encode`` copies payloads to the host; else they are tensors.
+    #: Whether ``encode`` copies the payloads to the host; otherwise they are tensors.
     to_host: bool = True
 
     def __init__(self, codec: Any = None):
@@ -74,19 +75,19 @@ class DeviceCodec(ABC):
 
     @abstractmethod
     def _decode(self, encoded: Encoded, size: int) -> torch.Tensor:
-        """Return ``size`` values."""
+        """Decode ``size`` values."""
 
     @renamed_keywords(left="residual", pieces="shards")
     def encode(
         self, x: torch.Tensor, residual: torch.Tensor | None, shards: Sequence[Shard]
     ) -> list[Bytes]:
-        """Encode ``x``, or ``x + residual``, where ``residual`` becomes the error.
+        """Encode ``x``, or ``x + residual`` and store the encoding error in ``residual``.
 
         Args:
-            shards: all of ``x``, in order; none is empty.
+            shards: Consecutive, non-empty ranges that cover ``x``.
 
         Returns:
-            The payloads of the shards.
+            The payload of each shard.
         """
         values = x if residual is None else residual.add_(x)
         draws = _draws(shards, self.values_per_draw, x.device) if self.random else x.new_empty(0)
@@ -98,7 +99,7 @@ class DeviceCodec(ABC):
     def decode(
         self, payloads: Sequence[Bytes], sizes: Sequence[int], out: torch.Tensor, add: bool
     ) -> None:
-        """Write or add the decoded values of the shards, in order, of which ``out`` consists."""
+        """Decode the payloads of consecutive shards into ``out``, or add them to it."""
         values = self._decode(self._join(payloads, sizes, out.device), len(out))
         if add:
             out.add_(values)
@@ -141,7 +142,7 @@ class DeviceCodec(ABC):
         return self._decode(encoded, len(records) * self.block)
 
     def _pad_last_block(self, codes: torch.Tensor, count: int) -> torch.Tensor:
-        """Extend the codes of a last block of ``count`` values to those of a whole block."""
+        """Extend the codes of a last block of ``count`` values to those of a full block."""
         return torch.nn.functional.pad(codes, (0, (self.block - count) * self.width // 8))
 
     def _cut(self, encoded: Encoded, shards: Sequence[Shard]) -> Iterator[Bytes]:
@@ -187,7 +188,7 @@ def upload(x: Array, device: torch.device) -> torch.Tensor:
 
 
 def blocks_of(x: torch.Tensor, block: int) -> list[torch.Tensor]:
-    """Return a view with a row for each whole block, and one of the last, shorter block."""
+    """Return a view with one row per full block, and a view of the shorter last block, if any."""
     whole = len(x) // block * block
     parts = [x[:whole].view(-1, block), x[whole:].view(1, -1)]
     return [part for part in parts if part.numel()]
@@ -212,16 +213,16 @@ def divide(a: torch.Tensor | float, b: torch.Tensor | float) -> torch.Tensor:
 
 
 def square_root(x: torch.Tensor) -> torch.Tensor:
-    """Return the square root of float32, with one rounding.
+    """Return the correctly rounded square root of a float32 tensor.
 
-    On the CPU torch uses a library whose last bit may be wrong. In float64 such an error does not
-    matter, as no root of a float32 is that close to the middle between two others.
+    On the CPU, torch uses a library whose last bit may be wrong. In float64 that error is harmless,
+    because no root of a float32 is that close to the midpoint between two float32 values.
     """
     return x.double().sqrt().float()
 
 
 def sum_in_lanes(rows: torch.Tensor) -> torch.Tensor:
-    """Sum rows of values that are not negative, in the order of ``numerics.ordered_sum``.
+    """Sum rows of non-negative values, in the order of ``numerics.ordered_sum``.
 
     The order of torch's reductions depends on the device; an operation for each term fixes it.
     """

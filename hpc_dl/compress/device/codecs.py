@@ -1,6 +1,6 @@
 """``Codec`` compressors on tensors, and residuals in the memory of a device.
 
-Each class gives the same bytes as the kernels of its codec on the host.
+Each class produces the same bytes as the kernels of its codec on the host.
 """
 
 from typing import Any
@@ -33,7 +33,7 @@ _LARGEST_E4M3 = float(LARGEST_E4M3)
 
 
 class DeviceLevels(DeviceCodec):
-    """Evenly spaced levels: ``int8``, ``int4`` and ``qsgd``."""
+    """Uniform quantization on a device: ``int8``, ``int4`` and ``qsgd``."""
 
     def __init__(self, codec: Levels):
         super().__init__(codec)
@@ -69,7 +69,7 @@ class DeviceLevels(DeviceCodec):
         return Encoded(torch.stack([torch.cat(kind) for kind in kinds]), torch.cat(codes))
 
     def _range(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Return each block's middle, its step, and the number of levels on each side."""
+        """Return each block's midpoint, its step size, and the number of levels on each side."""
         # As integers in the same order, since torch does not define which of two zeros is less.
         places = _order(rows.view(torch.int32))
         least = _order(places.amin(1)).view(torch.float32).clamp(min=-_LIMIT)
@@ -128,19 +128,19 @@ class DeviceLevels(DeviceCodec):
             packed = encoded.codes[start : start + len(steps) * part].view(-1, part)
             decoded = self._unpack(packed)[:, :count].to(torch.float32).sub_(self._half)
             decoded.mul_(steps[:, None])
-            # Also without a middle: adding zero changes the sign of a negative zero.
+            # Add even a zero midpoint, since that changes the sign of a negative zero.
             decoded.add_(encoded.numbers[0, blocks, None] if self._has_middle else 0.0)
             values.append(decoded.view(-1))
         return values[0] if len(values) == 1 else torch.cat(values)
 
 
 def _order(words: torch.Tensor) -> torch.Tensor:
-    """Map floats' bits to integers in the same order, and back."""
+    """Map the bits of floats to integers that sort like them. This is its own inverse."""
     return words ^ ((words >> 31) & _MAGNITUDE)
 
 
 class DeviceNatural(DeviceCodec):
-    """A sign and seven bits of exponent, rounded at random."""
+    """Natural compression on a device: a sign and seven exponent bits, rounded stochastically."""
 
     block, width, random = 1024, 8, True
 
@@ -150,7 +150,7 @@ class DeviceNatural(DeviceCodec):
         magnitudes = words & 0x7FFFFFFF
         carried = (magnitudes + (drawn >> 1)) >> 23
         normal = (carried - (127 - 64)).clamp_(max=127)
-        # A product with a power of two is exact, but for large values, where it is not used.
+        # A product with a power of two is exact, except for large values, where it is not used.
         tiny = drawn.to(torch.float32).mul_(2.0**-24) < values.abs().mul_(2.0**63)
         codes = torch.where(values.abs() >= _SMALLEST, normal, tiny.to(torch.int32))
         codes = torch.where(words < 0, codes + 128, codes)
@@ -178,7 +178,7 @@ def _unpack(bits: torch.Tensor, size: int) -> torch.Tensor:
 
 
 class DeviceOneBit(DeviceCodec):
-    """Signs, and the mean magnitude of each block."""
+    """``onebit`` on a device: signs, and the mean magnitude of each block."""
 
     block, width, numbers = BLOCK, 1, 1
 
@@ -195,7 +195,7 @@ class DeviceOneBit(DeviceCodec):
 
 
 class DeviceSignSgd(DeviceCodec):
-    """Signs without a scale."""
+    """``signsgd`` on a device: signs without a scale."""
 
     block, width, random, values_per_draw = 8, 1, True, 8
 
@@ -209,7 +209,7 @@ class DeviceSignSgd(DeviceCodec):
 
 
 class DeviceFloat8(DeviceCodec):
-    """The type e4m3, rounded to the nearest, and a scale for each block."""
+    """``fp8`` on a device: e4m3 rounded to nearest, with a scale per block."""
 
     width, numbers = 8, 1
 
@@ -244,7 +244,7 @@ class DeviceResidual(Residual):
         return self._values.to(torch.float32, copy=True)
 
     def store(self, values: Any) -> None:
-        """Store these values; the caller must not use the tensor any more."""
+        """Store these values, taking ownership of the tensor."""
         self._values = values.to(self._values.dtype)
 
     def store_if(self, flag: torch.Tensor, values: torch.Tensor) -> None:
@@ -253,7 +253,7 @@ class DeviceResidual(Residual):
 
     @property
     def nbytes(self) -> int:
-        """Four or two bytes for each value."""
+        """The memory used: four or two bytes per value."""
         return self._values.numel() * self._values.element_size()
 
 
@@ -292,12 +292,12 @@ class DeviceInt8Residual(DeviceResidual):
 
     @property
     def nbytes(self) -> int:
-        """One byte for each value, four for each block."""
+        """The memory used: one byte per value and four per block."""
         return self._size + 4 * self._scales.numel()
 
 
 def make_residual(kind: str, size: int, device: torch.device) -> DeviceResidual | None:
-    """Make a residual of zeros; None for ``off``."""
+    """Create a zeroed residual on a device, or return None for ``off``."""
     if kind == "off":
         return None
     if kind == "int8":

@@ -25,7 +25,7 @@ def orthonormalize(p: torch.Tensor) -> torch.Tensor:
     """Orthonormalize the columns of a batch of tall float64 matrices.
 
     This is shifted Cholesky QR, applied twice (Fukaya et al., SIAM J. Sci. Comput. 42, 2020). It
-    gives the basis that Gram-Schmidt gives, in a number of kernels that is independent of the rank.
+    yields the same basis as Gram-Schmidt, in a number of kernels that is independent of the rank.
     The shift keeps the factorization from failing, so its status need not be read. A column that
     depends exactly on the preceding ones comes out near zero, and NaN propagates.
     """

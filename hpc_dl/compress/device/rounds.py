@@ -45,13 +45,13 @@ def powersgd(compressor: PowerSgd) -> Rounds:
 
 
 class DeviceMatrixOps(MatrixOps):
-    """The operations on tensors, by torch; P visits the host to be made orthonormal."""
+    """PowerSGD's operations on tensors. P is copied to the host to be orthonormalized."""
 
     def __init__(self, device: torch.device):
         self._device = device
 
     def empty(self, size: int) -> Any:
-        """Return a flat tensor."""
+        """Return an uninitialized flat tensor."""
         return torch.empty(size, device=self._device)
 
     def to_host(self, x: Any) -> Floats:
@@ -63,7 +63,7 @@ class DeviceMatrixOps(MatrixOps):
         return torch_view(x).to(self._device)
 
     def join(self, parts: Sequence[Any], out: Any) -> None:
-        """Write flat tensors one after the other."""
+        """Concatenate flat tensors into ``out``."""
         torch.cat(list(parts), out=out)
 
     def multiply_m_q(self, m: Any, q: Any, out: Any) -> None:

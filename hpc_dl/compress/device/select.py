@@ -17,8 +17,8 @@ from hpc_dl.compress.topk import (
     sample_suffices,
 )
 
-#: (x, residual, step): select from ``x``, or from ``x + residual``, where ``residual`` becomes what
-#: is not selected. The selected entries are on the host.
+#: (x, residual, step): select from ``x``, or from ``x + residual`` and leave the rest in
+#: ``residual``. The selected entries are returned on the host.
 Select = Callable[[torch.Tensor, torch.Tensor | None, Step], Sparse]
 
 _Entries = tuple[torch.Tensor, torch.Tensor]
@@ -35,9 +35,9 @@ def largest(compressor: Largest) -> Select:
 
 
 def dgc(compressor: Dgc) -> Select | None:
-    """Return the selection of ``Dgc``; None with ``clip``.
+    """Return the selection function of ``Dgc``, or None if it clips.
 
-    The norm that is clipped is a sum in the order of a library on the host.
+    Clipping uses a norm whose order of summation is that of the host's BLAS library.
     """
     return None if compressor.clip else largest(compressor)
 
@@ -97,7 +97,7 @@ def _with_residual(x: torch.Tensor, residual: torch.Tensor | None) -> torch.Tens
 def _select_above(
     x: torch.Tensor, residual: torch.Tensor | None, threshold: float, capacity: int
 ) -> _Entries:
-    """Select the first ``capacity`` entries of at least a threshold."""
+    """Select the first ``capacity`` entries whose magnitude is at least ``threshold``."""
     bound = float(np.float32(max(threshold, SMALLEST_NORMAL)))
     indices = (x.abs() >= bound).nonzero()[:capacity, 0]
     values = x[indices]

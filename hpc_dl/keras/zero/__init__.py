@@ -1,4 +1,4 @@
-"""Optimizers of which each rank has a part: ``DistributedOptimizer(..., shard="optimizer")``."""
+"""Optimizer state and gradient sharding (ZeRO-1 and 2) for Keras: ``shard=...``."""
 
 from typing import Any
 
@@ -22,37 +22,37 @@ __all__ = ["JoinedRank", "RowAccumulation", "ShardedUpdates", "WholeState", "sha
 def shard_optimizer(
     optimizer: Any, options: GradientOptions, local: LocalVariables, shard: str, label: str
 ) -> ShardedUpdates | None:
-    """Divide the state of an optimizer among the ranks.
+    """Shard the state of an optimizer across the ranks.
 
     Args:
-        local: the variables that each rank trains by itself.
-        label: names the optimizer in error messages.
+        local: The variables that each rank trains independently.
+        label: The name of the optimizer in error messages.
 
     Returns:
-        None where there is one rank.
+        None if there is only one rank.
 
     Raises:
-        OptionError: another value of ``shard``, or an option that excludes it.
-        UnsupportedError: the state of this optimizer cannot be divided.
+        OptionError: ``shard`` has an unknown value, or conflicts with another option.
+        UnsupportedError: The state of this optimizer cannot be sharded.
     """
     if shard not in SHARDED:
         raise OptionError.unknown("shard", shard, SHARDED)
     if shard == "gradients" and not can_scatter(options):
         raise OptionError(
-            "shard='gradients' goes with op=Average or Sum, and with compression='none' and casts "
-            "such as 'fp16': the others need whole gradients. Use shard='optimizer'"
+            "shard='gradients' requires op=Average or Sum, and compression='none' or a cast such "
+            "as 'fp16', because the other options need full gradients. Use shard='optimizer'"
         )
     inner = getattr(optimizer, "inner_optimizer", optimizer)
     kind = type(inner).__name__
     if isinstance(inner, SharedMomentum):
         raise OptionError(
-            f"shard={shard!r} does not go with {kind}, whose momentum each rank needs as a whole; "
-            "leave one of them out"
+            f"shard={shard!r} is not supported with {kind}, which needs the full momentum on "
+            "every rank; remove one of the two"
         )
     if hasattr(inner, "optimizers"):
         raise OptionError(
-            f"shard={shard!r} does not go with {kind}, which holds several optimizers; use one for "
-            "all variables, or leave shard out"
+            f"shard={shard!r} is not supported with {kind}, which holds several optimizers; use "
+            "one optimizer for all variables, or remove shard="
         )
     is_divided = options.process_set.included() and not options.process_set.is_single()
     is_elastic = is_divided and options.process_set.group().is_elastic
@@ -62,10 +62,10 @@ def shard_optimizer(
         and (is_elastic or shard == "optimizer")
     ):
         raise OptionError(
-            f"shard={shard!r}: {kind} would clip by the norm of gradients that it has accumulated "
-            "(global_clipnorm and gradient_accumulation_steps), and of these each rank has a part; "
-            "give DistributedOptimizer backward_passes_per_step instead, or outside of elastic "
-            "jobs shard='gradients'"
+            f"shard={shard!r}: {kind} would clip by the norm of its accumulated gradients "
+            "(global_clipnorm and gradient_accumulation_steps), but these are sharded; pass "
+            "backward_passes_per_step to DistributedOptimizer instead, or use shard='gradients' "
+            "if the job is not elastic"
         )
     if not is_divided:
         return None

@@ -1,4 +1,4 @@
-"""Add up the backward passes of a step, of which each rank keeps its rows of the gradients."""
+"""Gradient accumulation for Keras with ``shard="gradients"``: each rank keeps only its shards."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -13,29 +13,28 @@ from hpc_dl.keras.zero.weights import VariableShard
 
 
 class RowAccumulation(Accumulation):
-    """Adds up gradients that are reduced already.
+    """Accumulates the shards of gradients that have already been reduced.
 
-    Its states are those of whole gradients that are yet to be reduced, as checkpoints have them.
+    Its saved state has the format of full, unreduced gradients, as in all other checkpoints.
     """
 
     def __init__(self, passes: BackwardPasses, op: Op, sharded: ShardedUpdates, ranks: int):
-        """Begin with no pass."""
         super().__init__(passes, op)
         self._sharded, self._parts = sharded, list[VariableShard]()
         self._share = ranks if op is Op.AVERAGE else 1
-        """The factor on this rank's rows which the reduction of all states would undo."""
+        """The factor on this rank's rows that reducing the saved states of all ranks would undo."""
         self._totals: Sequence[Array] = ()
-        """What the reduction would make of the states that were loaded."""
+        """The loaded states, reduced over the ranks."""
 
     def _make(self, variables: Sequence[Any]) -> Accumulator:
         self._parts = [self._sharded.part_of(variable) for variable in variables]
         return Accumulator(variables, *self.passes, like=[part.own for part in self._parts])
 
     def load(self, states: Sequence[AccumulationState], rank: int, size: int) -> None:
-        """Continue from the states of all ranks; see ``Accumulation``."""
+        """Load the saved states of all ranks; see ``Accumulation``."""
         combine = np.mean if self._op is Op.AVERAGE else np.sum
         by_variable = zip(*(state.sums for state in states), strict=True)
-        share = self._share if size == 1 else 1  # Then this rank returns to a state of its own.
+        share = self._share if size == 1 else 1  # A single state is this rank's own snapshot.
         self._totals = [(combine(x, axis=0) / share).astype(x[0].dtype) for x in by_variable]
         super().load(states, rank, size)
 
@@ -49,7 +48,7 @@ class RowAccumulation(Accumulation):
         return state._replace(sums=tuple(self._whole(part, rows) for part, rows in pairs))
 
     def _whole(self, part: VariableShard, rows: Array) -> Array:
-        """Return a whole sum that has zeros for the rows of other ranks."""
+        """Pad a shard to the variable's full shape, with zeros for the rows of other ranks."""
         if not part.rows:
             return rows
         whole = np.zeros(tuple(part.whole.shape), rows.dtype)

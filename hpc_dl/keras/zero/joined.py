@@ -1,7 +1,7 @@
-"""Let a rank that has run out of batches go on updating its part of the variables.
+"""Keep a rank updating its shards of a Keras optimizer after it has called ``join()``.
 
-The others announce each step. A rank that has called ``join`` then takes the same one, with
-gradients of zero, and makes all of its calls as they do.
+The active ranks announce each step. A joined rank then takes the same step with zero gradients, and
+so makes the same collective calls.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -18,27 +18,27 @@ from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.group import JoinedStep
 
-#: Takes a step with gradients for variables.
+#: Takes an optimizer step, given gradients and their variables.
 TakeStep = Callable[[Sequence[Any], Sequence[Any]], None]
 
 
 class _Announcement(NamedTuple):
-    """What a rank that has joined needs to know of a step."""
+    """Everything that a joined rank needs to repeat a step."""
 
     numbers: list[int]
-    """Of the variables, among those that the optimizer trains."""
+    """The indices of the variables among the optimizer's trainable variables."""
     are_sparse: list[bool | None]
-    """For each gradient; None where there is none to reduce."""
+    """Whether each gradient is sparse; None if there is none to reduce."""
     options: dict[str, float]
-    """The numbers among the attributes of the optimizer."""
+    """The numeric attributes of the optimizer."""
     rate: float | None = None
     """The learning rate, unless a schedule computes it."""
     counts: Mapping[str, int] = MappingProxyType({})
-    """Of the calls and steps of the group: that rank has not counted those of other optimizers."""
+    """The group's call and step counters; a joined rank has missed those of other optimizers."""
 
 
 class JoinedRank:
-    """The steps of one optimizer, for ranks that have joined."""
+    """Announces the steps of one sharded optimizer, and repeats them after ``join()``."""
 
     def __init__(
         self,
@@ -48,21 +48,21 @@ class JoinedRank:
         is_local: Callable[[Any], bool],
         take: TakeStep,
     ):
-        """Prepare; a rank can follow the others after its first step.
+        """Set up the announcements. A rank can follow the others only after its own first step.
 
         Args:
-            optimizer: the one that has the slots, inside of a ``LossScaleOptimizer``.
-            is_local: returns whether each rank trains a variable by itself.
-            take: takes a step without announcing it.
+            optimizer: The optimizer that has the slots, not a ``LossScaleOptimizer`` around it.
+            is_local: Returns whether each rank trains a variable independently.
+            take: Takes a step without announcing it.
         """
         self._optimizer, self._group, self._is_local, self._take = optimizer, group, is_local, take
         self._label, self._step = label, JoinedStep(self._hear)
         self._name, self._admission = "", 0
-        """Of the announcements; it is given in the first step, and again when ranks are added."""
+        """The name of the announcements, chosen in the first step and after each admission."""
 
     def announce(self, gradients: Sequence[Any], variables: Sequence[Any]) -> None:
-        """Tell ranks that have joined of a step; the optimizer is built for these variables."""
-        if self._group.comm.negotiates:  # Horovod keeps them to itself.
+        """Announce a step to joined ranks. The optimizer must be built for these variables."""
+        if self._group.comm.negotiates:  # Horovod serves joined ranks itself.
             return
         optimizer = self._optimizer
         number_of = {
@@ -81,7 +81,7 @@ class JoinedRank:
         if backend.NAME == "torch":
             self._tell(step, *rates)
             return
-        # Not before a gradient: a graph may yet find that its data have ended.
+        # Wait for a gradient: until then, the graph may still find that its dataset is exhausted.
         first = [g for g in gradients if g is not None][-1:]
         backend.call_on_host(partial(self._tell, step), rates, after=first)
 

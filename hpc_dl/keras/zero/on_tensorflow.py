@@ -1,6 +1,6 @@
-"""Variables of TensorFlow of which each rank updates some rows.
+"""All-gather sharded Keras variables on the TensorFlow backend.
 
-TensorFlow decides where variables lie, so the rows pass through buffers on the host.
+TensorFlow manages the memory of its variables, so the shards pass through host buffers.
 """
 
 import weakref
@@ -39,7 +39,7 @@ from hpc_dl.world import CallSignature, Group
 
 
 class _WeightBuffer:
-    """The copy of some variables on the host; they are known by their ``id``."""
+    """A flat host copy of some variables, which are identified by their ``id``."""
 
     def __init__(
         self, variables: Sequence[Any], rows: Mapping[int, Sequence[RowShard]], ranks: int
@@ -50,17 +50,17 @@ class _WeightBuffer:
         self.sent = SentRanges()
         self.memory: Buffer | None = None
         self.pending: Work | None = None
-        """Receives rows that the variables do not have yet."""
+        """The all-gather whose results have not been assigned to the variables yet."""
 
     def write(self, variable: Any, first: int, values: Array) -> None:
-        """Set some rows."""
+        """Write the rows of a variable from ``first`` on."""
         assert self.memory is not None
         place, data = self.places[id(variable)], np.ascontiguousarray(values).reshape(-1)
         start = place.start + first * place.row
         self.memory.own[start : start + data.nbytes] = data.view(np.uint8)
 
     def read(self) -> list[Array]:
-        """Return copies of all variables: TensorFlow may keep them, and the next step writes."""
+        """Return copies of all variables, since TensorFlow may keep them beyond the next step."""
         assert self.memory is not None
         found = []
         for v in self.variables:
@@ -70,7 +70,7 @@ class _WeightBuffer:
         return found
 
     def receive(self) -> None:
-        """Assign what has arrived to the variables."""
+        """Wait for the all-gather, and assign its results to the variables."""
 
         def arrived() -> list[Array]:
             work, self.pending = self.pending, None
@@ -90,7 +90,7 @@ class _WeightBuffer:
 
     @host.without_autograph
     def receive_if_pending(self) -> None:
-        """Do so unless they have it; a graph decides that whenever it runs."""
+        """Call ``receive`` if an all-gather is pending. A graph checks this each time it runs."""
         if not tf.executing_eagerly():
             is_pending = host.call(
                 lambda: [np.asarray(self.pending is not None)], [], [tf.bool], [[]]
@@ -103,10 +103,10 @@ class _WeightBuffer:
 
 
 class HostWeights:
-    """Implements ``hpc_dl.keras.zero.weights.ShardedWeights``."""
+    """``ShardedWeights`` for the TensorFlow backend."""
 
     def __init__(self, group: Group, label: str):
-        """Begin without buffers; ``label`` names the optimizer."""
+        """Start without buffers. ``label`` is the name of the optimizer."""
         self._group, self._label = group, label
         self._shards: GatheredBuffers | None = None
         self._buffers: list[_WeightBuffer] = []
@@ -114,14 +114,14 @@ class HostWeights:
         self._senders: Senders = lambda: None
         self.in_background = False
         self._stepping = weakref.WeakSet[Any]()
-        """Graphs that have taken a step in the background, as far as they are traced."""
+        """The graphs in which a step with an overlapped all-gather has been traced so far."""
 
     def follow(self, replicas: Replicas) -> None:
-        """Let those ranks send rows that have them, where some may be lost."""
+        """Let ``replicas`` decide which rank sends each shard, in an elastic job."""
         self._senders = replicas.senders
 
     def divide(self, parts: Sequence[VariableShard], ranks: int) -> None:
-        """Let these ranks update the rows from now on."""
+        """Switch to these shards."""
         natives = [unwrap_variable(part.whole) for part in parts if part.rows]
         rows = {id(unwrap_variable(part.whole)): part.rows for part in parts}
         if not self._buffers:
@@ -137,7 +137,7 @@ class HostWeights:
         return keras.Variable(values, dtype=whole.dtype, trainable=False, name=ROWS)
 
     def prepare(self, parts: Sequence[VariableShard]) -> None:
-        """Copy the rows: the script may have set the variable."""
+        """Refresh the shards from the variables, which the script may have assigned."""
         if tf.executing_eagerly():
             self.wait()
         for part in parts:
@@ -145,13 +145,13 @@ class HostWeights:
                 part.own.assign(part.of(unwrap_variable(part.whole)))
 
     def keep_reductions(self, gradients: Sequence[Any]) -> None:
-        """Use a number of each: TensorFlow would remove Horovod's operation on this rank alone."""
+        """Use an element of each gradient, so that no rank prunes Horovod's all-reduce."""
         if self._group.comm.negotiates and not tf.executing_eagerly():
             dense = [g for g in gradients if isinstance(g, tf.Tensor)]
             host.call(lambda *_: [], [tf.reshape(g, [-1])[:1] for g in dense], [], [])
 
     def gather(self, parts: Sequence[VariableShard]) -> None:
-        """Exchange the rows, buffer by buffer."""
+        """All-gather the shards, one buffer at a time."""
         held = [part for part in parts if part.mine is not None]
         for number, buffer in enumerate(self._buffers):
             sent = [part for part in held if id(unwrap_variable(part.whole)) in buffer.places]
@@ -166,7 +166,7 @@ class HostWeights:
     def _send(
         self, number: int, parts: Sequence[VariableShard], in_background: bool, *arrays: Array
     ) -> list[Array]:
-        """Write the rows that this rank has updated, and start to exchange them."""
+        """Write this rank's updated shards to a buffer, and start its all-gather."""
         buffer, comm = self._buffers[number], self._group.comm
         if buffer.memory is None:
             buffer.memory = comm.run(partial(self._allocate, buffer.nbytes))
@@ -182,7 +182,7 @@ class HostWeights:
         return []
 
     def _allocate(self, nbytes: int) -> Buffer:
-        """Return memory on the host; all ranks call this."""
+        """Allocate a host buffer. Collective: every rank must call it."""
         if self._shards is None:
             comm = self._group.comm
             self._shards = PrivateHostBuffers(comm) if self._group.is_elastic else host_shards(comm)
@@ -194,13 +194,13 @@ class HostWeights:
         self._shards.allgather(buffer.memory, buffer.sent(buffer.ranges, self._senders))
 
     def check_received(self) -> None:
-        """Have a graph refuse to go on with variables that lack the weights of the last step."""
+        """Make the graph raise an error if the last step's all-gather was not waited for."""
 
         def check() -> list[Array]:
             if self.in_background and any(buffer.pending for buffer in self._buffers):
                 raise HpcDlError(
-                    f"{self._label}: this step has used weights that the last one was still "
-                    "receiving (gather_during_forward); call optimizer.wait() first in each "
+                    f"{self._label}: this step has used weights that the previous one was still "
+                    "all-gathering (gather_during_forward); call optimizer.wait() first in each "
                     "tf.function that reads the variables"
                 )
             return []
@@ -208,9 +208,10 @@ class HostWeights:
         host.call(check, [], [], [])
 
     def wait(self, variable: Any = None) -> None:
-        """Give a variable, or all, the weights of the last step.
+        """Wait until one variable, or all of them, hold the weights of the last step.
 
-        A graph waits for a single one only after a step of its own: it may be one to be exported.
+        A graph waits for a single variable only after a step of its own, since any other graph may
+        be traced for export.
         """
         if not self.in_background:
             return

@@ -1,4 +1,4 @@
-"""Variables of Keras on torch of which each rank updates some rows, where they lie."""
+"""All-gather sharded Keras variables in place on the torch backend."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -14,10 +14,10 @@ from hpc_dl.world import CallSignature, Group
 
 
 class TorchWeights:
-    """Implements ``hpc_dl.keras.zero.weights.ShardedWeights``."""
+    """``ShardedWeights`` for the torch backend, built on the PyTorch adapter's weight buffers."""
 
     def __init__(self, group: Group, label: str):
-        """Begin without buffers; ``label`` names the optimizer."""
+        """Start without buffers. ``label`` is the name of the optimizer."""
         self._group, self._label = group, label
         self._weights = Weights(group, label)
         self._names: dict[torch.Tensor, str] = {}
@@ -25,11 +25,11 @@ class TorchWeights:
         self.in_background = False
 
     def follow(self, replicas: Replicas) -> None:
-        """Let those ranks send rows that have them, where some may be lost."""
+        """Let ``replicas`` decide which rank sends each shard, in an elastic job."""
         self._weights.senders = replicas.senders
 
     def divide(self, parts: Sequence[VariableShard], ranks: int) -> None:
-        """Let these ranks update the rows from now on."""
+        """Switch to these shards."""
         self._ranks = ranks
         self._weights.divide({_native(part.whole): part.rows for part in parts if part.rows}, ranks)
 
@@ -40,10 +40,10 @@ class TorchWeights:
         return made
 
     def prepare(self, parts: Sequence[VariableShard]) -> None:
-        """Move the variables into buffers that the ranks share, in the first step.
+        """Move the variables into flat buffers in the first step, and check them in later ones.
 
         Raises:
-            HpcDlError: the script has moved or converted the model since then.
+            HpcDlError: The script has moved or converted the model since the first step.
         """
         self.wait()
         if not self._names:
@@ -56,10 +56,10 @@ class TorchWeights:
         self._weights.check_places(self._names)
 
     def keep_reductions(self, gradients: Sequence[Any]) -> None:
-        """Do nothing: they are reduced already."""
+        """Do nothing, because the gradients have already been reduced."""
 
     def gather(self, parts: Sequence[VariableShard]) -> None:
-        """Receive the rows in their places."""
+        """All-gather the shards in place."""
         if self.in_background:
             self._weights.start_gathering()
         else:
@@ -70,7 +70,7 @@ class TorchWeights:
         """Do nothing: each variable waits when it is read."""
 
     def wait(self, variable: Any = None) -> None:
-        """Return when a variable, or all, have the weights of the last step."""
+        """Wait until one variable, or all of them, hold the weights of the last step."""
         if self._weights.pending:
             weights = self._weights
             weights.wait(None if variable is None else weights.buffers_of([_native(variable)]))
@@ -86,7 +86,7 @@ def _rows(p: torch.Tensor, first: int, stop: int) -> torch.Tensor:
 
 
 def _show(variable: Any, values: torch.Tensor) -> None:
-    """Have a Keras variable show a tensor's memory."""
+    """Make a Keras variable a view of a tensor."""
     variable._value = torch.nn.Parameter(values, requires_grad=False)
     variable._shape = tuple(values.shape)
     variable._ndim = values.ndim

@@ -1,4 +1,4 @@
-"""The steps of a Keras optimizer whose state is on two ranks each, as any may be lost."""
+"""Replicated optimizer shards for elastic Keras jobs; see ``hpc_dl.sync.zero.replicas``."""
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
@@ -16,9 +16,9 @@ from hpc_dl.sync.zero.replicas import Division, Placement, Replicas, RowRange
 
 
 class ElasticUpdates(ShardedUpdates):
-    """Updates this rank's part, and those of which it has a copy; see ``Replicas``.
+    """Sharded updates of an elastic job: each rank updates its shards and its replicas.
 
-    A graph of TensorFlow would keep the slots of before, so the update runs in Python.
+    The update runs in Python, because a TensorFlow graph would keep the old slots after resharding.
     """
 
     def __init__(
@@ -29,7 +29,7 @@ class ElasticUpdates(ShardedUpdates):
         is_local: Callable[[Any], bool],
         label: str,
     ):
-        """Divide the optimizer; see ``ShardedUpdates``."""
+        """Shard the optimizer; see ``ShardedUpdates``."""
         self.options, self._copies = options, list[_Copy]()
         self._replicas = Replicas(options.process_set.group(), label, self)
         super().__init__(optimizer, options, elementwise, is_local, label)
@@ -44,7 +44,7 @@ class ElasticUpdates(ShardedUpdates):
         return next(iter(self._replicas.parts), -1)
 
     def build(self, variables: Sequence[Any]) -> None:
-        """Divide variables, and make the slots of this rank's parts and copies."""
+        """Shard the variables, and create the slots of this rank's shards and replicas."""
         if self._optimizer.built:
             return
         super().build(variables)
@@ -53,7 +53,7 @@ class ElasticUpdates(ShardedUpdates):
         self.slots.copies = [copy.slots for copy in self._copies]
 
     def apply(self, grads: Sequence[Any], trainable_variables: Iterable[Any] | None = None) -> None:
-        """Update the parts that this rank has, and receive the others; see ``ShardedUpdates``."""
+        """Update this rank's shards and replicas, and all-gather; see ``ShardedUpdates``."""
         optimizer, grads = self._optimizer, list(grads)
         variables = list(
             optimizer._trainable_variables if trainable_variables is None else trainable_variables
@@ -78,10 +78,10 @@ class ElasticUpdates(ShardedUpdates):
         return [*self._all_parts(), *copied]
 
     def gather_during_forward(self, model: Any) -> None:
-        """Do nothing: all ranks have the weights of a step before any is lost or joins."""
+        """Do nothing: a step's all-gather must complete before the membership can change."""
 
     def _compare_once(self) -> None:
-        if self._replicas.updates == 0:  # Ranks that join later have the weights of the others.
+        if self._replicas.updates == 0:  # Ranks that are admitted later receive the weights.
             super()._compare_once()
 
     def finalize_variable_values(self, var_list: Sequence[Any]) -> None:
@@ -93,19 +93,19 @@ class ElasticUpdates(ShardedUpdates):
                 copy.finalize_variable_values(var_list)
         super().finalize_variable_values(var_list)
 
-    # --- changes of the ranks -------------------------------------------------------
+    # --- membership changes ---------------------------------------------------------
 
     def follow_ranks(self, leaving: Collection[int] = ()) -> None:
-        """Divide the state anew if others are there than before; see ``Replicas``."""
+        """Reshard the state if the membership has changed; see ``Replicas``."""
         if self._optimizer.built:
             self._replicas.follow_ranks(leaving)
 
     def divide(self, ranks: int) -> Division:
-        """Return the rows of all variables for a number of ranks."""
+        """Return the shards of all variables for a world size."""
         return self._divide(ranks)
 
     def read(self, segment: RowRange) -> Any:
-        """Return the slots of some rows that this rank has."""
+        """Return the slot values of rows within one of this rank's shards."""
         for updates in (self, *self._copies):
             part = updates._all_parts()[segment.number]
             if part.mine is not None and part.mine.first <= segment.first < part.mine.stop:
@@ -116,7 +116,7 @@ class ElasticUpdates(ShardedUpdates):
         raise AssertionError(segment)
 
     def adopt(self, states: Mapping[RowRange, Sequence[Any]]) -> None:
-        """Have other parts from now on, with these slots."""
+        """Switch to the new shards, with the slot values that were received for them."""
         self._build_again()
         for updates in (self, *self._copies):
             slots = updates.slots.by_part()
@@ -128,10 +128,10 @@ class ElasticUpdates(ShardedUpdates):
                     arrays = [arrays[place] for arrays in found]
                     slot.assign(np.concatenate(arrays) if _has_rows(slot, part) else arrays[0])
 
-    # --- for copies in memory, to which all ranks may return ------------------------
+    # --- in-memory snapshots --------------------------------------------------------
 
     def state_methods(self, optimizer: Any) -> dict[str, Any]:
-        """Return the methods by which an optimizer is saved, and follows the ranks."""
+        """Return the methods to add to the optimizer, for saving and for resharding."""
         return {
             **super().state_methods(optimizer),
             "is_replicated": True,
@@ -141,7 +141,7 @@ class ElasticUpdates(ShardedUpdates):
         }
 
     def state_here(self) -> dict[str, Any]:
-        """Return the state that this rank has: the variables themselves, not copies."""
+        """Return the state of this rank's shards and replicas, without copying its variables."""
         members, replicas = self._replicas.placement
         return {
             "placement": [list(members), list(replicas)],
@@ -154,7 +154,7 @@ class ElasticUpdates(ShardedUpdates):
         }
 
     def load_state_here(self, saved: Mapping[str, Any]) -> None:
-        """Return to what ``state_here`` has returned on this rank."""
+        """Roll back to a state that ``state_here`` returned on this rank."""
         members, replicas = saved["placement"]
         self._replicas.placement = Placement(tuple(members), tuple(replicas))
         self._replicas.updates = saved["updates"]
@@ -167,15 +167,15 @@ class ElasticUpdates(ShardedUpdates):
 
 
 class _Copy(ShardedUpdates):
-    """Updates the part of another rank, by an optimizer of its own."""
+    """Updates the replica of another rank's partition, with a separate copy of the optimizer."""
 
     def __init__(self, owner: ElasticUpdates, part: int, variables: Sequence[Any]):
-        """Make the optimizer, without a state.
+        """Copy the optimizer, without its state.
 
         Args:
-            owner: updates this rank's own part.
-            part: the number of the other one.
-            variables: all that are trained.
+            owner: Updates this rank's own partition.
+            part: The index of the replicated partition.
+            variables: All trainable variables.
         """
         self._owner, self._part = owner, part
         original = owner._optimizer
@@ -199,7 +199,7 @@ class _Copy(ShardedUpdates):
         return self._part
 
     def follow_options(self) -> None:
-        """Take over the learning rate, and what else the script may have changed."""
+        """Copy the learning rate, and any other options that the script may have changed."""
         own, theirs = vars(self._optimizer), vars(self._owner._optimizer)
         own["_learning_rate"] = theirs["_learning_rate"]
         plain = (bool, int, float, type(None))
@@ -207,7 +207,7 @@ class _Copy(ShardedUpdates):
 
 
 class _OnlyCut:
-    """Makes parts of variables that other objects send and receive."""
+    """``ShardedWeights`` for a replica: creates shards, and leaves the all-gather to the owner."""
 
     def __init__(self, weights: Any):
         self.cut, self.in_background = weights.cut, False
@@ -219,6 +219,6 @@ class _OnlyCut:
 
 
 def _has_rows(slot: Any, part: VariableShard) -> bool:
-    """Return whether a slot has the rows of its variable, and not something for the whole."""
+    """Return whether a slot is sharded by rows, like its variable."""
     shape = tuple(slot.shape)
     return len(shape) > 0 and shape == tuple(part.own.shape)

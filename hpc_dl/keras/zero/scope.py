@@ -1,4 +1,4 @@
-"""Find out what a Keras optimizer needs together to update a variable."""
+"""Test whether a Keras optimizer may be sharded by rows, by variable, or not at all."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -13,7 +13,7 @@ from hpc_dl.keras import backend
 from hpc_dl.keras.server_optimizer import apply_arrays
 from hpc_dl.sync.zero.scope import SHAPE, Scope, try_updates
 
-#: Options that are applied before or after the update, by the sharded optimizer itself.
+#: The sharded optimizer itself applies these options around the update, so the trial omits them.
 _WITHOUT = {
     **dict.fromkeys(("clipnorm", "clipvalue", "global_clipnorm"), None),
     **dict.fromkeys(("loss_scale_factor", "gradient_accumulation_steps"), None),
@@ -22,15 +22,14 @@ _WITHOUT = {
 
 
 def is_elementwise(optimizer: Any) -> bool:
-    """Take some steps on small variables: whole ones, single ones and halves; compare the bits.
+    """Return whether an optimizer's update is elementwise, so that variables may be split.
 
-    Returns:
-        Whether it updates each element by itself, as Adam does, so that a variable may be cut. If
-        not, it needs whole variables, as Adafactor, Lamb and Muon do. No trial can prove that an
-        update stays elementwise after a warm-up, so only Keras's updates and ours qualify.
+    Small variables are trained together, separately and in halves, and compared bitwise. Adam is
+    elementwise; Adafactor, Lamb and Muon need full variables. No trial can prove that an update
+    stays elementwise after a warm-up, so only the updates of Keras and of this package qualify.
 
     Raises:
-        UnsupportedError: the update of one variable depends on others, or cannot be tried.
+        UnsupportedError: The update of one variable depends on the others, or the trial failed.
     """
     kind = type(optimizer).__name__
     try:
@@ -39,14 +38,13 @@ def is_elementwise(optimizer: Any) -> bool:
     except Exception as error:
         raise UnsupportedError(
             f"shard: a trial step of a copy of {kind}, made from its get_config(), failed "
-            f"({type(error).__name__}: {error}), so its state cannot be divided among the ranks; "
-            "leave shard out, or use another optimizer"
+            f"({type(error).__name__}: {error}), so its state cannot be sharded; remove shard=, "
+            "or use another optimizer"
         ) from error
     if scope is None:
         raise UnsupportedError(
-            f"shard: {kind} updates each variable by what it knows of all others, or at random, "
-            "so its state cannot be divided among the ranks; leave shard out, or use another "
-            "optimizer"
+            f"shard: in {kind}, the update of a variable depends on the others, or is random, so "
+            "its state cannot be sharded; remove shard=, or use another optimizer"
         )
     updates = type(optimizer).update_step, type(optimizer)._backend_update_step
     is_known = all(f.__module__.startswith(("keras.", "hpc_dl.")) for f in updates)

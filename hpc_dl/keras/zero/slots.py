@@ -1,4 +1,4 @@
-"""The variables in which a sharded Keras optimizer has its state, as parts of whole ones."""
+"""Save, load and consolidate the slot variables of a sharded Keras optimizer."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -16,13 +16,13 @@ from hpc_dl.world.collectives import gather_objects
 
 
 class Slot(NamedTuple):
-    """A variable of an optimizer, seen as a whole; a ``SlotOfRanks`` for checkpoints."""
+    """An optimizer variable, described as if it were unsharded. Implements ``SlotOfRanks``."""
 
     variable: Any
     part: VariableShard | None
-    """What it is for; None: it is for the whole optimizer, such as the number of steps."""
+    """The shard that it belongs to; None for optimizer-wide state, such as the step count."""
     copies: "tuple[Slot, ...]" = ()
-    """The same variable of the optimizers that have copies of other ranks' parts."""
+    """The corresponding variable of each optimizer that updates a replica."""
 
     @property
     def path(self) -> str:
@@ -31,15 +31,15 @@ class Slot(NamedTuple):
 
     @property
     def dtype(self) -> Any:
-        """The type of the variable."""
+        """The data type of the variable."""
         return self.variable.dtype
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Of the whole.
+        """The unsharded shape.
 
         Raises:
-            AttributeError: it is on other ranks, and not of the shape of what it is for.
+            AttributeError: The slot is on another rank, and its shape differs from its variable's.
         """
         shape = tuple(map(int, self.variable.shape))
         if self.part is not None and shape == tuple(map(int, self.part.own.shape)):
@@ -50,32 +50,32 @@ class Slot(NamedTuple):
 
     @property
     def is_everywhere(self) -> bool:
-        """Whether each rank has all of it."""
+        """Whether every rank has the full slot."""
         return self.part is None or not self.part.rows
 
     @property
     def is_here(self) -> bool:
-        """Whether this rank has it, or rows of it."""
+        """Whether this rank has the slot, or a shard of it."""
         return self.part is None or self.part.is_here
 
     @property
     def offsets(self) -> tuple[int, ...] | None:
-        """Where this rank's rows begin in the whole; None: it has all or none."""
+        """The offsets of this rank's shard; None if it has the full slot, or nothing of it."""
         part = self.part
         if part is None or part.mine is None or not part.is_cut:
             return None
         if tuple(self.variable.shape) != tuple(part.own.shape):
-            return None  # such as a number for each variable
+            return None  # such as one scalar per variable
         return (part.mine.first, *(0 for _ in self.shape[1:]))
 
     def own(self) -> Any:
-        """Return what this rank has: the variable, or a ``TensorShard``; None: nothing."""
+        """Return this rank's data: the variable, a ``TensorShard``, or None if it has none."""
         if self.offsets is not None:
             return TensorShard(self.variable, self.offsets, self.shape)
         return self.variable if self.is_here else None
 
     def assign(self, value: Any) -> None:
-        """Set this rank's rows from a whole value, which may be a ``StoredTensor``."""
+        """Assign this rank's rows from a full value, which may be a ``StoredTensor``."""
         for copy in self.copies:
             copy.assign(value)
         if not self.is_here:
@@ -86,28 +86,27 @@ class Slot(NamedTuple):
 
 
 class Slots:
-    """The state of one optimizer."""
+    """The slots of one sharded optimizer, and the shards that they belong to."""
 
     def __init__(self, optimizer: Any, group: Group, label: str):
-        """Begin before the optimizer is built."""
         self._optimizer, self._group, self._label = optimizer, group, label
         self._owners: dict[int, VariableShard] = {}
         self._variables: list[Any] = []
-        """Those of the optimizer, once it is built."""
+        """The variables of the optimizer, once it is built."""
         self._places: dict[int, int] = {}
-        """The number of each."""
+        """The index of each variable, by its ``id``."""
         self.copies: Sequence[Slots] = ()
-        """Those of other optimizers of the same kind, which follow what is loaded."""
+        """The slots of the optimizers that update replicas. Loading assigns these, too."""
         self._collected: dict[int, Array] = {}
-        """Whole values by variable, which ``consolidate`` has collected."""
+        """The full values that ``consolidate`` has gathered, by the ``id`` of their variable."""
 
     def assign_owners(self, parts: Sequence[VariableShard]) -> None:
-        """Find out which variable each slot is for.
+        """Match each slot with the shard that it belongs to.
 
-        Keras' optimizers keep slots in lists, in the order of the variables.
+        Keras optimizers keep their slots in lists, in the order of the variables.
 
         Raises:
-            UnsupportedError: a custom optimizer keeps them elsewhere.
+            UnsupportedError: A custom optimizer keeps its slots elsewhere.
         """
         self._owners = {
             id(slot): part
@@ -123,26 +122,28 @@ class Slots:
             if slot.part is None and len(slot.variable.shape):
                 raise UnsupportedError(
                     f"{self._label}: {slot.variable.path!r} is in no list with an entry for each "
-                    "variable, so the ranks do not know whose it is. Keep slots in such lists, as "
-                    "add_optimizer_variables() returns them, or leave shard out"
+                    "variable, so it cannot be matched with a shard. Keep slots in such lists, "
+                    "as add_optimizer_variables() returns them, or remove shard="
                 )
 
     def all(self) -> list[Slot]:
-        """Return the variables of the optimizer, in its order."""
+        """Return the slots in the order of ``optimizer.variables``."""
         return [self.of(variable) for variable in self._optimizer.variables]
 
     def of(self, variable: Any) -> Slot:
-        """Return a variable of the optimizer, or of a ``LossScaleOptimizer`` around it."""
+        """Return the slot for a variable of the optimizer, or of a ``LossScaleOptimizer`` around
+        it.
+        """
         place = self._places.get(id(variable))
         copies = () if place is None else tuple(copy.at(place) for copy in self.copies)
         return Slot(variable, self._owners.get(id(variable)), copies)
 
     def at(self, place: int) -> Slot:
-        """Return the variable of the optimizer with this number."""
+        """Return the slot with this index."""
         return self.of(self._variables[place])
 
     def by_part(self) -> dict[int, list[Any]]:
-        """Return the variables that are for each part, by its ``id``, in one order on all ranks."""
+        """Return each shard's slots, keyed by its ``id``, in the same order on all ranks."""
         found: dict[int, list[Any]] = {}
         for variable in self._variables:
             if id(variable) in self._owners:
@@ -150,11 +151,11 @@ class Slots:
         return found
 
     def forget(self) -> None:
-        """Drop what ``consolidate`` has collected, which a step makes outdated."""
+        """Discard the consolidated state, which a step invalidates."""
         self._collected = {}
 
     def consolidate(self, to: int) -> None:
-        """Collect the whole state on one rank; all ranks call this."""
+        """Gather the full state on one rank. Collective: every rank must call it."""
         group, slots = self._group, self.all()
         own = [_describe(slot, group.comm.rank) for slot in slots]
         everyone = gather_objects(group, own)
@@ -171,10 +172,10 @@ class Slots:
                 self._collected[id(slot.variable)] = whole
 
     def whole(self, variable: Any) -> Array:
-        """Return the whole value of a variable of the optimizer.
+        """Return the full value of an optimizer variable.
 
         Raises:
-            UnsupportedError: it was not collected since the last step.
+            UnsupportedError: The state has not been consolidated since the last step.
         """
         self.check_whole([variable])
         if self.of(variable).is_everywhere:
@@ -182,22 +183,22 @@ class Slots:
         return self._collected[id(variable)]
 
     def check_whole(self, variables: Sequence[Any]) -> None:
-        """Check that this rank has the whole values of variables of the optimizer.
+        """Check that this rank has the full values of some optimizer variables.
 
         Raises:
-            UnsupportedError: some were not collected since the last step.
+            UnsupportedError: The state has not been consolidated since the last step.
         """
         here = self._collected
         if not all(self.of(v).is_everywhere or id(v) in here for v in variables):
             raise UnsupportedError(
-                "each rank has a part of this optimizer's state (shard='optimizer'). Save the "
-                "training by a Checkpointer, or call optimizer.consolidate_state() on all ranks "
-                "before the model is saved on rank 0"
+                "each rank has only a shard of this optimizer's state (shard='optimizer'). Save "
+                "the training run with a Checkpointer, or call optimizer.consolidate_state() on "
+                "all ranks before saving the model on rank 0"
             )
 
 
 def _describe(slot: Slot, rank: int) -> tuple[int, ...] | None:
-    """Return the shape of the whole if this rank sends its part; None: it sends nothing."""
+    """Return a slot's full shape if this rank sends a shard of it, and otherwise None."""
     if slot.is_everywhere or not slot.is_here:
         return None
     assert slot.part is not None
@@ -206,17 +207,17 @@ def _describe(slot: Slot, rank: int) -> tuple[int, ...] | None:
 
 
 class WholeState:
-    """The methods by which Keras saves and loads an optimizer, for one that is sharded.
+    """Keras's saving and loading methods for a sharded optimizer.
 
-    Files have the state of the whole optimizer, as if it were on one rank.
+    Files contain the full state, in the format of an unsharded optimizer.
     """
 
     def __init__(self, optimizer: Any, slots: Slots):
-        """Take the optimizer that is saved, which may be a ``LossScaleOptimizer``."""
+        """Wrap the optimizer that Keras saves, which may be a ``LossScaleOptimizer``."""
         self._optimizer, self._slots = optimizer, slots
 
     def save_own_variables(self, store: Any) -> None:
-        """Write the state of the whole optimizer, as Keras does."""
+        """Write the full state in Keras's format."""
         for number, variable in enumerate(self._optimizer.variables):
             store[str(number)] = self._slots.whole(variable)
 
@@ -224,33 +225,33 @@ class WholeState:
         """Check that the optimizer can be saved now.
 
         Args:
-            as_it_is: Keras writes the variables without ``save_own_variables``.
+            as_it_is: Whether Keras writes the variables directly, without ``save_own_variables``.
 
         Raises:
-            UnsupportedError: this rank has a part of the state only.
+            UnsupportedError: This rank has only a shard of the state.
         """
         variables = self._optimizer.variables
         if as_it_is and not all(self._slots.of(v).is_everywhere for v in variables):
             raise UnsupportedError(
-                "an .h5 file would get this rank's part of the optimizer's state "
-                "(shard='optimizer'); give model.save() a path that ends with .keras, or "
+                "an .h5 file would contain only this rank's shard of the optimizer state "
+                "(shard='optimizer'); pass model.save() a path that ends with .keras, or "
                 "include_optimizer=False"
             )
         self._slots.check_whole(variables)
 
     def load_own_variables(self, store: Any) -> None:
-        """Read this rank's part of a state that Keras has saved."""
+        """Load this rank's shard of a state that Keras has saved."""
         if len(store.keys()) != len(self._optimizer.variables):
-            # Keras skips it with a warning, as where a file has the weights of a model alone.
+            # Keras skips it with a warning, for example if the file has only the model's weights.
             type(self._optimizer).load_own_variables(self._optimizer, store)
             return
         self.set_weights([store[str(number)] for number in range(len(store.keys()))])
 
     def set_weights(self, weights: Sequence[Any]) -> None:
-        """Set the state from that of a whole optimizer, in the order of ``variables``.
+        """Load this rank's shard of a full state, given in the order of ``variables``.
 
         Raises:
-            OptionError: it is that of another optimizer.
+            OptionError: The state belongs to a different optimizer.
         """
         slots = self.sharded_variables()
         if len(weights) != len(slots):
@@ -262,12 +263,12 @@ class WholeState:
             if hasattr(slot, "shape") and tuple(value.shape) != slot.shape:
                 raise OptionError(
                     f"the state has {list(value.shape)} for {slot.path!r}, which is of shape "
-                    f"{list(slot.shape)}; give that of an optimizer of the same variables"
+                    f"{list(slot.shape)}; pass the state of an optimizer with the same variables"
                 )
         self._slots.forget()
         for slot, value in zip(slots, weights, strict=True):
             slot.assign(value)
 
     def sharded_variables(self) -> list[Slot]:
-        """Return the variables for a checkpoint, which writes what each rank has of them."""
+        """Return the slots for a checkpoint, to which each rank writes its own shards."""
         return [self._slots.of(variable) for variable in self._optimizer.variables]

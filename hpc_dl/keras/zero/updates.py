@@ -1,4 +1,4 @@
-"""The steps of a Keras optimizer that updates this rank's rows of the variables."""
+"""Run the steps of a Keras optimizer on this rank's shards of the variables (ZeRO-1)."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -33,11 +33,11 @@ from hpc_dl.world import CallSignature, Group
 
 
 class ShardedUpdates:
-    """Replaces methods of an optimizer, so that it has slots for this rank's rows only.
+    """Overrides methods of an optimizer, so that it has slots only for this rank's shards.
 
-    It gets combined gradients, or this rank's rows of them, and leaves whole variables, equal on
-    all ranks.
-    Outside its steps it knows the whole variables, as it would without sharding.
+    A step takes reduced gradients, either full or sharded, and leaves the full variables equal on
+    all ranks. Outside its steps the optimizer refers to the full variables, as it does without
+    sharding.
     """
 
     def __init__(
@@ -49,15 +49,15 @@ class ShardedUpdates:
         label: str,
         shard: str = "optimizer",
     ):
-        """Divide the optimizer; one that is built already keeps this rank's part of its state.
+        """Shard an optimizer. If it is already built, it keeps this rank's shard of its state.
 
         Args:
-            optimizer: the one that has the slots, inside of a ``LossScaleOptimizer``.
-            options: with the ranks among which it is divided.
-            elementwise: whether variables may be cut.
-            is_local: returns whether each rank trains a variable by itself.
-            label: names the optimizer in error messages.
-            shard: with ``"gradients"`` this rank never gets more than its rows of them.
+            optimizer: The optimizer that has the slots, not a ``LossScaleOptimizer`` around it.
+            options: Their ``process_set`` is the ranks to shard across.
+            elementwise: Whether variables may be split.
+            is_local: Returns whether each rank trains a variable independently.
+            label: The name of the optimizer in error messages.
+            shard: With ``"gradients"``, this rank never receives full gradients.
         """
         self.shard = shard
         self._optimizer, self._process_set = optimizer, options.process_set
@@ -66,13 +66,13 @@ class ShardedUpdates:
         self._elementwise, self._is_local, self._label = elementwise, is_local, label
         self._weights: ShardedWeights = make_sharded_weights(self._group, label)
         self._divide: Callable[[int], list[tuple[RowShard, ...]]] = lambda ranks: []
-        """Returns the rows of each variable for a number of ranks."""
+        """Returns the shards of each variable for a world size."""
         self._parts: dict[int, VariableShard] = {}
-        """By the variable, in the order in which the optimizer was built."""
+        """This rank's shards, by the ``id`` of their variable, in the optimizer's order."""
         self.gets_rows = False
-        """Whether dense gradients come as this rank's rows."""
+        """Whether dense gradients arrive as shards."""
         self._gradients: list[tuple[Any, VariableShard]] = []
-        """Those of the present step, for clipping by the norm of all."""
+        """The gradients of the current step, for clipping by their global norm."""
         self._own_build = optimizer.build
         self._own_apply = optimizer.apply
         self._own_finalize = optimizer.finalize_variable_values
@@ -87,17 +87,17 @@ class ShardedUpdates:
         optimizer = self._optimizer
         optimizer.build, optimizer.apply = self.build, self.apply
         optimizer.finalize_variable_values = self.finalize_variable_values
-        state = WholeState(optimizer, self.slots)  # Keras saves one in a LossScaleOptimizer, too.
+        state = WholeState(optimizer, self.slots)  # Keras also saves an inner optimizer.
         optimizer.save_own_variables = state.save_own_variables
         optimizer.load_own_variables = state.load_own_variables
         if optimizer.global_clipnorm:
             optimizer._clip_gradients = self._clip_by_norm_of_all
 
     def state_methods(self, optimizer: Any) -> dict[str, Callable[..., Any]]:
-        """Return the methods by which an optimizer is saved whole.
+        """Return the methods that save and load the optimizer's full state.
 
         Args:
-            optimizer: the one that the script has, which may be a ``LossScaleOptimizer``.
+            optimizer: The script's optimizer, which may be a ``LossScaleOptimizer``.
         """
         state = WholeState(optimizer, self.slots)
         return {
@@ -109,14 +109,14 @@ class ShardedUpdates:
         }
 
     def _rebuild(self) -> None:
-        """Build an optimizer again that has slots for all rows, and keep its state."""
+        """Shard the slots of an optimizer that is already built, keeping their values."""
         saved = [backend.to_numpy(v).copy() for v in self._optimizer.variables]
         self._build_again()
         for slot, value in zip(self.slots.all(), saved, strict=True):
             slot.assign(value)
 
     def _build_again(self) -> None:
-        """Make slots for the rows that this rank has now."""
+        """Replace the slots with new ones for this rank's current shards."""
         optimizer = self._optimizer
         kept = {id(optimizer._iterations), id(optimizer._learning_rate)}
         for variable in optimizer.variables:
@@ -127,7 +127,7 @@ class ShardedUpdates:
             self.build(list(optimizer._trainable_variables))
 
     def build(self, variables: Sequence[Any]) -> None:
-        """Divide variables, and make the slots of this rank's parts."""
+        """Shard the variables, and create the slots of this rank's shards."""
         optimizer, variables = self._optimizer, list(variables)
         if optimizer.built:
             return
@@ -152,19 +152,19 @@ class ShardedUpdates:
 
     @property
     def _ranks(self) -> int:
-        """The number of ranks among which variables are divided."""
+        """The number of ranks across which the variables are sharded."""
         return self._group.comm.size
 
     @property
     def _place(self) -> int:
-        """The number of the rank whose parts this object updates."""
+        """The index of the partition that this object updates."""
         return self._group.comm.rank
 
     def follow_ranks(self, leaving: Collection[int] = ()) -> None:
-        """Divide the state anew if others are there than before; all ranks call this."""
+        """Reshard after a membership change, which only elastic jobs have. Collective."""
 
     def _exclude_from_decay(self, parts: Sequence[VariableShard]) -> None:
-        """Exclude the parts of variables that the script has excluded from weight decay."""
+        """Extend the script's exclusions from weight decay to the shards of those variables."""
         optimizer = self._optimizer
         excluded = getattr(optimizer, "_exclude_from_weight_decay", None) or set()
         excluded |= {
@@ -174,18 +174,19 @@ class ShardedUpdates:
         }
 
     def choose_reduction(self, optimizer: Any, options: GradientOptions) -> FindRows | None:
-        """Choose what the ranks exchange of gradients.
+        """Choose between reduce-scatter and all-reduce for the gradients.
 
         Args:
-            optimizer: the one that the script has, which may be a ``LossScaleOptimizer``.
+            optimizer: The script's optimizer, which may be a ``LossScaleOptimizer``.
 
         Returns:
-            Which rows of a variable's gradient this rank needs; None: it needs whole gradients.
+            A function that returns the shards of a variable, or None if full gradients are needed.
         """
         own, comm = self._optimizer, self._group.comm
-        # Clipping gives the bits of one rank by whole gradients; and these may reduce on GPUs.
+        # Clipping matches a single rank bitwise only with full gradients, and these two
+        # communicators may all-reduce on GPUs.
         prefers_whole = own.global_clipnorm or comm.negotiates or comm.name == "torch"
-        # In an elastic job ranks have parts of others, too, and repeat steps with other parts.
+        # In an elastic job, ranks also update replicas, and repeat steps with other shards.
         self.gets_rows = (
             can_scatter(options)
             and not self._group.is_elastic
@@ -201,17 +202,17 @@ class ShardedUpdates:
         return OwnRows(part.rows, tuple(map(int, part.own.shape)))
 
     def prepare(self, variables: Sequence[Any]) -> None:
-        """Divide the variables before the first step.
+        """Shard the variables before the first step.
 
         Raises:
-            OptionError: a variable for which the optimizer was not built.
-            HpcDlError: the ranks have changed since the optimizer was divided.
+            OptionError: The optimizer was not built for one of the variables.
+            HpcDlError: The job was reinitialized after the optimizer was sharded.
         """
         if self._process_set.group() is not self._group:
             raise HpcDlError(
-                f"{self._label}: shutdown() and init() were called since the optimizer was wrapped "
-                "with shard=..., and the ranks may have changed; make model and optimizer again, "
-                "and load a checkpoint"
+                f"{self._label}: shutdown() and init() were called since the optimizer was "
+                "wrapped with shard=..., and the ranks may have changed; create the model and "
+                "the optimizer again, and load a checkpoint"
             )
         if not self._optimizer.built:
             with keras.name_scope(self._optimizer.name):
@@ -220,28 +221,28 @@ class ShardedUpdates:
             self.part_of(variable)
 
     def begin_step(self, variables: Sequence[Any]) -> None:
-        """Prepare for a step whose gradients are computed; see ``prepare``."""
+        """Prepare for a step whose gradients have been computed; see ``prepare``."""
         self.prepare(variables)
         if backend.is_traced():
             self._weights.check_received()
 
     def gather_during_forward(self, model: Any) -> None:
-        """Let steps only begin to exchange the weights, and a model wait for each that it reads."""
+        """Overlap the all-gather of updated weights with the next forward pass of ``model``."""
         gather_during_forward(model, [part.whole for part in self._all_parts()], self._weights)
 
     def wait(self) -> None:
-        """Return when the variables have all weights of the last step."""
+        """Wait until the variables hold the weights of the last step."""
         self._weights.wait()
 
     def apply(self, grads: Sequence[Any], trainable_variables: Iterable[Any] | None = None) -> None:
-        """Update this rank's parts, and receive those of the others; after ``begin_step``.
+        """Update this rank's shards, and all-gather the variables. Call ``begin_step`` first.
 
         Args:
-            grads: combined; None where there is none.
-            trainable_variables: by default those that the optimizer was built for.
+            grads: The reduced gradients; entries may be None.
+            trainable_variables: By default, the variables that the optimizer was built for.
 
         Raises:
-            ReplicaDivergenceError: on all ranks, if these begin with different weights.
+            ReplicaDivergenceError: The initial weights differ. It is raised on every rank.
         """
         optimizer = self._optimizer
         variables = list(
@@ -250,7 +251,7 @@ class ShardedUpdates:
         parts = [self.part_of(variable) for variable in variables]
         here = [(g, part) for g, part in zip(grads, parts, strict=True) if part.is_here]
         if all(g is None or is_overwritten_by_gradient(part.whole) for g, part in here):
-            # The step counts all the same: the optimizer takes it with no rows.
+            # The step must still be counted, so the optimizer takes it with an empty shard.
             others = [(g, p) for g, p in zip(grads, parts, strict=True) if not p.is_here]
             here += [pair for pair in others if pair[0] is not None][:1] or others[:1]
         backend.without_autograph(self._compare_once)()
@@ -265,7 +266,7 @@ class ShardedUpdates:
         backend.without_autograph(self._weights.gather)(self._updated_parts())
 
     def own_rows(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
-        """Return this rank's rows of combined gradients."""
+        """Return this rank's shards of reduced gradients."""
         return [
             self._rows_of(g, self.part_of(v)) for g, v in zip(gradients, variables, strict=True)
         ]
@@ -276,10 +277,10 @@ class ShardedUpdates:
         return part.of(_sliceable(gradient, part)) if are_whole else gradient
 
     def _compare_once(self) -> None:
-        """Compare the variables before the first step, after which they would be equal in any case.
+        """Compare the variables before the first step, whose all-gather would hide any difference.
 
         Raises:
-            ReplicaDivergenceError: on all ranks, if these begin with different weights.
+            ReplicaDivergenceError: The initial weights differ. It is raised on every rank.
         """
         if not self._compares:
             return
@@ -293,29 +294,30 @@ class ShardedUpdates:
         self._group.comm.run(lambda: check_replicas(self._group.comm, named, "the start"))
 
     def part_of(self, variable: Any) -> VariableShard:
-        """Return this rank's part of a variable.
+        """Return this rank's shard of a variable.
 
         Raises:
-            OptionError: the optimizer was not built for it.
+            OptionError: The optimizer was not built for the variable.
         """
         try:
             return self._parts[id(unwrap_variable(variable))]
         except KeyError:
             raise OptionError(
-                f"{self._label} was built for other variables than {variable.name!r}; make a new "
-                "optimizer for others, or build it for all: optimizer.build(variables)"
+                f"{self._label} was built for other variables than {variable.name!r}; create a "
+                "new optimizer for it, or build this one for all variables: "
+                "optimizer.build(variables)"
             ) from None
 
     def _all_parts(self) -> list[VariableShard]:
         return list(self._parts.values())
 
     def _updated_parts(self) -> list[VariableShard]:
-        """Return all of which this rank has new weights after a step."""
+        """Return the shards that this rank updates in a step, including replicas."""
         return self._all_parts()
 
     @contextmanager
     def _seeing_parts(self) -> Iterator[None]:
-        """Show the optimizer its parts as the variables that it trains; it averages these."""
+        """Make the shards the optimizer's trainable variables, which its moving average reads."""
         self._show_trained([part.own for part in self._all_parts()])
         try:
             yield
@@ -323,15 +325,11 @@ class ShardedUpdates:
             self._show_trained([part.whole for part in self._all_parts()])
 
     def _show_trained(self, variables: list[Any]) -> None:
-        # Not by an assignment, which would have Keras track them as the optimizer's own.
+        # An assignment would make Keras track them as the optimizer's own variables.
         vars(self._optimizer)["_trainable_variables"] = variables
 
     def _clip_by_norm_of_all(self, grads: Sequence[Any]) -> list[Any]:
-        """Clip gradients by the norm of whole ones, and return this rank's rows.
-
-        Args:
-            grads: these rows.
-        """
+        """Clip this rank's gradient shards by the global norm of the full gradients."""
         given = [
             (g, part)
             for g, part in self._gradients
@@ -350,10 +348,10 @@ class ShardedUpdates:
         return rows or list(grads)
 
     def finalize_variable_values(self, var_list: Sequence[Any]) -> None:
-        """Set the variables to their moving averages, if the optimizer has them; all ranks call it.
+        """Set the variables to their moving averages, if the optimizer keeps any. Collective.
 
         Args:
-            var_list: the variables; Keras gives those of the model.
+            var_list: The variables; Keras passes those of the model.
         """
         if not self._optimizer.use_ema or not self._optimizer.built:
             self._own_finalize(var_list)
@@ -378,13 +376,13 @@ def make_sharded_weights(group: Group, label: str) -> ShardedWeights:
 
 
 def can_scatter(options: GradientOptions) -> bool:
-    """Return whether each rank can get only its rows of gradients that are reduced so."""
+    """Return whether gradients with these options can be reduce-scattered."""
     is_cast = isinstance(options.compression, Policy) and options.compression.cast is not None
     return is_cast and options.op in (Op.AVERAGE, Op.SUM)
 
 
 def _sliceable(gradient: Any, part: VariableShard) -> Any:
-    """Return a gradient from which rows can be taken: one of an embedding has some rows only."""
+    """Densify a sparse gradient, such as an embedding's, if rows must be sliced from it."""
     if gradient is None or part.own is part.whole:
         return gradient
     return backend.dense(gradient)
@@ -393,7 +391,7 @@ def _sliceable(gradient: Any, part: VariableShard) -> Any:
 def finite_on_all_ranks(
     group: Group, label: str, check: Callable[[Sequence[Any]], Any], gradients: Sequence[Any]
 ) -> Any:
-    """Return whether the rows of all ranks are finite; ``check`` tells that of this rank's."""
+    """Return whether the gradient shards of all ranks are finite; ``check`` tests local ones."""
     overflows = ops.cast(ops.logical_not(check(gradients)), "float32")
     return ops.equal(_sum_of_ranks(group, f"{label}.finite", overflows), 0)
 
@@ -401,10 +399,10 @@ def finite_on_all_ranks(
 def clip_by_global_norm(
     group: Group, label: str, gradients: Sequence[Any], are_divided: Sequence[bool], limit: float
 ) -> list[Any]:
-    """Scale gradients so that the norm of all, with the rows of the other ranks, is within a limit.
+    """Scale gradient shards so that the global norm over all ranks is at most ``limit``.
 
     Args:
-        are_divided: for each, whether other ranks have the rest; else it is whole.
+        are_divided: Whether each gradient is a shard, rather than the full gradient.
     """
     dense = [backend.dense(g) for g in gradients]
     dtype = "float64" if any("float64" in str(g.dtype) for g in dense) else "float32"

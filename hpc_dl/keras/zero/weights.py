@@ -1,4 +1,4 @@
-"""The part of each variable that an optimizer updates on this rank."""
+"""Shard the variables of a Keras model, and overlap their all-gather with the forward pass."""
 
 import functools
 import weakref
@@ -13,8 +13,8 @@ from hpc_dl.keras.patches import call_before_running_models
 from hpc_dl.sync.zero.partition import RowShard, divide, shard_of
 from hpc_dl.sync.zero.replicas import Replicas
 
-#: The first name of a variable with some rows, until it gets that of the whole. Keras numbers
-#: variables without a name, and ranks make different numbers of these.
+#: The temporary name of a shard, until it gets that of its variable. Keras numbers unnamed
+#: variables, and the ranks create different numbers of shards.
 ROWS = "rows"
 
 
@@ -22,13 +22,14 @@ class VariableShard(NamedTuple):
     """This rank's rows of a variable."""
 
     whole: Any
-    """The variable of the model."""
+    """The model's full variable."""
     own: Any
-    """What the optimizer has instead: the same if the rank has all rows, or one of these rows."""
+    """The variable that the optimizer updates: this rank's rows, or ``whole`` if it has them all.
+    """
     rows: tuple[RowShard, ...]
-    """Those that the ranks update; none: each rank updates all of it."""
+    """The shards of all ranks; empty if every rank updates the full variable."""
     mine: RowShard | None
-    """This rank's."""
+    """This rank's entry in ``rows``."""
 
     @property
     def is_here(self) -> bool:
@@ -37,11 +38,11 @@ class VariableShard(NamedTuple):
 
     @property
     def is_cut(self) -> bool:
-        """Whether several ranks have rows of it."""
+        """Whether the variable is split across several ranks."""
         return len(self.rows) > 1
 
     def of(self, tensor: Any) -> Any:
-        """Return these rows of a tensor, or of an array, that has the shape of the variable."""
+        """Return this rank's rows of a tensor or array that has the variable's shape."""
         if self.own is self.whole or tensor is None:
             return tensor
         if self.mine is None and not len(self.whole.shape):
@@ -51,45 +52,45 @@ class VariableShard(NamedTuple):
 
 
 class ShardedWeights(Protocol):
-    """Keeps the variables of the ranks equal, of which each rank updates some rows."""
+    """Creates the shards of Keras variables, and all-gathers them after each step."""
 
     in_background: bool
-    """Whether ``gather`` only begins, and ``wait`` ends it."""
+    """Whether ``gather`` only starts the all-gathers, and ``wait`` completes them."""
 
     def follow(self, replicas: Replicas) -> None:
-        """Let those ranks send rows that have them, where some may be lost."""
+        """Let ``replicas`` decide which rank sends each shard, in an elastic job."""
 
     def divide(self, parts: Sequence[VariableShard], ranks: int) -> None:
-        """Let so many ranks update the rows of these parts from now on."""
+        """Switch to these shards, which were made for a world size of ``ranks``."""
 
     def cut(self, whole: Any, first: int, stop: int) -> Any:
-        """Return a variable with some rows of another one; for one without dimensions none."""
+        """Return a variable with some rows of another. For a scalar, it is empty."""
 
     def prepare(self, parts: Sequence[VariableShard]) -> None:
-        """Give the parts what the variables have now, before a step; all ranks call this."""
+        """Refresh the shards from the variables before a step. Collective."""
 
     def keep_reductions(self, gradients: Sequence[Any]) -> None:
-        """Let this rank take part in reducing these gradients, of which it uses only some."""
+        """Make this rank take part in reducing all gradients, even those it does not use."""
 
     def gather(self, parts: Sequence[VariableShard]) -> None:
-        """Send the rows of these parts, and receive all others; all ranks call this."""
+        """Send these shards, and receive all others. Collective: every rank must call it."""
 
     def check_received(self) -> None:
-        """Have a graph refuse to go on with variables that lack the weights of the last step."""
+        """Make the graph raise an error if the last step's all-gather was not waited for."""
 
     def wait(self, variable: Any = None) -> None:
-        """Return when a variable, or all, have the weights of the last step."""
+        """Wait until one variable, or all of them, hold the weights of the last step."""
 
 
 def divide_variables(
     variables: Sequence[Any], replicated: Collection[int], uncut: Collection[int], ranks: int
 ) -> list[tuple[RowShard, ...]]:
-    """Return the rows of each variable that the ranks update.
+    """Return the shards of each variable.
 
     Args:
-        replicated: numbers of the variables that each rank updates by itself; they have no rows.
-        uncut: numbers of those that are updated as a whole.
-        ranks: how many there are.
+        replicated: The indices of the variables that every rank updates. They get no shards.
+        uncut: The indices of the variables that must not be split.
+        ranks: The world size.
     """
     divided = [number for number in range(len(variables)) if number not in replicated]
     shapes = [tuple(int(n) for n in variables[number].shape) for number in divided]
@@ -104,12 +105,11 @@ def make_parts(
     weights: ShardedWeights,
     rank: int,
 ) -> list[VariableShard]:
-    """Return the part of each variable that one rank has.
+    """Return one rank's shard of each variable.
 
     Args:
-        rows: from ``divide_variables``.
-        weights: makes the parts.
-        rank: that one.
+        rows: The result of ``divide_variables``.
+        weights: Creates the variables of the shards.
     """
     parts = []
     for variable, known in zip(variables, rows, strict=True):
@@ -124,24 +124,24 @@ def make_parts(
 
 
 def _name_alike(own: Any, variable: Any) -> None:
-    """Give a part the names of the variable, by which optimizers choose and name their slots."""
+    """Name a shard after its variable, since optimizers choose and name their slots by it."""
     own._name = variable.name
     own._path = getattr(variable, "path", variable.name.replace(":", "_"))
 
 
 Method = Callable[..., Any]
-#: On TensorFlow, the model whose training step receives each of the weights.
+#: On TensorFlow, the model whose training step waits for each set of weights.
 _trained_by = weakref.WeakKeyDictionary[ShardedWeights, Callable[[], Any]]()
 
 
 class AwaitedVariable(keras.Variable):
-    """A variable that is read or assigned only when the weights of the last step are there."""
+    """A variable that waits for its pending all-gather before it is read or assigned."""
 
     _weights: ShardedWeights
 
     @property
     def value(self) -> Any:
-        """The tensor of the backend."""
+        """The backend's tensor."""
         self._weights.wait(self)
         return super().value
 
@@ -152,20 +152,20 @@ class AwaitedVariable(keras.Variable):
 
 
 def gather_during_forward(model: Any, variables: Sequence[Any], weights: ShardedWeights) -> None:
-    """Have a step only begin to exchange weights, and what uses them wait.
+    """Make each step only start the all-gather, and the model wait for the weights that it uses.
 
     Args:
-        variables: all that the optimizer trains.
+        variables: All trainable variables of the optimizer.
 
     Raises:
-        OptionError: one would not wait for these weights.
+        OptionError: A variable cannot be made to wait for these weights.
     """
     for variable in variables:
         is_own = isinstance(variable, AwaitedVariable) and variable._weights is weights
         if type(variable) is not keras.Variable and not is_own:
             raise OptionError(
-                f"gather_during_forward(): {variable.name!r} is no plain keras.Variable, or waits "
-                "for the weights of another optimizer already; leave the call out"
+                f"gather_during_forward(): {variable.name!r} is not a plain keras.Variable, or "
+                "already waits for the weights of another optimizer; remove the call"
             )
     weights.wait()
     weights.in_background = True
@@ -174,7 +174,7 @@ def gather_during_forward(model: Any, variables: Sequence[Any], weights: Sharded
     model.export = _after(weights.wait, model.export)
     model.fit = _before(weights.wait, model.fit)
     if backend.NAME == "torch":
-        # Torch reads the parameters of its own modules, past Keras' variables.
+        # Torch modules read their parameters directly, bypassing the Keras variables.
         for layer in model._flatten_layers():
             if isinstance(layer, keras.layers.TorchModuleWrapper):
                 own = list(layer.trainable_variables)
@@ -182,7 +182,7 @@ def gather_during_forward(model: Any, variables: Sequence[Any], weights: Sharded
         model.register_state_dict_pre_hook(lambda *_: weights.wait())
         model.register_load_state_dict_pre_hook(lambda *_: weights.wait())
         return
-    # A graph receives all buffers first, and runs each layer as soon as that has its variables.
+    # The graph requests all buffers first, and runs each layer once its variables have arrived.
     model.train_step, model.train_function = _after(weights.wait, model.train_step), None
     _trained_by[weights] = weakref.ref(model)
     call_before_running_models(_wait_before_other_graphs)

@@ -1,4 +1,4 @@
-"""Decide which rows of which parameters each rank updates, and where they lie in a flat buffer."""
+"""Shard parameters across ranks by rows, and lay them out in flat weight buffers."""
 
 import math
 from bisect import bisect_left
@@ -11,25 +11,26 @@ from hpc_dl.sync.chunks import filled
 
 K = TypeVar("K", bound=Hashable)
 
-#: What the ranks may divide: the values of ``shard``.
+#: The valid values of ``shard``.
 SHARDED = ("optimizer", "gradients")
-#: Parameters of fewer elements are not cut: each more tensor costs a rank time.
+#: Smaller parameters are not split, because every additional tensor costs a rank time.
 SMALL = 1 << 16
-#: Neither are those of fewer elements whose parts would not be aligned.
+#: Parameters below this size are split only if their shards can be aligned.
 MEDIUM = 1 << 20
-#: Parts begin at multiples of so many elements where rows allow it. Torch computes the last
-#: elements of a tensor by other instructions, which may round otherwise.
+#: Shards start at multiples of this many elements if the row size allows it. PyTorch computes the
+#: last elements of a tensor with scalar instructions, which may round differently.
 ALIGNMENT = 64
-#: Each parameter begins at a multiple of so many bytes of a buffer.
+#: The alignment of parameters in a buffer, in bytes.
 BUFFER_ALIGNMENT = 64
-#: Bytes at which a buffer is closed: weights are received buffer by buffer.
+#: The size at which a weight buffer is closed. Weights are all-gathered one buffer at a time.
 BUFFER_BYTES = 32 << 20
-#: Returns for each present rank those of whose rows it sends the values; None: its own.
+#: Returns, for each current rank, the partitions that it sends in the all-gather. None means that
+#: each rank sends its own.
 Senders = Callable[[], Sequence[Sequence[int]] | None]
 
 
 class RowShard(NamedTuple):
-    """RowShard of a parameter that one rank updates; one without dimensions has one row."""
+    """The rows of a parameter that one rank updates. A scalar counts as one row."""
 
     rank: int
     first: int
@@ -45,15 +46,15 @@ def shard_of(shards: Sequence[RowShard], rank: int) -> RowShard | None:
 def divide(
     shapes: Sequence[tuple[int, ...]], ranks: int, whole: Collection[int] = ()
 ) -> list[tuple[RowShard, ...]]:
-    """Divide parameters among ranks, so that all get nearly as many elements.
+    """Shard parameters so that all ranks get nearly the same number of elements.
 
     Args:
-        shapes: of the parameters.
-        ranks: how many there are.
-        whole: numbers of those that are not cut.
+        shapes: The shapes of the parameters.
+        ranks: The world size.
+        whole: The indices of the parameters that must not be split.
 
     Returns:
-        The rows of each parameter, in their order; those of an empty one are none.
+        The shards of each parameter, ordered by rank. An empty parameter has none.
     """
     loads = [0] * ranks
     found: list[tuple[RowShard, ...]] = [()] * len(shapes)
@@ -62,7 +63,7 @@ def divide(
         size, length = math.prod(shape), shape[0] if shape else 1
         width = size // max(length, 1)
         align = ALIGNMENT // math.gcd(ALIGNMENT, width)
-        uneven = length < 8 * align * ranks  # if aligned, parts would differ much
+        uneven = length < 8 * align * ranks  # Aligned shards would be too uneven.
         if number in whole or size < (MEDIUM if uneven else SMALL) or length < ranks:
             uncut.append((size, number, length))
             continue
@@ -80,39 +81,39 @@ def divide(
 
 
 class WeightOffset(NamedTuple):
-    """Where a parameter lies in its buffer, in bytes."""
+    """The position of a parameter in its buffer, in bytes."""
 
     start: int
     row: int
-    """The length of a row."""
+    """The size of a row."""
 
 
 class WeightLayout(NamedTuple, Generic[K]):
-    """Parameters in a flat buffer."""
+    """The layout of some parameters in a flat buffer."""
 
     places: dict[K, WeightOffset]
     nbytes: int
-    """Of the buffer."""
+    """The size of the buffer."""
     ranges: list[Ranges]
-    """By rank: the bytes that it updates."""
+    """The byte ranges that each rank updates, by rank."""
 
 
 def by_buffer(parameters: Iterable[K], nbytes: Callable[[K], int]) -> Iterator[list[K]]:
-    """Yield the parameters of each buffer."""
+    """Group parameters into buffers of about ``BUFFER_BYTES``."""
     return filled(parameters, nbytes, BUFFER_BYTES)
 
 
 def lay_out(
     sizes: Mapping[K, tuple[int, int]], rows: Mapping[K, Sequence[RowShard]], ranks: int
 ) -> WeightLayout[K]:
-    """Give each parameter a place in a buffer.
+    """Assign each parameter an offset in a flat buffer.
 
     Args:
-        sizes: of each parameter, its bytes and its number of rows.
-        rows: those that the ranks update; at least one of each parameter.
-        ranks: how many there are.
+        sizes: The size in bytes and the number of rows of each parameter.
+        rows: The shards of each parameter; each must have at least one.
+        ranks: The world size.
     """
-    # What a rank has as a whole lies together, to be copied in one go.
+    # Keep a rank's unsplit parameters adjacent, so that one copy moves them all.
     ordered = sorted(sizes, key=lambda key: rows[key][0].rank if len(rows[key]) == 1 else -1)
     places, end = dict[K, WeightOffset](), 0
     for key in ordered:
@@ -137,7 +138,7 @@ def ranges_by_rank(
 def ranges_of(
     places: Mapping[K, WeightOffset], rows: Mapping[K, Sequence[RowShard]], rank: int
 ) -> Ranges:
-    """Return the bytes that a rank updates; those that are next to each other as one range."""
+    """Return the byte ranges that a rank updates, with adjacent ones merged."""
     found: list[tuple[int, int]] = []
     for key, place in places.items():
         for part in rows[key]:
@@ -148,14 +149,14 @@ def ranges_of(
 
 def _add_range(ranges: list[tuple[int, int]], place: WeightOffset, part: RowShard) -> None:
     first, stop = place.start + part.first * place.row, place.start + part.stop * place.row
-    if ranges and first - ranges[-1][1] < BUFFER_ALIGNMENT:  # only padding between
+    if ranges and first - ranges[-1][1] < BUFFER_ALIGNMENT:  # Only padding separates them.
         ranges[-1] = ranges[-1][0], stop
     else:
         ranges.append((first, stop))
 
 
 def sent_ranges(ranges: Sequence[Ranges], senders: Senders) -> Sequence[Ranges]:
-    """Return what each present rank sends, of the ranges that the ranks update."""
+    """Return the ranges that each current rank sends, given the ranges of each partition."""
     found = senders()
     return ranges if found is None else [[x for part in own for x in ranges[part]] for own in found]
 

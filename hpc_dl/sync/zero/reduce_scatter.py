@@ -212,14 +212,14 @@ class RowReduction:
     def __init__(
         self, group: Group, label: str, op: Op, scale: float, casts: Policy, reuses_memory: bool
     ):
-        """Prepare; the first step allocates.
+        """Create a reduction, whose buffers are allocated in the first step.
 
         Args:
-            label: names the collective, the same on all ranks.
+            label: The name of the collective, which must be the same on all ranks.
             op: AVERAGE or SUM.
-            scale: a factor on the results.
-            casts: in which types gradients are sent.
-            reuses_memory: whether each step may overwrite the results of the one before.
+            scale: A factor on the results.
+            casts: Determines the data types in which gradients are sent.
+            reuses_memory: Whether a step may overwrite the results of the previous one.
         """
         self.group, self._casts, self._reuses_memory = group, casts, reuses_memory
         self._call = CallSignature("gather", f"{label}.rows", op=op.value)
@@ -235,12 +235,12 @@ class RowReduction:
         gradients: Sequence[Array | None],
         rows: Sequence[OwnRows],
     ) -> list[Array]:
-        """Return this rank's rows of the reduced gradients of a chunk.
+        """Reduce the gradients of a chunk, and return this rank's shard of each.
 
         Args:
-            parameters: the same on all ranks.
-            gradients: whole ones; None counts as zeros.
-            rows: of each.
+            parameters: Must be the same on all ranks.
+            gradients: The full gradients; None counts as zeros.
+            rows: The shards of each parameter.
         """
         results: dict[int, Array] = {}
         sent = [self._casts.wire_format(*p).dtype for p in parameters]
@@ -308,7 +308,7 @@ def _plan_chunk(
 
 
 class RowStep(ChunkedReduction):
-    """Reduces chunks in the background, from where they lie; its results are this rank's rows."""
+    """Reduce-scatters the chunks of one step in the background, without copying them first."""
 
     def __init__(
         self,
@@ -318,11 +318,11 @@ class RowStep(ChunkedReduction):
         rows: Sequence[OwnRows],
         as_array: Callable[[Any], Array] = np.asarray,
     ):
-        """Begin a step.
+        """Start a step.
 
         Args:
-            rows: of each parameter.
-            as_array: converts a gradient.
+            rows: The shards of each parameter.
+            as_array: Converts a gradient to a host array.
         """
         super().__init__(parameters, chunks)
         self._reduction, self._rows, self._as_array = reduction, rows, as_array
@@ -334,7 +334,7 @@ class RowStep(ChunkedReduction):
     def _add(self, numbers: Sequence[int], gradients: Sequence[Any]) -> None:
         arrays = [None if g is None else self._as_array(g) for g in gradients]
         reduce = partial(self._reduce, numbers, arrays)
-        if self.added == len(self.chunks):  # Nothing is left to compute meanwhile.
+        if self.added == len(self.chunks):  # There is no computation left to overlap with.
             self._last = reduce
             return
         self._calls.submit(self._reduction.group.comm.submit, reduce)

@@ -1,4 +1,9 @@
-"""Keep a state that the ranks of an elastic job have divided, while these change."""
+"""Replicate the optimizer shards of an elastic job, and reshard them when its ranks change.
+
+A *partition* is the set of shards that one rank owns. Each partition has a replica on a second
+rank, so the job survives the failure of either. To reshard, every rank announces the partitions
+that it holds, requests the rows that it needs, and answers the requests of the others.
+"""
 
 import logging
 import pickle
@@ -19,41 +24,41 @@ from hpc_dl.world.group import Group
 
 
 class Placement(NamedTuple):
-    """The parts of a state that the ranks have divided: each is on two ranks, if there are two."""
+    """The ranks that hold each partition of the optimizer state."""
 
     members: tuple[int, ...]
-    """The owner of each part, by the number that it keeps in the job."""
+    """The member id of each partition's owner."""
     replicas: tuple[int, ...]
-    """The rank that has the copy of each part, by its place in ``members``; none for one rank."""
+    """The holder of each partition's replica, as an index into ``members``; empty for one rank."""
 
     @classmethod
     def of(cls, comm: ElasticCommunicator, members: Sequence[int]) -> "Placement":
-        """Place the parts on these ranks."""
+        """Place one partition on each of these members."""
         nodes = [comm.member.node(number) for number in members]
         return cls(tuple(members), place_replicas(nodes))
 
     @classmethod
     def at_start(cls, comm: ElasticCommunicator) -> "Placement":
-        """Place the parts on the ranks as of the last vote.
+        """Place the partitions on the members as of the last vote.
 
-        One that has yet to join the others prepares itself as the last of so many.
+        A new rank that has not been admitted yet warms up as if it were the last rank.
         """
         if comm.is_joining:
             return cls((*range(1 - comm.size, 0), comm.member.number), ())
         return cls.of(comm, comm.agreed_members)
 
     def parts_on(self, member: int) -> list[int]:
-        """Return the numbers of the parts of which a rank has the state, its own one first."""
+        """Return the partitions that a member holds, starting with its own."""
         if member not in self.members:
             return []
         place = self.members.index(member)
         return [place, *(part for part, at in enumerate(self.replicas) if at == place)]
 
     def senders(self, present: Sequence[int]) -> list[list[int]]:
-        """Return for each rank that is left the parts that it has to send: each part comes once.
+        """Return the partitions that each surviving member sends, so that each is sent once.
 
         Raises:
-            HpcDlError: a part is lost with its copy.
+            HpcDlError: A partition and its replica were both lost.
         """
         found: list[list[int]] = [[] for _ in present]
         ranks = {member: rank for rank, member in enumerate(present)}
@@ -67,21 +72,21 @@ class Placement(NamedTuple):
 
 
 def lost_state(members: Collection[int]) -> HpcDlError:
-    """Return the error for a part that is lost with these ranks."""
+    """Return the error for a shard that was lost together with these members."""
     names = ", ".join(map(str, sorted(members)))
     return HpcDlError(
-        f"ranks {names} are lost, and with them a part of the optimizer's state (shard=...) and "
-        "its only copy. Start the job again from its last checkpoint (--max-restarts)"
+        f"ranks {names} are lost, and with them a shard of the optimizer state (shard=...) and "
+        "its only replica. Restart the job from its last checkpoint (--max-restarts)"
     )
 
 
 def place_replicas(nodes: Sequence[str]) -> tuple[int, ...]:
-    """Choose for each rank another one that has a copy of its part.
+    """Choose the rank that holds the replica of each rank's partition.
 
-    It is on another machine if there are several, and all have nearly as many copies.
+    Replicas are placed on another node if there is one, and are spread as evenly as possible.
 
     Args:
-        nodes: the machine of each rank.
+        nodes: The node of each rank.
 
     >>> place_replicas(["a", "a", "b", "b"])
     (2, 3, 0, 1)
@@ -107,28 +112,28 @@ def place_replicas(nodes: Sequence[str]) -> tuple[int, ...]:
     return tuple(found)
 
 
-#: The rows of each parameter, by its number.
+#: The shards of each parameter, by parameter index.
 Division = Sequence[Sequence[RowShard]]
 
 
 class Holding(NamedTuple):
-    """What one rank has."""
+    """The optimizer state that one rank holds before resharding."""
 
     updates: int
-    """How many the state has had since all ranks had the same one; -1: it has none that counts."""
+    """The number of updates since the state was created or loaded; -1 if this rank's is invalid."""
     ranks: int
-    """Among how many the parameters are divided."""
+    """The world size for which the state was sharded."""
     parts: Sequence[int]
-    """Those of which it has the rows."""
+    """The partitions that this rank holds."""
     members: Sequence[int]
-    """All ranks that had a part."""
+    """The owners of all partitions."""
 
 
 class RowRange(NamedTuple):
-    """RowShard of a parameter."""
+    """Consecutive rows of a parameter."""
 
     number: int
-    """Of the parameter."""
+    """The index of the parameter."""
     first: int
     stop: int
 
@@ -140,21 +145,20 @@ def exchange_rows(
     wanted: Sequence[RowRange],
     read: Callable[[RowRange], Any],
 ) -> tuple[int, dict[RowRange, list[Any]]]:
-    """Get the state of some rows from the ranks that have it; all ranks call this.
+    """Fetch the optimizer state of some rows from the ranks that hold it. Collective.
 
     Args:
-        own: what this rank has.
-        divide: returns the rows of all parts for a number of ranks.
-        wanted: each within one part of the new division.
-        read: returns the state of rows that this rank has, which lie in one of its parts; it has to
-            pickle.
+        own: The state that this rank holds.
+        divide: Returns the shards of all parameters for a world size.
+        wanted: The rows to fetch, each within one of the new shards.
+        read: Returns the picklable state of rows within one of this rank's old shards.
 
     Returns:
-        The number of updates that the state has had, and the state of each segment: those of its
-        rows, in their order.
+        The number of updates of the state, and for each wanted range the states of the consecutive
+        ranges that make it up.
 
     Raises:
-        HpcDlError: on all ranks: some rows are on no rank that is left.
+        HpcDlError: No surviving rank holds some of the rows. It is raised on every rank.
     """
     row = np.array([own.updates, own.ranks, *own.parts], np.int64)
     everyone = [theirs.tolist() for theirs in comm.allgather(row)]
@@ -199,7 +203,7 @@ def exchange_rows(
 def _answer(
     comm: Communicator, requests: list[list[RowRange]], read: Callable[[RowRange], Any]
 ) -> list[dict[RowRange, Any]]:
-    """Send each rank what it asks for; return what this one has asked for, by rank."""
+    """Serve the requests of all ranks, and return the replies to this rank's, by source rank."""
     own, requests[comm.rank] = requests[comm.rank], []
     asked = _alltoall(comm, requests)
     replies = _alltoall(comm, [{part: read(RowRange(*part)) for part in each} for each in asked])
@@ -208,7 +212,7 @@ def _answer(
 
 
 def _alltoall(comm: Communicator, objects: Sequence[Any]) -> list[Any]:
-    """Send each rank an object."""
+    """Send each rank a container. An empty one costs no bytes, and arrives as an empty tuple."""
     pickles = (pickle.dumps(each, protocol=5) if each else b"" for each in objects)
     received = comm.alltoall([np.frombuffer(data, np.uint8) for data in pickles])
     return [pickle.loads(message.data) if len(message) else () for message in received]
@@ -218,28 +222,28 @@ log = logging.getLogger("hpc_dl")
 
 
 class DividedState(Protocol):
-    """The state of an optimizer, of which each rank has some parts."""
+    """A sharded optimizer state, as ``Replicas`` accesses it."""
 
     def divide(self, ranks: int) -> Division:
-        """Return the rows of all parameters for a number of ranks."""
+        """Return the shards of all parameters for a world size."""
 
     def read(self, segment: RowRange) -> Any:
-        """Return the state of rows that this rank has, which lie in one part; it has to pickle."""
+        """Return the picklable state of rows within one of this rank's shards."""
 
     def adopt(self, states: Mapping[RowRange, Sequence[Any]]) -> None:
-        """Have other parts from now on, with this state: for each piece that of its rows."""
+        """Switch to the new shards, each given as the states of its consecutive row ranges."""
 
 
 class Replicas:
-    """Has each part of a state on two ranks, if there are two.
+    """Keeps each partition of an optimizer state on two ranks.
 
-    Both update it, which costs no message where they have the same gradients. If one is lost, the
-    other takes its place at once, also in the middle of a step. Before the next update the ranks
-    divide the state anew.
+    Both ranks update it, which needs no communication because they have the same gradients. If one
+    fails, the other takes over immediately, even in the middle of a step. The state is resharded
+    before the next update.
     """
 
     def __init__(self, group: Group, label: str, state: DividedState):
-        """Place the parts on the present ranks; ``label`` is the same on all."""
+        """Place the partitions on the current ranks. ``label`` must be the same on all of them."""
         assert group.elastic is not None
         self._group, self._comm, self._label, self._state = group, group.elastic, label, state
         self._senders: tuple[object, Sequence[Sequence[int]]] = None, ()
@@ -247,27 +251,27 @@ class Replicas:
         self.restart()
 
     def restart(self) -> None:
-        """Place the parts on the present ranks, and expect another state; all ranks call this."""
+        """Place the partitions on the current ranks, before a state is loaded. Collective."""
         self.placement = Placement.at_start(self._comm)
         self.updates = -1 if self._comm.is_joining else 0
-        """How many the state has had; see ``Holding``."""
+        """The number of updates of the state; see ``Holding``."""
 
     def count_update(self) -> None:
-        """Note that all ranks update the state, each what it has."""
+        """Count an optimizer step, in which every rank updates the partitions that it holds."""
         self.updates += self.updates >= 0
 
     @property
     def ranks(self) -> int:
-        """The number of ranks among which the state is divided."""
+        """The world size for which the state is sharded."""
         return len(self.placement.members)
 
     @property
     def parts(self) -> list[int]:
-        """The parts that this rank has, its own one first."""
+        """The partitions that this rank holds, starting with its own."""
         return self.placement.parts_on(self._comm.member.number)
 
     def senders(self) -> Sequence[Sequence[int]]:
-        """Return for each present rank whose rows it sends after an update."""
+        """Return the partitions whose weights each current rank sends after an update."""
         members, size = self._comm.members, self._comm.size
         if self._senders[0] != (key := (self.placement, members, size)):
             # Each of two ranks updates all rows, and a new rank has no peers during its warm-up.
@@ -276,13 +280,13 @@ class Replicas:
         return self._senders[1]
 
     def follow_ranks(self, leaving: Collection[int] = ()) -> None:
-        """Divide the state anew if others are there than before; all ranks call this.
+        """Reshard the state if the membership has changed. Collective: every rank must call it.
 
         Args:
-            leaving: ranks that are about to leave, and need none.
+            leaving: The member ids of ranks that are about to leave, and so get no shards.
 
         Raises:
-            HpcDlError: on all ranks: a part is lost with its copy.
+            HpcDlError: A shard and its replica were both lost. It is raised on every rank.
         """
         comm = self._comm
         if not leaving and comm.agreed_members == self.placement.members:
@@ -290,7 +294,7 @@ class Replicas:
         members, before = {*comm.agreed_members} - {*leaving}, {*self.placement.members}
         if comm.is_joining or members == before:
             return
-        # Ranks that have run out of batches cannot help, and those that have copies go on.
+        # Ranks that have called join() cannot take part in resharding, so the replicas stand in.
         if members <= before and not leaving and not self._group.none_joined():
             return
 
@@ -309,12 +313,12 @@ class Replicas:
 
 
 def warn_of_whole_gradients(shard: str, group: Group) -> None:
-    """Say on one rank that an elastic job does not divide gradients, if it was to."""
+    """Warn on rank 0 that an elastic job keeps full gradients despite ``shard="gradients"``."""
     if shard == "gradients" and group.comm.rank == 0:
         log.warning(
-            "shard='gradients' saves no more memory than 'optimizer' in an elastic job: each rank "
-            "keeps its gradients until all have those of the step, to reduce them again if a rank "
-            "is lost"
+            "shard='gradients' saves no more memory than 'optimizer' in an elastic job: each "
+            "rank keeps its full gradients until the step is confirmed, so that they can be "
+            "reduced again after a rank failure"
         )
 
 

@@ -1,4 +1,4 @@
-"""Find out what an optimizer needs together to update a parameter."""
+"""Test whether an optimizer's update is elementwise, per tensor, or global."""
 
 from collections.abc import Callable, Sequence
 from enum import Enum
@@ -7,27 +7,27 @@ import numpy as np
 
 from hpc_dl.comm.protocol import Array
 
-#: The shape of the parameters of a trial.
+#: The shape of the trial parameters.
 SHAPE = 8, 64
-#: Returns two parameters after some steps. It gets the parameters that each copy of the optimizer
-#: has, by number, and their rows that each copy has.
+#: Trains two parameters for a few steps, and returns them. One copy of the optimizer is created for
+#: each combination of a group of parameter indices and a slice of rows.
 Train = Callable[[Sequence[Sequence[int]], Sequence[slice]], Sequence[Array]]
 
 
 class Scope(Enum):
-    """What must be in one place for an update."""
+    """The smallest unit that an optimizer can update independently."""
 
     ELEMENTS = "elements"
-    """Each element is updated by itself, as by Adam: a parameter may be cut."""
+    """The update is elementwise, as in Adam, so parameters may be split."""
     TENSORS = "tensors"
-    """Each parameter is updated as a whole, as by LAMB, Adafactor, Muon and Shampoo."""
+    """The update needs full parameters, as in LAMB, Adafactor, Muon and Shampoo."""
 
 
 def try_updates(train: Train) -> Scope | None:
-    """Train whole parameters, single ones and halves, and compare the bits.
+    """Train parameters together, separately and in halves, and compare the results bitwise.
 
     Returns:
-        None: all parameters are updated together, or an update is random.
+        The scope, or None if the update couples the parameters or is random.
     """
     rows = [slice(None)]
     together = train([[0, 1]], rows)

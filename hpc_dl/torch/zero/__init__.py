@@ -1,4 +1,14 @@
-"""Optimizer state and gradient sharding (ZeRO-1 and 2): ``DistributedOptimizer(shard=...)``."""
+"""Optimizer state and gradient sharding (ZeRO-1 and 2): ``DistributedOptimizer(shard=...)``.
+
+A step passes through four modules:
+
+1. ``reduction`` sends each bucket of gradients as soon as backward has completed it.
+2. ``reduce_scatter`` moves the bucket, and leaves each rank the gradients of its shards.
+3. ``optimizer`` runs the user's optimizer on these shards, which ``parameters`` keeps.
+4. ``weights`` all-gathers the updated shards.
+
+Between steps 2 and 3, scripts find the proxies of ``gradient`` in ``p.grad``.
+"""
 
 import torch
 
@@ -27,8 +37,8 @@ def sharded_parameters(
         None if there is only one rank.
 
     Raises:
-        OptionError: another value of ``shard``, or an option that excludes it.
-        UnsupportedError: the state of this optimizer cannot be sharded.
+        OptionError: ``shard`` has an unknown value, or conflicts with another option.
+        UnsupportedError: The state of this optimizer cannot be sharded.
     """
     if shard not in SHARDED:
         raise OptionError.unknown("shard", shard, SHARDED)
@@ -36,13 +46,13 @@ def sharded_parameters(
     if options.op not in (Op.AVERAGE, Op.SUM) or isinstance(optimizer, SharedMomentum):
         what = kind if isinstance(optimizer, SharedMomentum) else f"op={options.op.value}"
         raise OptionError(
-            f"shard={shard!r} does not go with {what}, for which each rank needs whole gradients; "
-            "leave one of them out"
+            f"shard={shard!r} is not supported with {what}, which needs full gradients on every "
+            "rank; remove one of the two"
         )
     if not isinstance(options.compression, Policy):
         raise OptionError(
-            f"shard={shard!r} does not go with a class of Horovod's kind as compression; give a "
-            "name such as 'fp16' (hpc-dl compress list)"
+            f"shard={shard!r} is not supported with a Horovod-style compressor class; pass a name "
+            "such as 'fp16' (hpc-dl compress list)"
         )
     if not options.process_set.included() or options.process_set.is_single():
         return None

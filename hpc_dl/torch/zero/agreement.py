@@ -67,10 +67,11 @@ class StepAgreement:
 
 
 def step_call(group: Group) -> str:
-    """Return what a call of a step is for ``CallSignature``.
+    """Return the kind of ``CallSignature`` for the collectives of a sharded step.
 
-    Ranks that have joined take part in it, but over Horovod, which has to serve them itself.
+    Ranks that have called ``join()`` take part in these, except over Horovod, which serves such
+    ranks itself.
     """
     if group.is_elastic:
-        return "update"  # which has a vote of its own
+        return "update"  # This kind of call has its own vote.
     return "gather" if group.comm.negotiates else "reduce"

@@ -17,7 +17,7 @@ from hpc_dl.sync.zero.partition import ALIGNMENT, SMALL, RowShard
 _PADDED_ELEMENTS = 1 << 19
 #: Parameters of fewer elements are never sharded.
 _TINY = 1 << 12
-#: Up to this size a collective is bound by latency, so its padding costs nothing.
+#: Up to this size a collective is bound by latency, so padding is free.
 LATENCY_BYTES = 1 << 20
 #: Offsets are multiples of this many bytes, for vectorized kernels.
 _OFFSET_ALIGNMENT = 16
@@ -26,7 +26,7 @@ _OFFSET_ALIGNMENT = 16
 def divide_evenly(
     shapes: Sequence[tuple[int, ...]], ranks: int, whole: Collection[int] = ()
 ) -> list[tuple[RowShard, ...]]:
-    """Shard parameters by rows as ``torch.chunk`` does: only the last shard may be shorter.
+    """Shard parameters by rows, as ``torch.chunk`` does: only the last shard may be shorter.
 
     The arguments and the result are those of ``hpc_dl.sync.zero.partition.divide``.
 
@@ -65,7 +65,7 @@ def divide_evenly(
 
 
 class Block(NamedTuple):
-    """Equally many rows of a parameter on each of several consecutive ranks."""
+    """Equally sized shards of one parameter on consecutive ranks."""
 
     parameter: torch.Tensor
     ranks: range
@@ -89,7 +89,7 @@ class Block(NamedTuple):
         return x if count == 1 else x.unflatten(0, (count, self.rows))
 
     def within(self, flat: torch.Tensor, chunk: int) -> torch.Tensor:
-        """View the place of ``of(x)`` in a buffer that has ``chunk`` elements per rank."""
+        """View the position of ``of(x)`` in a buffer that has ``chunk`` elements per rank."""
         p = self.parameter
         # RowShard keep the memory format of the parameter, such as channels-last.
         shape = (self.rows, *p.shape[1:]) if p.ndim else ()
@@ -100,13 +100,13 @@ class Block(NamedTuple):
         return flat.as_strided(shape, strides, start)
 
     def only(self, rank: int) -> "Block":
-        """Return the rows of one of these ranks."""
+        """Return the shard of one of these ranks."""
         first = self.first + (rank - self.ranks.start) * self.rows
         return self._replace(ranks=range(rank, rank + 1), first=first)
 
 
 class ChunkLayout:
-    """The places of all ranks' shards of some parameters, in a buffer of one chunk per rank."""
+    """The layout of all ranks' shards of some parameters, in a buffer of one chunk per rank."""
 
     def __init__(
         self, rows: Mapping[torch.Tensor, Sequence[RowShard]], ranks: int, dtype: torch.dtype
@@ -133,7 +133,7 @@ class ChunkLayout:
         self.is_wasteful = self.numel > max(2 * unpadded, LATENCY_BYTES // dtype.itemsize)
         """Whether an all-reduce of the unpadded parameters sends fewer bytes.
 
-        This happens if a few ranks own most of them: the optimizer needs whole matrices, as Muon
+        This happens if a few ranks own most of them: the optimizer needs full matrices, as Muon
         does, or there are many more ranks than rows.
         """
 

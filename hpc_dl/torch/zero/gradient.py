@@ -1,4 +1,4 @@
-"""Proxy for ``p.grad`` of a sharded parameter."""
+"""Proxies for ``p.grad`` of sharded parameters, which support clipping and loss scaling."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.group import JoinedStep
 
 aten = torch.ops.aten
-#: What changes each element by itself, and with the same numbers for all.
+#: In-place elementwise operators, which each rank can apply to its own shard.
 _ELEMENTWISE = {
     *(aten.mul_.Tensor, aten.mul_.Scalar, aten.div_.Tensor, aten.div_.Scalar),
     *(aten.clamp_.default, aten.clamp_min_.default, aten.clamp_max_.default),
     *(aten.nan_to_num_.default, aten.zero_.default),
 }
-#: What torch calls for lists of gradients with ``foreach=True``, and the same for one.
+#: The operators that torch calls with ``foreach=True``, and their single-tensor equivalents.
 _FOR_EACH = {
     aten._foreach_norm.Scalar: aten.linalg_vector_norm.default,
     aten._foreach_mul_.Tensor: aten.mul_.Tensor,
@@ -43,21 +43,21 @@ _FOR_EACH = {
 
 
 class ShardedGradient(torch.Tensor):
-    """Proxy for a gradient of which each rank holds some rows. It has no storage.
+    """Proxy for ``p.grad`` of a sharded parameter. It has no storage.
 
     It supports norms and in-place elementwise operations, and therefore ``clip_grad_norm_``,
     ``clip_grad_value_`` and ``GradScaler``. Every rank must make the same calls. Any other
     operation raises ``UnsupportedError``.
     """
 
-    # The garbage collector does not see that a parameter refers to its gradient. So a reference
-    # from here to either of these would keep the model and its optimizer for ever.
+    # The garbage collector cannot see the reference from a parameter to its gradient, so a strong
+    # reference to either of these would keep the model and its optimizer alive forever.
     _weak_owner: weakref.ref[VisibleGradients]
     _parameter_id: int
 
     @staticmethod
     def __new__(cls, p: torch.Tensor, owner: VisibleGradients) -> ShardedGradient:
-        """Stand for the gradient of a parameter."""
+        """Create the proxy for a parameter's gradient."""
         made: ShardedGradient = torch.Tensor._make_wrapper_subclass(
             cls, p.shape, strides=p.stride(), dtype=p.dtype, device=p.device
         )
@@ -68,8 +68,8 @@ class ShardedGradient(torch.Tensor):
     def _owner(self) -> VisibleGradients:
         if (owner := self._weak_owner()) is None:
             raise UnsupportedError(
-                "the optimizer that had the parts of this gradient (shard=...) was deleted; remove "
-                "the gradient by zero_grad() with set_to_none=True"
+                "the optimizer that held the shards of this gradient (shard=...) was deleted; "
+                "remove the gradient with zero_grad(set_to_none=True)"
             )
         return owner
 
@@ -78,14 +78,14 @@ class ShardedGradient(torch.Tensor):
         return self._owner.by_id[self._parameter_id]
 
     def __repr__(self, **_: Any) -> str:  # type: ignore[override]
-        """Describe it without its values, which no rank has."""
+        """Show only the shape and dtype, since no rank has all the values."""
         return f"ShardedGradient(shape={tuple(self.shape)}, dtype={self.dtype})"
 
     @classmethod
     def __torch_dispatch__(  # type: ignore[override]
         cls, func: Any, types: Iterable[type], args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
-        """Make the calls of torch that the class is for."""
+        """Run a supported operator on this rank's shard, and reject all others."""
         options: Mapping[str, Any] = kwargs or {}
         own, *rest = args if args else (None,)
         if isinstance(own, ShardedGradient) and own._owner.is_pending:
@@ -110,20 +110,21 @@ class ShardedGradient(torch.Tensor):
                 return ShardedGradient(own._parameter, own._owner)
         if func is aten.add_.Tensor:
             raise UnsupportedError(
-                "backward() computes gradients again that the ranks have divided (shard=...). Call "
-                "optimizer.zero_grad() before it; where several models have optimizers, as in a "
-                "GAN, that of each model which the loss reaches. For several passes in a step give "
-                "DistributedOptimizer backward_passes_per_step, and of several losses take the sum"
+                "backward() cannot accumulate into gradients that are already sharded "
+                "(shard=...). Call optimizer.zero_grad() first; if several models have "
+                "optimizers, as in a GAN, call it for every model that the loss depends on. For "
+                "several passes per step, pass backward_passes_per_step to DistributedOptimizer; "
+                "for several losses, call backward() on their sum"
             )
         raise UnsupportedError(
-            f"{func}: each rank has only a part of this gradient (shard=...). "
-            "torch.nn.utils.clip_grad_norm_ and clip_grad_value_, norms and multiplication work; "
-            "for more leave shard out"
+            f"{func}: each rank has only a shard of this gradient (shard=...). "
+            "torch.nn.utils.clip_grad_norm_, clip_grad_value_, norms and in-place multiplication "
+            "are supported; other operations need an optimizer without shard="
         )
 
 
 def _unscale(gradients: Sequence[torch.Tensor], found: torch.Tensor, factor: torch.Tensor) -> None:
-    """Multiply gradients for ``GradScaler``; set ``found`` if any rank's rows are not finite."""
+    """Unscale gradients for ``GradScaler``, and set ``found`` if any rank's shard is not finite."""
     norms = [torch.linalg.vector_norm(gradient, math.inf) for gradient in gradients]
     found.masked_fill_(~torch.stack(norms).isfinite().all(), 1)
     multiplier = factor.item() if is_host_device(factor.device) else factor
@@ -133,7 +134,7 @@ def _unscale(gradients: Sequence[torch.Tensor], found: torch.Tensor, factor: tor
 
 
 class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
-    """The gradients that a script finds, by parameter."""
+    """The gradient proxies of one optimizer, keyed by parameter. They share their collectives."""
 
     def __init__(
         self,
@@ -142,11 +143,11 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
         group: Group,
         label: str,
     ):
-        """Make them for all parameters.
+        """Create a proxy for each parameter.
 
         Args:
-            sharded: has this rank's rows of the gradients.
-            label: names the collectives, the same on all ranks.
+            sharded: Holds this rank's gradient shards.
+            label: The name of the collectives, which must be the same on all ranks.
         """
         super().__init__((p, ShardedGradient(p, self)) for p in parameters)
         self.by_id = {id(p): p for p in parameters}
@@ -158,18 +159,18 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
         group.register(f"{label}.norms", self._joined)
 
     def forget_norms(self) -> None:
-        """Compute norms anew when they are asked for: the gradients have changed."""
+        """Invalidate the cached norms, because the gradients have changed."""
         self._sharded.norms.clear()
 
     def norm_of(self, p: torch.Tensor, order: float) -> torch.Tensor:
-        """Return the norm of a parameter's whole gradient; all ranks call this."""
+        """Return the norm of a parameter's full gradient. Collective: every rank must call it."""
         norms = self._sharded.norms
         if p not in norms.get(order, ()):
             norms[order] = self._compute_norms(order)
         return norms[order][p]
 
     def _compute_norms(self, order: float) -> dict[torch.Tensor, torch.Tensor]:
-        """Return the norms of all gradients, which ranks compute together."""
+        """Compute the norms of all gradients with a single all-reduce."""
         changes = self._sharded.changes.prepare()
 
         def combine() -> Sequence[torch.Tensor]:
@@ -182,12 +183,12 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
         return {p: norm.to(p.device) for p, norm in zip(self, norms, strict=True)}
 
     def _join_norms(self) -> None:
-        """Take part in that after ``join``."""
+        """Take part in ``_compute_norms`` after ``join()``."""
         self._sharded.changes.receive()
         self._combine_norms(self._group.tell_joined())
 
     def _combine_norms(self, order: float) -> Sequence[torch.Tensor]:
-        """Return the norm of every whole gradient, from those of the ranks' shards."""
+        """Return the norm of every full gradient, computed from the norms of its shards."""
         here = {p: x for p, x in self._sharded.gradients().items() if x is not None and x.numel()}
         norms = torch._foreach_norm(list(here.values()), order) if here else ()
         found = dict(zip(here, norms, strict=True))
@@ -230,9 +231,11 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
         return values
 
     def change(self, p: torch.Tensor, call: Any, *args: Any, **options: Any) -> None:
-        """Change this rank's rows of a gradient in place."""
+        """Apply an in-place operator to this rank's shard of a gradient."""
         for norms in self._sharded.norms.values():
-            norms.pop(p, None)  # The others stay: one collective serves clipping one by one.
+            # Keep the other norms, so that clipping parameters one by one needs only one
+            # collective.
+            norms.pop(p, None)
         self._sharded.changes.note(p, call, *args, **options)
         self._sharded.change_gradient(p, call, args, options)
 

@@ -1,4 +1,4 @@
-"""The step and the state of an optimizer that is sharded across ranks."""
+"""``step()`` and the state dicts of an optimizer that is sharded across ranks (ZeRO-1)."""
 
 import io
 import json
@@ -32,7 +32,7 @@ from hpc_dl.torch.zero.weights import ForwardWaits
 from hpc_dl.world.collectives import gather_objects
 from hpc_dl.world.group import JoinedStep
 
-#: The most elements of a chunk. Adam works on six tensors of this size.
+#: The maximum number of elements in a chunk of ``CachedChunks``. Adam works on six such tensors.
 ELEMENTS = 1 << 18
 
 
@@ -40,17 +40,17 @@ State = dict[str, Any]
 
 
 class GradientsOfOthers(Protocol):
-    """Gradients in whose reduction a rank takes part after ``join``."""
+    """The gradient reduction in which a rank takes part after ``join()``."""
 
     def begin_step(self) -> None:
-        """Prepare for those of the next step."""
+        """Prepare for the gradients of the next step."""
 
 
 class ShardedOptimizer(torch.optim.Optimizer):
     """The methods that ``DistributedOptimizer(..., shard=...)`` adds to an optimizer.
 
     Each rank keeps the state of some parameters, or of some of their rows, and updates only these.
-    Outside the update, ``param_groups`` holds the whole parameters, and state dicts have the format
+    Outside the update, ``param_groups`` holds the full parameters, and state dicts have the format
     of an unsharded optimizer.
     """
 
@@ -58,7 +58,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
     _given: torch.optim.Optimizer
     _joined: JoinedStep
     _whole_state: State | None = None
-    """What ``consolidate_state_dict`` has collected."""
+    """The state dict that ``consolidate_state_dict`` has gathered."""
     _forward: ForwardWaits | None = None
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
@@ -104,10 +104,10 @@ class ShardedOptimizer(torch.optim.Optimizer):
         self._joined = self._sharded.weights.register(take_step)
 
     def _update(self, closure: Callable[[], Any] | None) -> tuple[Any, Array]:
-        """Take the own step; the hooks before it and a closure see whole parameters.
+        """Run the user's ``step`` on the shards. Its pre-hooks and the closure see full parameters.
 
         Returns:
-            Its result, and the rates as these hooks have left them.
+            The result of ``step``, and the learning rates after the pre-hooks.
         """
         sharded, chunks = self._sharded, CachedChunks(self, ShardedOptimizer)
         rates: list[Array] = []
@@ -146,7 +146,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
             self._sharded.adopt_assigned()
 
     def _unscale(self) -> None:
-        """Unscale gradients that a fused optimizer would unscale in its step: its own alone."""
+        """Unscale all gradients, because a fused optimizer would unscale only its own shards."""
         scale = getattr(self, "grad_scale", None)
         if scale is not None:
             gradients = [p.grad for group in self.param_groups for p in group["params"]]
@@ -160,13 +160,14 @@ class ShardedOptimizer(torch.optim.Optimizer):
         if not is_dropped:
             self._sharded.show_pieces()
             try:
-                # What these hooks do to gradients and rates has come from the other ranks.
+                # The other ranks have already sent the effects of these hooks on gradients and
+                # rates.
                 with _without(self._optimizer_step_pre_hooks):
                     super().step()
             finally:
                 self._end_update()
 
-    # torch wraps `step` to run the hooks of the optimizer, and the own step is wrapped already.
+    # torch wraps `step` to run the optimizer's hooks, and the user's `step` is already wrapped.
     step.hooked = True  # type: ignore[attr-defined]
 
     def gather_during_forward(self, model: torch.nn.Module) -> None:
@@ -211,7 +212,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
             )
             self._sharded.take([group], self.state)
 
-    # --- states of whole parameters -----------------------------------------------------
+    # --- state dicts --------------------------------------------------------------------
 
     def state_dict(self) -> State:
         """Return the state that ``consolidate_state_dict`` has gathered on this rank.
@@ -221,14 +222,14 @@ class ShardedOptimizer(torch.optim.Optimizer):
         """
         if self._whole_state is None:
             raise UnsupportedError(
-                "each rank has a part of this optimizer's state (shard=...). Save it by a "
-                "Checkpointer, or call optimizer.consolidate_state_dict() on all ranks before "
+                "each rank has only a shard of this optimizer's state (shard=...). Save it with "
+                "a Checkpointer, or call optimizer.consolidate_state_dict() on all ranks before "
                 "state_dict() on rank 0"
             )
         return self._whole_state
 
     def consolidate_state_dict(self, to: int = 0) -> None:
-        """Gather the whole optimizer state on one rank. Collective: every rank must call it.
+        """Gather the full optimizer state on one rank. Collective: every rank must call it.
 
         Args:
             to: the rank on which ``state_dict`` then returns the state.
@@ -243,7 +244,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
             for number, part in theirs.items():
                 described.setdefault(number, part)
         whole: dict[Any, Any] = {}
-        # One value at a time, so that only the receiver needs memory for the whole state.
+        # One value at a time, so that only the receiver needs memory for the full state.
         for number, part in sorted(described.items()):
             whole[number] = dict(part)
             for key, value in part.items():
@@ -275,7 +276,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         return {**own, "state": {**state, **shared_entries(own["state"])}, "param_groups": groups}
 
     def _held(self) -> list[tuple[torch.Tensor, ParameterShard]]:
-        """Return this rank's pieces with their parameters, in the order of the groups."""
+        """Return this rank's shards with their parameters, in the order of the groups."""
         return [(p, piece) for _, p in self._sharded.numbered() for piece in self._sharded.held(p)]
 
     def _overrides(self, method: str) -> bool:
@@ -283,7 +284,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         return getattr(type(self._given), method) is not getattr(torch.optim.Optimizer, method)
 
     def _local_state_dict(self) -> State:
-        """Return the state dict of an optimizer that has only this rank's pieces."""
+        """Return the state dict of an optimizer that has only this rank's shards."""
         if self._overrides("state_dict"):
             self._sharded.show_pieces()
             try:
@@ -307,7 +308,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         return any(values in self.state for values in own) if own else None
 
     def load_state_dict(self, state_dict: State) -> None:
-        """Load this rank's shard of a whole optimizer state. Collective: every rank must call it.
+        """Load this rank's shard of a full optimizer state. Collective: every rank must call it.
 
         Args:
             state_dict: the state dict of an unsharded optimizer, or one from a checkpoint, whose
@@ -320,7 +321,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         saved, own = state_dict["param_groups"], self._sharded.wholes
         if [len(group["params"]) for group in saved] != [len(group) for group in own]:
             raise OptionError(
-                f"the state is of groups with {[len(group['params']) for group in saved]} "
+                f"the state dict has groups with {[len(group['params']) for group in saved]} "
                 f"parameters; this optimizer has {[len(group) for group in own]}"
             )
         self._whole_state = None
@@ -354,7 +355,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
             super().load_state_dict({**extras, **torch.optim.Optimizer.state_dict(self)})
             results, options = dict(self.state), self.group_options()
         finally:
-            # torch has replaced both; schedulers and the pieces refer to the old ones.
+            # torch has replaced both; schedulers and the shards refer to the old ones.
             self.state, self.param_groups = state, groups
             self._sharded.show_wholes()
         self.load_group_options(options)
@@ -384,7 +385,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
 
     @property
     def is_replicated(self) -> bool:
-        """Whether each part of the state is on two ranks, as in an elastic job."""
+        """Whether each shard of the state has a replica on another rank, as in an elastic job."""
         return self._sharded.is_replicated
 
     def state_here(self) -> State:
@@ -413,8 +414,8 @@ class ShardedOptimizer(torch.optim.Optimizer):
                 group[key] = _updated(group.get(key), value, written)
 
     def owned_numbers(self) -> set[int] | None:
-        """Return the numbers of the parameters whose state this rank loads; None if any may be."""
-        if self.is_replicated:  # Loading divides the parameters among the present ranks.
+        """Return the indices of the parameters whose state this rank loads; None if unknown."""
+        if self.is_replicated:  # Loading reshards across the current ranks.
             return None
         return {number for number, p in self._sharded.numbered() if p in self._sharded.pieces}
 
@@ -427,47 +428,47 @@ class WholeOptimizer:
     """The methods of ``ShardedOptimizer`` for a single rank, where nothing is sharded."""
 
     def consolidate_state_dict(self, to: int = 0) -> None:
-        """Do nothing: ``state_dict`` is of the whole optimizer."""
+        """Do nothing, because ``state_dict()`` is already complete."""
 
     def gather_during_forward(self, model: torch.nn.Module) -> None:
-        """Do nothing: no other rank has weights."""
+        """Do nothing, because there are no weights to all-gather."""
 
     def wait(self) -> None:
-        """Do nothing, as nothing is received."""
+        """Do nothing, because no all-gather is pending."""
 
 
 class CachedChunks:
-    """Shows chunks of parameters to an optimizer of torch, during one step.
+    """Splits large CPU parameters into cache-sized chunks for the duration of one step.
 
-    On the host, each operation of a step goes through a whole tensor, and some allocate another
-    one. For a large parameter each of them waits for memory; Adam takes more than twice as long.
+    Each operation of an update traverses a full tensor, and some allocate another. For a large
+    parameter all of them are memory-bound, and Adam takes more than twice as long as with chunks.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, mixed_in: type):
-        """Prepare for a step of an optimizer that updates each element by itself.
+        """Prepare for a step of an elementwise optimizer.
 
         Args:
-            mixed_in: the class that calls this; the optimizer's own ones follow it.
+            mixed_in: The calling mixin, which precedes the optimizer's own classes in the MRO.
         """
         self._optimizer = optimizer
         kinds = type(optimizer).__mro__
         own = next(k for k in kinds[kinds.index(mixed_in) + 1 :] if "step" in vars(k))
-        # Others than torch's may keep a state elsewhere.
+        # Third-party optimizers may keep their state elsewhere.
         self._applies = own.__module__.startswith("torch.optim.")
         self._groups: list[tuple[dict[str, Any], list[torch.Tensor]]] = []
-        """What has chunks now, and its parameters."""
+        """The groups that currently hold chunks, with their original parameters."""
         self._cut: list[tuple[torch.Tensor, list[tuple[slice, torch.Tensor]]]] = []
-        """The parameters that are cut, and their chunks."""
+        """The parameters that are split, with their chunks."""
 
     def show(self) -> None:
-        """Replace the parameters that have a gradient and a state."""
+        """Replace large parameters that have a gradient and a state with their chunks."""
         for group in self._optimizer.param_groups:
             if self._applies and not group.get("fused") and not group.get("foreach"):
                 self._groups.append((group, group["params"]))
                 group["params"] = [x for p in group["params"] for x in self._chunks_of(p)]
 
     def _chunks_of(self, p: torch.Tensor) -> list[torch.Tensor]:
-        # In its first step an optimizer makes the state, for whole parameters.
+        # The first step must create the state for unsplit parameters.
         state, gradient = self._optimizer.state.get(p), p.grad
         if not state or gradient is None or any(value is None for value in state.values()):
             return [p]
@@ -486,7 +487,7 @@ class CachedChunks:
         return [chunk for _, chunk in chunks]
 
     def restore(self) -> None:
-        """Show the parameters again, with the state that the chunks have now."""
+        """Put the parameters back, with the updated state of their chunks."""
         for group, parameters in self._groups:
             group["params"] = parameters
         for p, chunks in self._cut:
@@ -502,7 +503,7 @@ class CachedChunks:
 
 
 def _cut(shape: torch.Size) -> Iterator[slice]:
-    """Yield the rows of each chunk; it is aligned like the part of a rank."""
+    """Yield the rows of each chunk, aligned like the shards of a parameter."""
     width = math.prod(shape[1:])
     align = ALIGNMENT // math.gcd(ALIGNMENT, width)
     count = -(-shape[0] * width // ELEMENTS)
@@ -521,7 +522,7 @@ def _copy(value: Any) -> Any:
 
 
 class _Description(NamedTuple):
-    """A tensor of the whole state without its values."""
+    """The dtype and full shape of a state tensor."""
 
     dtype: torch.dtype
     shape: tuple[int, ...]
@@ -533,12 +534,12 @@ class _Description(NamedTuple):
 
 
 class _Pickled:
-    """Stands for a value of the state that is neither a number nor a plain tensor."""
+    """Placeholder for a state value that is neither a number nor a plain tensor."""
 
 
 @contextmanager
 def _without(hooks: dict[int, Any]) -> Iterator[list[Any]]:
-    """Take the hooks of an optimizer away for a while, and yield them."""
+    """Temporarily remove the hooks of an optimizer, and yield them."""
     taken = dict(hooks)
     hooks.clear()
     try:
@@ -596,7 +597,7 @@ def _unpickle(parts: Sequence[Array]) -> Any:
 
 
 def _shard(value: Any, p: torch.Tensor, piece: ParameterShard) -> Any:
-    """Return a value of a piece's state as a part of the parameter's state."""
+    """Wrap a value in a shard's state in a ``TensorShard`` if it is sharded by rows."""
     is_cut = piece.values.shape != p.shape
     if is_cut and isinstance(value, torch.Tensor) and value.shape == piece.values.shape:
         offsets = (piece.rows.start, *(0 for _ in p.shape[1:]))

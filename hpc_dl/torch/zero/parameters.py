@@ -1,4 +1,8 @@
-"""The parameters of an optimizer that has this rank's rows of them."""
+"""This rank's shards of an optimizer's parameters, gradients and state.
+
+A rank that has called ``join()`` keeps updating its shards, but no longer runs the script, which
+may clip or unscale gradients before the step. ``GradientsForJoined`` forwards such changes to it.
+"""
 
 from __future__ import annotations
 
@@ -28,34 +32,34 @@ class ParameterShard(NamedTuple):
 
     rows: slice
     values: torch.nn.Parameter
-    """A view of the parameter's memory, which the optimizer has instead of it."""
+    """A view of the parameter's memory, which replaces the parameter during the update."""
 
 
 class StateOfRows(dict[torch.Tensor, Any]):
-    """The state of an optimizer by piece, in which a parameter finds that of this rank's piece."""
+    """``optimizer.state``, keyed by shard. A full parameter looks up this rank's shard of it."""
 
     sharded: ShardedParameters
 
     def _key(self, p: Any) -> Any:
-        """Return this rank's piece of a parameter, or else a copy that it has of another's."""
+        """Return this rank's shard of a parameter, or else a replica that it holds."""
         held = self.sharded.held(p) if p in self.sharded.rows else ()
         return self.sharded.pieces.get(p, held[0]).values if held else p
 
     def __missing__(self, p: torch.Tensor) -> Any:
-        """Begin with an empty state, as torch does; none is kept for rows of other ranks."""
+        """Create an empty state, as torch does. It is not stored for other ranks' parameters."""
         key = self._key(p)
         return {} if key in self.sharded.rows else self.setdefault(key, {})
 
     def __contains__(self, p: object) -> bool:
-        """Return whether this rank has a state for it."""
+        """Return whether this rank has state for a parameter or shard."""
         return super().__contains__(self._key(p))
 
     def get(self, p: torch.Tensor, default: Any = None) -> Any:
-        """Return the state that this rank has for it."""
+        """Return this rank's state of a parameter or shard."""
         return super().get(self._key(p), default)
 
     def __setitem__(self, p: torch.Tensor, state: Any) -> None:
-        """Replace a state; of that for a whole parameter this rank keeps its rows."""
+        """Replace a state. From that of a full parameter, only this rank's rows are kept."""
         if p not in self.sharded.rows:
             super().__setitem__(p, state)
             return
@@ -63,7 +67,7 @@ class StateOfRows(dict[torch.Tensor, Any]):
             super().__setitem__(piece.values, {k: rows_of(v, p, piece) for k, v in state.items()})
 
     def pop(self, p: torch.Tensor, *default: Any) -> Any:
-        """Remove a state; a rank that has no rows of the parameter does nothing."""
+        """Remove a state. This does nothing on a rank that has no shard of the parameter."""
         if p not in self.sharded.rows:
             return super().pop(p, *default)
         found = self.get(p, default[0] if default else {})
@@ -77,14 +81,14 @@ class StateOfRows(dict[torch.Tensor, Any]):
 
 
 class ShardedParameters:
-    """Cuts an optimizer's parameters into pieces, and keeps the weights equal.
+    """Shards the parameters of an optimizer, and holds this rank's gradient shards.
 
-    The optimizer has the pieces only while it updates them. A script finds the whole parameters in
-    its groups, so that what it computes from any of them is the same on all ranks.
+    The optimizer sees the shards only during its update. At all other times ``param_groups`` holds
+    the full parameters, so anything that a script computes from them is the same on all ranks.
     """
 
     is_replicated = False
-    """Whether another rank has a copy of this one's state."""
+    """Whether another rank holds a replica of this rank's state."""
 
     def __init__(
         self,
@@ -93,24 +97,24 @@ class ShardedParameters:
         names: Mapping[torch.Tensor, str],
         keeps_rows_only: bool = False,
     ):
-        """Begin with none.
+        """Create an empty collection; ``take`` adds parameters.
 
         Args:
-            group: the ranks among which the parameters are divided.
-            scope: whether a parameter may be cut.
-            names: of all parameters.
-            keeps_rows_only: whether this rank keeps the gradients of its rows only, also between
-                the passes of a step.
+            group: The ranks across which the parameters are sharded.
+            scope: Determines whether a parameter may be split.
+            names: The names of all parameters.
+            keeps_rows_only: Whether this rank keeps only its gradient shards even between the
+                backward passes of a step.
         """
         self.keeps_rows_only = keeps_rows_only
         self.group, self.scope, self.names = group, scope, dict(names)
         self.wholes: list[list[torch.Tensor]] = []
-        """The parameters of each group of the optimizer."""
+        """The full parameters of each parameter group."""
         self._groups: list[dict[str, Any]] = []
         self._group_names: list[list[str] | None] = []
-        """What the optimizer calls the parameters of each group."""
+        """The ``param_names`` of each group."""
         self.pieces: dict[torch.Tensor, ParameterShard] = {}
-        """Those of this rank, by parameter."""
+        """This rank's shards, by parameter."""
         self.rows: dict[torch.Tensor, tuple[RowShard, ...]] = {}
         self.has_whole_gradients = False
         self._label = group.name("sharded", None)
@@ -119,23 +123,21 @@ class ShardedParameters:
         self.agreement = self.weights.agreement
         self._gradients: dict[torch.Tensor, torch.Tensor] = {}
         self.shared_gradients: dict[tuple[torch.Tensor, int], torch.Tensor] = {}
-        """By parameter and rank, the rows that lie in shared memory; see ``in_place``."""
+        """The gradient shards in shared memory, by parameter and rank; see ``InPlaceExchange``."""
         self._places: dict[torch.Tensor, int] = {}
-        """Where the gradients lie of which the pieces have rows; 0: there is none."""
+        """The address of each reduced gradient, to detect replacements; 0 if there is none."""
         self.norms: dict[float, dict[torch.Tensor, torch.Tensor]] = {}
-        """Those of whole gradients, by their order, as long as no gradient may have changed."""
+        """Cached norms of the full gradients, by order and parameter."""
         self.visible: list[object] = []
-        """What serves the gradients that a script has found, as long as the optimizer lives."""
+        """Keeps the owners of gradient proxies alive for as long as the optimizer."""
         self.changes = ChangedGradients(self)
         self.for_joined: GradientsForJoined = self.changes
 
     def take(self, groups: Sequence[dict[str, Any]], state: dict[torch.Tensor, Any]) -> None:
-        """Cut the parameters of further groups into pieces, and replace their state by its rows.
-
-        All ranks call this.
+        """Shard additional parameter groups and their state. Collective: every rank must call it.
 
         Raises:
-            MismatchError: on all ranks, if they have different parameters.
+            MismatchError: The ranks have different parameters. It is raised on every rank.
         """
         added = [p for group in groups for p in group["params"]]
         self.weights.wait()
@@ -148,7 +150,7 @@ class ShardedParameters:
         self.weights.add(rows, self._ranks)
         self._cut(rows)
         for p, whole in before.items():
-            state[p] = whole  # of which it keeps this rank's rows
+            state[p] = whole  # This keeps only this rank's rows.
         for group in groups:
             self.wholes.append(list(group["params"]))
             self._groups.append(group)
@@ -172,7 +174,7 @@ class ShardedParameters:
 
     @property
     def _ranks(self) -> int:
-        """The number of ranks among which parameters are divided."""
+        """The number of ranks across which the parameters are sharded."""
         return self.group.comm.size
 
     def _divide(
@@ -185,37 +187,37 @@ class ShardedParameters:
         return dict(zip(parameters, divided, strict=True))
 
     def _cut(self, rows: Mapping[torch.Tensor, Sequence[RowShard]]) -> None:
-        """Make this rank's pieces."""
+        """Create this rank's shards."""
         for p, parts in rows.items():
             if (shard := shard_of(parts, self.group.comm.rank)) is not None:
                 self.pieces[p] = cut(p, shard)
 
     def held(self, p: torch.Tensor) -> Sequence[ParameterShard]:
-        """Return the pieces of a parameter that this rank updates."""
+        """Return the shards of a parameter that this rank updates."""
         return [self.pieces[p]] if p in self.pieces else []
 
     def expect_whole_gradients(self) -> None:
-        """Note that this rank has those of all rows, of which the pieces have views."""
+        """Switch to full gradients on every rank, of which the shards get views."""
         self.has_whole_gradients = True
         self.for_joined = WholeGradients(self)
 
     def check_groups(self, groups: Sequence[dict[str, Any]]) -> None:
-        """Check that an optimizer has the groups and parameters that are divided.
+        """Check that the optimizer still has the groups and parameters that were sharded.
 
         Raises:
-            UnsupportedError: the script has changed them.
+            UnsupportedError: The script has changed them.
         """
         found = [[id(group), *map(id, group["params"])] for group in groups]
         known = zip(self._groups, self.wholes, strict=True)
         if found != [[id(group), *map(id, wholes)] for group, wholes in known]:
             raise UnsupportedError(
-                "optimizer.param_groups has other groups or parameters than the ranks have divided "
-                "(shard=...). Add parameters by add_param_group(), freeze them by "
+                "optimizer.param_groups has other groups or parameters than those that were "
+                "sharded (shard=...). Add parameters with add_param_group(), freeze them with "
                 "requires_grad_(False), and change the options of a group in place"
             )
 
     def show_pieces(self) -> None:
-        """Give them to the optimizer instead of its parameters."""
+        """Replace the parameters in ``param_groups`` with this rank's shards."""
         for group, wholes, names in zip(self._groups, self.wholes, self._group_names, strict=True):
             group["params"] = [piece.values for p in wholes for piece in self.held(p)]
             if names is not None:
@@ -223,7 +225,7 @@ class ShardedParameters:
                 group["param_names"] = [name for p, name in named for _ in self.held(p)]
 
     def show_wholes(self) -> None:
-        """Give the optimizer its parameters again."""
+        """Put the full parameters back into ``param_groups``."""
         for group, wholes, names in zip(self._groups, self.wholes, self._group_names, strict=True):
             group["params"] = list(wholes)
             if names is not None:
@@ -237,28 +239,28 @@ class ShardedParameters:
                     piece.values.data = p.detach().copy_(piece.values.detach())
 
     def count_update(self) -> None:
-        """Note that all ranks update the state, each what it has."""
+        """Count an optimizer step. Only replicated state needs this."""
 
     def follow_ranks(self, leaving: Collection[int] = ()) -> None:
-        """Divide the state anew if others are there than before; all ranks call this."""
+        """Reshard after a membership change, which only elastic jobs have. Collective."""
 
     def forget_state(self) -> None:
-        """Prepare to load another state; all ranks call this."""
+        """Prepare for loading a state. Only replicated state needs this. Collective."""
 
     # --- gradients ------------------------------------------------------------------
 
     def set_gradients(self, gradients: Mapping[torch.Tensor, torch.Tensor | None]) -> None:
-        """Give the pieces their rows of whole gradients."""
+        """Attach views of full gradients to this rank's shards."""
         for p, gradient in gradients.items():
             self._places[p] = _address(gradient)
             for piece in self.held(p):
                 piece.values.grad = None if gradient is None else take_rows(gradient, piece.rows)
 
     def follow_replaced(self) -> None:
-        """Let the pieces have the gradients that the script has put in the place of reduced ones.
+        """Update the shards' gradients where the script has assigned to ``p.grad``.
 
         Raises:
-            UnsupportedError: this rank has no whole gradients, and one is a tensor of its own.
+            UnsupportedError: The gradients are sharded, and a proxy was replaced with a tensor.
         """
         for p, place in list(self._places.items()):
             gradient = p.grad
@@ -269,18 +271,20 @@ class ShardedParameters:
                 self.drop_gradient(p)
             elif type(gradient) is torch.Tensor:
                 raise UnsupportedError(
-                    f"the gradient of {self.names[p]!r} was replaced, of which each rank has only "
-                    "a part (shard=...). Change it in place, by mul_() or clamp_(), or set it to "
-                    "None to leave the parameter as it is"
+                    f"the gradient of {self.names[p]!r} was replaced, but each rank has only a "
+                    "shard of it (shard=...). Change it in place with mul_() or clamp_(), or set "
+                    "it to None to skip the parameter's update"
                 )
 
     def drop_gradient(self, p: torch.Tensor) -> None:
-        """Leave a parameter out of the next step."""
+        """Exclude a parameter from the next update."""
         for piece in self.held(p):
             piece.values.grad = None
 
     def gradient_rows(self, p: torch.Tensor, rows: slice) -> torch.Tensor:
-        """Return the memory for the gradient of rows that this rank has."""
+        """Return the memory for some rows of this rank's gradient shard, allocating it if
+        necessary.
+        """
         piece = self.pieces[p]
         if p not in self._gradients:
             self._gradients[p] = torch.empty_like(piece.values, requires_grad=False)
@@ -288,7 +292,7 @@ class ShardedParameters:
         return take_rows(self._gradients[p], slice(rows.start - first, rows.stop - first))
 
     def move_gradient(self, p: torch.Tensor, memory: torch.Tensor) -> None:
-        """Keep the gradient of this rank's rows in other memory from now on."""
+        """Move this rank's gradient shard into other memory."""
         if p in self._gradients:
             memory.copy_(self._gradients[p])
             if self.pieces[p].values.grad is not None:
@@ -296,13 +300,13 @@ class ShardedParameters:
         self._gradients[p] = memory
 
     def show_gradients(self, present: Collection[torch.Tensor]) -> None:
-        """Let the optimizer see what is in that memory."""
+        """Attach the reduced gradient shards of these parameters, and detach all others."""
         self._places = dict.fromkeys(present, 1)
         for p, piece in self.pieces.items():
             piece.values.grad = self._gradients.get(p) if p in present else None
 
     def add_gradient(self, p: torch.Tensor, gradient: torch.Tensor, adds: bool) -> None:
-        """Add a whole gradient to what is in that memory, or replace it."""
+        """Add this rank's rows of a full gradient to its gradient shard, or overwrite the shard."""
         if (piece := self.pieces.get(p)) is not None:
             own = self.gradient_rows(p, piece.rows)
             rows = take_rows(gradient, piece.rows)
@@ -315,40 +319,39 @@ class ShardedParameters:
     def change_gradient(
         self, p: torch.Tensor, call: Any, args: Sequence[Any], options: Mapping[str, Any]
     ) -> None:
-        """Change this rank's rows of a gradient in place, by an operator for the whole one."""
+        """Apply an in-place operator, whose arguments refer to the full gradient, to the shard."""
         piece = self.pieces.get(p)
         if piece is not None and (gradient := piece.values.grad) is not None:
             own = [x[piece.rows] if _has_rows_of(x, p) else x for x in args]
             call(gradient, *own, **options)
 
     def gradients(self) -> dict[torch.Tensor, torch.Tensor | None]:
-        """Return the gradients that the optimizer sees, by parameter."""
+        """Return the gradient shards that the optimizer will use, by parameter."""
         return {p: piece.values.grad for p, piece in self.pieces.items()}
 
     def numbered(self) -> Iterator[tuple[int, torch.Tensor]]:
-        """Yield all parameters with their numbers in ``state_dict()``."""
+        """Yield all parameters with their indices in ``state_dict()``."""
         yield from enumerate(p for group in self.wholes for p in group)
 
 
 class GradientsForJoined(Protocol):
-    """Gives ranks that have joined what the others have, in a call that all have agreed on."""
+    """Brings the gradients of joined ranks up to date, within a call that all have agreed on."""
 
     def prepare(self) -> Callable[[], None]:
-        """Return what the other ranks call for the gradients that they have now."""
+        """Capture the current gradients, and return the function that sends them."""
 
     def receive(self) -> None:
-        """Take it, on a rank that has joined."""
+        """Receive the gradients on a joined rank."""
 
 
 class WholeGradients:
-    """Sends gradients that each rank has as a whole."""
+    """Broadcasts full gradients to joined ranks."""
 
     def __init__(self, sharded: ShardedParameters):
-        """Serve the ranks that have divided these parameters."""
         self._sharded = sharded
 
     def prepare(self) -> Callable[[], None]:
-        """Return what sends the present gradients, if a rank has joined."""
+        """Return a function that sends the current gradients if any rank has joined."""
         gradients = [p.grad for _, p in self._sharded.numbered()]
 
         def send() -> None:
@@ -358,7 +361,7 @@ class WholeGradients:
         return send
 
     def receive(self) -> None:
-        """Give the pieces of this rank their rows."""
+        """Receive the gradients, and attach views of them to this rank's shards."""
         root = self._sharded.group.first_present
         assert root is not None
         self._sharded.set_gradients(self._exchange([], root))
@@ -385,23 +388,19 @@ class WholeGradients:
 
 
 class _Change(NamedTuple):
-    """A call that has changed gradients in place, on all ranks alike."""
+    """An in-place change of a gradient, which every active rank has made."""
 
     parameter: torch.Tensor
     call: Any
-    """One of torch's operators; None: a whole gradient is added, see ``add_gradient``."""
+    """An ATen operator, or None for a call of ``add_gradient``."""
     args: tuple[Any, ...]
     options: dict[str, Any]
 
 
 class ChangedGradients:
-    """Sends what was done with gradients of which each rank has some rows.
-
-    Ranks that have joined do the same with theirs.
-    """
+    """Records in-place changes of sharded gradients, which joined ranks replay on their shards."""
 
     def __init__(self, sharded: ShardedParameters):
-        """Begin with nothing changed."""
         self._sharded = sharded
         self._changes: list[_Change] = []
 
@@ -410,22 +409,22 @@ class ChangedGradients:
         return bool(self._changes)
 
     def forget(self) -> None:
-        """Begin anew, with other gradients."""
+        """Discard the recorded changes, at the start of a backward pass."""
         self._changes = []
 
     def note(self, p: torch.Tensor, call: Any, *args: Any, **options: Any) -> None:
-        """Note that a gradient is changed by one of torch's operators."""
-        if self._sharded.agreement.is_settled:  # No rank has joined, so save the copies.
+        """Record that an ATen operator has changed a gradient."""
+        if self._sharded.agreement.is_settled:  # No rank has joined, so avoid the copies.
             return
         kept = tuple(x.clone() if isinstance(x, torch.Tensor) else x for x in args)
         self._changes.append(_Change(p, call, kept, options))
 
     def note_added(self, p: torch.Tensor, gradient: torch.Tensor, adds: bool) -> None:
-        """Note that a whole gradient is added, or takes the place of the one before."""
+        """Record that a full gradient was added to the shards, or has overwritten them."""
         self._changes.append(_Change(p, None, (gradient, adds), {}))
 
     def prepare(self) -> Callable[[], None]:
-        """Return what sends the changes since the last call, if a rank has joined."""
+        """Return a function that sends the changes since the last call if any rank has joined."""
         changes, self._changes = self._changes, []
         absent = [number for number, p in self._sharded.numbered() if p.grad is None]
         return partial(self._send, changes, absent)
@@ -446,10 +445,10 @@ class ChangedGradients:
             group.tell_joined((absent, sent))
 
     def receive(self) -> None:
-        """Change this rank's rows as the others have changed theirs."""
+        """Replay the other ranks' changes on this rank's shards."""
         absent, changes = self._sharded.group.tell_joined()
         parameters = [p for _, p in self._sharded.numbered()]
-        for number in absent:  # The script has removed it.
+        for number in absent:  # The script has set it to None.
             self._sharded.drop_gradient(parameters[number])
         for number, name, sent, options in changes:
             device = parameters[number].device
@@ -463,7 +462,7 @@ class ChangedGradients:
 
 
 def cut(p: torch.Tensor, part: RowShard) -> ParameterShard:
-    """Return the piece of a parameter with these rows."""
+    """Create the shard that views these rows of a parameter."""
     rows = slice(part.first, part.stop)
     values = torch.nn.Parameter(take_rows(p.detach(), rows), p.requires_grad)
     values.__dict__ = p.__dict__  # Some optimizers read options from attributes of parameters.
@@ -481,16 +480,16 @@ def _address(gradient: torch.Tensor | None) -> int:
 
 
 def take_rows(tensor: torch.Tensor, rows: slice) -> torch.Tensor:
-    """Return a view of these rows; a tensor without dimensions has one."""
+    """Return a view of some rows of a tensor. A scalar counts as one row."""
     return tensor[rows] if tensor.ndim else tensor
 
 
 def rows_of(value: Any, p: torch.Tensor, piece: ParameterShard) -> Any:
-    """Return a copy of a piece's part of a value in the state of ``p``.
+    """Return a copy of one shard's rows of a value in the optimizer state of ``p``.
 
     Args:
-        value: a tensor, a ``StoredTensor`` or a plain value; if the piece is the whole parameter,
-            also containers of them.
+        value: A tensor, a ``StoredTensor`` or a plain value. If the shard is the full parameter, it
+            may also be a container of these.
     """
     if piece.values.shape == p.shape or tuple(getattr(value, "shape", ())) != p.shape:
         return loaded(value)

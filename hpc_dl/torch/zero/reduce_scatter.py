@@ -47,33 +47,35 @@ class Bucket(NamedTuple):
 
 
 class BucketExchange(Protocol):
-    """Gives each rank the sum of its rows; all ranks make the same calls in one order."""
+    """Reduce-scatters buckets. All ranks must make the same calls in the same order."""
 
     @property
     def in_background(self) -> bool:
-        """Whether a bucket may be loaded while those before it are reduced."""
+        """Whether a bucket may be loaded while earlier ones are being reduced."""
 
     @property
     def buffer_bytes(self) -> int:
-        """The memory that gradients pass through."""
+        """The size of the staging buffers."""
 
     def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:
-        """Lay out buckets, which the other calls name by their numbers.
+        """Lay out the buckets, which the other methods identify by their index.
 
         Args:
-            sent: the type in which each gradient is sent, in the order in which they are complete.
+            sent: The dtype in which each gradient is sent, in the order in which backward completes
+                them.
         """
 
     def load(self, number: int, gradients: Mapping[torch.Tensor, torch.Tensor]) -> None:
-        """Take the dense gradients of a bucket, by parameter; those that are missing are zero."""
+        """Load the dense gradients of a bucket, keyed by parameter. Missing ones count as zeros."""
 
     def reduce(self, number: int, added: Collection[torch.Tensor]) -> None:
-        """Reduce a bucket that was loaded, in a call that all ranks have agreed on.
+        """Reduce a loaded bucket, within a call that the ranks have agreed on.
 
-        The results are complete when all ranks have met after that.
+        The results are complete only after the next collective.
 
         Args:
-            added: parameters whose results are added to those before; the same on all ranks.
+            added: The parameters whose results are accumulated instead of overwritten. It must be
+                the same on all ranks.
         """
 
 
@@ -82,7 +84,7 @@ class DeviceBucket(NamedTuple):
 
     parameters: tuple[torch.Tensor, ...]
     dtype: torch.dtype
-    """The type in which they are sent."""
+    """The dtype in which the gradients are sent."""
     layout: ChunkLayout
     is_scattered: bool
     """False if the bucket has no padding and is all-reduced; see ``ChunkLayout.is_wasteful``."""
@@ -98,7 +100,7 @@ class _Buffers(NamedTuple):
 
     flat: torch.Tensor
     views: list[torch.Tensor]
-    """The place of each block of the layout in ``flat``."""
+    """The view of each block of the layout in ``flat``."""
     own: list[Block]
     """This rank's shards, with their offsets in the result of the collective."""
     results: list[torch.Tensor]
@@ -115,7 +117,10 @@ def can_scatter_on_device(
 
 
 class DeviceExchange:
-    """The ``BucketExchange`` to use if ``can_scatter_on_device`` is true."""
+    """Reduce-scatters on an accelerator, without involving the host.
+
+    Requires ``can_scatter_on_device``.
+    """
 
     in_background = True
 
@@ -222,13 +227,13 @@ def _fill(sent: Mapping[torch.Tensor, torch.dtype]) -> Iterator[list[torch.Tenso
 
 
 def _narrow(whole: Block, rows: slice) -> Block:
-    """Return some rows of a block that holds a whole parameter."""
+    """Return some rows of a block that holds a full parameter."""
     offset = whole.offset + rows.start * whole.width
     return whole._replace(first=rows.start, rows=rows.stop - rows.start, offset=offset)
 
 
 class Chunk(NamedTuple):
-    """RowShard of a gradient, and the memory of the rank that has them."""
+    """Some rows of a gradient, and their sum in the shared memory of the rank that owns them."""
 
     parameter: torch.Tensor
     rows: slice
@@ -236,7 +241,7 @@ class Chunk(NamedTuple):
 
 
 def can_add_in_place(sharded: ShardedParameters, sent: Mapping[torch.Tensor, torch.dtype]) -> bool:
-    """Tell whether all ranks share memory, and sums need no wider type than the gradients have."""
+    """Return whether all ranks share memory, and the gradients' dtypes suffice for the sums."""
     shards = list(sharded.weights.shards.values())
     return (
         len(shards) == 1
@@ -247,14 +252,19 @@ def can_add_in_place(sharded: ShardedParameters, sent: Mapping[torch.Tensor, tor
 
 
 class InPlaceExchange:
-    """A ``BucketExchange`` for which ``can_add_in_place`` holds."""
+    """Reduce-scatters within a node, without staging buffers. Requires ``can_add_in_place``.
 
-    # Else backward would compute the next gradient while this rank still has the last one.
+    Each rank keeps its gradient shards in shared memory, and all ranks add their gradients there.
+    They do so in rank order, which matches an all-reduce bitwise, and chunk by chunk, so that
+    consecutive ranks form a pipeline.
+    """
+
+    # Otherwise backward would allocate the next gradient before this one is freed.
     in_background = False
     buffer_bytes = 0
 
     def __init__(self, sharded: ShardedParameters, before: float, after: float):
-        """Begin without memory.
+        """Create an exchange; ``plan`` allocates its memory.
 
         Args:
             before: a factor on the gradients of each rank.
@@ -263,13 +273,13 @@ class InPlaceExchange:
         self._sharded, self._before, self._after = sharded, before, after
         self._comm = sharded.group.comm
         self._shards = cast(HostShards, next(iter(sharded.weights.shards.values())))
-        self._totals = sharded.shared_gradients  # which later exchanges use, too
+        self._totals = sharded.shared_gradients  # Later exchanges reuse them.
         self._chunks: list[list[Chunk]] = []
-        """Those of each bucket."""
+        """The chunks of each bucket."""
         self._gradients: Mapping[torch.Tensor, torch.Tensor] = {}
 
     def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:
-        """Lay out buckets of whole parameters; see ``BucketExchange``."""
+        """Lay out buckets without splitting parameters; see ``BucketExchange``."""
         rows = self._sharded.rows
         self._allocate([(p, s) for p in sent for s in rows[p] if (p, s.rank) not in self._totals])
         buckets, self._chunks = [], []
@@ -353,12 +363,12 @@ class PlacedBucket(NamedTuple):
 
 
 class BufferedExchange:
-    """A ``BucketExchange`` for any devices, types and nodes."""
+    """Reduce-scatters through a ``BufferRing`` per device, for any dtypes and number of nodes."""
 
     in_background = True
 
     def __init__(self, sharded: ShardedParameters, before: float, after: float):
-        """Begin without buffers.
+        """Create an exchange; ``plan`` allocates its buffers.
 
         Args:
             before: a factor on the gradients of each rank.
@@ -371,7 +381,7 @@ class BufferedExchange:
 
     @property
     def buffer_bytes(self) -> int:
-        """The memory that gradients pass through."""
+        """The size of the staging buffers."""
         return sum(ring.nbytes for ring in self._rings.values())
 
     def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:

@@ -1,4 +1,8 @@
-"""Reduce gradients during backward so that each rank gets the rows that it updates."""
+"""Schedule the gradient reduction of a sharded optimizer, overlapped with backward.
+
+``ShardedReduction`` reduce-scatters the gradients (ZeRO-2). Compressors and elastic jobs need full
+gradients, so ``FullBucketReduction`` all-reduces them instead (ZeRO-1).
+"""
 
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -43,7 +47,7 @@ from hpc_dl.world.group import JoinedStep
 def sharded_reduction(
     named: NamedParameters, group: Group, options: BucketOptions, sharded: ShardedParameters
 ) -> Reduction:
-    """Return the reduction that serves a compression; all ranks call this alike."""
+    """Return the reduction that suits the options. Collective: every rank must call it."""
     policy = options.policy
     formats = [policy.wire_format(*described(name, p)) for name, p in named]
     if group.is_elastic:
@@ -52,16 +56,17 @@ def sharded_reduction(
         return ShardedReduction(named, group, options, sharded)
     if sharded.keeps_rows_only:
         raise OptionError(
-            "shard='gradients' goes with compression='none' and casts such as 'fp16': the others "
-            "compress whole gradients. Use shard='optimizer', or another compression"
+            "shard='gradients' supports only compression='none' and casts such as 'fp16', "
+            "because other compressors need full gradients. Use shard='optimizer', or another "
+            "compression"
         )
     return FullBucketReduction(named, group, options, sharded)
 
 
 class ShardedReduction(UnfusedReduction):
-    """Reduces the gradients of one optimizer, and leaves to each rank those of its pieces.
+    """Reduce-scatters the gradients of one optimizer, so that each rank keeps only its shards.
 
-    Gradients are given back to torch bucket by bucket: no rank ever has all of them.
+    Gradients are freed bucket by bucket, so no rank ever holds all of them.
     """
 
     def __init__(
@@ -71,45 +76,45 @@ class ShardedReduction(UnfusedReduction):
         options: BucketOptions,
         sharded: ShardedParameters,
     ):
-        """Compare the parameters over the ranks; all ranks call this alike."""
+        """Compare the parameters across ranks. Collective: every rank must call it."""
         super().__init__(named, group, options.op)
         self._options, self._sharded, self._agreement = options, sharded, sharded.agreement
         self._order = [p for _, p in reversed(named) if p.numel()]
-        """In which gradients become complete, as far as known."""
+        """The expected order in which backward completes the gradients."""
         self._buckets: Sequence[Bucket] = ()
         self._numbers: dict[torch.Tensor, list[int]] = {}
-        """The buckets of each parameter that needs a gradient."""
+        """The buckets of each parameter that requires a gradient."""
         after = options.predivide / (group.comm.size if options.op is Op.AVERAGE else 1)
         self._factors = 1.0 / options.predivide, after
-        """On the gradients of each rank, and on their sum."""
+        """The factors on each rank's gradients, and on their sum."""
         self.exchange: BucketExchange = BufferedExchange(sharded, *self._factors)
         self._overlap = self._has_order = False
         self._flags_differed = False
         """Whether the ranks had gradients for different parameters in the last pass."""
         self._plans, self._waited, self._rates = 0, 0.0, ""
         self._visible = VisibleGradients(self._order, sharded, group, self._label)
-        """What scripts find as gradients."""
+        """The proxies that scripts find in ``p.grad``."""
         self._joined = [self._register("flags", lambda _: self._exchange_flags(present=()))]
-        """What a rank does in the steps of others after ``join``."""
+        """The handlers with which this rank serves the others' steps after ``join()``."""
         self._added = set[torch.Tensor]()
-        """Parameters of which earlier passes of this step have given the pieces a gradient."""
+        """The parameters whose shards already have a gradient from an earlier pass of this step."""
         group.register(f"{self._label}.pass", self)  # type: ignore[arg-type]
         self._begin_pass()
 
     def _begin_pass(self) -> None:
         self._missing = [len(bucket.parameters) for bucket in self._buckets]
-        """For each bucket, how many of its gradients are not complete."""
+        """The number of incomplete gradients in each bucket."""
         self._next = 0
-        """The first bucket that was not sent."""
+        """The first bucket that has not been sent."""
         self._calls = OrderedCalls()
         self._complete: dict[torch.Tensor, None] = {}
         self._present = set[torch.Tensor]()
-        """Parameters of which this rank has sent a gradient."""
+        """The parameters for which this rank has sent a gradient."""
 
     # --- the plan -------------------------------------------------------------------
 
     def _plan_if_changed(self) -> None:
-        """Lay out the buckets if other parameters than before need gradients, on all ranks."""
+        """Plan the buckets again if the set of trainable parameters has changed. Collective."""
         learning = [p for p in self._order if p.requires_grad]
         if self._plans and self._numbers.keys() == set(learning):
             return
@@ -134,7 +139,7 @@ class ShardedReduction(UnfusedReduction):
             for p in bucket.parameters:
                 self._numbers[p].append(number)
         self._overlap = sum(p.nbytes for p in learning) >= OVERLAP_BYTES
-        del self._joined[1:]  # which refer to the buckets before
+        del self._joined[1:]  # They refer to the old buckets.
         for number in range(len(self._buckets)):
             take = partial(self._reduce_zeros, number)
             self._joined.append(self._register(f"{self._plans}.{number}", take))
@@ -148,15 +153,16 @@ class ShardedReduction(UnfusedReduction):
     # --- during backward ------------------------------------------------------------
 
     def complete(self, parameters: list[torch.Tensor]) -> None:
-        """Take complete gradients, and send the buckets that are full."""
+        """Record gradients that backward has completed, and send the buckets that are full."""
         if not self._complete:
             self._begin()
         for p in parameters:
             if p in self._complete:
                 raise UnsupportedError(
-                    f"a further pass has computed the gradient of {self._names[p]!r} before the "
-                    "last one was reduced (shard='gradients'). Activation checkpoints do that with "
-                    "use_reentrant=True where parameters are unused; give them use_reentrant=False"
+                    f"another backward pass computed the gradient of {self._names[p]!r} before "
+                    "the previous one was reduced (shard='gradients'). Activation checkpointing "
+                    "with use_reentrant=True does this if some parameters are unused; pass "
+                    "use_reentrant=False"
                 )
             self._complete[p] = None
             for number in self._numbers.get(p, ()):
@@ -165,7 +171,9 @@ class ShardedReduction(UnfusedReduction):
             self._count_waiting(self._send())
 
     def _count_waiting(self, seconds: float) -> None:
-        """Count what backward has waited for other ranks, which else would look as slow as they."""
+        """Record time spent waiting for other ranks, so that this one does not look like a
+        straggler.
+        """
         self._waited += seconds
         clock.reduction += seconds
 
@@ -185,17 +193,17 @@ class ShardedReduction(UnfusedReduction):
 
     @property
     def next_batch(self) -> int:
-        """The number of further gradients that fill a bucket."""
+        """The number of gradients that the next bucket still needs."""
         return max(1, self._missing[self._next]) if self._next < len(self._missing) else 1
 
     @property
     def has_begun(self) -> bool:
-        """Whether gradients of this step may be on their way."""
+        """Whether gradients of this step may be in flight."""
         return bool(self._next)
 
     @torch.no_grad()
     def _send(self) -> float:
-        """Start to reduce the next bucket; return the seconds that this has waited for."""
+        """Start reducing the next bucket, and return the seconds spent waiting."""
         number, begin = self._next, time.perf_counter()
         if number >= SLOTS:
             # In shared memory, other ranks read a buffer until they start on the next bucket.
@@ -218,29 +226,29 @@ class ShardedReduction(UnfusedReduction):
         return run_now(partial(comm.run, call))
 
     def _take(self, bucket: Bucket) -> dict[torch.Tensor, torch.Tensor]:
-        """Return the gradients of a bucket, and remove those of which it has the last rows."""
+        """Return the gradients of a bucket, and clear ``p.grad`` where no later bucket needs it."""
         gradients = {}
         for p in bucket.parameters:
             if p.grad is not None and p.requires_grad and not isinstance(p.grad, ShardedGradient):
-                if p.grad.is_sparse:  # once for all of its buckets
+                if p.grad.is_sparse:  # Convert it once for all of its buckets.
                     p.grad = self._dense(p, p.grad)
                 gradients[p] = p.grad
         self._present.update(gradients)
         _record_stream(gradients.values())
         for p in bucket.last:
-            p.grad = None  # Its memory serves the next gradients.
+            p.grad = None  # Backward can reuse its memory.
         return gradients
 
     def _dense(self, p: torch.Tensor, gradient: torch.Tensor) -> torch.Tensor:
         if not self._options.sparse_as_dense:
             raise UnsupportedError(
-                f"the gradient of {self._names[p]!r} is sparse, which shard=... does not divide; "
-                "give DistributedOptimizer sparse_as_dense=True, or the layer sparse=False"
+                f"the gradient of {self._names[p]!r} is sparse, which shard=... does not support; "
+                "pass sparse_as_dense=True to DistributedOptimizer, or sparse=False to the layer"
             )
         return to_dense(gradient)
 
     def _reduce(self, number: int) -> None:
-        """Reduce a bucket, unless an earlier one has failed, as on all ranks."""
+        """Agree on a bucket if necessary, and reduce it."""
         name = f"{self._label}.{self._plans}.{number}"
         what = step_call(self._group)
         self._agreement.agree(CallSignature(what, name, op=self._op.value, rates=self._rates))
@@ -250,7 +258,7 @@ class ShardedReduction(UnfusedReduction):
         self.exchange.reduce(number, self._added)
 
     def _reduce_zeros(self, number: int, _: JoinedStep) -> None:
-        """Reduce a bucket of the others, and take what belongs to this rank."""
+        """After ``join()``, contribute zeros to a bucket, and receive this rank's shards."""
         if number == 0:
             # Either side may have dropped passes: a GradScaler does, and zero_grad() before join().
             added = set(self._group.tell_joined())
@@ -261,7 +269,7 @@ class ShardedReduction(UnfusedReduction):
     # --- at the end of backward -----------------------------------------------------
 
     def reduce(self, hooked: Collection[torch.Tensor], incomplete: bool) -> bool:
-        """Reduce what has not been reduced, wait, and give this rank's pieces their gradients."""
+        """Reduce the remaining buckets, wait for all, and attach the gradients to the shards."""
         if not self._complete:
             self._begin()
         begin = time.perf_counter()
@@ -342,7 +350,7 @@ class ShardedReduction(UnfusedReduction):
             raise
 
     def _adopt_order(self) -> None:
-        """Fill buckets from now on in the order in which rank 0 has got its first gradients."""
+        """After the first pass, reorder the buckets as rank 0 received its gradients."""
         if not self._has_order:
             self._has_order = True
             seen = {p: number for number, p in enumerate(self._complete)}
@@ -374,15 +382,15 @@ class ShardedReduction(UnfusedReduction):
         self._visible.is_pending = False
 
     def abandon(self) -> None:
-        """Wait for the buckets that have been sent in this step, and forget it."""
+        """Wait for the buckets in flight, and discard the step."""
         if self._next:
             self._finish_buckets()
             self._agreement.reset()
-            self.any_rank([False])  # Until then others may read this rank's buffers.
+            self.any_rank([False])  # A barrier: others may still read this rank's buffers.
         self._begin_pass()
 
     def add(self, results: Mapping[torch.Tensor, torch.Tensor]) -> None:
-        """Add gradients that are reduced already."""
+        """Accumulate full gradients that have already been reduced."""
         self._visible.forget_norms()
         for p, result in results.items():
             self._sharded.changes.note_added(p, result, p in self._added)
@@ -393,7 +401,7 @@ class ShardedReduction(UnfusedReduction):
         self._sharded.show_gradients(self._added)
 
     def traffic(self) -> Traffic:
-        """Return the steps, the bytes this rank sent, and the seconds it waited so far."""
+        """Return the number of steps, the bytes sent by this rank, and its waiting time so far."""
         size = self._group.comm.size
         whole = sum(p.nbytes for p in self._numbers)
         sent = sum(bucket.nbytes for bucket in self._buckets) + whole
@@ -402,9 +410,10 @@ class ShardedReduction(UnfusedReduction):
 
 
 class FullBucketReduction(BucketReduction):
-    """All-reduces gradients, where compressors need whole ones, or ranks may be lost.
+    """All-reduces the gradients of a sharded optimizer, for compressors and elastic jobs.
 
-    After a loss the others reduce a step again, for which each keeps what it has computed.
+    Compressors need full gradients. In an elastic job each rank keeps its own, so that the
+    survivors of a failure can repeat the reduction.
     """
 
     def __init__(
@@ -414,13 +423,13 @@ class FullBucketReduction(BucketReduction):
         options: BucketOptions,
         sharded: ShardedParameters,
     ):
-        """Compare the parameters over the ranks; all ranks call this alike."""
+        """Compare the parameters across ranks. Collective: every rank must call it."""
         super().__init__(named, group, options)
         self._sharded = sharded
         sharded.expect_whole_gradients()
 
     def reduce(self, hooked: Collection[torch.Tensor], incomplete: bool) -> bool:
-        """Reduce all gradients, and give this rank's pieces their rows."""
+        """All-reduce the gradients, and attach views of them to this rank's shards."""
         any_incomplete = super().reduce(hooked, incomplete)
         self._sharded.agreement.settle()
         self._sharded.follow_ranks()
@@ -428,7 +437,7 @@ class FullBucketReduction(BucketReduction):
         return any_incomplete
 
     def add(self, results: Mapping[torch.Tensor, torch.Tensor]) -> None:
-        """Add gradients that are reduced already."""
+        """Accumulate gradients that have already been reduced."""
         super().add(results)
         self._sharded.set_gradients({p: p.grad for p in results})
 

@@ -1,4 +1,4 @@
-"""The parameters of an optimizer whose state is on two ranks each, as any may be lost."""
+"""Replicated optimizer shards for elastic PyTorch jobs; see ``hpc_dl.sync.zero.replicas``."""
 
 from collections.abc import Collection, Mapping, MutableMapping, Sequence
 from typing import Any, NamedTuple
@@ -22,12 +22,12 @@ from hpc_dl.torch.zero.parameters import (
 from hpc_dl.world import Group
 
 State = dict[str, Any]
-#: The key under which entries that belong to no parameter travel with the state of each segment.
+#: The key under which state entries that belong to no parameter are sent with each shard.
 _SHARED = "hpc_dl.shared"
 
 
 class ElasticParameters(ShardedParameters):
-    """Lets each rank update its rows, and those of which it has a copy; see ``Replicas``."""
+    """Sharded parameters of an elastic job: each rank updates its shards and its replicas."""
 
     is_replicated = True
 
@@ -38,23 +38,23 @@ class ElasticParameters(ShardedParameters):
         names: Mapping[torch.Tensor, str],
         state: MutableMapping[torch.Tensor, State],
     ):
-        """Begin with none; see ``ShardedParameters``.
+        """Create an empty collection; see ``ShardedParameters``.
 
         Args:
-            state: the optimizer's.
+            state: The optimizer's ``state``.
         """
         super().__init__(group, scope, names)
         self._state = state
         self._batches: list[list[torch.Tensor]] = []
-        """Parameters that are divided together, as they were given."""
+        """The parameters of each call of ``take``, which are sharded together."""
         self._parameters: list[torch.Tensor] = []
         self._held: dict[torch.Tensor, dict[int, ParameterShard]] = {}
-        """All pieces that this rank updates, by the part that each belongs to."""
+        """All shards that this rank updates, by parameter and partition."""
         self._replicas = Replicas(group, self._label, self)
         self.weights.senders = self._replicas.senders
 
     def take(self, groups: Sequence[State], state: dict[torch.Tensor, Any]) -> None:
-        """Replace the parameters of further groups; see ``ShardedParameters``."""
+        """Shard additional parameter groups; see ``ShardedParameters``."""
         self._batches.append([p for group in groups for p in group["params"]])
         self._parameters += self._batches[-1]
         super().take(groups, state)
@@ -75,26 +75,26 @@ class ElasticParameters(ShardedParameters):
                 self.pieces[p] = self._held[p][parts[0]]
 
     def held(self, p: torch.Tensor) -> Sequence[ParameterShard]:
-        """Return this rank's pieces of a parameter, also those that are copies."""
+        """Return this rank's shards of a parameter, including replicas."""
         return list(self._held[p].values())
 
     def count_update(self) -> None:
-        """Note that all ranks update the state, each what it has."""
+        """Count an optimizer step."""
         self._replicas.count_update()
 
-    # --- changes of the ranks -------------------------------------------------------
+    # --- membership changes ---------------------------------------------------------
 
     def follow_ranks(self, leaving: Collection[int] = ()) -> None:
-        """Divide the state anew if others are there than before; see ``Replicas``."""
+        """Reshard the state if the membership has changed; see ``Replicas``."""
         self._replicas.follow_ranks(leaving)
 
     def forget_state(self) -> None:
-        """Prepare to load another state; all ranks call this."""
+        """Discard the state before another is loaded. Collective: every rank must call it."""
         self._replicas.restart()
         self._take_parts()
 
     def _take_parts(self) -> None:
-        """Make the pieces for this rank's parts, without a state."""
+        """Create the shards of this rank's partitions, without any state."""
         self.weights.wait()
         self.rows = self._divide_all(self._ranks)
         self.pieces.clear()
@@ -104,11 +104,11 @@ class ElasticParameters(ShardedParameters):
         self.weights.divide(self.rows, self._ranks)
 
     def divide(self, ranks: int) -> Division:
-        """Return the rows of all parameters for a number of ranks."""
+        """Return the shards of all parameters for a world size."""
         return [*self._divide_all(ranks).values()]
 
     def read(self, segment: RowRange) -> Any:
-        """Return the state of some rows that this rank has."""
+        """Return the picklable state of rows within one of this rank's shards."""
         for piece in self.held(self._parameters[segment.number]):
             if piece.rows.start <= segment.first < piece.rows.stop:
                 inside = slice(segment.first - piece.rows.start, segment.stop - piece.rows.start)
@@ -119,7 +119,7 @@ class ElasticParameters(ShardedParameters):
         raise AssertionError(segment)
 
     def adopt(self, states: Mapping[RowRange, Sequence[Any]]) -> None:
-        """Have other parts from now on, with this state."""
+        """Switch to the new shards, with the state that was received for them."""
         self._take_parts()
         for number, p in self.numbered():
             for piece in self.held(p):
@@ -128,10 +128,10 @@ class ElasticParameters(ShardedParameters):
                     state = self._state[piece.values] = _assembled(found, piece.values)
                     self._state.update(loaded(state.pop(_SHARED, {})))
 
-    # --- for copies in memory, to which all ranks may return ------------------------
+    # --- in-memory snapshots --------------------------------------------------------
 
     def state_here(self) -> State:
-        """Return the state that this rank has: the tensors themselves, not copies."""
+        """Return the state of this rank's shards and replicas, without copying its tensors."""
         states = {
             (number, part): self._state[piece.values]
             for number, p in self.numbered()
@@ -147,7 +147,7 @@ class ElasticParameters(ShardedParameters):
         }
 
     def load_state_here(self, saved: State) -> None:
-        """Return to what ``state_here`` has returned on this rank."""
+        """Roll back to a state that ``state_here`` returned on this rank."""
         self._replicas.placement, self._replicas.updates = saved["placement"], saved["updates"]
         self._take_parts()
         self._state.update(saved["shared"])
@@ -159,35 +159,35 @@ class ElasticParameters(ShardedParameters):
     # --- gradients ------------------------------------------------------------------
 
     def set_gradients(self, gradients: Mapping[torch.Tensor, torch.Tensor | None]) -> None:
-        """Give the pieces their rows of whole gradients.
+        """Attach views of full gradients to this rank's shards.
 
         Raises:
-            UnsupportedError: one is sparse.
+            UnsupportedError: A gradient is sparse.
         """
         for p, gradient in gradients.items():
             if gradient is not None and gradient.is_sparse:
                 raise UnsupportedError(
                     f"the gradient of {self.names[p]!r} is sparse, which shard=... does not "
-                    "divide; give DistributedOptimizer sparse_as_dense=True, or the layer "
-                    "sparse=False"
+                    "support; pass sparse_as_dense=True to DistributedOptimizer, or sparse=False "
+                    "to the layer"
                 )
         super().set_gradients(gradients)
 
 
 class _Packed(NamedTuple):
-    """A tensor of a state, for another process."""
+    """A state tensor, serialized for another rank."""
 
     data: Array
     dtype: torch.dtype
     shape: tuple[int, ...]
     is_cut: bool
-    """Whether it has the rows of the parameter."""
+    """Whether it is sharded by rows, like the parameter."""
     on_host: bool
 
 
 def _packed(value: Any, piece: ParameterShard, rows: slice) -> Any:
-    """Return a value of a piece's state; of a tensor with the rows of the piece some of them."""
-    if type(value) is not torch.Tensor:  # Containers and subclasses belong to whole parameters.
+    """Serialize a value in a shard's state. A tensor of the shard's shape is sliced to ``rows``."""
+    if type(value) is not torch.Tensor:  # Only unsplit parameters have containers and subclasses.
         return moved_to(value, "cpu")
     is_cut = value.ndim > 0 and value.shape == piece.values.shape
     part = (value[rows] if is_cut else value).detach().cpu().contiguous()
@@ -196,7 +196,7 @@ def _packed(value: Any, piece: ParameterShard, rows: slice) -> Any:
 
 
 def _assembled(states: Sequence[State], values: torch.Tensor) -> State:
-    """Return the state of a piece with these values, from those of its rows."""
+    """Assemble the state of the shard ``values`` from the states of its consecutive row ranges."""
     joined = dict(states[0])
     for key, value in states[0].items():
         if isinstance(value, _Packed):

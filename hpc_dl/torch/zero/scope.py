@@ -1,7 +1,7 @@
-"""Decide how an optimizer may be sharded: by rows, by whole parameters, or not at all.
+"""Decide how an optimizer may be sharded: by rows, by parameter, or not at all.
 
 No trial can prove that an update is elementwise, so only PyTorch's own elementwise optimizers are
-sharded by rows. All others get whole parameters, after a trial that looks for evidence that the
+sharded by rows. All others get full parameters, after a trial that looks for evidence that the
 update of one parameter depends on the others.
 """
 
@@ -42,7 +42,7 @@ class Sharding(NamedTuple):
 
 
 class _Run(NamedTuple):
-    """What one copy of the optimizer has computed in a trial."""
+    """The results of one copy of the optimizer in a trial."""
 
     weights: list[dict[int, torch.Tensor]]
     """The parameters after each step, by number."""
@@ -88,7 +88,7 @@ def find_sharding(
 def refusal(kind: type, reason: str) -> UnsupportedError:
     """Return the error for an optimizer that cannot be sharded."""
     return UnsupportedError(
-        f"{kind.__name__} cannot be sharded: {reason}. Leave shard= out, or use another optimizer"
+        f"{kind.__name__} cannot be sharded: {reason}. Remove shard=, or use another optimizer"
     )
 
 

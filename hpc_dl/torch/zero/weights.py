@@ -1,4 +1,7 @@
-"""Parameters in flat buffers, in which each rank updates some rows and receives the others."""
+"""Keep sharded weights in flat buffers, and all-gather them after each step.
+
+With ``gather_during_forward``, the all-gathers overlap with the next forward pass.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -35,7 +38,7 @@ from hpc_dl.world.group import JoinedStep, as_elastic
 
 
 def shards_for(comm: Communicator, device: torch.device) -> GatheredBuffers:
-    """Return the collectives for buffers on a device; all ranks call this."""
+    """Return the collectives for buffers on a device. Collective: every rank must call it."""
     if as_elastic(comm) is not None:
         return PrivateHostBuffers(comm) if is_host_device(device) else PrivateBuffers(comm, device)
     if is_host_device(device):
@@ -62,7 +65,7 @@ class PrivateBuffers(PrivateHostBuffers):
 
 
 class WeightBuffer:
-    """Parameters of one type on one device: torch.save refuses a storage of several types."""
+    """A flat buffer of parameters of one dtype, because ``torch.save`` rejects mixed storages."""
 
     def __init__(
         self,
@@ -72,12 +75,12 @@ class WeightBuffer:
         senders: Senders,
         native: Communicator | None = None,
     ):
-        """Move parameters into a buffer; all ranks call this.
+        """Move parameters into a new buffer. Collective: every rank must call it.
 
         Args:
-            rows: those of each parameter that the ranks update.
-            ranks: how many there are.
-            native: a communicator whose all-gather of device tensors may be used.
+            rows: The shards of each parameter.
+            ranks: The world size.
+            native: A communicator whose all-gather of device tensors may be used.
         """
         self._shards, self._senders, self._sent = shards, senders, SentRanges()
         sizes = {p: (p.nbytes, p.shape[0] if p.ndim and p.numel() else 1) for p in rows}
@@ -85,7 +88,8 @@ class WeightBuffer:
         self._buffer, self._ranges = shards.allocate(layout.nbytes), layout.ranges
         self._places, weights = layout.places, {}
         for p, place in layout.places.items():
-            # On the host each has a storage of its own: torch.save writes whole ones.
+            # On the host each parameter gets its own storage, since torch.save writes entire
+            # storages.
             values = as_tensor(self._buffer.own[place.start : place.start + p.nbytes])
             moved = values.view(p.dtype).as_strided(p.shape, _strides(p))
             moved.copy_(p.detach())
@@ -98,11 +102,11 @@ class WeightBuffer:
                 self._gather_natively = DeviceGather(native, chunks, weights)
 
     def divide(self, rows: Mapping[torch.Tensor, Sequence[RowShard]], ranks: int) -> None:
-        """Let other ranks update these rows from now on."""
+        """Switch to new shards after a membership change."""
         self._ranges = ranges_by_rank(self._places, rows, ranks)
 
     def gather(self) -> None:
-        """Receive the rows that other ranks have updated; all ranks call this."""
+        """All-gather the updated shards. Collective: every rank must call it."""
         # After the last step, the script may drop its model while a side stream still writes here.
         keep_alive(self._buffer.own)
         if self._gather_natively is not None:
@@ -111,22 +115,22 @@ class WeightBuffer:
             self._shards.allgather(self._buffer, self._sent(self._ranges, self._senders))
 
     def check_places(self, names: Mapping[torch.Tensor, str]) -> None:
-        """Refuse parameters that the script has moved or converted.
+        """Check that the parameters are still views of this buffer.
 
         Raises:
-            HpcDlError: names one.
+            HpcDlError: The script has moved or converted a parameter.
         """
         for p, address in self._addresses.items():
             if p.data_ptr() != address:
                 raise HpcDlError(
-                    f"the memory of {names[p]!r} was replaced after the optimizer had been wrapped "
-                    "with shard=..., as model.to(), half() and `p.data = ...` do; convert and move "
-                    "the model before, and change weights in place"
+                    f"the memory of {names[p]!r} was replaced after the optimizer was wrapped "
+                    "with shard=..., as model.to(), half() and `p.data = ...` do; convert and "
+                    "move the model first, and change weights in place"
                 )
 
 
 def _strides(p: torch.Tensor) -> tuple[int, ...]:
-    """Return the strides in the buffer: with channels last as they are, else those of C order."""
+    """Return a parameter's strides in the buffer: channels-last is kept, all else is contiguous."""
     form = {4: torch.channels_last, 5: torch.channels_last_3d}.get(p.ndim)
     if form is not None and p.is_contiguous(memory_format=form):
         return p.stride()
@@ -134,42 +138,40 @@ def _strides(p: torch.Tensor) -> tuple[int, ...]:
 
 
 class Weights:
-    """The buffers of all parameters of an optimizer."""
+    """The weight buffers of one sharded optimizer."""
 
     def __init__(self, group: Group, label: str):
-        """Begin with none.
+        """Start without buffers.
 
         Args:
-            label: names the collectives, the same on all ranks.
+            label: The name of the collectives, which must be the same on all ranks.
         """
         self._group, self._label = group, label
         self.shards: dict[torch.device, GatheredBuffers] = {}
         """The collectives for each device."""
         self._buffers: list[WeightBuffer] = []
         self._number: dict[torch.Tensor, int] = {}
-        """That of each parameter's buffer."""
+        """The index of each parameter's buffer."""
         self._joined: list[JoinedStep] = []
-        """For each buffer, what a rank that has joined does in the background of others."""
+        """For each buffer, the handler with which a joined rank serves an overlapped all-gather."""
         self._started: dict[int, Work] = {}
         """The all-gathers of the last step, by buffer."""
         self._unawaited: dict[Any, dict[int, Work]] = {}
         """By stream, the all-gathers that it has not waited for; the host is the stream None."""
         self.agreement = StepAgreement(group)
         self.in_background = False
-        """Whether ``gather`` only begins, and ``wait`` ends it."""
+        """Whether ``gather`` only starts the all-gathers, and ``wait`` completes them."""
         self.senders: Senders = lambda: None
-        """Set it before parameters are added."""
+        """The partitions that each rank sends. It must be set before parameters are added."""
 
     def add(
         self, rows: Mapping[torch.Tensor, Sequence[RowShard]], ranks: int | None = None
     ) -> None:
-        """Move parameters into buffers, in the order in which a model uses them.
-
-        All ranks call this.
+        """Move parameters into buffers. Collective: every rank must call it.
 
         Args:
-            rows: those of each parameter that the ranks update.
-            ranks: how many there are; by default those of the group.
+            rows: The shards of each parameter, in the order in which the model uses them.
+            ranks: The world size; by default that of the group.
         """
         self.wait()
         size = self._group.comm.size if ranks is None else ranks
@@ -195,25 +197,26 @@ class Weights:
                 self._buffers.append(buffer)
 
     def divide(self, rows: Mapping[torch.Tensor, Sequence[RowShard]], ranks: int) -> None:
-        """Let other ranks update all rows from now on."""
+        """Switch to new shards after a membership change."""
         for buffer in self._buffers:
             buffer.divide(rows, ranks)
 
     def check_places(self, names: Mapping[torch.Tensor, str]) -> None:
-        """Refuse parameters that the script has moved or converted.
+        """Check that the parameters are still views of their buffers.
 
         Raises:
-            HpcDlError: names one.
+            HpcDlError: The script has moved or converted a parameter.
         """
         for buffer in self._buffers:
             buffer.check_places(names)
 
     def gather(self, rates: str, begin: Callable[[], None]) -> None:
-        """Receive what the other ranks have updated; all ranks call this after a step.
+        """All-gather the updated shards after a step. Collective: every rank must call it.
 
         Args:
-            rates: the learning rates, for ranks that have joined.
-            begin: tells these what else they need for the step, in a call that all make.
+            rates: The learning rates, for joined ranks.
+            begin: Sends joined ranks everything else that they need for the step. It runs within
+                the first collective.
         """
         what = step_call(self._group)
         call = CallSignature(what, f"{self._label}.weights", rates=rates)
@@ -238,7 +241,7 @@ class Weights:
             self.agreement.reset()
 
     def start_gathering(self) -> None:
-        """Receive the weights in the background, where no rank has joined; see ``wait``."""
+        """Start all-gathering the weights, without support for joined ranks; see ``wait``."""
 
         def gather(buffer: WeightBuffer) -> None:
             self.agreement.settle()
@@ -251,16 +254,19 @@ class Weights:
         self.agreement.reset()
 
     def gather_all(self) -> None:
-        """Receive the weights, as a part of a call that the ranks have agreed on."""
+        """All-gather every buffer, within a call that the ranks have agreed on."""
         for buffer in self._buffers:
             buffer.gather()
 
     def register(self, take_step: Callable[[JoinedStep], None]) -> JoinedStep:
-        """Let a rank that has joined take its part of the others' steps.
+        """Register the handler with which this rank updates its shards after ``join()``.
 
         Args:
-            take_step: hears what the others tell in ``begin`` of ``gather``, and updates what
-                this rank has, unless it ``is_taken``. The result must be kept.
+            take_step: Receives what the others send in ``begin`` of ``gather``, and updates this
+                rank's shards unless the step ``is_taken``.
+
+        Returns:
+            The registration, which lasts only as long as the caller keeps it.
         """
 
         def step(joined: JoinedStep) -> None:
@@ -289,15 +295,15 @@ class Weights:
 
     @property
     def pending(self) -> set[int]:
-        """The numbers of the buffers that the caller has not waited for since the last step."""
+        """The indices of the buffers that the caller has not waited for since the last step."""
         return set(self._pending)
 
     def buffers_of(self, parameters: Iterable[torch.Tensor]) -> set[int]:
-        """Return the numbers of the buffers that have these parameters."""
+        """Return the indices of the buffers that hold these parameters."""
         return {self._number[p] for p in parameters if p in self._number}
 
     def wait(self, numbers: Collection[int] | None = None) -> None:
-        """Return when the parameters in some buffers, or all, are those of the last step."""
+        """Wait until some buffers, or all of them, hold the weights of the last step."""
         if pending := self._pending:
             with clock.reducing():
                 for number in [n for n in pending if numbers is None or n in numbers]:
@@ -305,24 +311,25 @@ class Weights:
 
 
 class ForwardWaits:
-    """Lets each module wait for its weights when it is called.
+    """Makes each module wait for the all-gather of its weights before its forward pass.
 
-    Some modules read the weights of others that they do not call, as MultiheadAttention does. So
-    what was never called leaves its weights to the nearest module around it that was.
+    Some modules, such as ``MultiheadAttention``, read the weights of submodules without calling
+    them. The weights of a module that was never called are therefore awaited by its nearest
+    ancestor that was.
     """
 
     def __init__(self, weights: Weights):
-        """Begin without a model."""
         self._weights = weights
-        # Modules are known by their paths, as hooks that refer to a model would keep it alive.
+        # Modules are identified by their paths, since hooks that refer to a model would keep it
+        # alive.
         self._own: dict[str, set[int]] = {}
-        """The buffers that have the weights of each module."""
+        """The buffers that hold the weights of each module."""
         self._called = set[str]()
         self._needed: dict[str, set[int]] = {}
-        """The buffers for which a module waits."""
+        """The buffers that each module waits for."""
 
     def add(self, model: torch.nn.Module) -> None:
-        """Let a model and its modules wait."""
+        """Install the hooks on a model and its submodules."""
         # A compiled graph must not capture the all-gathers of one particular step.
         before = torch.compiler.disable(lambda path, module, _: self._before(path, module.training))
         for path, module in model.named_modules(prefix=str(len(self._own))):
@@ -332,11 +339,11 @@ class ForwardWaits:
 
     def _before(self, path: str, trains: bool) -> None:
         self._called.add(path)
-        # In evaluation torch's layers have fast paths, which call fewer modules.
+        # In evaluation mode, torch's layers have fast paths that skip submodules.
         self._weights.wait(self._needed.get(path, ()) if trains else None)
 
     def begin(self) -> None:
-        """Return after a step when all weights are here for which no module will wait."""
+        """After a step, wait for the buffers that no module will wait for."""
         needed = defaultdict[str, set[int]](set)
         for path, numbers in self._own.items():
             while path and path not in self._called:

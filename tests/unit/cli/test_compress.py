@@ -259,7 +259,7 @@ def test_bad_quantities_are_one_message(given: dict[str, Any], said: str) -> Non
         (["--compression", "topkk"], "unknown compression 'topkk'; valid: auto, bf16, "),
         (["--compression", "topk:rato=1"], "valid options: error_feedback, momentum, ratio"),
         (["--compression", "topk:ratio=2"], "above 0 up to 1"),
-        (["--compression", "auto"], "stands alone"),
+        (["--compression", "auto"], "takes no options"),
         (["--latency", "20"], "'20' is not a valid duration; write for example 20us"),
     ],
 )

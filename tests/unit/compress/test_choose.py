@@ -172,7 +172,7 @@ def test_chooses_after_any_number_of_steps(steps: int, monkeypatch: pytest.Monke
         (Auto(gain=1.0), "gain=1.0"),
         (Auto(gain=-0.1), "gain=-0.1"),
         (Auto(candidates=("none", "tpok")), "tpok"),
-        (Auto(candidates=("none", "auto")), "stands alone"),
+        (Auto(candidates=("none", "auto")), "takes no options"),
     ],
 )
 def test_bad_options_are_errors_at_once(auto: Auto, said: str) -> None:

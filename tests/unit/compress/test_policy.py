@@ -199,11 +199,11 @@ def test_auto_takes_limits() -> None:
     ("limits", "said"),
     [
         ({"evry": 1}, "unknown option 'evry' for limits; valid: every, max_loss"),
-        ({"every": -1}, "every=-1; give a whole number from 0"),
+        ({"every": -1}, "every=-1; give an integer of at least 0"),
         ({"every": 2.5}, "every=2.5"),
         ({"every": True}, "every=True"),
-        ({"pause": 0}, "pause=0; give a whole number from 1"),
-        ({"tries": 0}, "tries=0; give a whole number from 1"),
+        ({"pause": 0}, "pause=0; give an integer of at least 1"),
+        ({"tries": 0}, "tries=0; give an integer of at least 1"),
         ({"min_cosine": 1.5}, "min_cosine=1.5; give a number from -1 to 1"),
         ({"min_cosine": float("nan")}, "min_cosine=nan"),
         ({"min_cosine": "0.5"}, "min_cosine='0.5'"),
@@ -225,7 +225,7 @@ def test_bad_limits(limits: Any, said: str) -> None:
 
 @pytest.mark.parametrize("seed", [-1, 2**32, 1.5, True, "x"])
 def test_bad_seeds(seed: Any) -> None:
-    with pytest.raises(OptionError, match="give a whole number from 0 to 4294967295"):
+    with pytest.raises(OptionError, match="give an integer from 0 to 4294967295"):
         policy_of("onebit", seed=seed)
 
 
