@@ -1,7 +1,7 @@
 """The process group of the ``torch.distributed`` backend ``hpc_dl``.
 
 Reductions, all-gathers and broadcasts of CPU tensors use shared memory within a node and messages
-between nodes (``group_collectives.py``). Other CPU collectives are delegated to Gloo, and GPU
+between nodes (``collectives.py``). Other CPU collectives are delegated to Gloo, and GPU
 tensors to NCCL or XCCL: torch creates no other backends for a process group written in Python, so
 this one owns them. CPU collectives pass through one queue, and first check that all ranks made the
 same call (``call_agreement.py``).
@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from itertools import islice
+from types import FrameType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -91,11 +92,11 @@ _is_profiling: Callable[[], bool] = torch._C._autograd._profiler_enabled
 
 
 def create(options: Any, given: Any) -> "HpcDlProcessGroup":
-    """Make a group for ``torch.distributed``; all its ranks call this.
+    """Create a process group for ``torch.distributed``. Collective: every rank must call it.
 
     Args:
         options: the store, the ranks and the timeout.
-        given: the ``pg_options`` of the user: None, or a dictionary with ``node_size`` or ``mpi``.
+        given: the user's ``pg_options``: None, or a dictionary with ``node_size`` or ``mpi``.
     """
     group = HpcDlProcessGroup(
         options.store, options.group_rank, options.group_size, options.timeout, **(given or {})
@@ -124,9 +125,9 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         node_size: int = 0,
         mpi: bool = True,
     ):
-        """Make the group; see ``join`` and ``connect`` for the options."""
+        """Connect the ranks; ``join`` and ``connect`` document the options."""
         super().__init__(rank, size)
-        # A group of torch's own with the same backends, for all that is not done here.
+        # A native process group with the same backends, for devices and point-to-point calls.
         self._torch = dist.ProcessGroup(store, rank, size)
         member = join(store, rank, size, timeout, node_size)
         for device, kind, backend in _backends_of_torch(member):
@@ -146,17 +147,17 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         return "hpc_dl"
 
     def get_group_store(self) -> Any:
-        """Return the store by which the ranks have met."""
+        """Return the store of the rendezvous."""
         return self._torch.get_group_store()
 
     def describe(self) -> str:
-        """Tell what tensors on each kind of device go through."""
+        """Return a description of the transport for each device type."""
         others = {device.type: self._get_backend(device).name() for device in self._device_types}
         others["cpu"] = self._collectives.description
         return ", ".join(f"{device}: {others[device]}" for device in sorted(others))
 
     def shutdown(self) -> None:
-        """Finish pending calls, and free what was allocated."""
+        """Finish the pending collectives, and release the group's resources."""
         self._queue.close()
         self._collectives.close()
         if hasattr(dist.ProcessGroup, "shutdown"):  # not in torch 2.6
@@ -299,7 +300,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
 
     @untraced
     def reduce_scatter_single(self, output: Any, input: Any, *options: Any, **named: Any) -> Any:
-        """Reduce a tensor over all ranks, and write its r-th part to the output of rank r."""
+        """Reduce a tensor over all ranks, and write its r-th shard to the output of rank r."""
         if are_dense([output, input]):
             return self.reduce_scatter_single_coalesced([output], [input], *options, **named)
         method = _method_name("reduce_scatter_single", "_reduce_scatter_base")
@@ -331,7 +332,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
     def _reduce_scatter(
         self, output: torch.Tensor, inputs: Sequence[torch.Tensor], reduction: _Reduction
     ) -> None:
-        """Reduce and scatter one tensor per rank, or the parts of a single one."""
+        """Reduce and scatter one tensor per rank, or the shards of a single tensor."""
         parts, target = self._per_rank([Buffer(x).numbers() for x in inputs]), Buffer(output)
         self._collectives.reduce_scatter(parts, target.numbers(), reduction.op or Op.SUM, 1.0)
         self._finish(target, reduction)
@@ -392,7 +393,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
 
     @untraced
     def all_to_all_single(self, *arguments: Any, **named: Any) -> Any:
-        """Send each rank one part of a tensor."""
+        """Send each rank one slice of a tensor."""
         call = _describe("all_to_all_single", tensors_in(arguments[:2]), sizes=False)
         method = _method_name("all_to_all_single", "alltoall_base")
         tensors, sizes = arguments[:2], []
@@ -533,20 +534,30 @@ def _describe(
     return describe_call(name, "+".join(kinds), counts, detail)
 
 
-def _calling_module() -> str:
-    """Return the name of the Python module that called the process group, maybe through C++."""
-    frame = sys._getframe(1)
+def _caller() -> tuple[FrameType, str]:
+    """Return the Python frame that called the process group, maybe through C++, and the method."""
+    frame, method = sys._getframe(1), ""
     # Dynamo's module has the wrapper of `untraced`.
-    while (
-        frame.f_globals.get("__name__") in (__name__, "torch._dynamo.eval_frame") and frame.f_back
-    ):
+    inner = __name__, "torch._dynamo.eval_frame"
+    while (module := frame.f_globals.get("__name__")) in inner and frame.f_back:
+        method = frame.f_code.co_name if module == __name__ else method
         frame = frame.f_back
-    return str(frame.f_globals.get("__name__"))
+    return frame, method
+
+
+def _calling_module() -> str:
+    return str(_caller()[0].f_globals.get("__name__"))
 
 
 def _for_caller(work: Any) -> Any:
     """Return a handle that stays valid if the caller is C++ code, such as DDP's."""
-    if CPP_HOLDS_PYTHON_WORK or _calling_module() == "torch.distributed.distributed_c10d":
+    if CPP_HOLDS_PYTHON_WORK:
+        return work
+    frame, method = _caller()
+    module, names = str(frame.f_globals.get("__name__")), frame.f_code.co_names
+    # A native handle's wait() drops errors, so a script that names the method itself gets ours.
+    is_direct = not module.startswith("torch.") and "_broadcast_coalesced" not in names
+    if module == "torch.distributed.distributed_c10d" or (is_direct and method in names):
         return work
     return native_work(work)
 
@@ -558,12 +569,12 @@ def _is_called_by_join() -> bool:
 
 
 def _method_name(*names: str) -> str:
-    """Return the one of a method's present and former names that this torch has."""
+    """Return the name of a renamed ``ProcessGroup`` method in the installed torch."""
     return next(name for name in names if hasattr(dist.ProcessGroup, name))
 
 
 def _backends_of_torch(member: Member) -> list[tuple[str, Any, Any]]:
-    """Make torch's own backends for the devices that are here."""
+    """Create torch's own backends for the devices of this machine."""
     kinds = dist.ProcessGroup.BackendType
     gloo = make_gloo(member, "gloo")
     if torch.__version__ < "2.14":  # where it became a no-op that warns
