@@ -1,15 +1,17 @@
-"""Training steps through hpc_dl.torch, raw horovod.torch and torch's DDP over gloo, in one run.
+"""Benchmark training steps with hpc_dl.torch, plain horovod.torch and DDP over Gloo.
 
     python benchmarks/adapter.py [--ranks 2] [--repeats 9] [--models digits,resnet50,small-layers]
                                  [--families horovod,mpi,gloo]
 
-Every repetition trains a few steps with each peer in turn, so that a drift of the machine's
-speed hits all alike. ``alone`` is the plain optimizer without any reduction: the limit.
-``small-layers`` are 300 of 16 x 16: what each parameter costs, rather than each byte.
+Each repetition trains a few steps with every peer in turn, so that drift in the machine's speed
+affects all of them equally. ``alone`` is the plain optimizer without any reduction, which is the
+lower bound. ``small-layers`` has 300 layers of 16 x 16, and measures the cost per parameter rather
+than per byte.
 
-Horovod's thread wakes every millisecond and spins in MPI, which takes cores from whatever else
-runs in its process; gloo has threads, too. So jobs of each library take turns, with ``alone`` in
-all, which shows what those threads alone cost. Also prints what the replica guard costs.
+Horovod's thread wakes every millisecond and spins in MPI, which slows everything else in its
+process, and Gloo has threads too. Each library therefore runs in its own jobs, which alternate.
+Every job includes ``alone``, which shows the cost of these threads. The cost of the replica guard
+is printed as well.
 """
 
 import argparse
@@ -29,7 +31,7 @@ from rich.table import Table
 
 
 class Size(NamedTuple):
-    """A model's input, its batch on each rank, and the steps of one repetition."""
+    """A model's input shape, its batch size per rank, and the steps per repetition."""
 
     shape: tuple[int, ...]
     classes: int
@@ -42,15 +44,15 @@ SIZES = {
     "resnet50": Size((3, 32, 32), 10, 16, 2),
     "small-layers": Size((16,), 16, 8, 10),
 }
-#: Libraries; each has jobs of its own.
+#: The libraries, each of which runs in its own jobs.
 FAMILIES = ("horovod", "mpi", "gloo")
 DDP = "DDP over gloo"
-#: How often the jobs take turns.
+#: The number of times that the jobs alternate.
 ROUNDS = 2
 
 
 def model_of(name: str) -> torch.nn.Module:
-    """Build a model; all calls give the same parameters."""
+    """Build a model with the same parameters in every call."""
     from hpc_dl.jobs.models.digits_torch import digits_cnn
     from hpc_dl.jobs.models.resnet50_torch import resnet50
 
@@ -58,19 +60,19 @@ def model_of(name: str) -> torch.nn.Module:
     if name == "small-layers":
         layers = [torch.nn.Linear(16, 16) for _ in range(300)]
         for layer in layers:
-            torch.nn.init.orthogonal_(layer.weight)  # else gradients vanish on their way
+            torch.nn.init.orthogonal_(layer.weight)  # Otherwise the gradients vanish.
         return torch.nn.Sequential(*layers)
     return digits_cnn() if name == "digits" else resnet50(classes=SIZES[name].classes)
 
 
 def peers_of(name: str, family: str) -> dict[str, Callable[[], None]]:
-    """Return for each peer a function that makes one training step."""
+    """Return a function for each peer that runs one training step."""
     import hpc_dl.torch as hvd
     from hpc_dl.comm import make
     from hpc_dl.world import Group
 
     class Over(hvd.ProcessSet):
-        """All ranks, over a communicator of its own."""
+        """A process set of all ranks, with its own communicator."""
 
         def __init__(self, spec: str):
             super().__init__()
@@ -109,7 +111,7 @@ def peers_of(name: str, family: str) -> dict[str, Callable[[], None]]:
 
 
 def measure(name: str, family: str, repeats: int) -> dict[str, list[float]]:
-    """Return the seconds of one step of each peer, a value for each repetition."""
+    """Return each peer's seconds per step, for each repetition."""
     import hpc_dl.torch as hvd
 
     peers, steps = peers_of(name, family), SIZES[name].steps
@@ -167,14 +169,14 @@ def rank_main(models: list[str], family: str, repeats: int, out: str) -> None:
 
 
 def over_alone(seconds: dict[str, list[float]], peer: str) -> np.ndarray:
-    """Return a peer's time over that of ``alone``, for each repetition."""
+    """Return the ratio of a peer's time to that of ``alone``, for each repetition."""
     return np.array(seconds[peer]) / np.array(seconds["alone"])
 
 
 def show(results: dict[str, list[dict]], ranks: int, console: Console) -> None:
     """Print one table from the jobs of each family."""
     table = Table(title=f"training steps on {ranks} ranks, medians (quartiles)")
-    for column in ("model", "peer", "samples/s", "ms a step", "over alone", "than horovod.torch"):
+    for column in ("model", "peer", "samples/s", "ms/step", "vs. alone", "vs. horovod.torch"):
         table.add_column(column, justify="left" if column in ("model", "peer") else "right")
     for name in next(iter(results.values()))[0]:
         merged = {
@@ -222,7 +224,7 @@ def run_job(options: argparse.Namespace, family: str) -> dict:
                 *("--family", family, "--out", out),
             ],
             ranks=options.ranks,
-            # One thread: each rank has one core, as on a node that is filled with ranks.
+            # One thread, because each rank has one core on a fully occupied node.
             environment={"OMP_NUM_THREADS": "1"},
         )
         code = launch(request, sys.stdout.buffer, sys.stderr.buffer).code
@@ -239,8 +241,8 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=9)
     parser.add_argument("--models", default=",".join(SIZES))
     parser.add_argument("--families", default=",".join(FAMILIES))
-    parser.add_argument("--family", choices=FAMILIES, help="(used between the processes of a run)")
-    parser.add_argument("--out", help="(used between the processes of a run)")
+    parser.add_argument("--family", choices=FAMILIES, help="(internal)")
+    parser.add_argument("--out", help="(internal)")
     options = parser.parse_args()
     if options.out:
         rank_main(options.models.split(","), options.family, options.repeats, options.out)

@@ -1,17 +1,17 @@
-"""Time of an all-reduce inside a node: hpc_dl against Horovod, mpi4py and gloo, in one run.
+"""Benchmark the all-reduce within a node: hpc_dl against Horovod, mpi4py and Gloo.
 
     python benchmarks/allreduce.py [--ranks 2,4] [--sizes 4KB,100MB] [--repeats 4] [--rounds 3]
                                    [--peers 'hpc_dl mpi,hpc_dl tcp'] [--together]
                                    [--plot FILE] [--json FILE] [--markdown FILE]
 
-The copy is a plain copy of the same bytes by every rank at once: the limit of a reduction in
-shared memory. A time is that of the slowest rank. Figures are medians over all repetitions of
-all rounds, the spread is that between the quartiles, a ratio is one of medians.
+The baseline is a plain copy of the same bytes by all ranks at once, which bounds a reduction in
+shared memory. Times are those of the slowest rank. Figures are medians over all repetitions and
+rounds, spreads are interquartile ranges, and ratios are ratios of medians.
 
 Horovod's background thread stays awake and slows whatever else runs in its process: Open
-MPI's own all-reduce of 4 KB takes four times as long beside it. So each library has processes
-of its own, and all of them have their turn in every round, so that a drift of the machine's
-speed hits all alike. Within a process peers take turns in every repetition. ``--together``
+MPI's own all-reduce of 4 KB takes four times as long beside it. Each library therefore has its
+own processes, and all of them run in every round, so that drift in the machine's speed affects
+them equally. Within a process, peers alternate in every repetition. ``--together``
 puts all peers in the same processes, to show the difference.
 """
 
@@ -50,14 +50,14 @@ RATIOS = (
     (HOROVOD, OVER_HOROVOD),
 )
 
-#: Of each peer, the seconds of a call in each repetition.
+#: Each peer's seconds per call, for each repetition.
 Seconds = dict[str, list[float]]
-#: By the number of bytes, as written.
+#: The timings by buffer size, as given on the command line.
 Results = dict[str, Seconds]
 
 
 def bytes_of(text: str) -> int:
-    """Read ``4KB`` or ``100MB``."""
+    """Parse a size such as ``4KB`` or ``100MB``."""
     number, unit = text[:-2], text[-2:].upper()
     if unit not in UNITS or not number.isdigit():
         raise SystemExit(f"bad size {text!r}; write a number and KB or MB, as in 256KB")
@@ -65,7 +65,7 @@ def bytes_of(text: str) -> int:
 
 
 def calls(nbytes: int) -> int:
-    """Return how often a call is repeated for one time: about 0.1 s of work or less."""
+    """Return the number of calls per timing, which amounts to at most about 0.1 s."""
     return max(1, min(100, (8 << 20) // nbytes))
 
 
@@ -82,7 +82,7 @@ class Libraries(NamedTuple):
 
 
 def start_libraries(peers: Sequence[str], folder: str) -> Libraries:
-    """Start what the peers need on this rank."""
+    """Initialize the libraries that the peers need on this rank."""
     from hpc_dl.comm import make
 
     # First, so that MPI starts as it does in a job.
@@ -108,9 +108,9 @@ def start_libraries(peers: Sequence[str], folder: str) -> Libraries:
 
 
 def connect_members(world: Any) -> tuple[Any, Any]:
-    """Return the communicator ``tcp`` of a job whose ranks may be lost, alone and elastic.
+    """Return the ``tcp`` communicator of a fault-tolerant job, and its elastic wrapper.
 
-    In an elastic job the first reduces the buckets, the second keeps copies and lets ranks vote.
+    In an elastic job the first reduces the buckets, and the second keeps copies and runs the votes.
     """
     from hpc_dl.comm.elastic.communicator import ElasticCommunicator
     from hpc_dl.comm.tcp.communicator import TcpCommunicator
@@ -120,16 +120,16 @@ def connect_members(world: Any) -> tuple[Any, Any]:
     roster = Roster(world.size, remote=True) if world.rank == 0 else None
     given = world.bcast(roster and (roster.address, roster.secret))
     member = Member(*given, world.rank, on_evicted=lambda reason: None)
-    member.roster = roster  # which lives as long
+    member.roster = roster  # keeps it alive
     return TcpCommunicator(member, member.view.workers), ElasticCommunicator(
         member, functools.partial(TcpCommunicator, member)
     )
 
 
 def elastic_step(comm: Any, nbytes: int) -> Callable[[], Any]:
-    """Return a function that reduces a bucket as a training step does that ranks may be lost in.
+    """Return a function that reduces a bucket as a fault-tolerant training step does.
 
-    Beside the all-reduce it keeps a copy, and the ranks agree on the end of the step and vote.
+    Besides the all-reduce, it keeps a copy, and the ranks agree on the end of the step and vote.
     """
     from hpc_dl.arrays import Parameter
     from hpc_dl.comm import Op
@@ -149,7 +149,7 @@ def elastic_step(comm: Any, nbytes: int) -> Callable[[], Any]:
 def operations(
     libraries: Libraries, peers: Sequence[str], nbytes: int
 ) -> dict[str, Callable[[], Any]]:
-    """Return for each peer a function that sums ``nbytes`` of float32 over the ranks."""
+    """Return a function for each peer that sums ``nbytes`` of float32 over the ranks."""
     import torch
 
     mpi, ours, tcp, elastic, ours_horovod, horovod, gloo = libraries
@@ -173,7 +173,7 @@ def operations(
 
 
 def measure(libraries: Libraries, peers: Sequence[str], nbytes: int, repeats: int) -> Seconds:
-    """Return the seconds of one call of each peer, a value for each repetition."""
+    """Return each peer's seconds per call, for each repetition."""
     mpi = libraries.mpi
     world = mpi.COMM_WORLD
     operation = operations(libraries, peers, nbytes)
@@ -230,7 +230,7 @@ def measure_in_rounds(
     repeats: int,
     rounds: int,
 ) -> Results:
-    """Measure each family in processes of its own, in turn; return all that was measured."""
+    """Measure each family in its own processes, in turn, and return all timings."""
     measured = [peer for family in families for peer in family]
     results: Results = {size: {peer: [] for peer in PEERS if peer in measured} for size in sizes}
     for number in range(rounds):
@@ -243,13 +243,13 @@ def measure_in_rounds(
 
 
 def progress(text: str) -> None:
-    """Say what is being measured, where a person watches."""
+    """Print the current measurement if the output is a terminal."""
     if sys.stderr.isatty():
         print(text, file=sys.stderr)
 
 
 def ratio(result: Seconds, one: str, other: str) -> float:
-    """Return the median time of one peer over that of another."""
+    """Return the ratio of two peers' median times."""
     return float(np.median(result[one]) / np.median(result[other]))
 
 
@@ -264,12 +264,12 @@ def peers_of(results: Results) -> list[str]:
 
 
 def ratios_of(results: Results) -> list[tuple[str, str]]:
-    """Return the pairs of them whose ratio is printed."""
+    """Return the pairs of measured peers whose ratio is printed."""
     return [pair for pair in RATIOS if {*pair} <= {*peers_of(results)}]
 
 
 def markdown(ranks: int, results: Results) -> str:
-    """Write the medians with their quartiles, and the ratios, as two tables of a document."""
+    """Format the medians with their quartiles, and the ratios, as two Markdown tables."""
     peers, pairs = peers_of(results), ratios_of(results)
     lines = [
         f"| {ranks} ranks, ms | " + " | ".join(peers) + " |",
@@ -308,7 +308,7 @@ def show(ranks: int, results: Results, console: Console) -> None:
 
 
 def plot(everything: dict[int, Results], path: Path) -> None:
-    """Draw the medians, a panel for each number of ranks."""
+    """Plot the medians, with one panel per number of ranks."""
     import matplotlib
 
     matplotlib.use("Agg")

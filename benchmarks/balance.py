@@ -1,19 +1,18 @@
-"""Time to the same loss with shares by speed, against equal batches, where a rank is slow.
+"""Benchmark load balancing: the time to a target loss with a straggler, against equal batches.
 
     python benchmarks/balance.py [--case work] [--batch 64] [--plain-malloc]
 
-Real ranks train a small network on handwritten digits, on the same samples in each step:
+Real ranks train a small network on handwritten digits, with the same global batch in each step:
 
-* ``work``: two ranks, each on a core of its own. The slow one computes each gradient four times.
-* ``sleep``: four ranks, which sleep for each sample, as if an accelerator computed. The slow one
+* ``work``: two ranks, each on its own core. The straggler computes each gradient four times.
+* ``sleep``: four ranks, which sleep for each sample to simulate an accelerator. The straggler
   sleeps four times as long.
 
-Then they do so with equal ranks, where shares by speed must cost nothing.
+Both cases then run without a straggler, where balancing must cost nothing.
 
-By arithmetic shares by speed end 2.5 and 3.25 times sooner: of two ranks the fast one then has 4/5
-of the samples, of four ranks each fast one 4/13. The two runs take turns after each epoch, as a
-machine's speed drifts. The clock stands still while the loss is computed. The command fails if a
-target is missed.
+The theoretical speedups are 2.5 and 3.25: the fast one of two ranks gets 4/5 of the samples, and
+each fast one of four gets 4/13. The two runs alternate after each epoch, because a machine's speed
+drifts. Computing the test loss is not timed. The command fails if a target is missed.
 """
 
 import argparse
@@ -44,17 +43,17 @@ GOAL = 0.15
 
 
 class Case(NamedTuple):
-    """Ranks of which one may be slow."""
+    """A job in which one rank may be a straggler."""
 
     ranks: int
     batch: int
-    """Samples of a step on each rank, if all have equally many."""
+    """The batch size per rank without balancing."""
     rate: float
-    """The learning rate: with these a run takes about 200 steps."""
+    """The learning rate, chosen so that a run takes about 200 steps."""
     sleep: float
-    """Seconds for each sample; 0: compute."""
+    """The seconds of sleep per sample; with 0 the rank computes instead."""
     most: float
-    """How many times sooner shares by speed can end by arithmetic, where one rank is slow."""
+    """The theoretical speedup of balancing with a straggler."""
     target: float
 
 
@@ -62,17 +61,17 @@ CASES = {
     "work": Case(2, 128, 0.04, 0.0, 2.5, 2.2),
     "sleep": Case(4, 64, 0.15, 7.5e-4, 3.25, 2.8),
 }
-#: Where all ranks are equal: as soon, but for what two runs differ by.
+#: The target without a straggler: no slower, within the noise between runs.
 EQUAL_TARGET = 0.97
-#: Else glibc returns the activations of a large batch to the system after each step, and the page
-#: faults of the next one make it take longer than its samples do. For both runs.
+#: Otherwise glibc returns the activations of a large batch to the system after each step, and the
+#: next step's page faults make it disproportionately slow. This applies to both runs.
 KEEP_MEMORY = {"MALLOC_TRIM_THRESHOLD_": str(1 << 30), "MALLOC_MMAP_THRESHOLD_": str(32 << 20)}
 
 
 def slow_down(
     case: Case, slowness: int, net: torch.nn.Module
 ) -> Callable[[torch.Tensor, torch.Tensor], None]:
-    """Return what this rank does with each batch besides its gradient."""
+    """Return the extra work that this rank does for each batch."""
     factor = slowness if hvd.rank() == hvd.size() - 1 else 1
     if case.sleep:
         return lambda x, y: time.sleep(case.sleep * factor * len(x))
@@ -90,7 +89,7 @@ def train(case: Case, slowness: int, balance: str | None, data: Any) -> Iterator
     """Train until the loss is low enough; yield the seconds of each epoch."""
     torch.manual_seed(1)
     net: torch.nn.Module = digits_cnn()
-    if case.sleep:  # that takes next to no time
+    if case.sleep:  # Its time is negligible.
         net = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 64), torch.nn.ReLU())
         net.append(torch.nn.Linear(64, 10))
     optimizer = hvd.DistributedOptimizer(
@@ -137,10 +136,14 @@ def rank_main(options: argparse.Namespace) -> None:
 def main() -> None:
     """Launch the jobs, print what they measured, and compare it with the targets."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--case", choices=list(CASES), help="only this one")
-    parser.add_argument("--batch", type=int, default=0, help="of each rank, instead of the case's")
-    parser.add_argument("--plain-malloc", action="store_true", help="with glibc's defaults")
-    parser.add_argument("--out", help="(used between the processes of a run)")
+    parser.add_argument("--case", choices=list(CASES), help="run only this case")
+    parser.add_argument(
+        "--batch", type=int, default=0, help="batch size per rank, instead of the case's"
+    )
+    parser.add_argument(
+        "--plain-malloc", action="store_true", help="keep glibc's default malloc settings"
+    )
+    parser.add_argument("--out", help="(internal)")
     options = parser.parse_args()
     if options.out:
         rank_main(options)
@@ -161,7 +164,7 @@ def main() -> None:
             rows.append([label, *cells, f"{sooner:.2f}", f"{target:.2f}", f"{most:.2f}"])
             if sooner < target:
                 missed.append(label)
-    columns = ("", *HOW, "times sooner", "target", "at most")
+    columns = ("", *HOW, "speedup", "target", "at most")
     show(Results(f"seconds until the test loss is {GOAL:g}", columns, rows))
     if missed:
         sys.exit(f"missed: {'; '.join(missed)}")

@@ -1,4 +1,4 @@
-"""Time of collectives between hosts on shaped links: hpc_dl and Open MPI against the wire.
+"""Benchmark collectives between hosts on rate-limited links: hpc_dl and Open MPI against wire time.
 
     python benchmarks/between_nodes.py [--hosts 2,4] [--ranks-per-host 1,2] [--rate 1gbit]
                                        [--sizes 4MB,32MB] [--exchanges float32,float16]
@@ -6,9 +6,9 @@
 
 Hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py). Exchanges are the
 all-reduce of float32 and float16, and the two by which a compressed bucket is reduced: the
-all-to-all of its shards and the all-gather of their sums. The wire time is what no exchange can
-beat: the bytes that each host must send over the bandwidth. With n hosts an all-reduce sends
-2 (n - 1) / n of the buffer, whatever the ranks on each host; the others (n - 1) / n for each rank.
+all-to-all of its shards and the all-gather of their sums. The wire time is the lower bound: the
+bytes that each host must send, divided by the bandwidth. With n hosts an all-reduce sends
+2 (n - 1) / n of the buffer for any number of ranks per host; the others send (n - 1) / n per rank.
 It is given for the rate of the link, and for the bandwidth that one message of the same bytes
 between two hosts reaches, headers of TCP included. Figures are medians with their quartiles, of
 the slowest rank.
@@ -45,7 +45,7 @@ def bytes_of(size: str) -> int:
 def calls_of(
     ours: Any, tcp: Any, world: Any, nbytes: int
 ) -> dict[str, dict[str, Callable[[], object]]]:
-    """Return what is timed with buffers of so many bytes, by exchange and peer."""
+    """Return the functions to time for one buffer size, by exchange and peer."""
     from mpi4py import MPI
 
     window = ours.allocate(nbytes)
@@ -57,7 +57,7 @@ def calls_of(
     shard = shards[world.rank]
 
     def message() -> None:
-        """Send it from the first rank to the last, which is on another host."""
+        """Send the buffer from the first rank to the last, which is on another host."""
         if world.rank == 0:
             world.Send(array, world.size - 1)
         elif world.rank == world.size - 1:
@@ -69,7 +69,7 @@ def calls_of(
             TCP: lambda: tcp.allreduce(shared.view(np.float32)),
             MPI4PY: lambda: world.Allreduce(MPI.IN_PLACE, array),
         },
-        "float16": {  # which MPI does not have
+        "float16": {  # MPI has no float16.
             OURS: lambda: ours.allreduce(halves),
             TCP: lambda: tcp.allreduce(shared.view(np.float16)),
         },
@@ -137,7 +137,7 @@ def measure(hosts: Hosts, ranks_per_host: int, sizes: str, exchanges: str, repea
 
 
 def bits_per_second(rate: str) -> float:
-    """Read a rate as ``tc`` writes it."""
+    """Parse a rate in the syntax of ``tc``."""
     for unit, factor in (("gbit", 1e9), ("mbit", 1e6), ("kbit", 1e3)):
         if rate.endswith(unit):
             return float(rate.removesuffix(unit)) * factor
@@ -178,7 +178,7 @@ def main() -> None:
 
 
 def table(hosts: int, ranks: int, rate: str, results: Results) -> printing.Results:
-    """Make the table of one number of hosts and ranks."""
+    """Return the table for one number of hosts and ranks."""
     title = f"{hosts} hosts of {ranks} rank{'s' * (ranks > 1)}, {rate}"
     columns = ("exchange", f"{OURS}, ms", f"{TCP}, ms", f"{MPI4PY}, ms", "wire at the rate, ms")
     columns += ("as one message, ms", "mpi / rate", "mpi / message", "tcp / rate", "tcp / message")
@@ -206,7 +206,7 @@ def table(hosts: int, ranks: int, rate: str, results: Results) -> printing.Resul
 
 
 def spread(seconds: list[float]) -> str:
-    """Write the median and the quartiles in milliseconds."""
+    """Format the median and the quartiles in milliseconds."""
     low, middle, high = np.percentile(np.array(seconds) * 1e3, (25, 50, 75))
     return f"{middle:.1f} ({low:.1f}-{high:.1f})"
 

@@ -1,14 +1,14 @@
-"""What a checkpoint costs, against torch's own, in one run.
+"""Benchmark the cost of a checkpoint, against PyTorch's own ways of saving.
 
     python benchmarks/checkpoint.py [--megabytes 512] [--ranks 2] [--repeats 7] [--folder DIR]
 
-Every rank holds the same state, as after an all-reduce. The peers save it in turn: how long the
-training waits (stall), and how long it takes until all is on the disk. ``copy`` is one copy of the
-state in memory, the least that a save beside the training can make it wait.
+Every rank holds the same state, as in data-parallel training. The peers save it in turn, and two
+times are measured: how long training stalls, and how long it takes until everything is on disk.
+``copy`` is one copy of the state in memory, the lower bound of an asynchronous save's stall.
 
-Then a loop of training steps goes on for ``--loop`` seconds with checkpoints at the self-tuned
-interval, on nodes that fail so often that only the cap on the overhead keeps saves apart, and is
-compared with the same loop without any.
+Then a training loop runs for ``--loop`` seconds with checkpoints at the self-tuned interval, and is
+compared with the same loop without checkpoints. It assumes a failure rate so high that only the
+overhead cap limits the frequency of saves.
 """
 
 import argparse
@@ -30,7 +30,7 @@ TENSOR_BYTES = 8 << 20
 
 
 class Taken(NamedTuple):
-    """Seconds of one save."""
+    """The durations of one save, in seconds."""
 
     stall: float
     complete: float
@@ -40,7 +40,7 @@ Peer = Callable[[Path], tuple[float, Callable[[], object]]]
 
 
 def state_of(megabytes: int) -> dict[str, torch.Tensor]:
-    """Return tensors of so many megabytes together, alike on all ranks."""
+    """Return tensors with a given total size, which are identical on all ranks."""
     generator = torch.Generator().manual_seed(0)
     count = max(1, (megabytes << 20) // TENSOR_BYTES)
     return {
@@ -50,7 +50,7 @@ def state_of(megabytes: int) -> dict[str, torch.Tensor]:
 
 
 def save_with_torch(state: dict[str, torch.Tensor], folder: Path) -> None:
-    """Save on rank 0 as people do, and force it to the disk, as ours is."""
+    """Save with ``torch.save`` on rank 0, and fsync the file as the ``Checkpointer`` does."""
     import hpc_dl.torch as hvd
 
     if hvd.rank() == 0:
@@ -62,7 +62,7 @@ def save_with_torch(state: dict[str, torch.Tensor], folder: Path) -> None:
 
 
 def peers_of(state: dict[str, torch.Tensor], folder: Path) -> dict[str, Callable[[], Taken]]:
-    """Return for each peer a function that saves once."""
+    """Return a function for each peer that saves once."""
     import torch.distributed.checkpoint as dcp
 
     from hpc_dl.checkpoint import Checkpointer
@@ -119,15 +119,14 @@ class StateDict:
     """Tensors that are saved as an object's state."""
 
     def __init__(self, state: dict[str, torch.Tensor]):
-        """Hold the tensors."""
         self._state = state
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """Return them."""
+        """Return the tensors."""
         return self._state
 
     def load_state_dict(self, state: dict[str, torch.Tensor]) -> None:
-        """Replace them."""
+        """Replace the tensors."""
         self._state = state
 
 
@@ -162,7 +161,7 @@ def rank_main(options: argparse.Namespace) -> None:
 
 
 def loop_overhead(state: dict[str, torch.Tensor], folder: Path, seconds: float) -> float:
-    """Return by what part a loop of steps takes longer with checkpoints."""
+    """Return the fraction by which checkpoints slow down a training loop."""
     import hpc_dl.torch as hvd
     from hpc_dl.checkpoint import Checkpointer
 
@@ -195,7 +194,7 @@ def loop_overhead(state: dict[str, torch.Tensor], folder: Path, seconds: float) 
 
 
 def table(taken: dict[str, list[Taken]], megabytes: int, ranks: int) -> Results:
-    """Make the table of all peers, medians with quartiles."""
+    """Return the table of all peers, with medians and quartiles."""
     stalls = {name: np.array([t[0] for t in runs]) for name, runs in taken.items()}
     whole = {name: np.array([t[1] for t in runs]) for name, runs in taken.items()}
     rows = []
@@ -209,7 +208,7 @@ def table(taken: dict[str, list[Taken]], megabytes: int, ranks: int) -> Results:
         speed = megabytes * (1 << 20) / np.median(whole[name]) / 1e9
         relative = np.median(whole["torch.save on rank 0"] / whole[name])
         rows.append([*row, f"{np.median(whole[name]):.2f}", f"{speed:.2f}", f"{relative:.2f} x"])
-    columns = ("peer", "stall, ms", "in copies", "until complete, s", "GB/s", "than torch.save")
+    columns = ("peer", "stall, ms", "in copies", "until complete, s", "GB/s", "vs. torch.save")
     return Results(f"a state of {megabytes} MB on {ranks} ranks", columns, rows)
 
 
@@ -220,8 +219,10 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--repeats", type=int, default=7)
     parser.add_argument("--loop", type=float, default=60, help="seconds")
-    parser.add_argument("--folder", help="where to save; default: a new one in the current folder")
-    parser.add_argument("--out", help="(used between the processes of a run)")
+    parser.add_argument(
+        "--folder", help="where to save (default: a new directory in the current one)"
+    )
+    parser.add_argument("--out", help="(internal)")
     options = parser.parse_args()
     if options.out:
         rank_main(options)

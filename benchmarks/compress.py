@@ -1,12 +1,12 @@
-"""Speed of the compression kernels on one core, as a ratio to a copy of the same memory.
+"""Benchmark the compression kernels on one core, relative to a copy of the same memory.
 
     python benchmarks/compress.py [--elements 25000000] [--repeats 5] [--numpy-repeats 1]
                                   [--scheme SPEC ...] [--wire] [--markdown FILE] [--json FILE]
 
-Each compressor encodes with error feedback where it has it, so its kernel reads the gradient and
-updates the residual. Beside it stand its kernels in NumPy, and below what torch and NumPy offer
-for the same purpose. All take turns in every repetition; figures are medians. ``--wire`` prints
-instead what travels in theory and what was sent in truth, among 4 ranks.
+Each compressor encodes with error feedback if it supports it, so its kernel reads the gradient and
+updates the residual. The table also shows its NumPy kernels, and comparable functions of torch and
+NumPy. All alternate in every repetition, and figures are medians. ``--wire`` instead prints the
+theoretical and the measured traffic among 4 ranks.
 """
 
 import argparse
@@ -29,12 +29,12 @@ from hpc_dl.testing import run_threads
 COPY = "copy"
 Calls = dict[str, Callable[[], object]]
 Seconds = dict[str, list[float]]
-#: What is measured beside each compressor with default options.
+#: The specs that are measured in addition to each compressor's defaults.
 VARIANTS = ("topk:sample=false", "int8:error_feedback=fp32")
 
 
 def calls_of(spec: str, x: np.ndarray) -> Calls:
-    """Return what encodes ``x`` with a compressor, and what decodes it."""
+    """Return the functions that encode and decode ``x`` with a compressor."""
     scheme = make(spec)
     compressor, side = scheme.compressor, int(len(x) ** 0.5)
     unit = Unit.single("x", (side, side))
@@ -73,7 +73,7 @@ def calls_of(spec: str, x: np.ndarray) -> Calls:
 
 
 def peers_of(x: np.ndarray) -> Calls:
-    """Return a copy, and what torch and NumPy offer."""
+    """Return the baselines: a copy, and the comparable functions of torch and NumPy."""
     out, tensor, count = np.empty_like(x), torch.from_numpy(x), len(x) // 100
     half = np.dtype(np.float16)
     return {
@@ -89,7 +89,7 @@ def peers_of(x: np.ndarray) -> Calls:
 
 
 def in_turns(calls: Calls, repeats: int) -> Seconds:
-    """Return the seconds of each call, a value for each repetition after one to begin with."""
+    """Return the seconds of each call, for each repetition after a warm-up."""
     seconds: Seconds = {name: [] for name in calls}
     for repeat in range(-1, repeats):
         for name, call in calls.items():
@@ -101,7 +101,7 @@ def in_turns(calls: Calls, repeats: int) -> Seconds:
 
 
 def measure(elements: int, repeats: int, in_numpy: int, specs: list[str]) -> dict[str, Seconds]:
-    """Measure all that is called, and the compressors once more with NumPy's kernels."""
+    """Time all functions, and time the compressors again with their NumPy kernels."""
     x = np.random.default_rng(0).standard_normal(elements, np.float32)
     calls, peers = {}, peers_of(x)
     for spec in specs:
@@ -113,7 +113,7 @@ def measure(elements: int, repeats: int, in_numpy: int, specs: list[str]) -> dic
 
 
 def table(seconds: dict[str, Seconds], elements: int) -> Results:
-    """Write gigabytes a second, and the ratio to the copy in the same repetition."""
+    """Return the throughput in GB/s, and its ratio to the copy in the same repetition."""
     copy = np.array(seconds["fastest"][COPY])
     rows = []
     for name, taken in seconds["fastest"].items():
@@ -126,7 +126,7 @@ def table(seconds: dict[str, Seconds], elements: int) -> Results:
 
 
 def wire(specs: list[str], ranks: int = 4, elements: int = 1 << 20) -> list[dict[str, object]]:
-    """Compare bytes in theory with bytes that the exchanges count, among some ranks."""
+    """Compare the theoretical traffic with the bytes that the exchanges count."""
     side = int(elements**0.5)
     unit = Unit.single("x", (side, side))
     rows: list[dict[str, object]] = []
@@ -139,8 +139,8 @@ def wire(specs: list[str], ranks: int = 4, elements: int = 1 << 20) -> list[dict
             return exchange.run(bucket, 1 << 20)
 
         sent = max(run_threads(ranks, main))
-        # What one rank contributes: a gather sends it to each of the others, a ring, or two
-        # phases, send 2 (n - 1) / n of it.
+        # One rank's payload. An all-gather sends it to every other rank; a ring or a two-phase
+        # exchange sends 2 (n - 1) / n of it.
         gathered = isinstance(scheme.compressor, Sparsifier)
         payload = sent / (ranks - 1) if gathered else sent * ranks / (2 * (ranks - 1))
         theory = scheme.compressor.payload_bytes(unit, ranks)
@@ -156,7 +156,7 @@ def wire(specs: list[str], ranks: int = 4, elements: int = 1 << 20) -> list[dict
 
 
 def wire_table(rows: list[dict[str, object]]) -> Results:
-    """Write the wire ratios."""
+    """Return the table of compression ratios on the wire."""
     cells = [
         [
             str(row["compression"]),
@@ -171,13 +171,21 @@ def wire_table(rows: list[dict[str, object]]) -> Results:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print its table."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--elements", type=int, default=25_000_000)
     parser.add_argument("--repeats", type=int, default=5)
-    parser.add_argument("--numpy-repeats", type=int, default=1, help="0: leave NumPy's kernels out")
     parser.add_argument(
-        "--scheme", action="append", metavar="SPEC", help="instead of all; may be repeated"
+        "--numpy-repeats",
+        type=int,
+        default=1,
+        help="repetitions of the NumPy kernels; 0 skips them",
+    )
+    parser.add_argument(
+        "--scheme",
+        action="append",
+        metavar="SPEC",
+        help="measure only this compressor; may be repeated",
     )
     parser.add_argument("--wire", action="store_true")
     parser.add_argument("--markdown", type=Path)

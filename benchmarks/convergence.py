@@ -1,14 +1,15 @@
-"""Does it learn as well? Compressors against the dense control, over several seeds.
+"""Compare the convergence of compressed and uncompressed training over several seeds.
 
     python benchmarks/convergence.py [--ranks 4] [--seeds 3] [--task digits ...] [--scheme SPEC ...]
                                      [--epochs 15] [--steps 2000] [--picture FILE]
                                      [--markdown FILE] [--json FILE]
 
-Two tasks on real data: handwritten digits by a convolutional network, and the next character of
-Python's help by a small transformer. All schemes see the same batches and begin with the same
-weights; only how gradients travel differs. Prints accuracy (digits) and loss (characters) on
-data to be tested on: means, with the deviation over the seeds where there are several, and how
-far each is from the control, also in deviations of the control. The control is always trained.
+There are two tasks on real data: a convolutional network classifies handwritten digits, and a small
+transformer predicts the next character of Python's help texts. All schemes use the same batches and
+initial weights, and differ only in how gradients are sent. The tables show test accuracy (digits)
+and test loss (characters): the mean, the standard deviation over the seeds, and the difference from
+the uncompressed control, also in units of the control's standard deviation. The control is always
+trained.
 """
 
 import argparse
@@ -39,7 +40,7 @@ MOMENTUM = 0.9
 EPOCHS, DIGITS_BATCH, DIGITS_RATE = 15, 16, 0.08
 STEPS, CHARACTERS_BATCH, CHARACTERS_RATE, LOOK = 2000, 8, 0.2, 100
 CONTEXT, WIDTH = 32, 64
-#: task -> scheme -> for each seed, [(step, value on the data to be tested on), ...]
+#: task -> scheme -> for each seed, [(step, test metric), ...]
 Curves = dict[str, dict[str, list[list[tuple[int, float]]]]]
 
 
@@ -51,8 +52,8 @@ def wrapped(model: Any, spec: str, rate: float, steps: int) -> tuple[Any, Any]:
     from hpc_dl.jobs.training.options import optimizer_momentum
 
     momentum = optimizer_momentum(spec, MOMENTUM)
-    # Momentum that is taken before compression has no factor 1 / (1 - momentum) of its own to
-    # lose: both forms take steps of equal length.
+    # Applying momentum before compression loses no factor 1 / (1 - momentum), so both forms take
+    # steps of equal length.
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), rate, momentum=momentum),
         named_parameters=model.named_parameters(),
@@ -95,7 +96,7 @@ def digits(spec: str, seed: int, epochs: int) -> list[tuple[int, float]]:
 
 
 def characters(spec: str, seed: int, steps: int) -> list[tuple[int, float]]:
-    """Train on text; return the loss now and then."""
+    """Train on text; return the loss at regular intervals."""
     import torch
     from torch.nn.functional import cross_entropy
 
@@ -127,7 +128,7 @@ def characters(spec: str, seed: int, steps: int) -> list[tuple[int, float]]:
 
 
 def rank_main(lengths: dict[str, int], schemes: list[str], seeds: int, result: Path) -> None:
-    """Train on this rank, each task for so many epochs or steps; rank 0 writes the curves."""
+    """Train every task on this rank; rank 0 writes the curves."""
     import torch
 
     import hpc_dl.torch as hvd
@@ -148,7 +149,7 @@ def rank_main(lengths: dict[str, int], schemes: list[str], seeds: int, result: P
 def table(
     task: str, by_scheme: dict[str, list[list[tuple[int, float]]]], ranks: int
 ) -> printing.Results:
-    """Write the table of a task."""
+    """Return the table of a task."""
     last = {spec: np.array([curve[-1][1] for curve in found]) for spec, found in by_scheme.items()}
     control = last[CONTROL]
     seeds = len(control)
@@ -167,12 +168,12 @@ def table(
         )
     what = "accuracy" if task == "digits" else "loss"
     title = f"{task}: {what} at the end, {ranks} ranks, {seeds} seed{'s' * (seeds > 1)}"
-    columns = ("compression", "mean", "deviation", "from the control", "in its deviations")
+    columns = ("compression", "mean", "deviation", "vs. control", "in its std. dev.")
     return printing.Results(title, columns, rows)
 
 
 def draw(curves: Curves, path: Path) -> None:
-    """Draw the means over the seeds, and the range of the control."""
+    """Plot the means over the seeds, and the range of the control."""
     import matplotlib
 
     matplotlib.use("agg")
@@ -200,14 +201,14 @@ def draw(curves: Curves, path: Path) -> None:
 
 
 def main() -> None:
-    """Train, print, draw."""
+    """Train, print the tables, and plot the curves."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--ranks", type=int, default=4)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--task", action="append", choices=TASKS, help="may be repeated")
     parser.add_argument("--scheme", action="append", metavar="SPEC", help="may be repeated")
-    parser.add_argument("--epochs", type=int, default=EPOCHS, help="of the digits")
-    parser.add_argument("--steps", type=int, default=STEPS, help="of the characters")
+    parser.add_argument("--epochs", type=int, default=EPOCHS, help="epochs of the digits task")
+    parser.add_argument("--steps", type=int, default=STEPS, help="steps of the characters task")
     parser.add_argument("--picture", type=Path)
     parser.add_argument("--markdown", type=Path)
     parser.add_argument("--json", type=Path)
@@ -216,7 +217,7 @@ def main() -> None:
     given = options.scheme or SCHEMES
     schemes = [CONTROL, *(spec for spec in given if spec != CONTROL)]
     for spec in schemes:
-        policy_of(spec)  # fails here and now if there is no such compression
+        policy_of(spec)  # fails early on an unknown compression
     everything = {"digits": options.epochs, "characters": options.steps}
     lengths = {task: everything[task] for task in options.task or TASKS}
     if options.result:

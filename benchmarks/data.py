@@ -1,11 +1,11 @@
-"""Pictures per second of packed data sets, of folders, WebDataset, MosaicML Streaming and tf.data.
+"""Benchmark images/s of packed datasets, image directories, WebDataset, Streaming and tf.data.
 
     python benchmarks/data.py
 
-With 1 and 2 workers on as many cores; small pictures and those of ImageNet's size, cut from the
-photos of scikit-learn. Not decoded, reading is the limit: from the page cache, or an epoch from the
-disk. Then what reading adds to decoding, and the time and memory that opening a million samples
-takes.
+The readers use 1 and 2 workers on as many cores. The images are small or of ImageNet's size, and
+are cropped from scikit-learn's photos. Without decoding, the limit is reading: from the page cache,
+or for one epoch from disk. Further tables show the overhead of reading on top of decoding, and the
+time and memory needed to open a million samples.
 """
 
 import gc
@@ -34,7 +34,8 @@ from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packed.writing import write_packed
 
 ALONE, RECORDS = "decoding alone", "tf.data, TFRecord"
-#: Each with the folder of its format. TensorFlow comes last: a process that has it must not fork.
+#: Each reader with the directory of its format. TensorFlow comes last, because a process that has
+#: loaded it must not fork.
 READERS: dict[str, tuple[Reader, str]] = {
     "packed, DataLoader": (readers.packed_in_processes, "packed"),
     "packed, PackedLoader": (readers.packed_in_threads, "packed"),
@@ -44,7 +45,7 @@ READERS: dict[str, tuple[Reader, str]] = {
     ALONE: (readers.decoding_alone, ""),
     RECORDS: (readers.tf_records, "records"),
 }
-#: Decoded or not, workers, from the disk.
+#: Whether to decode, the number of workers, and whether to read from disk.
 COLUMNS = {
     "not decoded, 1": (False, 1, False),
     "not decoded, 2": (False, 2, False),
@@ -52,15 +53,15 @@ COLUMNS = {
     "decoded, 1": (True, 1, False),
     "decoded, 2": (True, 2, False),
 }
-#: Different pictures in a set.
+#: The number of distinct images in a dataset.
 DISTINCT = 100
-#: Batches of each way, where these take turns.
+#: The number of batches per method, when methods alternate.
 TURNS = 100
 Clock = Callable[[], float]
 
 
 def jpegs(count: int, size: tuple[int, int], quality: int) -> list[bytes]:
-    """Return parts of photos."""
+    """Return JPEG crops of photos."""
     photos, generator, files = load_sample_images().images, np.random.default_rng(0), []
     for i in range(DISTINCT):
         left, top = generator.integers(0, 140), generator.integers(0, 52)
@@ -72,14 +73,14 @@ def jpegs(count: int, size: tuple[int, int], quality: int) -> list[bytes]:
 
 
 def use_cores(cores: Iterable[int]) -> None:
-    """Keep all threads of this process, and the processes that it starts, on some cores."""
+    """Pin all threads of this process, and its future children, to some cores."""
     for thread in psutil.Process().threads():
-        with suppress(ProcessLookupError):  # it has ended meanwhile
+        with suppress(ProcessLookupError):  # The thread has exited.
             os.sched_setaffinity(thread.id, cores)
 
 
 def evict(folder: Path) -> None:
-    """Remove the files of a folder from the page cache."""
+    """Evict the files of a directory from the page cache."""
     os.sync()
     for path in folder.rglob("*.*"):
         with path.open("rb") as file:
@@ -87,13 +88,13 @@ def evict(folder: Path) -> None:
 
 
 def processor_time() -> float:
-    """Return the seconds that this process and its workers have computed."""
+    """Return the CPU time of this process and its workers."""
     workers = (child.cpu_times() for child in psutil.Process().children())
     return time.process_time() + sum(times.user + times.system for times in workers)
 
 
 def rate(epochs: Iterable[int], workers: int, seconds: float, clock: Clock) -> float:
-    """Return pictures per second, after the workers have begun."""
+    """Return the images per second, excluding the workers' startup."""
     batches = chain.from_iterable(repeat(epochs))
     for _ in range(2 * workers):
         next(batches)
@@ -104,7 +105,7 @@ def rate(epochs: Iterable[int], workers: int, seconds: float, clock: Clock) -> f
 
 
 def measure(name: str, pictures: Pictures, column: str, seconds: float, clock: Clock) -> float:
-    """Return the pictures per second of a reader."""
+    """Return the images per second of a reader."""
     (reader, folder), (decode, workers, from_disk) = READERS[name], COLUMNS[column]
     cores = sorted(os.sched_getaffinity(0))
     use_cores(cores[:workers])
@@ -116,22 +117,23 @@ def measure(name: str, pictures: Pictures, column: str, seconds: float, clock: C
     else:
         found = rate(epochs, workers, seconds * (2 if decode else 1), clock)
     del epochs
-    gc.collect()  # which ends its workers
+    gc.collect()  # This stops its workers.
     use_cores(cores)
     return found
 
 
 def compare(sets: list[Pictures], rounds: int, seconds: float, clock: Clock) -> list[Results]:
-    """Return a table for each set: the best of some rounds, in which the readers take turns.
+    """Return a table for each dataset, with each reader's best of several alternating rounds.
 
-    What disturbs a round only makes it slower.
+    Interference can only make a round slower.
     """
     rates: dict[tuple[str, str, str], list[float]] = {}
     for names in ([name for name in READERS if name != RECORDS], [RECORDS]):
         for pictures in sets:
             (readers.write_records if RECORDS in names else readers.write_formats)(pictures)
             os.sync()
-            gc.freeze()  # else each collection looks at all that the frameworks have imported
+            # Otherwise each collection scans everything that the frameworks have imported.
+            gc.freeze()
             for column, (decode, _, _) in COLUMNS.items():
                 for name in names * rounds:
                     if decode or name != ALONE:
@@ -140,7 +142,7 @@ def compare(sets: list[Pictures], rounds: int, seconds: float, clock: Clock) -> 
     cells = {key: f"{max(found):,.0f}" for key, found in rates.items()}
     return [
         Results(
-            f"Pictures per second, by workers: {pictures.name}, "
+            f"Images/s, by workers: {pictures.name}, "
             f"{np.mean([*map(len, pictures.files)]) / 1000:.0f} kB each",
             ("reader", *COLUMNS),
             [[n, *(cells.get((pictures.name, n, c), "") for c in COLUMNS)] for n in READERS],
@@ -150,7 +152,9 @@ def compare(sets: list[Pictures], rounds: int, seconds: float, clock: Clock) -> 
 
 
 def beside_decoding(sets: list[Pictures], clock: Clock) -> Results:
-    """Return what reading adds to decoding. Batches take turns: it is less than a drift."""
+    """Return the overhead of reading on top of decoding. It is below the drift, so batches
+    alternate.
+    """
     rows = []
     for pictures in sets:
         ways, generator = list(readers.batch_decoders(pictures)), np.random.default_rng(0)
@@ -168,7 +172,7 @@ def beside_decoding(sets: list[Pictures], clock: Clock) -> Results:
 
 
 def opening(folder: Path, count: int, clock: Clock) -> Results:
-    """Return what a rank needs for many samples, with the sampler's order and every index."""
+    """Return a rank's time and memory to open many samples, with the sampler and all indices."""
     samples = (Sample(str(i), {"cls": b"1"}) for i in range(count))
     write_packed(folder, [Column("label", "class", ("cls",))], {"train": samples})
 
@@ -200,18 +204,28 @@ def opening(folder: Path, count: int, clock: Clock) -> Results:
         tracemalloc.stop()
         del kept
         rows.append([name, f"{seconds:.2f}", *(f"{size / count:.1f}" for size in memory)])
-    columns = ("4 ranks on each of", "seconds to the first batch", "bytes a sample", "at the peak")
+    columns = ("4 ranks on each of", "seconds to the first batch", "bytes/sample", "at the peak")
     return Results(f"Opening {count:,} samples", columns, rows)
 
 
 @click.command()
-@click.option("--scale", default=1.0, show_default=True, help="A factor on all numbers of samples.")
-@click.option("--rounds", default=3, show_default=True, help="Of each measurement.")
-@click.option("--seconds", default=0.4, show_default=True, help="Of a round; twice if decoded.")
-@click.option("--folder", type=Path, help="On the disk to measure; else a temporary one.")
-@click.option("--peers", type=Path, default="build/peers", show_default=True, help="Their folder.")
-@click.option("--processor", is_flag=True, help="Count processor time: for a busy machine.")
-@click.option("--markdown", "as_markdown", is_flag=True, help="Print tables for a document.")
+@click.option("--scale", default=1.0, show_default=True, help="Scales all sample counts.")
+@click.option("--rounds", default=3, show_default=True, help="Rounds of each measurement.")
+@click.option(
+    "--seconds", default=0.4, show_default=True, help="Seconds per round; doubled with decoding."
+)
+@click.option(
+    "--folder", type=Path, help="A directory on the disk to measure; by default a temporary one."
+)
+@click.option(
+    "--peers",
+    type=Path,
+    default="build/peers",
+    show_default=True,
+    help="The directory in which the other libraries are installed.",
+)
+@click.option("--processor", is_flag=True, help="Measure CPU time, for a busy machine.")
+@click.option("--markdown", "as_markdown", is_flag=True, help="Print Markdown tables.")
 def main(
     scale: float,
     rounds: int,
@@ -221,7 +235,7 @@ def main(
     processor: bool,
     as_markdown: bool,
 ) -> None:
-    """Print four tables; needs 3 GB on the disk."""
+    """Print four tables. This needs 3 GB of disk space."""
     os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
     readers.install_peers(peers.absolute())
     clock = processor_time if processor else time.perf_counter

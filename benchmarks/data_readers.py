@@ -1,7 +1,7 @@
-"""The readers that ``data.py`` compares, each with the same pictures in its own format.
+"""The readers that ``data.py`` compares, each with the same images in its own format.
 
-Each shuffles, and makes batches of (picture, label) in its workers. Of a batch only its length
-leaves a worker, as passing pixels between processes costs all the same.
+Each one shuffles, and builds batches of (image, label) in its workers. A worker returns only the
+length of a batch, since passing pixels between processes costs the same for all readers.
 """
 
 import importlib.machinery
@@ -26,55 +26,55 @@ from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packed.writing import write_packed
 
-#: With what their readers import. The other requirements of Streaming are clients of clouds, and
-#: torchvision, which would bring another torch.
+#: The libraries, and the dependencies that their readers import. Streaming's other requirements are
+#: cloud clients, and torchvision, which would install another torch.
 PEERS = (
     "webdataset==1.0.2", "braceexpand", "mosaicml-streaming==0.13.0", "Brotli", "catalogue",
     "cramjam", "python-snappy", "zstd",
 )  # fmt: skip
 CLASSES, SHARDS = 10, 8
-#: Samples that the readers of streams mix.
+#: The size of the streaming readers' shuffle buffers.
 BUFFER = 1000
 
 
 class Pictures(NamedTuple):
-    """A data set, whose formats lie in folders beside each other."""
+    """A dataset whose formats are stored in sibling directories."""
 
     name: str
     folder: Path
     files: Sequence[bytes]
-    """JPEG; the label of number i is i % CLASSES."""
+    """The JPEG files; the label of file i is i % CLASSES."""
     batch_size: int
 
 
 class Case(NamedTuple):
-    """How a reader is to read."""
+    """The settings of a reader."""
 
     pictures: Pictures
     decode: bool
     workers: int
 
 
-#: Returns an object of which each loop is an epoch, with the length of each batch.
+#: Returns an iterable that yields the length of each batch, for one epoch per iteration.
 Reader = Callable[[Case], Iterable[int]]
 
 
 def install_peers(folder: Path) -> None:
-    """Install the other libraries into a folder of their own, once, and let them be imported."""
+    """Install the other libraries into their own directory, once, and make them importable."""
     stamp = folder / "installed"
     if not stamp.exists() or stamp.read_text() != " ".join(PEERS):
         pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "-q"]
         subprocess.run([*pip, "--no-deps", "--upgrade", "--target", folder, *PEERS], check=True)
         stamp.write_text(" ".join(PEERS))
     sys.path.append(str(folder))
-    # The top of Streaming imports its example data sets, and with them torchvision.
+    # Streaming's top-level package imports its example datasets, and with them torchvision.
     spec = importlib.machinery.ModuleSpec("streaming", None, is_package=True)
     spec.submodule_search_locations = [str(folder / "streaming")]
     sys.modules["streaming"] = importlib.util.module_from_spec(spec)
 
 
 def write_formats(pictures: Pictures) -> None:
-    """Write the pictures as files, as a packed set, and as MDS."""
+    """Write the images as files, as a packed dataset, and as MDS."""
     from streaming.base import MDSWriter
 
     root, files = pictures.folder, pictures.files
@@ -96,7 +96,7 @@ def write_formats(pictures: Pictures) -> None:
 
 
 def write_records(pictures: Pictures) -> None:
-    """Write them as TFRecord files."""
+    """Write the images as TFRecord files."""
     import tensorflow as tf
 
     (pictures.folder / "records").mkdir()
@@ -123,7 +123,7 @@ def _loader(data: Any, case: Case, **options: Any) -> Iterable[int]:
 
 
 class _Epochs:
-    """Each loop calls a function."""
+    """An iterable that calls a function for each new iterator."""
 
     def __init__(self, epoch: Callable[[], Iterable[int]]):
         self._epoch = epoch
@@ -163,13 +163,13 @@ class _ByNumber:
 
 
 def decoding_alone(case: Case) -> Iterable[int]:
-    """Decode pictures that are in memory, with the decoder of ``PackedDataset``."""
+    """Decode in-memory images with the decoder of ``PackedDataset``."""
     files = case.pictures.files
     return _loader(_ByNumber(len(files), lambda i: np.array(decode_image_bytes(files[i]))), case)
 
 
 def batch_decoders(pictures: Pictures) -> Iterator[Callable[[list[int]], object]]:
-    """Yield what decodes pictures: from memory, after the least reading, and from a packed set."""
+    """Yield image decoders that read from memory, with a bare read, and from a packed dataset."""
     files, path = pictures.files, pictures.folder / "joined"
     path.write_bytes(b"".join(files))
     starts, data = [0, *accumulate(map(len, files))], PackedDataset(pictures.folder / "packed")
@@ -189,7 +189,7 @@ def batch_decoders(pictures: Pictures) -> Iterator[Callable[[list[int]], object]
 
 
 def folders(case: Case) -> Iterable[int]:
-    """Read a file for each picture, as torchvision's ``ImageFolder`` does."""
+    """Read one file per image, as torchvision's ``ImageFolder`` does."""
     root = str(case.pictures.folder / "files")
 
     def sample(i: int) -> Any:
@@ -201,7 +201,7 @@ def folders(case: Case) -> Iterable[int]:
 
 
 def web_dataset(case: Case) -> Iterable[int]:
-    """Read the shards of the packed set with WebDataset."""
+    """Read the shards of the packed dataset with WebDataset."""
     import webdataset
 
     shards = sorted(map(str, (case.pictures.folder / "packed").glob("*.tar")))
@@ -218,7 +218,7 @@ def streaming_dataset(case: Case) -> Iterable[int]:
             sample = super().get_item(*args)
             return _pixels(sample["image"]), sample["label"]
 
-    # It refuses a path that a data set of this process has had.
+    # Streaming refuses a path that another dataset in this process has used.
     local = case.pictures.folder / uuid.uuid4().hex
     local.symlink_to("mds")
     data = (Decoded if case.decode else StreamingDataset)(

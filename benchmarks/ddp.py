@@ -1,4 +1,4 @@
-"""Training steps under DDP: over gloo, over the backend ``hpc_dl``, and with ``hpc_dl.torch``.
+"""Benchmark training steps with DDP over Gloo, DDP over ``hpc_dl``, and ``hpc_dl.torch``.
 
     python benchmarks/ddp.py [--ranks 2,4] [--parameters 25,110] [--sizes 4KB,4MB] [--rounds 3]
                              [--markdown FILE]
@@ -6,10 +6,10 @@
 The model is a chain of linear layers with a small batch, so that most of a step is the reduction of
 the gradients. The second table is that reduction by itself: the time from a complete gradient,
 which is one bucket, to the end of backward. It includes DDP's division by the number of ranks.
-Beside it is ``torch.distributed.all_reduce`` of any other tensor.
+The table also shows ``torch.distributed.all_reduce`` of an ordinary tensor.
 
-All peers are in the same processes and take turns after every step, so that a drift of the
-machine's speed hits all alike. Figures are medians.
+All peers run in the same processes and alternate after every step, so that drift in the machine's
+speed affects them equally. Figures are medians.
 """
 
 import argparse
@@ -29,17 +29,17 @@ import torch.distributed as dist
 from allreduce import bytes_of, calls
 from printing import Results, markdown, show
 
-#: Millions of parameters -> the width of a layer; as many layers as it takes.
+#: The layer width by millions of parameters; the number of layers follows from it.
 WIDTHS = {25: 1024, 110: 2048}
 BATCH = 16
-#: Calls before those that count, in which DDP arranges its buckets, and those in each round.
+#: The number of warm-up calls, in which DDP builds its buckets, and of timed calls per round.
 WARM_UP, REPEATS = 3, 3
 GLOO, OURS, ADAPTER = "DDP over gloo", "DDP over hpc_dl", "hpc_dl.torch"
 PLAIN_GLOO, PLAIN_OURS = "all_reduce, gloo", "all_reduce, hpc_dl"
 
-#: Of each peer, the seconds of a call in each repetition.
+#: Each peer's seconds per call, for each repetition.
 Seconds = dict[str, list[float]]
-#: What is timed; it may return the seconds of it that count.
+#: A function to time. It may return the seconds that count.
 Call = Callable[[], float | None]
 
 
@@ -63,7 +63,7 @@ def measure(
 def measure_together(
     makers: dict[str, Callable[[], Call]], times: int, warm_up: int, repeats: int
 ) -> Seconds:
-    """Time peers that exist at the same time, and take turns after each repetition."""
+    """Time peers that exist at the same time, alternating after each repetition."""
     made = {peer: make() for peer, make in makers.items()}
     seconds: Seconds = {peer: [] for peer in makers}
     for repeat in range(-warm_up, repeats):
@@ -81,7 +81,7 @@ def measure_together(
 
 
 def bucket_reduction(nbytes: int, group: dist.ProcessGroup | None) -> Callable[[], float]:
-    """Return a function that lets DDP reduce a bucket, and returns the seconds of that."""
+    """Return a function that lets DDP reduce a bucket, and returns the duration."""
     model, began = torch.nn.Linear(nbytes // 4, 1, bias=False), 0.0
 
     def begin(_: torch.Tensor) -> None:
@@ -89,7 +89,7 @@ def bucket_reduction(nbytes: int, group: dist.ProcessGroup | None) -> Callable[[
         dist.barrier()
         began = time.perf_counter()
 
-    model.weight.register_post_accumulate_grad_hook(begin)  # runs before that of DDP
+    model.weight.register_post_accumulate_grad_hook(begin)  # runs before DDP's hook
     wrapped = torch.nn.parallel.DistributedDataParallel(
         model, process_group=group, gradient_as_bucket_view=True
     )
@@ -105,7 +105,7 @@ def bucket_reduction(nbytes: int, group: dist.ProcessGroup | None) -> Callable[[
 def makers_of_steps(
     millions: int, gloo: dist.ProcessGroup
 ) -> dict[str, Callable[[], Callable[[], None]]]:
-    """Return for each peer what makes a function that makes one training step."""
+    """Return a factory for each peer that creates its training step function."""
     import hpc_dl.torch as hvd
 
     width = WIDTHS.get(millions, 1024)
@@ -170,7 +170,7 @@ def rank_main(options: argparse.Namespace) -> None:
 
 
 def tables(by_ranks: dict[int, dict[str, dict[str, Seconds]]]) -> list[Results]:
-    """Summarise what was measured."""
+    """Summarize the measurements."""
     steps, reductions = [], []
     for ranks, results in by_ranks.items():
         for millions, seconds in results["steps"].items():
@@ -187,9 +187,9 @@ def tables(by_ranks: dict[int, dict[str, dict[str, Seconds]]]) -> list[Results]:
                 cells += [f"{gloo:.3g}", f"{ours:.3g}", f"{ours / gloo:.2f}"]
             reductions.append([f"{ranks} ranks, {size}", *cells])
     return [
-        Results("ms a training step", ("parameters", GLOO, OURS, ADAPTER), steps),
+        Results("ms/step", ("parameters", GLOO, OURS, ADAPTER), steps),
         Results(
-            "ms of a reduction",
+            "ms/reduction",
             ("float32", GLOO, OURS, "ratio", PLAIN_GLOO, PLAIN_OURS, "ratio"),
             reductions,
         ),
@@ -203,7 +203,7 @@ def run_job(options: argparse.Namespace, ranks: int) -> dict[str, dict[str, Seco
 
 
 def run_ranks(script: str, given: dict[str, Any], ranks: int, elastic: bool = False) -> Any:
-    """Launch a benchmark with these options, and return what it writes to the file ``--out``."""
+    """Launch a benchmark with these options, and return the contents of its ``--out`` file."""
     from hpc_dl.launch.request import Request, launch
 
     with tempfile.TemporaryDirectory() as folder:
@@ -212,7 +212,7 @@ def run_ranks(script: str, given: dict[str, Any], ranks: int, elastic: bool = Fa
             script=script,
             arguments=[f"--{name}={value}" for name, value in (given | {"out": out}).items()],
             ranks=ranks,
-            # One thread: each rank has one core, as on a node that is filled with ranks.
+            # One thread, because each rank has one core on a fully occupied node.
             environment={"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"},
             elastic=f"{ranks}:{ranks}" if elastic else "",
         )
@@ -230,7 +230,7 @@ def main() -> None:
     parser.add_argument("--sizes", default="4KB,64KB,1MB,4MB,25MB,100MB")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--markdown", type=Path, help="write the tables to this file")
-    parser.add_argument("--out", help="(used between the processes of a run)")
+    parser.add_argument("--out", help="(internal)")
     options = parser.parse_args()
     if options.out:
         rank_main(options)

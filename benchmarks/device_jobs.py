@@ -38,7 +38,7 @@ SIDE, BATCH, CONTEXT = 32, 4, 16
 def measure(
     folder: Path, job: str, command: Command, device: str
 ) -> tuple[list[list[str]], list[list[str]]]:
-    """Run a job in all ways; return its rows in the table of losses and in that of counts."""
+    """Run a job in every configuration; return its rows of the loss table and the count table."""
     environment, unsaved = accelerator_environment(device), (*command, "--checkpoint-every", 0)
     finished = run(folder, {"CPU, fp32": unsaved}, accelerator_environment(None))
     killed = f"{device}, bf16, killed in step {SAVED + 1} and resumed"

@@ -1,15 +1,15 @@
-"""The share of useful time in a job that loses a rank now and then.
+"""Benchmark the goodput of a job that loses ranks at regular intervals.
 
     python benchmarks/elastic.py --picture docs/pictures/elastic.png
 
-The same training on four ranks, a random one of which is killed every 30 s; there is a node for
-another rank 20 s later. Once lost ranks are replaced while the others go on, once the job starts
-again from its newest checkpoint, and once Horovod's elastic mode does its part, over its Gloo.
+The same training run uses four ranks. A random one is killed every 30 s, and a replacement node is
+available 20 s later. Three kinds of recovery are compared: replacing the lost rank while the others
+continue, restarting from the newest checkpoint, and Horovod's elastic mode over Gloo.
 
-Steps mostly sleep, as if an accelerator computed: the ranks share the processors. Useful is the
-time of the steps that count (those that were not taken again), as long as they take undisturbed,
-out of what the ranks could have done that were there, and out of what the nodes could have done,
-where new ranks still had to start. A restart is not made to wait for the node.
+The ranks share the CPUs, so steps mostly sleep to simulate an accelerator. Useful time is the
+undisturbed duration of the steps that were not repeated. It is reported as a fraction of the time
+of the running ranks, and of the time of the available nodes, which includes the startup of new
+ranks. A restart does not have to wait for the replacement node.
 """
 
 import importlib.util
@@ -31,39 +31,39 @@ from printing import Results, show
 
 RANKS, LEAST = 4, 2
 TRAINING = Path(__file__).with_name("elastic_training.py")
-#: Seconds until all ranks must have made a step, and until a job must have ended.
+#: The timeouts for the first step of all ranks, and for the end of a job.
 START_TIMEOUT, END_TIMEOUT = 120.0, 30.0
 
 
 class FailureSchedule(NamedTuple):
-    """What happens to each job."""
+    """The failures that each job experiences."""
 
     seconds: float
-    """How long it is observed, from its first steps on."""
+    """The duration of the observation, from the first step on."""
     loss_every: float
-    """Seconds between two losses; the first comes after half of them."""
+    """The seconds between two failures; the first comes after half of this time."""
     node_after: float
-    """Seconds until there is a node for a lost rank."""
+    """The seconds until a replacement node is available."""
     step: float
-    """Seconds of a step."""
+    """The seconds per step."""
 
 
 class Step(NamedTuple):
-    """A step that counts."""
+    """A step that was not repeated later."""
 
     time: float
-    """When the first rank had completed it."""
+    """The time at which the first rank completed it."""
     number: int
     size: int
     """The number of ranks."""
 
 
 class Measured(NamedTuple):
-    """What happened to a job."""
+    """The observed steps and failures of a job."""
 
     steps: list[Step]
     losses: list[float]
-    """When ranks were killed."""
+    """The times at which ranks were killed."""
     began: float
     ended: float
 
@@ -72,18 +72,18 @@ class Measured(NamedTuple):
 
 
 class Way:
-    """One way to go on after a loss."""
+    """A method of recovering from a rank failure."""
 
     name = ""
     waits_for_nodes = True
-    """Whether the job has a rank less until there is a node."""
+    """Whether the job runs with one rank less until a node is available."""
 
     def command(self, folder: Path, plan: FailureSchedule) -> list[str]:
         """Return the command of the job, which writes into ``folder``."""
         raise NotImplementedError
 
     def lose(self, process: int, folder: Path) -> None:
-        """Prepare for the loss of a rank."""
+        """Prepare for a rank failure."""
 
     def add_nodes(self, folder: Path) -> None:
         """Provide a node for each rank that was lost long enough ago."""
@@ -118,14 +118,14 @@ class Restart(Way):
 
 
 class Horovod(Way):
-    """Horovod's elastic mode; it needs a host for each rank, as it excludes one that has failed."""
+    """Horovod's elastic mode. It blacklists a failed host, so each rank needs its own."""
 
     name = "Horovod's elastic mode"
 
     def __init__(self, node_after: float):
         self._names = _names_of_this_host()
         self._hosts = {next(self._names): 0.0 for _ in range(RANKS)}
-        """When each is there."""
+        """The time at which each host becomes available."""
         self._node_after = node_after
 
     def command(self, folder: Path, plan: FailureSchedule) -> list[str]:
@@ -153,7 +153,7 @@ class Horovod(Way):
 
 
 def _names_of_this_host() -> Iterator[str]:
-    """Yield spellings of localhost, which are different hosts for Horovod."""
+    """Yield spellings of localhost, which Horovod treats as different hosts."""
     for pair in itertools.product(*((c, c.upper()) for c in "localhost")):
         yield "".join(pair)
 
@@ -168,7 +168,7 @@ def why_not_horovod() -> str:
 
 
 def run(way: Way, plan: FailureSchedule, seed: int) -> Measured:
-    """Run a job, kill a rank now and then, and end it."""
+    """Run a job, kill ranks on schedule, and terminate it."""
     chooser = random.Random(seed)
     with tempfile.TemporaryDirectory() as name, open(Path(name, "output"), "w+") as output:
         folder = Path(name)
@@ -221,7 +221,7 @@ def working_ranks(folder: Path) -> list[int]:
 
 
 def read_steps(folder: Path) -> list[Step]:
-    """Return the steps that count: the last one of each number."""
+    """Return the last execution of each step."""
     found: dict[int, Step] = {}
     for path in folder.glob("*.steps"):
         for line in path.read_text().splitlines():
@@ -234,7 +234,7 @@ def read_steps(folder: Path) -> list[Step]:
 
 
 def _end(job: "subprocess.Popen[bytes]", folder: Path) -> None:
-    """End the launcher and the ranks."""
+    """Terminate the launcher and the ranks."""
     job.terminate()
     try:
         job.wait(END_TIMEOUT)
@@ -248,7 +248,7 @@ def _end(job: "subprocess.Popen[bytes]", folder: Path) -> None:
 
 
 def useful_share(found: Measured, plan: FailureSchedule, waits_for_nodes: bool) -> float:
-    """Return the useful part of the time of the present ranks."""
+    """Return the useful fraction of the available nodes' time."""
     steps = [step for step in found.steps if found.began < step.time <= found.ended]
     useful = sum(step.size for step in steps) * undisturbed(steps)
     absent = sum(min(plan.node_after, found.ended - loss) for loss in found.losses)
@@ -257,7 +257,7 @@ def useful_share(found: Measured, plan: FailureSchedule, waits_for_nodes: bool) 
 
 
 def useful_share_of_ranks(found: Measured) -> float:
-    """Return the useful part of the time of the ranks that took part in the steps."""
+    """Return the useful fraction of the time of the ranks that took part in the steps."""
     steps = [step for step in found.steps if found.began < step.time <= found.ended]
     last = steps[-1]._replace(time=found.ended)
     spent = sum(b.size * (b.time - a.time) for a, b in itertools.pairwise([*steps, last]))
@@ -265,12 +265,12 @@ def useful_share_of_ranks(found: Measured) -> float:
 
 
 def undisturbed(steps: Sequence[Step]) -> float:
-    """Return the seconds of a step that nothing disturbs."""
+    """Return the duration of an undisturbed step."""
     return statistics.median(b.time - a.time for a, b in itertools.pairwise(steps))
 
 
 def delays(found: Measured) -> tuple[list[float], list[float]]:
-    """Return the extra time of steps in which a rank was lost, and of those where one joined."""
+    """Return the extra time of the steps in which a rank failed, and in which one was admitted."""
     usual, losses, joins = undisturbed(found.steps), list[float](), list[float]()
     for before, step in itertools.pairwise(found.steps):
         if any(before.time < loss <= step.time for loss in found.losses):
@@ -283,7 +283,7 @@ def delays(found: Measured) -> tuple[list[float], list[float]]:
 def table(
     found: Mapping[str, Measured], shares: Mapping[str, float], plan: FailureSchedule
 ) -> Results:
-    """Compare the ways."""
+    """Compare the recovery methods."""
     rows = []
     for name, measured in found.items():
         of_ranks = f"{useful_share_of_ranks(measured):.1%}"
@@ -298,13 +298,13 @@ def table(
     )
     columns = (
         *("", "losses", "useful time of ranks", "of nodes"),
-        *("a loss costs, s (most)", "a new rank, s", "a step, s"),
+        *("s/failure (max)", "s/new rank", "s/step"),
     )
     return Results(title, columns, rows)
 
 
 def draw(found: Mapping[str, Measured], path: str) -> None:
-    """Draw the steps over time."""
+    """Plot the progress over time."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -319,7 +319,7 @@ def draw(found: Mapping[str, Measured], path: str) -> None:
             times.append((step.time - measured.began, done))
         axes.plot(*zip(*times, strict=True), lw=1.5, label=name)
     seconds = max(measured.ended - measured.began for measured in found.values())
-    axes.plot([0, seconds], [0, RANKS * seconds], color="0.7", lw=0.8, label="without a loss")
+    axes.plot([0, seconds], [0, RANKS * seconds], color="0.7", lw=0.8, label="without failures")
     axes.set_xlabel("seconds")
     axes.set_ylabel("useful seconds of all ranks")
     axes.legend(frameon=False)
@@ -329,12 +329,12 @@ def draw(found: Mapping[str, Measured], path: str) -> None:
 
 @click.command()
 @click.option("--seconds", default=300.0, show_default=True, help="How long each job is observed.")
-@click.option("--loss-every", default=30.0, show_default=True, help="Seconds between two losses.")
+@click.option("--loss-every", default=30.0, show_default=True, help="Seconds between two failures.")
 @click.option("--node-after", default=20.0, show_default=True, help="Seconds until a new node.")
-@click.option("--step", default=0.1, show_default=True, help="Seconds of a step.")
+@click.option("--step", default=0.1, show_default=True, help="Seconds per step.")
 @click.option("--seed", default=1, show_default=True, help="Chooses the ranks that are killed.")
-@click.option("--picture", help="Where to draw the progress.")
-@click.option("--only", help="Only the ways whose names contain this.")
+@click.option("--picture", help="The file for the plot.")
+@click.option("--only", help="Run only the methods whose names contain this.")
 def main(
     seconds: float,
     loss_every: float,

@@ -1,7 +1,7 @@
-"""A training whose steps mostly sleep, as those of an accelerator do; ``elastic.py`` starts it.
+"""The training script of ``elastic.py``, whose steps mostly sleep to simulate an accelerator.
 
-Each rank writes a line into a file of its own when it has completed a step: the time, the number of
-the step, and the number of ranks. Steps that are taken again have the same numbers as before.
+After each step, every rank appends a line to its own file with the time, the step number and the
+world size. Repeated steps keep their numbers.
 """
 
 import os
@@ -12,12 +12,12 @@ from typing import Any
 
 import click
 
-#: Parameters of the model: a small one, as all ranks share the processors.
+#: The number of parameters, which is small because all ranks share the CPUs.
 WIDTH = 256
 
 
 class Steps:
-    """Makes and records the steps of one rank."""
+    """Runs and records the steps of one rank."""
 
     def __init__(self, folder: Path, seconds: float):
         import torch
@@ -33,7 +33,7 @@ class Steps:
         self._record = open(folder / f"{os.getpid()}.steps", "a", buffering=1)  # noqa: SIM115
 
     def make(self) -> None:
-        """Make a step that takes as long as the others, with what the ranks exchange in it."""
+        """Run a step of fixed duration, including its communication."""
         ready = time.monotonic() + self.seconds
         self.optimizer.zero_grad()
         loss = self.model(self._inputs).square().mean()
@@ -47,7 +47,7 @@ class Steps:
 
 
 def train(steps: Steps, folder: Path, losses: float) -> None:
-    """Train with a Checkpointer, whether ranks are replaced or the job starts again."""
+    """Train with a Checkpointer, whether ranks are replaced or the job restarts."""
     import hpc_dl.torch as hvd
     from hpc_dl.checkpoint import Checkpointer
 
@@ -91,9 +91,9 @@ LOOPS: dict[str, Callable[[Steps, Path, float], None]] = {
 @click.command()
 @click.argument("loop", type=click.Choice(list(LOOPS)))
 @click.argument("folder", type=click.Path(path_type=Path))
-@click.option("--step", default=0.1, help="Seconds of a step.")
-@click.option("--losses", default=3600.0, help="Mean seconds between two losses.")
-@click.option("--node-after", default=0.0, help="Seconds from a loss until there is a node.")
+@click.option("--step", default=0.1, help="Seconds per step.")
+@click.option("--losses", default=3600.0, help="Mean seconds between two failures.")
+@click.option("--node-after", default=0.0, help="Seconds from a failure until a node is available.")
 def main(loop: str, folder: Path, step: float, losses: float, node_after: float) -> None:
     """Train until the process is killed."""
     if int(os.environ.get("HPC_DL_RANK", 0)) >= int(os.environ.get("HPC_DL_EXPECTED_SIZE", 1)):

@@ -1,11 +1,11 @@
-"""Do replicas stay equal under Keras 3? Horovod's own optimizer beside that of hpc_dl.
+"""Check whether replicas stay equal under Keras 3, with Horovod's optimizer and with ours.
 
-Ranks begin with equal weights, train on different data with ``model.fit``, and compare:
+The ranks start from equal weights, train on different data with ``model.fit``, and compare them:
 
     hpc-dl launch -n 2 benchmarks/keras_divergence.py
 
-Horovod 0.28.1 hooks methods that Keras 3 no longer calls, so it never reduces, and says
-nothing. The exit code is 1 if the replicas of hpc_dl differ.
+Horovod 0.28.1 hooks methods that Keras 3 no longer calls, so it silently never reduces. The exit
+code is 1 if the replicas of hpc_dl differ.
 """
 
 import hashlib
@@ -22,7 +22,7 @@ from hpc_dl.comm.choice import installed_horovod
 
 
 def trained(wrap) -> list[np.ndarray]:
-    """Return the weights of this rank after an epoch with the optimizer that ``wrap`` makes."""
+    """Return this rank's weights after an epoch with the optimizer that ``wrap`` returns."""
     keras.utils.clear_session()
     keras.utils.set_random_seed(0)
     model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)])
@@ -34,7 +34,7 @@ def trained(wrap) -> list[np.ndarray]:
 
 
 def report(name: str, weights: list[np.ndarray]) -> bool:
-    """Print a line for each rank; tell whether all ranks hold the same weights."""
+    """Print a line for each rank, and return whether all ranks have the same weights."""
     digest = hashlib.sha256(b"".join(w.tobytes() for w in weights)).hexdigest()[:16]
     size = float(sum(np.abs(w).sum() for w in weights))
     everyone = hvd.allgather_object((digest, size))

@@ -1,12 +1,11 @@
-"""A model that is too large for one process, trained by four with the same limit of memory each.
+"""Train a model that exceeds one process's memory limit on four ranks with that same limit.
 
     python benchmarks/memory_limit.py [--limit 1000] [--steps 4] [--markdown FILE]
 
-The limit is ``RLIMIT_DATA`` (`ulimit -d`), beyond which a process gets no more memory. It does not
-count memory that processes share. So the table also has the largest resident size, which does.
+The limit is ``RLIMIT_DATA`` (`ulimit -d`). It excludes shared memory, so the table also shows the
+peak resident set size, which includes it.
 
-The model is a GPT with 86 million parameters, which with their gradients and the two averages of
-AdamW take 1370 MB.
+The model is a GPT with 86 million parameters. With gradients and AdamW's moments it needs 1370 MB.
 """
 
 import json
@@ -34,7 +33,7 @@ TEXT = b"She sells sea shells by the sea shore. " * 10
 
 
 def batch(step: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return pieces of a text, and for each character the next one."""
+    """Return text windows, and the next character for each position."""
     text = torch.tensor(list(TEXT))
     places = torch.randint(
         len(text) - SIZES.context, (BATCH, 1), generator=torch.Generator().manual_seed(step)
@@ -44,12 +43,12 @@ def batch(step: int) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def loss_fn(logits: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
-    """Return the mean over all characters."""
+    """Return the mean loss over all characters."""
     return cross_entropy(logits.flatten(0, 1), target.flatten())
 
 
 def make_model() -> GPT:
-    """Return the model that all peers begin with."""
+    """Return the initial model of all peers."""
     torch.manual_seed(0)
     return GPT(SIZES)
 
@@ -60,7 +59,7 @@ def adam(model: torch.nn.Module) -> torch.optim.Optimizer:
 
 
 def learner(how: str) -> Callable[[torch.Tensor, torch.Tensor], torch.Tensor]:
-    """Return a function that makes a step with a batch, and returns its loss."""
+    """Return a function that trains on a batch and returns the loss."""
     if how == PIPELINE:
         mesh = hvd.mesh(pipeline=hvd.size())
         stage = hvd.pipeline(make_model, microbatches=BATCH, example_inputs=batch(0)[0], mesh=mesh)
@@ -88,7 +87,7 @@ def learner(how: str) -> Callable[[torch.Tensor, torch.Tensor], torch.Tensor]:
 
 
 def rank_main(how: str, limit: int, steps: int, out: Path) -> None:
-    """Train on this rank; rank 0 writes the losses, and the largest resident size of a rank."""
+    """Train on this rank; rank 0 writes the losses and the peak resident set size per rank."""
     if limit:
         resource.setrlimit(resource.RLIMIT_DATA, (limit * MB, limit * MB))
     hvd.init()
@@ -102,7 +101,7 @@ def rank_main(how: str, limit: int, steps: int, out: Path) -> None:
 
 
 def run_alone(limit: int, steps: int) -> list[str]:
-    """Return the row of one process, which may end for lack of memory."""
+    """Return the table row of a single process, which may run out of memory."""
     words = [f"--how={ALONE}", f"--limit={limit}", f"--steps={steps}", "--out=/dev/stdout"]
     command = [sys.executable, __file__, *words]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -120,7 +119,9 @@ def row_of(name: str, limit: int, found: dict) -> list[str]:
 
 
 @click.command()
-@click.option("--limit", default=1000, show_default=True, help="MB of each process.")
+@click.option(
+    "--limit", default=1000, show_default=True, help="The memory limit per process, in MB."
+)
 @click.option("--steps", default=4, show_default=True)
 @click.option("--markdown", "document", type=Path, help="Write the table to this file.")
 @click.option("--how", hidden=True)

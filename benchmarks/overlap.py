@@ -1,16 +1,16 @@
-"""What Keras and ``allreduce:weighted=true`` gain by sending while they compute, on slow links.
+"""Benchmark the overlap of communication and backward in Keras and weighted all-reduce.
 
     python benchmarks/overlap.py [--framework tensorflow] [--rate 1gbit] [--compute]
 
 Two hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py), with one rank
-and one core each. The model has 16 layers of 1024 x 1024, 17 million parameters. After each it
-sleeps, 10 ms in the forward pass and 20 ms in backward, as if an accelerator computed; with
-``--compute`` the core computes 1024 samples instead. Each way to train is timed against itself with
-all gradients in one chunk, which is reduced after backward. They take turns, as a machine's speed
-drifts; figures are medians.
+and one core each. The model has 16 layers of 1024 x 1024, 17 million parameters. Each layer
+sleeps for 10 ms in forward and 20 ms in backward to simulate an accelerator; with ``--compute`` the
+core computes 1024 samples instead. Each configuration is compared with itself with all gradients in
+one chunk, which is reduced after backward. The two alternate, because a machine's speed drifts;
+figures are medians.
 
-Then each ``shard`` of Keras trains 32 such layers with Adam and a small batch in a job of its own,
-for the most memory that a rank has beyond that before the model is made.
+Then each ``shard`` of Keras trains 32 such layers with Adam and a small batch in its own job, to
+measure a rank's peak memory above its usage before the model is built.
 """
 
 import argparse
@@ -49,7 +49,7 @@ SHARDS = ("", "optimizer", "gradients")
 
 
 def pause_on_torch(x: Any) -> Any:
-    """Sleep now, and when backward comes by."""
+    """Sleep now, and again during backward."""
     if x.requires_grad:
         time.sleep(FORWARD)
         x.register_hook(lambda _: time.sleep(BACKWARD))
@@ -57,7 +57,7 @@ def pause_on_torch(x: Any) -> Any:
 
 
 def pause_on_tensorflow(x: Any) -> Any:
-    """Do the same in a graph."""
+    """Sleep in a TensorFlow graph, and again during backward."""
     import tensorflow as tf
 
     def pause(tensor: Any, seconds: float) -> Any:
@@ -72,7 +72,7 @@ def pause_on_tensorflow(x: Any) -> Any:
 
 
 def keras_step(options: dict[str, Any], overlaps: bool, work: str, count: int = LAYERS) -> Step:
-    """Return a function that takes a step of a new Keras model of so many layers."""
+    """Return the step function of a new Keras model with a given number of layers."""
     import keras
 
     import hpc_dl.keras as hvd
@@ -93,7 +93,7 @@ def keras_step(options: dict[str, Any], overlaps: bool, work: str, count: int = 
 
 
 def torch_step(work: str) -> Step:
-    """Return a function that takes a step of a new torch model."""
+    """Return the step function of a new torch model."""
     import torch
 
     import hpc_dl.torch as hvd
@@ -115,17 +115,17 @@ def torch_step(work: str) -> Step:
 
 
 def time_steps(hvd: Any, framework: str, way: str, work: str) -> list[float]:
-    """Return the seconds of a step that sends after backward, and of one that overlaps."""
+    """Return the duration of a step without overlap, and with it."""
     sizes, steps, seconds = (1 << 40, chunks.CHUNK_BYTES), [], [list[float](), list[float]()]
     for overlaps, chunks.CHUNK_BYTES in enumerate(sizes):
         is_plain = framework == "plain"
         steps.append(torch_step(work) if is_plain else keras_step(WAYS[way], bool(overlaps), work))
-        for _ in range(2):  # These compile, and are only watched.
+        for _ in range(2):  # These steps compile the model, and are only observed.
             steps[-1]()
     for _ in range(ROUNDS):
         for chunks.CHUNK_BYTES, step, taken in zip(sizes, steps, seconds, strict=True):
             hvd.allgather_object(None)
-            step()  # The next ones follow a step, as in a training.
+            step()  # The timed steps each follow another step, as in training.
             begin = time.perf_counter()
             for _ in range(STEPS):
                 step()
@@ -134,7 +134,7 @@ def time_steps(hvd: Any, framework: str, way: str, work: str) -> list[float]:
 
 
 def memory(field: str) -> int:
-    """Return bytes that the kernel reports of this process."""
+    """Return one of the kernel's memory counters for this process, in bytes."""
     found = re.search(rf"{field}:\s+(\d+) kB", Path("/proc/self/status").read_text())
     assert found is not None
     return int(found[1]) << 10
@@ -183,7 +183,8 @@ def measure(hosts: Hosts, framework: str, *arguments: str) -> Any:
                 "KERAS_BACKEND": framework,
                 "OMP_NUM_THREADS": "1",
                 "TF_CPP_MIN_LOG_LEVEL": "3",
-                # Else glibc keeps what is freed, and the memory would be that of the first step.
+                # Otherwise glibc keeps freed memory, and the result would be that of the first
+                # step.
                 **({"MALLOC_MMAP_THRESHOLD_": "1048576"} if "--shard" in arguments else {}),
             },
         )
@@ -195,9 +196,9 @@ def measure(hosts: Hosts, framework: str, *arguments: str) -> Any:
 def main() -> None:
     """Launch the jobs, and print what they measured."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--framework", choices=list(FRAMEWORKS), help="only this one")
-    parser.add_argument("--rate", default="1gbit", help="of the links (default: %(default)s)")
-    parser.add_argument("--compute", action="store_true", help="instead of sleeping")
+    parser.add_argument("--framework", choices=list(FRAMEWORKS), help="run only this framework")
+    parser.add_argument("--rate", default="1gbit", help="link rate (default: %(default)s)")
+    parser.add_argument("--compute", action="store_true", help="compute instead of sleeping")
     parser.add_argument("--work", help=argparse.SUPPRESS)
     parser.add_argument("--shard", help=argparse.SUPPRESS)
     parser.add_argument("--out", type=Path, help=argparse.SUPPRESS)
@@ -218,10 +219,10 @@ def main() -> None:
                 found = [measure(hosts, framework, "--shard", shard) / model for shard in SHARDS]
                 sizes.append([FRAMEWORKS[framework], *(f"{size:.2f}" for size in found)])
     columns = ("", "after backward", "overlapped", "ratio")
-    show(Results(f"milliseconds of a step, links of {options.rate}", columns, times))
+    show(Results(f"ms/step, links of {options.rate}", columns, times))
     columns = ("", *(shard or "no shard" for shard in SHARDS))
     if sizes:
-        show(Results("most memory of a rank, in sizes of the model", columns, sizes))
+        show(Results("peak memory per rank, in model sizes", columns, sizes))
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""Throughput of a parameter server, against the same by hand and against a copy.
+"""Benchmark the throughput of a parameter server, against plain MPI and against a copy.
 
     hpc-dl launch -n 2 benchmarks/parameter_server.py
 
-The server is a thread on rank 0, and rank 1 the only worker: it pushes a gradient, which the
-server adds to the weights, and pulls these. By hand that is a Send, an addition and a Send back, of
-mpi4py. A copy within one rank is the limit of all that goes through memory.
+The server is a thread on rank 0, and rank 1 is the only worker. It pushes a gradient, which the
+server adds to the weights, and then pulls the weights. The mpi4py baseline is a Send, an addition
+and a Send back. A copy within one rank is the bound for any transfer through memory.
 """
 
 import statistics
@@ -24,7 +24,7 @@ SERVER, WORKER = 0, 1
 
 
 class Adder:
-    """The least that an optimizer can do; a ``ServerOptimizer``."""
+    """A minimal ``ServerOptimizer``, which adds the gradient to the weights."""
 
     def __init__(self, weights: Array):
         self._weights = weights.copy()
@@ -39,7 +39,7 @@ class Adder:
 
 
 class Parameters:
-    """Weights, and a gradient that is always the same; a ``Model``."""
+    """A ``Model`` with weights and a constant gradient."""
 
     dtype, whole = np.dtype(np.float32), False
 
@@ -67,12 +67,12 @@ class Parameters:
         return np.ones(1)
 
     def server(self, pieces: Sequence[Piece], weights: Array) -> Adder:
-        """Return what the server does."""
+        """Return the server's optimizer."""
         return Adder(weights)
 
 
 def median(call: Callable[[], object], repeats: int) -> float:
-    """Return the seconds of a call, the first of which does not count."""
+    """Return the median duration of a call, after one warm-up call."""
     seconds = []
     for _ in range(repeats + 1):
         begin = time.perf_counter()
@@ -82,7 +82,9 @@ def median(call: Callable[[], object], repeats: int) -> float:
 
 
 @click.command()
-@click.option("--megabytes", default=16, show_default=True, help="Of float32 parameters.")
+@click.option(
+    "--megabytes", default=16, show_default=True, help="The size of the float32 parameters."
+)
 @click.option("--repeats", default=20, show_default=True)
 def main(megabytes: int, repeats: int) -> None:
     """Measure on two ranks."""
@@ -120,7 +122,7 @@ def main(megabytes: int, repeats: int) -> None:
             [what, f"{1e3 * taken:.1f}", f"{2 * mine.nbytes / taken / 1e9:.2f}"]
             for what, taken in seconds.items()
         ]
-        title = f"{megabytes} MiB of gradients there, and as many of weights back"
+        title = f"{megabytes} MiB of gradients pushed, and as many of weights pulled"
         show(Results(title, ("what", "ms", "GB/s"), rows))
     comm.barrier()
 

@@ -1,11 +1,11 @@
-"""How long the stages of a pipeline wait for each other, beside what theory says.
+"""Measure the pipeline bubble of each schedule, and compare it with theory.
 
     hpc-dl launch -n 4 benchmarks/pipeline.py
 
-Layers sleep, in forward and twice as long in backward, in place of an accelerator that computes: so
-ranks that share a few cores do not hold each other up. A stage is idle in the time of a step in
-which its layers do not sleep. With one stage on each rank and equal stages this is at least
-(p - 1) / (m + p - 1) of the step, for p stages and m micro-batches.
+Layers sleep to simulate an accelerator, twice as long in backward as in forward, so ranks that
+share a few cores do not delay each other. A stage is idle whenever its layers are not sleeping.
+With one equal stage per rank, the idle fraction is at least (p - 1) / (m + p - 1) for p stages and
+m micro-batches.
 """
 
 import time
@@ -23,7 +23,7 @@ SCHEDULES = {"gpipe": 1, "1f1b": 1, "interleaved": 2}
 
 
 class Sleep(torch.autograd.Function):
-    """An operation of an accelerator."""
+    """A simulated accelerator operation."""
 
     @staticmethod
     def forward(context: Any, x: torch.Tensor, seconds: float) -> torch.Tensor:
@@ -38,7 +38,7 @@ class Sleep(torch.autograd.Function):
 
 
 class Layer(torch.nn.Linear):
-    """Half of the work that a rank has for a micro-batch."""
+    """A layer with half of a rank's work per micro-batch."""
 
     def __init__(self, seconds: float):
         super().__init__(8, 8)
@@ -49,7 +49,7 @@ class Layer(torch.nn.Linear):
 
 
 def idle_share(stages: int, microbatches: int, schedule: str, seconds: float) -> float:
-    """Return the part of a step in which the average rank waits."""
+    """Return the fraction of a step in which the average rank is idle."""
     mesh = hvd.mesh(pipeline=stages)
     x = torch.randn(microbatches, 8)
     model = torch.nn.Sequential(*(Layer(seconds / 2) for _ in range(2 * stages)))
@@ -71,7 +71,9 @@ def idle_share(stages: int, microbatches: int, schedule: str, seconds: float) ->
 
 
 @click.command()
-@click.option("--milliseconds", default=100, show_default=True, help="Forward pass of a stage.")
+@click.option(
+    "--milliseconds", default=100, show_default=True, help="The duration of a stage's forward pass."
+)
 def main(milliseconds: int) -> None:
     """Print a table."""
     hvd.init()

@@ -1,10 +1,10 @@
-"""What moves when servers come and go: consistent hashing against a hash modulo their number.
+"""Compare how much data moves when servers change: consistent hashing against modulo hashing.
 
     python benchmarks/placement.py
 
-For each number of servers, the part of a model of 25 million parameters that has another owner
-after one more has joined, and after one has left; the least that can be is the share of that one.
-The pieces are those of ``hpc_dl.strategies.server``, all that a server moves at a time is a shard.
+For each number of servers, the table shows the fraction of a model with 25 million parameters that
+changes its owner when a server is added or removed. The minimum is that server's own share. The
+model is split as in ``hpc_dl.strategies.server``, and servers move one shard at a time.
 """
 
 import click
@@ -14,7 +14,7 @@ from printing import Results, show
 
 from hpc_dl.strategies.server.placement import SHARDS, shard_owners
 
-#: Servers before one joins or leaves.
+#: The numbers of servers before one is added or removed.
 NUMBERS = (2, 4, 8, 16)
 
 
@@ -24,7 +24,7 @@ def by_ring(servers: range) -> list[int]:
 
 
 def by_modulo(servers: range) -> list[int]:
-    """Return the same where a hash chooses among a number of servers; another for each first."""
+    """Return each shard's owner under modulo hashing, with a hash that varies by first server."""
     return [
         servers[xxhash.xxh3_64_intdigest(f"{servers[0]} {shard}".encode()) % len(servers)]
         for shard in range(SHARDS)
@@ -32,7 +32,9 @@ def by_modulo(servers: range) -> list[int]:
 
 
 @click.command()
-@click.option("--megabytes", default=100, show_default=True, help="Of float32 parameters.")
+@click.option(
+    "--megabytes", default=100, show_default=True, help="The size of the float32 parameters."
+)
 def main(megabytes: int) -> None:
     """Print a table."""
     rows = []
@@ -40,7 +42,7 @@ def main(megabytes: int) -> None:
         row = [str(number)]
         for other in (number + 1, number - 1):
             for place in (by_ring, by_modulo):
-                # Over many sets of servers: with one, it is a matter of luck.
+                # Average over many sets of servers, since a single one depends on luck.
                 moved = [
                     np.mean(
                         [
@@ -59,14 +61,14 @@ def main(megabytes: int) -> None:
         rows.append(row)
     columns = (
         "servers",
-        "one joins: ring",
+        "one added: ring",
         "modulo",
         "least",
-        "one leaves: ring",
+        "one removed: ring",
         "modulo",
         "least",
     )
-    show(Results(f"What moves of {megabytes} MB", columns, rows))
+    show(Results(f"Data moved, of {megabytes} MB", columns, rows))
 
 
 if __name__ == "__main__":

@@ -1,18 +1,18 @@
-"""The error of ``hpc-dl plan --from``: predicted steps against those of real runs.
+"""Measure the error of ``hpc-dl plan --from``: predicted step times against real ones.
 
     python benchmarks/prediction.py [--hosts 2,4,8] [--rate 25mbit] [--side 256] [--delay 0.02,1]
                                     [--peer PEER ...] [--markdown FILE]
 
 Hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py), one rank on each.
-The run that is measured has the first number of hosts. Its record predicts the steps of all, with
-each peer: a strategy and a compression, as ``local_sgd:every=4 fp16``.
+A run on the first number of hosts is recorded. The record predicts the step times for all numbers
+of hosts and all peers. A peer is a strategy and a compression, such as ``local_sgd:every=4 fp16``.
 
-The hosts share the cores of this machine, so a step is mostly a sleep that stands for an
-accelerator: a part before each layer in forward, and twice as long a part in backward. With
+The hosts share the cores of this machine, so a step mostly sleeps to simulate an
+accelerator: before each layer in forward, and twice as long in backward. With
 a larger model on faster links, as ``--side 512 --rate 100mbit``, ranks also wait for a core, which
 those of real hosts do not.
 
-Packets take as long as in a cluster, and a millisecond. With ``--delay 0`` the hosts are joined by
+The default packet delays are that of a cluster, and 1 ms. With ``--delay 0`` the hosts use
 a bridge instead, whose token buckets let 256 kB pass at once after each pause.
 """
 
@@ -35,9 +35,9 @@ from hpc_dl.launch.request import Request, launch
 from hpc_dl.sync.auto.step_recorder import FILE, STEPS, VARIABLE, WARMUP, MeasuredStep
 from hpc_dl.testing.hosts import Hosts
 
-#: Layers, and values of each side: 0.8 million parameters.
+#: The number of layers and their width: 0.8 million parameters.
 LAYERS, SIDE = 12, 256
-#: Seconds of a layer in forward; backward takes twice as long.
+#: A layer's forward time in seconds; backward takes twice as long.
 FORWARD = 0.008
 PEERS = (
     "allreduce none",
@@ -45,12 +45,13 @@ PEERS = (
     "allreduce int8",
     "local_sgd:every=4 none",
 )
-#: Steps that are measured with each peer. What a job does only now and then, as to time its links,
-#: would count many times in a few. They have three averages of local SGD.
+#: The timed steps per peer. Occasional work, such as timing the links, would distort a shorter run.
+#: These steps include three averages of local SGD.
 MEASURED = 12
-#: Steps before these, which allocate memory and plan buckets: of an all-reduce, and of others.
+#: The warm-up steps, which allocate memory and plan buckets: for all-reduce, and for other
+#: strategies.
 UNMEASURED, PERIOD = 2, 4
-#: Seconds of a step, by the number of hosts and peer.
+#: The seconds per step, by number of hosts and peer.
 Results = Mapping[int, Mapping[str, float]]
 
 
@@ -78,7 +79,7 @@ def network(side: int) -> Any:
 
 
 def train(compression: str, strategy: str, before: int, comm: Any, side: int) -> float:
-    """Train on the ranks of ``comm``; return the seconds of a step after so many others."""
+    """Train on the ranks of ``comm``; return the seconds per step after a warm-up."""
     import torch
     from mpi4py import MPI
 
@@ -103,7 +104,7 @@ def train(compression: str, strategy: str, before: int, comm: Any, side: int) ->
 
 
 def rank_main(counts: Sequence[int], peers: Sequence[str], side: int, result: Path) -> None:
-    """Train with each peer on the first hosts, more and more of them; rank 0 writes the times."""
+    """Train with each peer on growing subsets of the hosts; rank 0 writes the times."""
     import torch
     from mpi4py import MPI
 
@@ -126,7 +127,7 @@ def rank_main(counts: Sequence[int], peers: Sequence[str], side: int, result: Pa
                 before = UNMEASURED if strategy == "allreduce" else PERIOD
                 found[count][peer] = train(compression, strategy, before, comm, side)
             hvd.shutdown()
-        # The other hosts share the cores: a barrier of MPI would keep one busy.
+        # The idle hosts share the cores, and an MPI barrier would keep one busy.
         done = world.Ibarrier()
         while not done.Test():
             time.sleep(0.02)
@@ -137,7 +138,7 @@ def rank_main(counts: Sequence[int], peers: Sequence[str], side: int, result: Pa
 def run(
     hosts: Hosts, counts: Sequence[int], peers: Sequence[str], side: int, folder: Path
 ) -> Results:
-    """Run this program on the hosts; return the seconds of a step, by their number and peer."""
+    """Run this program on the hosts; return the seconds per step, by number of hosts and peer."""
     result = folder / "result.json"
     arguments = [word for peer in peers for word in ("--peer", peer)]
     arguments += ["--hosts", ",".join(map(str, counts)), "--side", str(side)]
@@ -163,9 +164,9 @@ def run(
 
 @contextmanager
 def ahead_of_ranks() -> Iterator[None]:
-    """Let processes that are started meanwhile get a core before the ranks do.
+    """Give the processes that start in this context priority over the ranks.
 
-    One of them passes the packets on. Unlike a switch it would wait for ranks that poll.
+    One of them forwards the packets. Unlike a switch, it would otherwise wait for polling ranks.
     """
     before = os.getpriority(os.PRIO_PROCESS, 0)
     with suppress(PermissionError):
@@ -179,10 +180,12 @@ def ahead_of_ranks() -> Iterator[None]:
 def main() -> None:
     """Measure, predict, and print a table for each delay."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--hosts", default="2,4,8", help="the first number is that of the record")
-    parser.add_argument("--rate", default="25mbit", help="of links")
-    parser.add_argument("--side", type=int, default=SIDE, help="of the layers")
-    parser.add_argument("--delay", default="0.02,1", help="of packets, in milliseconds")
+    parser.add_argument(
+        "--hosts", default="2,4,8", help="numbers of hosts; the first is used for the recorded run"
+    )
+    parser.add_argument("--rate", default="25mbit", help="link rate")
+    parser.add_argument("--side", type=int, default=SIDE, help="layer width")
+    parser.add_argument("--delay", default="0.02,1", help="packet delays in milliseconds")
     parser.add_argument("--peer", action="append", help="may be repeated (default: several)")
     parser.add_argument("--markdown", type=Path)
     parser.add_argument("--result", type=Path, help=argparse.SUPPRESS)
@@ -205,7 +208,7 @@ def main() -> None:
 
 
 def table(rate: str, delay: float, measured: MeasuredStep, real: Results) -> printing.Results:
-    """Predict the steps, and make the table of one delay."""
+    """Predict the step times, and return the table for one delay."""
     peers = [*next(iter(real.values()))]
     pairs = [(strategy, spec) for strategy, _, spec in (peer.partition(" ") for peer in peers)]
     outlooks = predict_ranks(measured, [*real], pairs, kept_bytes)
@@ -220,7 +223,7 @@ def table(rate: str, delay: float, measured: MeasuredStep, real: Results) -> pri
     links = measured.links
     title = (
         f"{rate}, packets take {delay:g} ms; measured {links.bandwidth * 8e-6:.0f} Mbit/s, "
-        f"{links.latency * 1e3:.2f} ms, {measured.compute * 1e3:.0f} ms a step without waiting"
+        f"{links.latency * 1e3:.2f} ms, {measured.compute * 1e3:.0f} ms/step without waiting"
     )
     columns = [f"{n} hosts: {what}" for n in real for what in ("ms", "predicted", "error")]
     return printing.Results(title, ("strategy, compression", *columns), rows)

@@ -1,4 +1,4 @@
-"""A table of results, on the screen and as Markdown for a document."""
+"""Print benchmark results as a table, for a terminal or as Markdown."""
 
 from typing import NamedTuple
 
@@ -7,7 +7,7 @@ from rich.table import Table
 
 
 class Results(NamedTuple):
-    """A table: the first column is text, the others are figures."""
+    """A table whose first column is text, and whose other columns are figures."""
 
     title: str
     columns: tuple[str, ...]
@@ -15,7 +15,7 @@ class Results(NamedTuple):
 
 
 def show(results: Results, width: int = 120) -> None:
-    """Print it."""
+    """Print a table to the terminal."""
     table = Table(title=results.title)
     table.add_column(results.columns[0], no_wrap=True)
     for column in results.columns[1:]:
@@ -26,7 +26,7 @@ def show(results: Results, width: int = 120) -> None:
 
 
 def markdown(results: Results) -> str:
-    """Write it as a table of a document, with its title as a line above it."""
+    """Format a table as Markdown, with its title on a line above it."""
     rule = ["---", *["---:"] * (len(results.columns) - 1)]
     lines = [results.columns, rule, *results.rows]
     return f"{results.title}:\n\n" + "".join(f"| {' | '.join(line)} |\n" for line in lines)

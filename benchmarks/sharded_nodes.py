@@ -1,9 +1,9 @@
-"""What leaves a node in a step of a sharded model, by FSDP2 over all ranks and inside each node.
+"""Measure the traffic between nodes per step, for FSDP2 over all ranks and for HSDP.
 
     python benchmarks/sharded_nodes.py [--hosts 2] [--ranks 2] [--side 512] [--markdown FILE]
 
 Hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py). The model is a
-stack of six square layers, each of which is gathered by itself.
+stack of six square layers, each of which is all-gathered separately.
 """
 
 import argparse
@@ -21,7 +21,7 @@ WAYS = (EVERYWHERE, "none", "bf16", "topk:ratio=0.01")
 
 
 def sent() -> int:
-    """Return the bytes that have left this host."""
+    """Return the bytes that this host has sent."""
     lines = Path("/proc/net/dev").read_text().splitlines()
     return int(next(line for line in lines if "eth0" in line).split(":")[1].split()[8])
 
@@ -47,7 +47,7 @@ def measure(side: int, markdown: Path | None) -> None:
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         before = 0
         for step in range(2 + STEPS):
-            if step == 2:  # both have found their buckets
+            if step == 2:  # Both have planned their buckets.
                 hvd.barrier()
                 before = sent()
             optimizer.zero_grad()
@@ -60,7 +60,7 @@ def measure(side: int, markdown: Path | None) -> None:
         rows.append([name, f"{most:.2f}"])
     if hvd.rank() == 0:
         title = f"{mesh.shape[0]} nodes of {mesh.shape[1]} ranks, {size / 1e6:.1f} MB of parameters"
-        results = printing.Results(title, ("", "sent by a node, in sizes of the model"), rows)
+        results = printing.Results(title, ("", "sent per node, in model sizes"), rows)
         printing.show(results)
         if markdown is not None:
             markdown.write_text(printing.markdown(results))
@@ -70,8 +70,8 @@ def main() -> None:
     """Parse the options, and start this program on the hosts."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--hosts", type=int, default=2)
-    parser.add_argument("--ranks", type=int, default=2, help="on each host (default: 2)")
-    parser.add_argument("--side", type=int, default=512, help="of the layers (default: 512)")
+    parser.add_argument("--ranks", type=int, default=2, help="ranks per host (default: 2)")
+    parser.add_argument("--side", type=int, default=512, help="layer width (default: 512)")
     parser.add_argument("--markdown", type=Path)
     parser.add_argument("--on-host", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()

@@ -1,24 +1,24 @@
-"""What sharding saves: memory, and the time of the reduction and the optimizer together.
+"""Benchmark optimizer state sharding (ZeRO): memory, and the time of reduction plus update.
 
     python benchmarks/sharding.py [--ranks 1,2,4] [--parameters 100] [--rounds 1]
                                   [--without FSDP2] [--markdown FILE] [--elastic 1]
 
-The model is a chain of linear layers, the optimizer Adam. ``computation`` is forward and backward
-alone; what a step takes beyond that is the reduction of gradients, the update and the exchange of
-weights. All peers are in the same processes; those that are close take turns after every step.
-Figures are medians of a few steps. With one backward pass in a step, as here, ``shard="gradients"``
-does the same as ``shard="optimizer"``.
+The model is a chain of linear layers, and the optimizer is Adam. ``computation`` is forward and
+backward alone; the rest of a step is the gradient reduction, the update and the all-gather of the
+weights. All peers run in the same processes, and those with similar times alternate after every
+step. Figures are medians of a few steps. With one backward pass per step, as here,
+``shard="gradients"`` behaves like ``shard="optimizer"``.
 
-Memory is that of the tensors of one rank: the optimizer's state, the most bytes of gradients that
-are there at a time, and the buffers through which these are reduced. On 4 ranks it needs 20 GB.
+Memory is that of one rank's tensors: the optimizer state, the peak size of the gradients, and the
+reduction buffers. On 4 ranks the benchmark needs 20 GB.
 
-The last table compares the results with the goals: a state of 1/n, at most 5 % more; gradients of
-1/n and the largest parameter, buffers included; and less time than without sharding and than the
-other ways.
+The last table compares the results with the goals: a state of 1/n plus at most 5%; gradients of 1/n
+plus the largest parameter, including buffers; and less time than without sharding and than the
+alternatives.
 
-With ``--elastic 1`` the job is one in which ranks may be lost, and the only peer is sharding
-without copies on other ranks, which no job of users can have. A further table has what the copies
-cost: memory, and processor time of the update, which other processes hardly change.
+With ``--elastic 1`` the job is fault-tolerant, and the only peer is sharding without replicas,
+which users cannot select. A further table shows the cost of the replicas in memory and in CPU time
+of the update, which other processes hardly affect.
 """
 
 import argparse
@@ -42,35 +42,35 @@ from hpc_dl.torch.zero.gradient import ShardedGradient
 from hpc_dl.torch.zero.reduction import ShardedReduction
 
 WIDTH, BATCH = 2048, 16
-#: With a rate that leaves the weights nearly as they are.
+#: The learning rate leaves the weights nearly unchanged.
 Adam = partial(torch.optim.Adam, lr=1e-9)
 COMPUTATION, WHOLE = "computation", "hpc_dl.torch"
 OPTIMIZER = 'shard="optimizer"'
 NO_COPIES = f"{OPTIMIZER}, no copies"
 ZERO, FSDP = "ZeroRedundancyOptimizer", "FSDP2"
-#: Peers that differ by less than a machine's speed may drift: they take turns after every step.
+#: Peers whose difference is below the drift in a machine's speed; they alternate after every step.
 CLOSE = (COMPUTATION, WHOLE, OPTIMIZER, NO_COPIES, f"{ZERO}, hpc_dl")
 MB = 1 << 20
-#: Steps of each peer before those that count, which plan and allocate, and those that count.
+#: The number of warm-up steps, which plan and allocate, and of timed steps.
 WARM_UP, REPEATS = 2, 3
-#: The most that reduction and optimizer may take of the time without sharding, by ranks.
+#: The maximum time of reduction and update relative to no sharding, by number of ranks.
 OF_WHOLE = {2: 0.8, 4: 0.6}
 
 
 def new_model(millions: int) -> torch.nn.Sequential:
-    """Return a model of so many million parameters, whose layers keep the size of values."""
+    """Return a model with ``millions`` million parameters, whose layers preserve magnitudes."""
     layers = max(1, round(millions * 1e6 / WIDTH**2))
     with torch.device("meta"):
         model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(layers)))
     model.to_empty(device="cpu")
     for parameter in model.parameters():
-        # Not zeros, of which Adam's square root takes six times as long.
+        # Not zeros, for which Adam's square root takes six times as long.
         torch.nn.init.constant_(parameter, 1 / WIDTH)
     return model
 
 
 def stepper(model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) -> Callable[[], None]:
-    """Return a function that makes one step; without an optimizer only its computation."""
+    """Return a function that runs one step; without an optimizer, only forward and backward."""
     x = torch.randn(BATCH, WIDTH)
 
     def step() -> None:
@@ -83,7 +83,7 @@ def stepper(model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) -> 
 
 
 def makers(millions: int, gloo: dist.ProcessGroup) -> dict[str, Callable[[], Callable[[], None]]]:
-    """Return for each peer what makes a function that makes one training step."""
+    """Return a factory for each peer that creates its training step function."""
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -119,7 +119,7 @@ def makers(millions: int, gloo: dist.ProcessGroup) -> dict[str, Callable[[], Cal
 
 
 def wrapped(model: torch.nn.Module, peer: str) -> Any:
-    """Return an optimizer with ``shard="optimizer"``, or whole; see ``elastic_makers``."""
+    """Return an optimizer with or without ``shard="optimizer"``; see ``elastic_makers``."""
     shard = None if peer == WHOLE else "optimizer"
     place = (lambda nodes: ()) if peer == NO_COPIES else placement.place_replicas
     with mock.patch.object(placement, "place_replicas", place):
@@ -128,7 +128,7 @@ def wrapped(model: torch.nn.Module, peer: str) -> Any:
 
 
 def elastic_makers(millions: int) -> dict[str, Callable[[], Callable[[], None]]]:
-    """Return the same for an elastic job."""
+    """Return the step factories of the peers in an elastic job."""
 
     def adapter(peer: str) -> Callable[[], None]:
         model = new_model(millions)
@@ -141,7 +141,7 @@ def elastic_makers(millions: int) -> dict[str, Callable[[], Callable[[], None]]]
 
 
 def cost_of_update(millions: int, peer: str) -> tuple[float, float]:
-    """Return the MB of the optimizer's state, and the ms of processor time of its update."""
+    """Return the optimizer state's size in MB, and the CPU time of its update in ms."""
     model, taken = new_model(millions), list[float]()
     optimizer = wrapped(model, peer)
     optimizer.register_step_pre_hook(lambda *_: taken.append(-time.thread_time()))
@@ -154,7 +154,9 @@ def cost_of_update(millions: int, peer: str) -> tuple[float, float]:
 
 
 def memory(millions: int, shard: str | None) -> dict[str, int]:
-    """Return the bytes of the optimizer's state, of gradients at most, and of their buffers."""
+    """Return the bytes of the optimizer state, of the gradients at their peak, and of their
+    buffers.
+    """
     model = new_model(millions)
     parameters = list(model.parameters())
     options = {"named_parameters": model.named_parameters(), "shard": shard}
@@ -215,7 +217,7 @@ def rank_main(options: argparse.Namespace) -> None:
 
 
 def medians(results: dict[str, dict]) -> tuple[dict[str, float], dict[str, float]]:
-    """Return for each peer the ms of a step, and those without the computation."""
+    """Return each peer's ms/step, with and without the computation."""
     median = {peer: float(np.median(taken)) * 1e3 for peer, taken in results["seconds"].items()}
     return median, {peer: taken - median[COMPUTATION] for peer, taken in median.items()}
 
@@ -247,7 +249,7 @@ def goals(by_ranks: dict[int, dict[str, dict]]) -> Results:
 
 
 def tables(by_ranks: dict[int, dict[str, dict]], millions: int) -> list[Results]:
-    """Summarise what was measured; the first table is that of docs/benchmarks.md."""
+    """Summarize the measurements; the first table is the one in docs/benchmarks.md."""
     peers = dict.fromkeys(peer for results in by_ranks.values() for peer in results["seconds"])
     rows = []
     for peer in peers:
@@ -266,10 +268,10 @@ def tables(by_ranks: dict[int, dict[str, dict]], millions: int) -> list[Results]
         f"Adam on {millions} million parameters in linear layers of {WIDTH**2 * 4 / MB:.0f} MB: "
         "milliseconds that a step takes beyond forward and backward, and MB of each rank"
     )
-    columns = ("", "MB of state", "ms of an update")
+    columns = ("", "MB of state", "ms/update")
     updates = [
         Results(
-            f"{count}, each part on two of them: processor time of the optimizer",
+            f"{count}, each shard on two of them: CPU time of the optimizer",
             columns,
             [[peer, f"{size:.0f}", f"{ms:.0f}"] for peer, (size, ms) in results["updates"].items()],
         )
@@ -288,10 +290,10 @@ def main() -> None:
     parser.add_argument("--ranks", default="1,2,4")
     parser.add_argument("--parameters", type=int, default=100, help="millions")
     parser.add_argument("--rounds", type=int, default=1)
-    parser.add_argument("--without", default="", help="peers that are left out, as FSDP2,Zero")
+    parser.add_argument("--without", default="", help="peers to skip, such as FSDP2,Zero")
     parser.add_argument("--markdown", type=Path, help="write the tables to this file")
-    parser.add_argument("--elastic", type=int, default=0, help="1: ranks may be lost")
-    parser.add_argument("--out", help="(used between the processes of a run)")
+    parser.add_argument("--elastic", type=int, default=0, help="1 runs a fault-tolerant job")
+    parser.add_argument("--out", help="(internal)")
     options = parser.parse_args()
     if options.out:
         rank_main(options)

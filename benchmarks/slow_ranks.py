@@ -1,12 +1,11 @@
-"""Is a slow rank named, with the cause? Faults are injected into jobs on hosts of this machine.
+"""Measure straggler detection: inject faults, and check that the rank and the cause are reported.
 
     python benchmarks/slow_ranks.py [--runs 30] [--seed 1]
 
-Four hosts are network namespaces (as root; hpc_dl/testing/hosts.py), one rank on each, with links
-of 1 Gbit/s. In each run one of the ranks gets a fault: its loader, its forward pass or its link is
-slower, by an amount that is drawn anew. As many runs have no fault. A run ends when a rank is
-named, or after some seconds. Loading and computing are sleeps of varying length, as the ranks share
-cores.
+The four hosts are network namespaces (as root; hpc_dl/testing/hosts.py) with one rank each, and
+links of 1 Gbit/s. In each faulty run, one rank's loader, forward pass or link is slower by a random
+amount. An equal number of runs have no fault. A run ends when a straggler is reported, or after a
+few seconds. The ranks share cores, so loading and computing are sleeps of varying length.
 """
 
 import json
@@ -30,14 +29,14 @@ HOSTS, RATE = 4, 1000
 CAUSES = ("data", "processor", "network")
 #: Mean seconds of loading and of computing a batch, and how much they vary.
 DATA, COMPUTE, SPREAD = 0.002, 0.010, 0.2
-#: Seconds between two comparisons of the ranks, and the longest run; the product has 10 s.
+#: The seconds between two comparisons of the ranks (10 in real jobs), and the limit of a run.
 INTERVAL, LONGEST = 0.4, 6.0
-#: The ranges of faults: seconds more for a batch, and Mbit/s.
+#: The ranges of the faults: extra seconds per batch, and Mbit/s.
 SECONDS, RATES = (0.012, 0.060), (60, 250)
 
 
 class Fault(NamedTuple):
-    """What is slow in a run."""
+    """The slowdown that is injected into a run."""
 
     cause: str
     """``data``, ``processor``, ``network``, or nothing."""
@@ -56,7 +55,7 @@ def draw(runs: int, seed: int, causes: tuple[str, ...]) -> list[Fault]:
 
 
 def rank_main(faults: list[Fault], folder: Path) -> None:
-    """Make all runs on this rank; rank 0 writes what was named in each."""
+    """Perform all runs on this rank; rank 0 writes the straggler reported in each."""
     import torch
 
     import hpc_dl.torch as hvd
@@ -82,7 +81,7 @@ def rank_main(faults: list[Fault], folder: Path) -> None:
 
 
 def _train(fault: Fault, run: Path) -> Any:
-    """Train until a rank is named, or for ``LONGEST`` seconds; return what was named."""
+    """Train until a straggler is reported, or for ``LONGEST`` seconds; return the report."""
     import torch
 
     import hpc_dl.torch as hvd
@@ -120,14 +119,14 @@ def _spend(mean: float) -> None:
 
 
 def _limit_link(rate: float) -> None:
-    """Set what this host may send, in Mbit/s."""
+    """Limit this host's outgoing bandwidth, in Mbit/s."""
     limits = ("tbf", "rate", f"{rate:.0f}mbit", "burst", BURST, "latency", "50ms")
     command = ("tc", "qdisc", "replace", "dev", "eth0", "root", *limits)
     subprocess.run(command, check=True, timeout=10)
 
 
 def table(faults: list[Fault], found: list[Any]) -> Results:
-    """Count by cause what was named."""
+    """Count the reports by cause."""
     counts = Counter[tuple[str, str]]()
     for fault, named in zip(faults, found, strict=True):
         right = named is not None and named[:2] == [fault.cause, fault.rank]
@@ -136,19 +135,31 @@ def table(faults: list[Fault], found: list[Any]) -> Results:
         [cause or "no fault", *(str(counts[cause, name]) for name in ("right", "wrong", "none"))]
         for cause in (*CAUSES, "")
     ]
-    columns = ("slow", "rank and cause right", "wrong", "none named")
+    columns = ("slow", "rank and cause right", "wrong", "none reported")
     return Results(f"{len(faults)} runs on {HOSTS} hosts", columns, rows)
 
 
 @click.command()
-@click.option("--runs", default=30, show_default=True, help="With a fault, and as many without.")
-@click.option("--seed", default=1, show_default=True, help="Draws ranks and amounts.")
 @click.option(
-    "--cause", "causes", type=click.Choice(CAUSES), multiple=True, default=CAUSES, help="Only this."
+    "--runs",
+    default=30,
+    show_default=True,
+    help="The number of runs with a fault, and of runs without.",
+)
+@click.option(
+    "--seed", default=1, show_default=True, help="The seed for the ranks and the amounts."
+)
+@click.option(
+    "--cause",
+    "causes",
+    type=click.Choice(CAUSES),
+    multiple=True,
+    default=CAUSES,
+    help="Inject only this cause.",
 )
 @click.option("--folder", type=click.Path(path_type=Path), hidden=True)
 def main(runs: int, seed: int, causes: tuple[str, ...], folder: Path | None) -> None:
-    """Print what was named; exit with 1 if more than one run of 30 is wrong."""
+    """Print the reports; exit with 1 if more than one run in 30 is wrong."""
     faults = draw(runs, seed, causes)
     if folder is not None:
         rank_main(faults, folder)

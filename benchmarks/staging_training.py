@@ -1,6 +1,6 @@
 """The job of benchmarks/staging.py: two epochs of a linear model, whose steps cost almost nothing.
 
-Arguments: the packed data set, and how many starts the job has.
+Arguments: the packed dataset, and the number of times that the job starts.
 """
 
 import json
@@ -16,7 +16,7 @@ from hpc_dl import world
 from hpc_dl.core.files import replace_file
 from hpc_dl.data import PackedDataset, PackedLoader
 
-#: Of a sample's bytes the model sees so many: the benchmark measures reading.
+#: The model sees only this many bytes of a sample, because the benchmark measures reading.
 FEATURES = 256
 
 

@@ -1,9 +1,9 @@
-"""What it costs to divide the time of each training step into its parts, timed alone.
+"""Measure the overhead of recording the time breakdown of a training step.
 
     python benchmarks/step_times.py
 
-A step here is all that is reported in one: a batch, the agreement on each bucket, a checkpoint that
-is not due, and the end of the reduction. Nothing is trained.
+A step here consists only of the recorded events: a batch, the agreement on each bucket, a
+checkpoint that is not due, and the end of the reduction. Nothing is trained.
 """
 
 import itertools
@@ -17,7 +17,7 @@ from hpc_dl.tracing import clock, timed
 
 
 def seconds_per_step(steps: int, buckets: int) -> float:
-    """Return the processor time of one step, without that of an empty loop."""
+    """Return the CPU time of one step, minus that of an empty loop."""
     start = time.process_time()
     for _ in itertools.repeat(None, steps):
         pass
@@ -44,7 +44,7 @@ def main(steps: int) -> None:
             best = min(seconds_per_step(steps, buckets) for _ in range(3))
             row.append(f"{best * 1e6:.1f} us")
         rows.append(row)
-    columns = ("buckets", "sums", "with a time line")
+    columns = ("buckets", "sums", "with a timeline")
     show(Results("Time to record a step", columns, rows))
 
 

@@ -1,12 +1,12 @@
-"""Time to a loss for every strategy, with equal ranks and with one slowed down.
+"""Benchmark the time to a target loss for every strategy, with and without a straggler.
 
     python benchmarks/strategies.py --picture docs/pictures/strategies.png
 
-Four ranks train a small network on handwritten digits through ``hpc_dl.torch``. They are threads
-of one process, and each gradient takes a fixed time, most of which is a sleep that stands for an
-accelerator's work: what is compared is who waits for whom, not the speed of a network or of a
-processor. Every strategy is tried with the same learning rates, and shown with the one that takes
-it to the loss first.
+Four ranks train a small network on handwritten digits with ``hpc_dl.torch``. They are threads of
+one process, and each gradient takes a fixed time, mostly a sleep that simulates an accelerator. The
+benchmark therefore compares how ranks wait for each other, not the speed of a network or a CPU.
+Every strategy is tried with the same learning rates, and shown with the one that reaches the target
+first.
 """
 
 import math
@@ -53,20 +53,20 @@ STRATEGIES = (
 
 
 class Point(NamedTuple):
-    """The loss on the test images, of rank 0."""
+    """Rank 0's test loss at one point in time."""
 
     seconds: float
     loss: float
 
 
-#: For each strategy, a run with equal ranks and one with a slow one.
+#: For each strategy, a run with equal ranks and one with a straggler.
 Runs = dict[str, list[list[Point]]]
-LABELS = ("equal ranks", "one of them slow")
+LABELS = ("equal ranks", "one straggler")
 
 
 @cache
 def images() -> tuple[torch.Tensor, ...]:
-    """Return training images and labels, then those of the test."""
+    """Return the training images and labels, and then the test images and labels."""
     data, found = digits(), list[torch.Tensor]()
     for part in (data.train, data.test):
         pixels, labels = part.batch(np.arange(len(part)))
@@ -77,7 +77,7 @@ def images() -> tuple[torch.Tensor, ...]:
 def train(
     strategy: str, lr: float, step_seconds: list[float], limit: float, goal: float
 ) -> list[Point]:
-    """Train for ``limit`` seconds, or until the loss is reached; each rank as fast as it can."""
+    """Train for ``limit`` seconds or until the target loss; each rank runs as fast as it can."""
     x, y, test_x, test_y = images()
     over = threading.Event()
 
@@ -106,7 +106,7 @@ def train(
                     loss = float(cross_entropy(net(test_x), test_y))
                 points.append(Point(time.monotonic() - begin, loss))
                 if reached(points, goal) is not None:
-                    over.set()  # for all ranks: the loop of this one ends here
+                    over.set()  # Stop all ranks, since this rank's loop ends here.
         if strategy == "allreduce":
             hvd.join()
         optimizer.finish()
@@ -118,9 +118,9 @@ def train(
 
 
 def reached(points: list[Point], goal: float) -> float | None:
-    """Return when training ended with a loss so low, on average over the last ``WINDOW`` seconds.
+    """Return when training reached the target, averaged over the last ``WINDOW`` seconds.
 
-    A window of steps instead would count against strategies whose steps take longer.
+    A window of steps would penalize the strategies with longer steps.
     """
     end = points[-1].seconds
     recent = [point.loss for point in points if point.seconds > end - WINDOW]
@@ -138,7 +138,7 @@ def best(strategy: str, step_seconds: list[float], limit: float, goal: float) ->
 
 
 def table(runs: Runs, goal: float) -> Results:
-    """Say how long each strategy took, the soonest with a slow rank first."""
+    """Return each strategy's time to the target, sorted by the time with a straggler."""
     times = {name: [reached(points, goal) for points in pair] for name, pair in runs.items()}
     control = times.get(CONTROL, [None, None])
     rows = []
@@ -153,7 +153,7 @@ def table(runs: Runs, goal: float) -> Results:
 
 
 def draw(runs: Runs, goal: float, path: str) -> None:
-    """Draw the loss over time, a panel for each strategy, in the order of the table."""
+    """Plot the loss over time, with one panel per strategy, in the order of the table."""
     import matplotlib
 
     matplotlib.use("Agg")
@@ -189,10 +189,10 @@ def draw(runs: Runs, goal: float, path: str) -> None:
 
 
 @click.command()
-@click.option("--seconds", default=5.0, show_default=True, help="How long a run trains at most.")
+@click.option("--seconds", default=5.0, show_default=True, help="The time limit of a run.")
 @click.option("--step", default=0.01, show_default=True, help="Seconds that a gradient takes.")
-@click.option("--loss", default=0.15, show_default=True, help="The loss to be reached.")
-@click.option("--picture", help="Where to draw the losses.")
+@click.option("--loss", default=0.15, show_default=True, help="The target loss.")
+@click.option("--picture", help="The file for the plot.")
 @click.argument("strategies", nargs=-1)
 def main(
     seconds: float, step: float, loss: float, picture: str | None, strategies: tuple[str, ...]

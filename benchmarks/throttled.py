@@ -1,4 +1,4 @@
-"""Time of a training step on hosts with slow links: compression against float32 and float16.
+"""Benchmark training steps on hosts with slow links: compression against float32 and float16.
 
     python benchmarks/throttled.py [--hosts 4] [--rate 1gbit ...] [--rounds 1] [--peer PEER ...]
                                    [--picture FILE] [--markdown FILE] [--json FILE]
@@ -7,13 +7,13 @@ Hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py),
 each. ``--rate`` may be repeated; by default 100mbit, 1gbit, 10gbit and none, which leaves links
 as they are, in one run. The model is a stack of 2048 x 2048 layers, 25 million parameters in all.
 
-Peers are hpc_dl over MPI with each compressor there is (any spec may be given), ``auto``, and
+Peers are hpc_dl over MPI with every compressor (any spec may be given), ``auto``, and
 ``alone``, without any reduction; raw Horovod (``horovod``, ``horovod fp16``); and torch's
 DistributedDataParallel over gloo with its hooks (``ddp``, ``ddp fp16``, ``ddp powersgd:rank=4``),
 with that of hpc_dl (``ddp comm_hook powersgd:rank=4``), and with none (``ddp alone``).
 Each peer trains by itself, one after the other, in every round; figures are medians with their
-quartiles, of the slowest rank in each step. The processor time is the mean over the ranks: times
-the hosts that share a core it is a lower bound of a step, whatever the links.
+quartiles, of the slowest rank in each step. CPU time is the mean over the ranks. Multiplied by
+the number of hosts per core, it is a lower bound of the step time on any link.
 """
 
 import argparse
@@ -35,11 +35,11 @@ from hpc_dl.compress import Auto, names, policy_of
 from hpc_dl.launch.request import Request, launch
 from hpc_dl.testing.hosts import Hosts
 
-#: Layers, and values of each side: 25.2 million parameters.
+#: The number of layers and their width: 25.2 million parameters.
 LAYERS, SIDE, BATCH = 6, 2048, 2
-#: The optimizer without any reduction: what a step costs where the network is free.
+#: The optimizer without any reduction: the step time on an infinitely fast network.
 ALONE = "alone"
-#: Compressors whose defaults are not for this model: it has small gradients.
+#: Compressors whose defaults do not suit this model's small gradients.
 OPTIONS = {"threshold": "threshold:value=0.0001"}
 OURS = (ALONE, *(OPTIONS.get(name, name) for name in names()), "auto")
 HOROVOD = ("horovod", "horovod fp16")
@@ -47,22 +47,22 @@ HOOK = "ddp comm_hook "
 DDP_ALONE = "ddp alone"
 DDP = (DDP_ALONE, "ddp", "ddp fp16", "ddp powersgd:rank=4", f"{HOOK}powersgd:rank=4")
 RATES = ("100mbit", "1gbit", "10gbit", "none")
-#: Peer -> seconds of each step, and for one step the bytes that a rank sent (0: not known), and its
-#: seconds of processor time.
+#: For each peer: the seconds of each step, and per step the bytes that a rank sent (0 if unknown)
+#: and its CPU time.
 Results = dict[str, tuple[list[float], float, float]]
 
-#: Steps before measuring: buckets are planned, kernels compiled; `auto` has chosen, and has tried
-#: all candidates at worst.
+#: The warm-up steps, in which buckets are planned, kernels are compiled, and `auto` chooses, at
+#: worst after trying all candidates.
 WARM, AUTO_STEPS = 4, 4
 AUTO_WARM = WARM + (1 + len(Auto().candidates)) * (AUTO_STEPS + 1)
-#: Steps are measured for so many seconds, within these numbers.
+#: The duration of the measurement in seconds, and the bounds of its number of steps.
 SECONDS, FEWEST, MOST = 4.0, 3, 20
-#: Seconds after which the steps before measuring end, unless `auto` needs them.
+#: The time limit of the warm-up in seconds, except for `auto`.
 SLOW = 5.0
 
 
 def network(side: int) -> Any:
-    """Build the model; the same on all ranks."""
+    """Build the model, with the same weights on all ranks."""
     import torch
 
     torch.manual_seed(0)
@@ -71,7 +71,7 @@ def network(side: int) -> Any:
 
 
 def stepper(model: Any, optimizer: Any) -> Callable[[], None]:
-    """Return a function that makes a training step."""
+    """Return a function that runs a training step."""
     import torch
 
     first = next(model.parameters())
@@ -86,7 +86,7 @@ def stepper(model: Any, optimizer: Any) -> Callable[[], None]:
 
 
 def ours(peer: str, side: int) -> tuple[Callable[[], None], Callable[[], float]]:
-    """Return a step through hpc_dl, and what counts the bytes sent."""
+    """Return a step function that uses hpc_dl, and its counter of bytes sent."""
     import torch
 
     import hpc_dl.torch as hvd
@@ -106,7 +106,7 @@ def ours(peer: str, side: int) -> tuple[Callable[[], None], Callable[[], float]]
 
 
 def horovod(peer: str, side: int) -> tuple[Callable[[], None], Callable[[], float]]:
-    """Return a step through raw Horovod."""
+    """Return a step function that uses plain Horovod."""
     import horovod.torch as hvd
     import torch
 
@@ -120,7 +120,7 @@ def horovod(peer: str, side: int) -> tuple[Callable[[], None], Callable[[], floa
 
 
 def ddp(peer: str, side: int) -> tuple[Callable[[], None], Callable[[], float]]:
-    """Return a step through torch's DistributedDataParallel."""
+    """Return a step function that uses torch's DistributedDataParallel."""
     import torch
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
@@ -134,8 +134,8 @@ def ddp(peer: str, side: int) -> tuple[Callable[[], None], Callable[[], float]]:
         model.register_comm_hook(own, hook)
         optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
         return stepper(model, optimizer), lambda: own.traffic().bytes_sent
-    # gloo has two threads, and the PowerSGD hook blocks one while it waits for the other: with
-    # more than one bucket both block for ever.
+    # Gloo has two threads, and the PowerSGD hook blocks one while it waits for the other. With more
+    # than one bucket, both block forever.
     megabytes = 1000 if "powersgd" in peer else 25
     model = DistributedDataParallel(network(side), bucket_cap_mb=megabytes)
     if peer == DDP_ALONE:
@@ -151,7 +151,7 @@ def ddp(peer: str, side: int) -> tuple[Callable[[], None], Callable[[], float]]:
 
 
 def _leave_out(state, bucket):
-    """Reduce nothing. Torch refuses a hook with other annotations than its own."""
+    """Skip the reduction. Torch rejects a hook whose annotations differ from its own."""
     import torch
 
     done = torch.futures.Future()
@@ -181,7 +181,7 @@ def rank_main(family: str, peers: list[str], side: int, address: str, result: Pa
         start = time.perf_counter()
         for number in range(AUTO_WARM if peer == "auto" else WARM):
             step()
-            # Where steps take many seconds, two of them have prepared all there is.
+            # If steps take many seconds, two of them complete the warm-up.
             slow = world.allreduce(time.perf_counter() - start, MPI.MAX) > SLOW
             if peer != "auto" and number > 0 and slow:
                 break
@@ -195,9 +195,9 @@ def rank_main(family: str, peers: list[str], side: int, address: str, result: Pa
         busy = world.allreduce(busy) / world.size / len(taken)
         results[peer] = (taken, (sent() - before) / len(taken), busy)
         del step, sent
-        gc.collect()  # The model and its optimizer know each other.
+        gc.collect()  # The model and its optimizer form a reference cycle.
         if world.rank == 0:
-            print(f"{peer}: {np.median(taken) * 1e3:.0f} ms a step", file=sys.stderr, flush=True)
+            print(f"{peer}: {np.median(taken) * 1e3:.0f} ms/step", file=sys.stderr, flush=True)
     if world.rank == 0:
         result.write_text(json.dumps(results))
     if family == "ddp":
@@ -229,8 +229,8 @@ def measure(hosts: Hosts, family: str, peers: list[str], side: int) -> Results:
 
 
 def table(rate: str, hosts: int, side: int, results: Results) -> printing.Results:
-    """Write the table of one rate."""
-    link = "links as they are" if rate == "none" else f"links of {rate}"
+    """Return the table for one rate."""
+    link = "unthrottled links" if rate == "none" else f"links of {rate}"
     millions = LAYERS * side**2 / 1e6
     medians = {peer: float(np.median(taken)) for peer, (taken, *_) in results.items()}
     rows = []
@@ -247,17 +247,17 @@ def table(rate: str, hosts: int, side: int, results: Results) -> printing.Result
     title = f"{hosts} hosts, {link}: a step of {millions:.3g} million parameters"
     columns = (
         "peer",
-        "ms a step (quartiles)",
+        "ms/step (quartiles)",
         "processor, ms",
         "MB sent",
-        "than none",
-        "than fp16",
+        "vs. none",
+        "vs. fp16",
     )
     return printing.Results(title, columns, rows)
 
 
 def draw(everything: dict[str, Results], path: Path) -> None:
-    """Draw the medians with their quartiles, a panel for each rate."""
+    """Plot the medians with their quartiles, with one panel per rate."""
     import matplotlib
 
     matplotlib.use("Agg")
@@ -274,8 +274,8 @@ def draw(everything: dict[str, Results], path: Path) -> None:
             panel.barh(
                 peer, middle, xerr=[[middle - low], [high - middle]], color=color, height=0.7
             )
-        panel.set_title("links as they are" if rate == "none" else rate, fontsize=10)
-        panel.set_xlabel("ms a step")
+        panel.set_title("unthrottled links" if rate == "none" else rate, fontsize=10)
+        panel.set_xlabel("ms/step")
         panel.grid(axis="x", alpha=0.3)
         panel.spines[["top", "right"]].set_visible(False)
     panels[0][0].invert_yaxis()
@@ -289,11 +289,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--hosts", type=int, default=4)
     parser.add_argument(
-        "--rate", action="append", help=f"of links; may be repeated (default: {', '.join(RATES)})"
+        "--rate", action="append", help=f"link rate; may be repeated (default: {', '.join(RATES)})"
     )
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--peer", action="append", help="may be repeated (default: all)")
-    parser.add_argument("--side", type=int, default=SIDE, help="of the layers (default: 2048)")
+    parser.add_argument("--side", type=int, default=SIDE, help="layer width (default: 2048)")
     parser.add_argument("--picture", type=Path)
     parser.add_argument("--markdown", type=Path)
     parser.add_argument("--json", type=Path)
@@ -312,7 +312,7 @@ def main() -> None:
     }
     for peer in families["ours"]:
         if peer != ALONE:
-            policy_of(peer)  # fails here and now if there is no such compression
+            policy_of(peer)  # fails early on an unknown compression
     everything: dict[str, Results] = {}
     with Hosts(options.hosts) as hosts:
         for rate in options.rate or RATES:
@@ -323,7 +323,7 @@ def main() -> None:
                     for peer, (taken, *rest) in measure(hosts, family, members, side).items():
                         results[peer] = ([*results.get(peer, ([], 0))[0], *taken], *rest)
             printing.show(table(rate, options.hosts, side, results))
-            # After each rate: a run of hours may be cut off.
+            # Write after each rate, since a run of several hours may be interrupted.
             if options.json:
                 options.json.write_text(json.dumps(everything))
             if options.markdown:

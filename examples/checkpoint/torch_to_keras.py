@@ -1,9 +1,9 @@
-"""Take the weights in a checkpoint of a PyTorch model to Keras layers of the same shapes, and back.
+"""Transfer the weights in a PyTorch checkpoint to Keras layers of the same shapes, and back.
 
 pip install safetensors
 python examples/checkpoint/torch_to_keras.py
 
-Both frameworks compute the same from the same numbers, but lay them out in another order.
+Both frameworks compute the same function of the same weights, but order their axes differently.
 """
 
 import subprocess
@@ -18,14 +18,14 @@ from safetensors.numpy import load_file
 
 from hpc_dl.checkpoint import Checkpointer
 
-#: Order of the axes in Keras by those in PyTorch, and back: (out, in, height, width) of a
-#: convolution is (height, width, in, out), and (out, in) of a linear layer is (in, out).
+#: The axis permutations from PyTorch to Keras, and back: a convolution's (out, in, height, width)
+#: becomes (height, width, in, out), and a linear layer's (out, in) becomes (in, out).
 TO_KERAS = {4: (2, 3, 1, 0), 2: (1, 0), 1: (0,)}
 TO_TORCH = {4: (3, 2, 0, 1), 2: (1, 0), 1: (0,)}
 
 
 def torch_model():
-    """Make a small network for images of 8 x 8 points."""
+    """Build a small network for images of 8 x 8 pixels."""
     return torch.nn.Sequential(
         torch.nn.Conv2d(1, 8, 3, padding=1),
         torch.nn.ReLU(),
@@ -36,7 +36,7 @@ def torch_model():
 
 
 def keras_model():
-    """Make the same network; its images have their channels last."""
+    """Build the equivalent Keras network, for channels-last images."""
     return keras.Sequential(
         [
             keras.Input((8, 8, 1)),
@@ -51,7 +51,7 @@ def keras_model():
 
 
 def exported(model):
-    """Save a checkpoint, as a training does, and return its weights by name."""
+    """Save a checkpoint as a training run does, and return its weights by name."""
     with tempfile.TemporaryDirectory() as folder:
         with Checkpointer(folder).track(model=model) as checkpoint:
             checkpoint.save(1)
@@ -62,7 +62,7 @@ def exported(model):
 
 
 def main():
-    """Take weights there and back, and compare what the models make of the same images."""
+    """Transfer the weights in both directions, and compare the models' outputs."""
     images = np.random.default_rng(0).normal(size=(5, 1, 8, 8)).astype("float32")
     first = torch_model()
     weights = exported(first)

@@ -1,4 +1,4 @@
-"""Handwritten digits with 1-bit Adam: after a warm-up, ranks send a 30th of the bytes.
+"""Train on handwritten digits with 1-bit Adam, which sends 1/30 of the bytes after a warm-up.
 
 hpc-dl launch -n 2 examples/compression/onebit_adam.py
 """
@@ -29,7 +29,7 @@ def main():
 
     model = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
     model.to(device)
-    # Gradients travel as they are for a quarter of the steps, then the momentum as signs.
+    # For a quarter of the steps the ranks send full gradients, and then the momentum's signs.
     optimizer = hvd.OneBitAdam(model.parameters(), lr=1e-2, freeze_step=steps // 4)
     optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)

@@ -1,4 +1,4 @@
-"""Handwritten digits with rules: what is compressed how, and what that saves.
+"""Train on handwritten digits with per-parameter compression rules, and report the traffic.
 
 hpc-dl launch -n 2 examples/compression/rules.py             rules by name
 hpc-dl launch -n 2 examples/compression/rules.py auto        measure, then choose
@@ -16,7 +16,7 @@ from hpc_dl.compress import only
 
 BATCH, EPOCHS = 64, 6
 
-#: The first that matches counts; what none matches travels as it is, like all biases here.
+#: The first matching rule applies. Other parameters, such as the biases here, are not compressed.
 RULES = [
     only("0.weight", "powersgd:rank=4", min_bytes=0),
     only("2.weight", "topk:ratio=0.05", min_bytes=0),

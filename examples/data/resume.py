@@ -1,4 +1,4 @@
-"""Stop in the middle of an epoch, and go on with another number of ranks: no image is missed.
+"""Stop within an epoch, and resume on another number of ranks without missing an image.
 
 hpc-dl launch -n 2 examples/data/resume.py --stop-after 10
 hpc-dl launch -n 3 examples/data/resume.py
@@ -15,7 +15,7 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.data import ShardedSampler, digits
 
 parser = argparse.ArgumentParser()
-parser.add_argument("--folder", default="checkpoints", help="all ranks see it")
+parser.add_argument("--folder", default="checkpoints", help="a directory that all ranks can access")
 parser.add_argument("--stop-after", type=int, metavar="STEPS")
 options = parser.parse_args()
 
@@ -32,7 +32,7 @@ sampler = ShardedSampler(
 loader = DataLoader(data, batch_sampler=sampler.batches, num_workers=1)
 
 model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
-model.register_buffer("trained_on", torch.zeros(len(data)))  # how often on each image
+model.register_buffer("trained_on", torch.zeros(len(data)))  # how often each image was used
 model.to(device)
 optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
 hvd.broadcast_parameters(model.state_dict())
@@ -51,7 +51,7 @@ with checkpoint.track(model=model, optimizer=optimizer, sampler=sampler):
             checkpoint.step(step)
             if step == options.stop_after:
                 break
-    checkpoint.save(step)  # closing does not
+    checkpoint.save(step)  # Closing does not save.
 
 if hvd.rank() == 0:
     print(f"steps {first + 1} to {step} on {hvd.size()} ranks")

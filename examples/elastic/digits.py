@@ -1,10 +1,10 @@
-"""Go on when ranks are lost, and take in others, with Horovod's elastic interface.
+"""Elastic training with Horovod's API: survive rank failures, and admit new ranks.
 
     hpc-dl launch -n 2 --elastic 1:2 examples/elastic/digits.py
 
-Kill a rank while it runs: the launcher starts another one, which joins the job. If all are lost,
-the same command goes on from the last checkpoint, in the folder ``digits-run`` or another one that
-is given as an argument.
+Kill a rank while it runs, and the launcher starts a replacement. If all ranks fail, the same
+command resumes from the last checkpoint, in the directory ``digits-run`` or the one that is given
+as an argument.
 """
 
 import sys
@@ -34,7 +34,7 @@ optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
 
 @hvd.elastic.run
 def train_epochs(state):
-    """Train; this begins again, with the state of the last commit, when the ranks have changed."""
+    """Train; when the ranks change, this restarts from the last committed state."""
     while sampler.epoch < EPOCHS:
         for batch, (x, y) in enumerate(loader):
             optimizer.zero_grad()

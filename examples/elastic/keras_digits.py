@@ -1,8 +1,8 @@
-"""Go on when ranks are lost, and take in others, with Horovod's elastic interface for Keras.
+"""Elastic training with Horovod's Keras API: survive rank failures, and admit new ranks.
 
     hpc-dl launch -n 2 --elastic 1:2 examples/elastic/keras_digits.py
 
-Kill a rank while it runs: the launcher starts another one, which joins the job.
+Kill a rank while it runs, and the launcher starts a replacement.
 """
 
 import keras
@@ -25,7 +25,7 @@ model.compile(optimizer, loss, metrics=["accuracy"])
 
 @hvd.elastic.run
 def train_epochs(state):
-    """Train; this begins again, with the state of the last commit, when the ranks have changed."""
+    """Train; when the ranks change, this restarts from the last committed state."""
     share = len(train.images) // hvd.size()  # all ranks need the same number of batches
     mine = slice(hvd.rank() * share, (hvd.rank() + 1) * share)
     model.fit(

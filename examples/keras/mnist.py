@@ -55,12 +55,12 @@ def main():
 
     hvd.init()  # also gives each rank its GPU
     (images, labels), test = datasets()
-    # Each rank trains on its own part, and all on the same number of batches.
+    # Each rank trains on its own shard, and all on the same number of batches.
     share = len(images) // hvd.size()
     mine = slice(hvd.rank() * share, (hvd.rank() + 1) * share)
 
     model = network()
-    # More ranks see more images in a step, so the step may be larger.
+    # Scale the learning rate with the global batch size.
     scaled_lr = args.lr * hvd.size()
     optimizer = hvd.DistributedOptimizer(
         keras.optimizers.Adam(scaled_lr),
@@ -75,16 +75,16 @@ def main():
     )
 
     callbacks = [
-        # All ranks begin with the weights of rank 0, at random or from a checkpoint.
+        # All ranks start from rank 0's weights, whether random or from a checkpoint.
         hvd.callbacks.BroadcastGlobalVariablesCallback(0),
-        # In front of all callbacks that look at metrics.
+        # This must come before all callbacks that read metrics.
         hvd.callbacks.MetricAverageCallback(),
         hvd.callbacks.LearningRateWarmupCallback(
             initial_lr=scaled_lr, warmup_epochs=args.warmup_epochs, verbose=1
         ),
         keras.callbacks.ReduceLROnPlateau(patience=5, verbose=1),
     ]
-    # One rank writes, so that ranks do not damage each other's files.
+    # Only one rank writes, so that ranks do not overwrite each other's files.
     if hvd.rank() == 0 and args.checkpoint_dir:
         args.checkpoint_dir.mkdir(parents=True, exist_ok=True)
         path = args.checkpoint_dir / "checkpoint-{epoch}.keras"

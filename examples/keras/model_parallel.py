@@ -1,4 +1,4 @@
-"""A Keras model whose large layer is divided over all ranks, on PyTorch or JAX.
+"""Tensor parallelism for a Keras model with a large layer, on PyTorch or JAX.
 
 KERAS_BACKEND=torch hpc-dl launch -n 2 examples/keras/model_parallel.py
 KERAS_BACKEND=jax hpc-dl launch -n 2 examples/keras/model_parallel.py
@@ -10,13 +10,13 @@ import keras
 import numpy as np
 from keras import distribution, layers
 
-distribution.initialize()  # before anything else: the ranks connect
+distribution.initialize()  # connects the ranks; call it first
 devices = distribution.list_devices()
 mesh = distribution.DeviceMesh((1, len(devices)), ("batch", "model"), devices)
-layouts = distribution.LayoutMap(mesh)  # of variables, by a pattern of their whole path
-layouts[".*hidden/kernel"] = (None, "model")  # each rank has some of the columns
+layouts = distribution.LayoutMap(mesh)  # maps patterns of variable paths to layouts
+layouts[".*hidden/kernel"] = (None, "model")  # sharded by columns
 layouts[".*hidden/bias"] = ("model",)
-layouts[".*output/kernel"] = ("model", None)  # and the rows that these meet
+layouts[".*output/kernel"] = ("model", None)  # sharded by the matching rows
 distribution.set_distribution(
     distribution.ModelParallel(layout_map=layouts, batch_dim_name="batch", auto_shard_dataset=False)
 )

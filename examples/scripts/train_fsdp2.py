@@ -1,4 +1,4 @@
-"""FSDP2: each rank holds a part of every layer.
+"""FSDP2: each rank holds a shard of every layer.
 
 hpc-dl launch -n 2 examples/scripts/train_fsdp2.py
 """

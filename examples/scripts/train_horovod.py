@@ -1,4 +1,4 @@
-"""A PyTorch script for Horovod, with another import.
+"""A Horovod script for PyTorch, in which only the import has changed.
 
 hpc-dl launch -n 2 examples/scripts/train_horovod.py
 """

@@ -1,4 +1,4 @@
-"""MultiWorkerMirroredStrategy, with a training loop of its own.
+"""MultiWorkerMirroredStrategy with a custom training loop.
 
 hpc-dl launch -n 2 examples/scripts/train_tf_distribute.py
 """
@@ -17,7 +17,7 @@ with strategy.scope():
 
 @tf.function
 def train(x):
-    """Make a step on all workers; return the loss of this one."""
+    """Run a step on all workers, and return this worker's loss."""
 
     def on_replica(x):
         with tf.GradientTape() as tape:
@@ -31,7 +31,7 @@ def train(x):
     return strategy.run(on_replica, args=(x,))
 
 
-# All workers have to save; the files of the first one count.
+# All workers must save, but only the first worker's files are used.
 folder = "checkpoints/tf_distribute"
 saved = tf.train.Checkpoint(weights=weights, step=step)
 saved.restore(tf.train.latest_checkpoint(folder))  # resumes

@@ -1,8 +1,9 @@
-"""Go on when ranks are lost, and train on what these had left of the epoch.
+"""Survive rank failures, and train on the samples that the failed ranks had left in the epoch.
 
     hpc-dl launch -n 3 --servers 2 examples/strategies/lost_ranks.py
 
-Kill a rank or a server while it runs. Without ``--servers`` nobody may be lost, and it runs, too.
+Kill a rank or a server while it runs. It also runs without ``--servers``, but is then not
+fault-tolerant.
 """
 
 import torch
@@ -27,7 +28,7 @@ model = torch.nn.Linear(images.shape[1], 10).to(device)
 optimizer = hvd.DistributedOptimizer(
     torch.optim.SGD(model.parameters(), lr=0.1),
     model.named_parameters(),
-    strategy="parameter_server",  # with two servers or more also ":replicas=1"
+    strategy="parameter_server",  # With two or more servers, add ":replicas=1".
 )
 for epoch in range(EPOCHS):
     while sampler.epoch == epoch:
@@ -37,7 +38,7 @@ for epoch in range(EPOCHS):
             loss.backward()
             optimizer.step()
         lost = optimizer.finish()
-        if lost:  # then the epoch goes on with what they had left
+        if lost:  # The epoch continues with their remaining samples.
             sampler.reshard(hvd.rank(), hvd.size(), lost)
     if hvd.rank() == 0:
         print(f"epoch {epoch + 1}: loss {loss.item():.3f} on {hvd.size()} ranks")

@@ -1,4 +1,4 @@
-"""A strategy of your own: average the weights often at first, and seldom later.
+"""A custom strategy: average the weights often at first, and less often later.
 
 python examples/strategies/own_strategy.py
 """
@@ -15,7 +15,7 @@ from hpc_dl.testing.strategies import train
 
 @dataclass(frozen=True)
 class Restless(Strategy):
-    """Average after 2, 4, 8, ... steps: often while weights change fast, seldom later."""
+    """Averages after 2, 4, 8, ... steps: often while the weights change fast, and rarely later."""
 
     longest: int = 16
 
@@ -24,23 +24,23 @@ class Restless(Strategy):
     travels: ClassVar[Travels] = Travels.DELTA
 
     def begin(self, setting: Setting) -> "RestlessRunner":
-        """Begin on one rank."""
+        """Start the strategy on one rank."""
         return RestlessRunner(setting, self.longest)
 
 
 class RestlessRunner(Periodic):
-    """One rank's part in it."""
+    """The state of the strategy on one rank."""
 
     def __init__(self, setting: Setting, longest: int):
         super().__init__(setting)
         self._longest = longest
 
     def due(self, steps: int) -> bool:
-        """Tell whether to average, after so many steps alone."""
+        """Return whether to average, given the number of local steps."""
         return steps >= min(2 ** (self.rounds + 1), self._longest)
 
     def merge(self, learned: np.ndarray, weights: np.ndarray) -> np.ndarray:
-        """Take the average."""
+        """Adopt the average."""
         self.common += learned
         return self.common
 

@@ -1,4 +1,4 @@
-"""Ranks that train alone, with different numbers of batches, and end with one model.
+"""Train locally on different numbers of batches per rank, and end with a single model.
 
 hpc-dl launch -n 2 examples/strategies/uneven_batches.py
 hpc-dl launch -n 2 examples/strategies/uneven_batches.py parameter_server:mode=async
@@ -20,7 +20,7 @@ optimizer = hvd.DistributedOptimizer(
     strategy=sys.argv[1] if len(sys.argv) > 1 else "local_sgd:every=4",
 )
 
-# Rank r has 6 r + 10 batches, of another size on each rank: its weight in averages.
+# Rank r has 6 r + 10 batches. Its batch size, which differs by rank, is its weight in averages.
 samples, batches = 8 * (hvd.rank() + 1), 6 * hvd.rank() + 10
 optimizer.count_samples(samples)
 for _ in range(batches):
@@ -29,7 +29,7 @@ for _ in range(batches):
     (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
     optimizer.step()
 
-# The first to come here serves the others until they have finished, too.
+# The first rank to arrive here serves the others until they have finished too.
 optimizer.finish()
 weights = [round(w, 6) for w in model.weight.flatten().tolist()]
 traffic = optimizer.traffic()

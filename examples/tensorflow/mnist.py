@@ -1,4 +1,4 @@
-"""Handwritten digits in the style of Horovod's MNIST script for TensorFlow 2, a loop of its own.
+"""Handwritten digits in the style of Horovod's TensorFlow 2 MNIST script, with a custom loop.
 
 It differs from a Horovod script only in the import, and in leaving the choice of the GPU to
 ``hvd.init()``. Run it on two ranks:
@@ -51,7 +51,7 @@ def main():
         ]
     )
     loss = tf.keras.losses.SparseCategoricalCrossentropy(from_logits=True)
-    # More ranks see more images in a step, so the step may be larger.
+    # Scale the learning rate with the global batch size.
     optimizer = tf.keras.optimizers.Adam(args.lr * hvd.size())
 
     @tf.function
@@ -62,7 +62,8 @@ def main():
         tape = hvd.DistributedGradientTape(tape)
         gradients = tape.gradient(value, model.trainable_variables)
         optimizer.apply_gradients(zip(gradients, model.trainable_variables, strict=True))
-        # After the first step, because model and optimizer make their variables in it.
+        # Broadcast after the first step, in which the model and the optimizer create their
+        # variables.
         if first_batch:
             hvd.broadcast_variables(model.variables, root_rank=0)
             hvd.broadcast_variables(optimizer.variables, root_rank=0)
@@ -78,7 +79,7 @@ def main():
         checkpoint = tf.train.Checkpoint(model=model, optimizer=optimizer)
         checkpoint.save(str(args.checkpoint_dir / "checkpoint"))
 
-    # Each rank tests a part; the average of equal parts is the whole.
+    # Each rank evaluates an equal shard, so the average is the accuracy on the full test set.
     mine = slice(hvd.rank(), len(test_images) // hvd.size() * hvd.size(), hvd.size())
     right = tf.argmax(model(test_images[mine]), axis=1) == test_labels[mine]
     accuracy = hvd.allreduce(tf.reduce_mean(tf.cast(right, tf.float32)), name="accuracy")

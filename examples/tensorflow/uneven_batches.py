@@ -9,7 +9,7 @@ import hpc_dl.tensorflow as hvd
 
 
 def main():
-    """Train a line on rank + 1 times three batches."""
+    """Fit a line, with 3 * (rank + 1) batches on each rank."""
     hvd.init()
     slope = tf.Variable(0.0, name="slope")
     hvd.broadcast_variables([slope], root_rank=0)
@@ -27,7 +27,7 @@ def main():
     for number in range(batches):
         training_step(tf.random.stateless_normal([16], seed=[hvd.rank(), number]))
     last = int(hvd.join())
-    # The rank that joined last has made all steps; the others take its result.
+    # The rank that joined last has taken every step, so the others copy its result.
     hvd.broadcast_variables([slope], root_rank=last)
     print(
         f"rank {hvd.rank()} had {batches} batches; rank {last} was the last; "

@@ -1,4 +1,4 @@
-"""Fine-tune DistilGPT-2 on Python's own documentation: the same training, written in three ways.
+"""Fine-tune DistilGPT-2 on Python's documentation: one training run, written in three ways.
 
     hpc-dl launch -n 2 examples/torch/distilgpt2.py --how loop
     hpc-dl launch -n 2 examples/torch/distilgpt2.py --how ddp
@@ -78,13 +78,13 @@ def train_in_loop(model, blocks, args, distribute):
 
 
 def with_hpc_dl(model, optimizer):
-    """Distribute the training by the optimizer."""
+    """Distribute training with ``hvd.DistributedOptimizer``."""
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     return model, hvd.DistributedOptimizer(optimizer, model.named_parameters())
 
 
 def with_ddp(model, optimizer):
-    """Distribute it by PyTorch's DDP."""
+    """Distribute training with PyTorch's DDP."""
     return DistributedDataParallel(model), optimizer
 
 
@@ -102,7 +102,7 @@ class Reporting(TrainerCallback):
 
 
 def train_by_trainer(model, blocks, args):
-    """Train by the Trainer of Transformers, which uses DDP."""
+    """Train with the Transformers Trainer, which uses DDP."""
     options = TrainingArguments(
         tempfile.mkdtemp(),
         max_steps=args.steps,
@@ -135,7 +135,7 @@ def main():
     parser.add_argument("--length", type=int, default=128)
     parser.add_argument("--lr", type=float, default=5e-5)
     parser.add_argument(
-        "--backend", help="of torch.distributed; default: torch's choice for GPUs, hpc_dl for CPUs"
+        "--backend", help="torch.distributed backend (default: torch's for GPUs, hpc_dl for CPUs)"
     )
     args = parser.parse_args()
 

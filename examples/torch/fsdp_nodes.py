@@ -1,7 +1,7 @@
-"""A small GPT whose parameters each node shards, so that they never cross the network.
+"""Train a small GPT with hybrid sharding (HSDP), so that parameters never cross the network.
 
-It learns to write Python from the modules of the standard library, byte by byte, and continues from
-its newest checkpoint, on as many ranks and nodes as there are then.
+It learns to write Python from the modules of the standard library, byte by byte, and resumes from
+its newest checkpoint on any number of ranks and nodes.
 
     hpc-dl launch -n 2 examples/torch/fsdp_nodes.py
     hpc-dl launch -n 4 examples/torch/fsdp_nodes.py --node-size 2 --compression powersgd:rank=4
@@ -21,7 +21,7 @@ from hpc_dl.checkpoint import Checkpointer
 
 
 class Block(nn.Module):
-    """Attention to the bytes before each one, and a small network."""
+    """A transformer block: causal self-attention and an MLP."""
 
     def __init__(self, width, heads):
         super().__init__()
@@ -31,7 +31,7 @@ class Block(nn.Module):
         self.up, self.down = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
 
     def forward(self, x):
-        """Add what attention finds, and what the network makes of it."""
+        """Apply attention and the MLP, each with a residual connection."""
         rows, length, width = x.shape
         parts = self.attend(self.norms[0](x)).view(rows, length, 3, self.heads, -1)
         found = F.scaled_dot_product_attention(*parts.permute(2, 0, 3, 1, 4), is_causal=True)
@@ -49,7 +49,7 @@ class GPT(nn.Module):
         self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, 256, bias=False)
 
     def forward(self, text):
-        """Return a score for each byte that may follow each place."""
+        """Return the logits of the next byte at each position."""
         x = self.bytes(text) + self.places.weight[: text.shape[1]]
         for block in self.blocks:
             x = block(x)
@@ -64,8 +64,8 @@ def main():
     parser.add_argument("--width", type=int, default=64)
     parser.add_argument("--depth", type=int, default=2)
     parser.add_argument("--length", type=int, default=64)
-    parser.add_argument("--compression", default="none", help="of gradients between nodes")
-    parser.add_argument("--node-size", type=int, default=0, help="treat so many ranks as a node")
+    parser.add_argument("--compression", default="none", help="gradient compression between nodes")
+    parser.add_argument("--node-size", type=int, default=0, help="treat this many ranks as a node")
     args = parser.parse_args()
 
     hvd.init()

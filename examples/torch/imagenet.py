@@ -1,7 +1,7 @@
 """A longer run in the style of Horovod's ImageNet script, on handwritten digits.
 
-Warm-up of the learning rate, gradient accumulation, averaged metrics, a checkpoint on rank 0,
-and a start from the newest checkpoint. Only the import differs from a Horovod script.
+It shows learning rate warm-up, gradient accumulation, averaged metrics, and saving and resuming
+checkpoints on rank 0. Only the import differs from a Horovod script.
 
     hpc-dl launch -n 2 examples/torch/imagenet.py --batches-per-allreduce 2
 """
@@ -37,7 +37,7 @@ class Metric:
 
 
 def network():
-    """Return a small convolutional network with batch normalisation."""
+    """Return a small convolutional network with batch normalization."""
 
     def block(inputs, outputs):
         return [
@@ -56,7 +56,7 @@ def network():
 
 
 def rate(epoch, batch, batches, base, scale, warmup_epochs):
-    """Rise from ``base`` to ``scale * base`` in the first epochs, then fall along a cosine."""
+    """Return the learning rate: a warm-up from ``base`` to ``scale * base``, then cosine decay."""
     progress = epoch + batch / batches
     if progress < warmup_epochs:
         return base * (1 + progress / warmup_epochs * (scale - 1))

@@ -100,7 +100,7 @@ def main():
     test_loader = DataLoader(test_set, batch_size=200, sampler=test_sampler)
 
     model = Net().to(device)
-    # More ranks see more images in a step, so the step may be larger; Adasum scales by itself.
+    # Scale the learning rate with the global batch size; Adasum needs no scaling.
     lr_scale = 1 if args.use_adasum else hvd.size()
     optimizer = torch.optim.SGD(model.parameters(), lr=args.lr * lr_scale, momentum=args.momentum)
 

@@ -23,8 +23,8 @@ for _ in range(batches):
     model(torch.randn(8, 4, device=device)).square().mean().backward()
     optimizer.step()
 
-# From here this rank contributes zeros until the others have finished too. The last one to
-# join has made all the steps, so it holds the newest parameters.
+# From here on this rank contributes zeros until the others have finished too. The last one to join
+# has taken every step, so it holds the newest parameters.
 last = hvd.join()
 hvd.broadcast_parameters(model.state_dict(), root_rank=last)
 print(f"rank {hvd.rank()}: {batches} batches; rank {last} was the last", flush=True)

@@ -1,4 +1,8 @@
-"""Time the loaders of torch in any script, which need not know of this."""
+"""Time PyTorch's data loaders without changes to the script.
+
+This patches a private class of torch, and is tested on torch 2.6 to 2.16. It is not in
+``hpc_dl.torch.patches`` because the step monitor of every adapter installs it, from a lower layer.
+"""
 
 import sys
 import time
@@ -9,9 +13,9 @@ from hpc_dl.core.step_clock import clock, on_training_thread
 
 
 def time_torch_loaders() -> None:
-    """Let all ``DataLoader`` report how long the training waits for a batch.
+    """Make every ``DataLoader`` report how long training waits for each batch.
 
-    Torch has no hook for that, so the method of its iterators is wrapped, if there is one.
+    Torch has no hook for this, so the iterators' ``__next__`` is wrapped, if torch is loaded.
     """
     module: Any = sys.modules.get("torch.utils.data.dataloader")
     kind = getattr(module, "_BaseDataLoaderIter", None)

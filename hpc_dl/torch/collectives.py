@@ -1,7 +1,8 @@
-"""The collectives other than all-reduce on torch tensors, with Horovod's names.
+"""Collectives on PyTorch tensors, with Horovod's names; those that return new tensors are
+differentiable.
 
 The gradient of a collective is itself a collective. As in Horovod, the loss of the job is the
-average of the ranks' losses, so the gradients of a gather and of a broadcast are averaged.
+average of the ranks' losses, so the gradients of an all-gather and of a broadcast are averaged.
 """
 
 from collections.abc import Callable, Sequence
@@ -316,12 +317,12 @@ def alltoall(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
-    """Split a tensor along dimension 0, send one part to each rank, and receive theirs.
+    """Split a tensor along dimension 0, send one slice to each rank, and receive theirs.
 
     Collective: every rank must call it. The operation is differentiable.
 
     Args:
-        splits: The number of rows to send to each rank. By default the parts are equal.
+        splits: The number of rows to send to each rank. By default the slices are equal.
 
     Returns:
         The received rows, concatenated in rank order. If ``splits`` was given, a tuple of these and
@@ -464,7 +465,7 @@ def _grouped_start(
     name: str | None,
     process_set: ProcessSet,
 ) -> Handle:
-    """All-reduce tensors as one flat tensor for each type and device."""
+    """Start one all-reduce of a flattened tensor for each dtype and device."""
     handles = []
     for number, indices in enumerate(_group_by_type(tensors, op)):
         members = [(tensors[i], outs[i]) for i in indices]
@@ -484,9 +485,9 @@ def _grouped_start(
 
 
 def _group_by_type(tensors: Sequence[Tensor], op: Op) -> list[list[int]]:
-    """Return the numbers of the tensors that are reduced as one."""
+    """Return groups of the indices of tensors that are reduced together."""
     tensors = [detach(tensor) for tensor in tensors]
-    if op is Op.ADASUM:  # which takes each tensor by itself
+    if op is Op.ADASUM:  # Adasum combines each tensor separately.
         return [[i] for i in range(len(tensors))]
     groups: dict[Any, list[int]] = {}
     for i, tensor in enumerate(tensors):
@@ -512,11 +513,11 @@ def _allreduce(
 
 
 class Allreduce(torch.autograd.Function):
-    """Combines a tensor over the ranks; its gradient is combined in the same way."""
+    """Differentiable all-reduce; the gradient is all-reduced with the same op."""
 
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, op: Op, factors: ScaleFactors, *rest: Any) -> Any:
-        """Reduce a copy of ``tensor``; the rest are a name, the process set and shapes."""
+        """Reduce a copy of ``tensor``; ``rest`` holds the name, the process set and the shapes."""
         ctx.how = op, factors, rest[1]
         return allreduce_copy(tensor, op, factors, *rest)
 
@@ -535,19 +536,19 @@ def allreduce_copy(
     group: ProcessSet,
     shapes: shared.Shapes | None = None,
 ) -> Tensor:
-    """Return the combined tensor in memory of its own."""
+    """All-reduce a copy of a tensor, and return the copy."""
     buffer, out = buffer_of(contiguous_copy(tensor))
     shared.allreduce_now(buffer, op, factors.prescale(buffer), name, group, shapes)
     return out
 
 
 def apply_function(function: Any, *args: Any) -> Any:
-    """Apply a ``torch.autograd.Function``, whose own ``apply`` has no types."""
+    """Apply a ``torch.autograd.Function``, whose ``apply`` has no type annotations."""
     return function.apply(*args)
 
 
 class Allgather(torch.autograd.Function):
-    """Concatenates the ranks' tensors; each rank gets its part of the averaged gradient."""
+    """Differentiable all-gather; each rank receives its rows of the averaged gradient."""
 
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, name: Any, group: ProcessSet) -> Any:
@@ -565,7 +566,7 @@ class Allgather(torch.autograd.Function):
 
 
 class Broadcast(torch.autograd.Function):
-    """Returns the root's tensor; the averaged gradient goes to the root alone."""
+    """Differentiable broadcast; only the root receives the averaged gradient."""
 
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, root: int, name: Any, group: ProcessSet) -> Tensor:
@@ -577,17 +578,17 @@ class Broadcast(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
-        """Average the gradient; other ranks than the root get zero."""
+        """Average the gradient on the root, and return zeros on the other ranks."""
         averaged = allreduce_copy(grads[0], Op.AVERAGE, ScaleFactors(), None, ctx.group)
         return averaged if ctx.is_root else torch.zeros_like(averaged), None, None, None
 
 
 class Alltoall(torch.autograd.Function):
-    """Exchanges parts; their gradients return to the ranks that sent them."""
+    """Differentiable all-to-all; the gradients return to the ranks that sent the rows."""
 
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, splits: Any, name: Any, group: ProcessSet) -> Any:
-        """Exchange the parts, and store how many rows came from each rank."""
+        """Exchange the rows, and store how many came from each rank."""
         output, counts = shared.alltoall_rows_start(detach(tensor), splits, name, group).wait()
         ctx.received, ctx.group = counts, group
         received = shared.counts_like(counts, tensor)
@@ -596,25 +597,24 @@ class Alltoall(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
-        """Return the gradients of the parts to the ranks that sent them."""
+        """Send the gradients back to the ranks that sent the rows."""
         returned, _ = shared.alltoall_rows_start(grads[0], ctx.received, None, ctx.group).wait()
         return returned, None, None, None
 
 
 class Reducescatter(torch.autograd.Function):
-    """Combines a tensor and keeps a part; its gradient is gathered from the parts."""
+    """Differentiable reduce-scatter; the gradient is all-gathered from the shards."""
 
     @staticmethod
     def forward(
         ctx: Any, tensor: Tensor, op: Op, factors: ScaleFactors, name: Any, group: Any
     ) -> Any:
-        """Reduce and scatter."""
         ctx.factor = factors.product * (group.size() if op is Op.SUM else 1.0)
         ctx.group = group
         return shared.reducescatter_start(detach(tensor), op, factors, name, group).wait()
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
-        """Gather the scaled gradients of all parts."""
+        """All-gather the scaled gradients of the shards."""
         whole = shared.allgather_start(grads[0] * ctx.factor, None, ctx.group).wait()
         return whole, None, None, None, None

@@ -35,8 +35,9 @@ class TorchState(ObjectState):
         self._saved_parts: dict[str, Any] = dict.fromkeys(stateful)
         self._saved_rank_states: dict[str, Callable[[], Any]] = {}
         self._commits = -1
-        """How often the state was saved since the first ``sync``; -1 before. It tells the ranks
-        that have the newest."""
+        """The number of saves since the first ``sync``, or -1 before it. It identifies the ranks
+        with the newest state.
+        """
         super().__init__(**{k: value for k, value in given.items() if k not in stateful})
         for name, value in stateful.items():
             setattr(self, name, value)
@@ -97,7 +98,8 @@ class TorchState(ObjectState):
             state = broadcast_state_dict(part, 0, global_process_set)
         else:
             state = broadcast_object(part.state_dict())
-        # Ranks that have joined, or have gone back further, have none that belongs to this state.
+        # New ranks, and ranks that have rolled back further, have no per-rank state for this
+        # commit.
         states = allgather_object(_rank_state(part))
         of_ranks = [s for s, n in zip(states, commits, strict=True) if n == commits[0]]
         _load(part, state, of_ranks, rank(), size())
@@ -114,12 +116,12 @@ def _has_state(value: Any) -> bool:
 
 
 def _is_divided(part: Any) -> bool:
-    """Return whether each rank has a part of an optimizer's state, and a copy of another."""
+    """Return whether an object is a sharded optimizer whose shards are replicated."""
     return isinstance(part, ShardedOptimizer) and part.is_replicated
 
 
 def _rank_state(part: Any) -> Any:
-    """Return what each rank keeps for itself, such as residuals of compression."""
+    """Return an object's per-rank state, such as its compression residuals."""
     return part.rank_state() if hasattr(part, "rank_state") else None
 
 
@@ -133,7 +135,7 @@ def _rank_snapshot(part: Any) -> Callable[[], Any]:
 
 
 def _load(part: Any, state: Any, of_ranks: Sequence[Any], own: int, ranks: int) -> None:
-    """Load a state, and what so many ranks kept for themselves, into the part of one rank."""
+    """Load a shared state and the per-rank states into this rank's object."""
     if hasattr(part, "load_rank_states"):
         part.load_rank_states(of_ranks, own, ranks)  # before the state, which would drop residuals
     if _is_divided(part):
@@ -144,7 +146,7 @@ def _load(part: Any, state: Any, of_ranks: Sequence[Any], own: int, ranks: int) 
 
 @torch.no_grad()
 def _copied(value: Any, before: Any = None) -> Any:
-    """Copy a nested state, to the memory of the copy before where its tensors fit."""
+    """Deep-copy a nested state, reusing the tensors of the previous copy where they fit."""
     if isinstance(value, torch.Tensor):
         if isinstance(before, torch.Tensor) and (before.shape, before.dtype, before.device) == (
             *(value.shape, value.dtype, value.device),
@@ -180,7 +182,7 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
         self.dataset, self.shuffle, self.seed = dataset, shuffle, seed
         self.epoch, self.processed_num = 0, 0
         self.processed_indices: set[int] = set()
-        """Samples that this rank has recorded one by one."""
+        """The samples that this rank has passed to ``record_indices``."""
         self.reset()
 
     def set_epoch(self, epoch: int) -> None:

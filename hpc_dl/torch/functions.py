@@ -117,24 +117,25 @@ def broadcast_optimizer_state(
     if isinstance(optimizer, ShardedOptimizer):
         _broadcast_options(optimizer, root_rank, process_set)
         return
-    # The root loads it, too, to discard its residuals: all ranks must have those of the same steps.
+    # The root loads it too, to discard its residuals: those of all ranks must be from the same
+    # step.
     optimizer.load_state_dict(broadcast_state_dict(optimizer, root_rank, process_set))
 
 
 def _broadcast_options(
     optimizer: ShardedOptimizer, root_rank: int, process_set: ProcessSet
 ) -> None:
-    """Give every rank the options; of the state each has its part already.
+    """Broadcast the hyperparameters of a sharded optimizer; each rank keeps its shard of the state.
 
     Raises:
-        UnsupportedError: on all ranks, if only some have a state.
+        UnsupportedError: only some ranks have a state. Raised on all ranks.
     """
     optimizer.follow_ranks()
     if len({*allgather_object(optimizer.has_state(), None, process_set)} - {None}) > 1:
         raise UnsupportedError(
             "broadcast_optimizer_state(): only some ranks have a state of this optimizer, which "
-            "they have divided (shard=...). Call its load_state_dict() on all ranks, or broadcast "
-            "the state before DistributedOptimizer wraps the optimizer"
+            "is sharded (shard=...). Call its load_state_dict() on all ranks, or broadcast the "
+            "state before DistributedOptimizer wraps the optimizer"
         )
     options = broadcast_object(
         optimizer.group_options(), root_rank, "optimizer_options", process_set
@@ -207,7 +208,7 @@ def _named_tensors(params: Mapping[str, Any] | Iterable[Any]) -> list[tuple[str,
 
 @contextmanager
 def _name_in_errors(name: str) -> Iterator[None]:
-    """Name the tensor in errors about what cannot be sent."""
+    """Add the tensor's name to an error about a tensor that cannot be sent."""
     try:
         yield
     except UnsupportedError as error:
@@ -215,7 +216,7 @@ def _name_in_errors(name: str) -> Iterator[None]:
 
 
 class _TensorSlot:
-    """Takes the place of a tensor in a state that is sent as an object; tensors are sent alone."""
+    """Placeholder for a tensor in a state that is sent as an object, without its tensors."""
 
     def __init__(self, index: int, tensor: torch.Tensor):
         self.index, self.shape, self.dtype = index, tuple(tensor.shape), tensor.dtype
@@ -241,7 +242,7 @@ def _extract_tensors(state: Any, tensors: list[torch.Tensor]) -> Any:
 
 
 def _slots(state: Any) -> list[_TensorSlot]:
-    """Return the slots of tensors in a state, in their order."""
+    """Return the tensor placeholders of a state, in order."""
     if isinstance(state, _TensorSlot):
         return [state]
     if isinstance(state, dict):

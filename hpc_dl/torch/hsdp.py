@@ -26,10 +26,11 @@ from hpc_dl.world import current, is_initialized
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
-#: Dimensions of the mesh: equal local ranks of all nodes, which have copies of the same shards;
-#: ranks of a node that shard parameters; and those that compute one layer together.
+#: The dimensions of the mesh: ranks on different nodes that hold replicas of the same shards; ranks
+#: of a node that shard the parameters, which therefore never leave the node; and tensor-parallel
+#: ranks.
 REPLICATE, SHARD, TENSOR = "replicate", "shard", "tp"
-#: Modules without a forward of their own, or that only call the modules in them.
+#: Containers, which have no ``forward`` or only call their members.
 _CONTAINERS = (torch.nn.ModuleList, torch.nn.ModuleDict, torch.nn.Sequential)
 
 
@@ -77,17 +78,17 @@ def node_mesh(
 
 
 def _start_process_group(device_type: str) -> None:
-    """Make the process group of all ranks, unless the script has, and check that it fits."""
+    """Create the default process group unless it exists, and check that it matches the job."""
     if not dist.is_available():
         raise MissingComponentError(
-            "sharded models need a torch with torch.distributed, which this one was built without; "
+            "sharded models need torch.distributed, but this PyTorch was built without it; run "
             "`pip install torch`"
         )
     world = current().comm if is_initialized() else None
     if world is not None and current().group.is_elastic:
         raise UnsupportedError(
-            "ranks of an elastic job may be lost, and with them the shards of a model that torch "
-            "divides; start the job with a fixed number of ranks, and let a Checkpointer resume it"
+            "ranks of an elastic job may be lost, and FSDP's shards with them; start the job "
+            "with a fixed number of ranks, and let a Checkpointer resume it"
         )
     make_default_group(device_type)
     here = dist.get_rank(), dist.get_world_size()
@@ -122,7 +123,7 @@ def _ranks_by_node(node_size: int) -> list[list[int]]:
 
 
 def _nodes() -> list[str]:
-    """Return what tells the nodes apart, by rank; all ranks call this."""
+    """Return an identifier of each rank's node. Collective: every rank must call it."""
     job = job_of(dist.group.WORLD)
     names = gather(job, "node", find_place().node)
     if is_initialized():
@@ -226,7 +227,7 @@ def _layers(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
 def _check_shards(
     model: torch.nn.Module, mesh: "DeviceMesh", ignored: Sequence[torch.Tensor]
 ) -> None:
-    """Check that the ranks of this node, and no others, divide each parameter."""
+    """Check that each parameter is sharded over exactly the ranks of this node."""
     from hpc_dl.torch.ddp.fsdp import shard_groups
 
     expected, sharded = mesh[SHARD].mesh.flatten().tolist(), {id(p) for p in ignored}
@@ -243,7 +244,7 @@ def _check_shards(
     if left:
         raise UnsupportedError(
             f"{len(left)} parameter(s) have no shards (first: {left[0]!r}), so nothing would "
-            "reduce their gradients; call fully_shard() on the whole model, too, after its layers, "
+            "reduce their gradients; call fully_shard() on the root module, too, after its layers, "
             "and on modules that share a parameter together. Name what you reduce yourself in "
             "ignored_params="
         )
@@ -272,7 +273,7 @@ def _check_current(stale: dict[torch.Tensor, str], optimizer: Any, *_: Any) -> N
 
 
 def _copy_first_rank(tensors: dict[str, torch.Tensor], mesh: "DeviceMesh", along: str) -> None:
-    """Broadcast tensors along a dimension of the mesh, unless they have no values yet.
+    """Broadcast tensors along a dimension of the mesh, unless they are on the ``meta`` device.
 
     Raises:
         MismatchError: these ranks have different tensors.
@@ -302,7 +303,7 @@ def _copy_first_rank(tensors: dict[str, torch.Tensor], mesh: "DeviceMesh", along
 
 
 def _copy_first_node(model: torch.nn.Module, mesh: "DeviceMesh") -> None:
-    """Give the shards of the first node to the others, unless the model has no values yet."""
+    """Broadcast the first node's shards to the other nodes, unless the model is on ``meta``."""
     group = mesh.get_group(REPLICATE)
     tensors = [*model.parameters(), *model.buffers()]
     if group.size() == 1 or any(tensor.is_meta for tensor in tensors):

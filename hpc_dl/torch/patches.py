@@ -39,7 +39,7 @@ def untraced(function: F) -> F:
 def replacing_parameters(
     replace: Callable[[torch.nn.Parameter], torch.nn.Parameter],
 ) -> Iterator[None]:
-    """Let modules register other parameters than they make."""
+    """Pass every parameter that a module registers or deep-copies through ``replace``."""
     register = torch.nn.Module.register_parameter
     copy: Any = torch.nn.Parameter.__deepcopy__
     replaced: dict[int, torch.nn.Parameter] = {}
@@ -47,7 +47,7 @@ def replacing_parameters(
     def register_parameter(
         module: torch.nn.Module, name: str, param: torch.nn.Parameter | None
     ) -> None:
-        if param is not None and id(param) not in replaced:  # else it is tied to one before
+        if param is not None and id(param) not in replaced:  # Otherwise it is a tied weight.
             param = replace(param)
             replaced[id(param)] = param
         register(module, name, param)

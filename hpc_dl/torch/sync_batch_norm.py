@@ -1,4 +1,9 @@
-"""Batch normalization over the batches of all ranks."""
+"""Synchronized batch normalization over the batches of all ranks.
+
+On an accelerator the layer makes one all-reduce in each direction. PyTorch all-gathers the
+statistics of every rank. Here they are summed in float64 instead, which is as accurate, sends the
+same few bytes at any world size, and lets a rank that has called ``join()`` take part with zeros.
+"""
 
 import functools
 from typing import Any, NamedTuple
@@ -89,9 +94,9 @@ class SyncBatchNorm(_BatchNorm):
         return (input * scale.view(shape) + shift.view(shape)).to(input.dtype)
 
     def _moments(self, x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, float]:
-        """Return mean and biased variance by channel, and the count, over all ranks.
+        """Return the per-channel mean and biased variance, and the count, over all ranks.
 
-        Two sums, of the values and then of the squared distances from the mean, because the
+        This takes two all-reduces, of the values and then of their squared deviations, because a
         difference of large squares would lose the variance in float32.
         """
         axes = [axis for axis in range(x.dim()) if axis != 1]
@@ -159,7 +164,7 @@ class SyncBatchNorm(_BatchNorm):
                 module.track_running_stats,
                 process_set,
             )
-            # The parameters themselves, so that an optimizer made before keeps training them.
+            # Share the parameters, so that an existing optimizer keeps training them.
             new._parameters.update(module._parameters)
             new._buffers.update(module._buffers)
             new.training = module.training
@@ -288,7 +293,7 @@ class _Normalize(torch.autograd.Function):
 
 def _allreduce_gradients(sums: Tensor, group: Group) -> None:
     """Sum over the ranks; a step that repeats the last one needs no agreement for it."""
-    # After the loss of a rank, only an agreed collective is repeated.
+    # After a rank failure, only an agreed collective is repeated.
     if not group.is_elastic and group.skip_agreement(f"batch norm of {len(sums)}"):
         comm: Any = group.comm
         comm.allreduce(sums, Op.SUM)

@@ -268,7 +268,7 @@ def test_bad_steps_are_refused_on_all_ranks():
     x = torch.ones(2 * size, WIDTH)
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(size)))
     stage = hvd.pipeline(model, microbatches=size, example_inputs=x)
-    with pytest.raises(OptionError, match="give as many of both"):
+    with pytest.raises(OptionError, match="pass the same number of both"):
         stage.step(x, torch.ones(2 * size + 1, WIDTH), loss)
     if size > 1:
         with pytest.raises(OptionError, match="drop_last=True"):

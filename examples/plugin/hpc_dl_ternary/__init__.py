@@ -1,4 +1,4 @@
-"""A compressor of gradients for hpc_dl, as a package of its own."""
+"""A gradient compressor for hpc_dl, distributed as a separate package."""
 
 from dataclasses import dataclass
 from typing import ClassVar
@@ -11,10 +11,10 @@ from hpc_dl.errors import OptionError
 
 @dataclass(frozen=True)
 class Ternary(Codec):
-    """Minus one, zero or one, times the mean magnitude of what is not zero, in two bits.
+    """Quantizes each value to -1, 0 or 1 in two bits, scaled by the mean magnitude of the nonzeros.
 
-    Values below ``factor`` mean magnitudes become zero. Li, Zhang, Liu: "Ternary weight
-    networks", 2016, where it is done to weights.
+    Values below ``factor`` times the mean magnitude become zero. See Li, Zhang and Liu, "Ternary
+    weight networks", 2016, which applies this to weights.
     """
 
     factor: float = 0.7

@@ -1,4 +1,4 @@
-"""The compressor does what hpc_dl asks of every compressor."""
+"""Run hpc_dl's conformance suite for compressors on the ternary compressor."""
 
 import pytest
 from hpc_dl_ternary import Ternary

@@ -1,4 +1,4 @@
-"""How the ranks of a process group reach each other: shared memory, MPI between nodes, or gloo."""
+"""The transports of the ``hpc_dl`` backend: shared memory, and MPI or Gloo between nodes."""
 
 import logging
 import os
@@ -29,11 +29,11 @@ _retained_stores: list[Any] = []
 
 
 class Collectives(Protocol):
-    """Collectives on flat arrays, of equal lengths and types on all ranks."""
+    """Collectives on flat arrays whose lengths and dtypes are equal on all ranks."""
 
     description: str
     reads_files: bool
-    """Whether an all-reduce is faster if it is told the file of the array."""
+    """Whether an all-reduce is faster if it receives the array's shared-memory file."""
 
     def allreduce(
         self, flat: Array, op: Op, scale: float, file: BufferFile | None = None
@@ -47,17 +47,17 @@ class Collectives(Protocol):
 
 
 class Member(NamedTuple):
-    """This rank of a process group, and the node of each."""
+    """This rank's place in a process group, and the node of every rank."""
 
     store: Any
-    """Of this group alone."""
+    """A store that no other group uses."""
     rank: int
     size: int
     timeout: timedelta
     nodes: Sequence[int]
-    """By rank, the number of its node."""
+    """The node index of each rank."""
     loopback: bool
-    """Whether all ranks reach each other by the network inside one machine."""
+    """Whether all ranks can reach each other over the loopback interface."""
 
     @property
     def one_node(self) -> bool:
@@ -70,16 +70,16 @@ class Member(NamedTuple):
 
 
 def join(store: Any, rank: int, size: int, timeout: timedelta, node_size: int = 0) -> Member:
-    """Learn which ranks share memory; all of them call this.
+    """Find out which ranks share memory. Collective: every rank must call it.
 
     Args:
-        store: of the group alone.
-        rank: this one.
+        store: the group's own store.
+        rank: this rank.
         size: the number of ranks.
-        timeout: of a collective.
-        node_size: treat each run of so many ranks as a node of its own; 0: real nodes.
+        timeout: the timeout of a collective.
+        node_size: treat this many consecutive ranks as a node; 0 uses the physical nodes.
     """
-    # A store may outlive a group, as that of torchrun does, and serve the next one with its name.
+    # A store may outlive a group, as torchrun's does, and then serve the next group of that name.
     former = (store.add("joined", 1) - 1) // size
     store = dist.PrefixStore(str(former), store)
     job = Job(store, rank, size)
@@ -89,7 +89,7 @@ def join(store: Any, rank: int, size: int, timeout: timedelta, node_size: int = 
         memories = gather(job, "memory", shared_memory_of_this_process())
         numbers = {memory: number for number, memory in enumerate(dict.fromkeys(memories))}
         nodes = [numbers[memory] for memory in memories]
-    # Containers may share memory, and have networks of their own.
+    # Containers may share memory but have separate network namespaces.
     networks = gather(job, "network", os.readlink("/proc/self/ns/net"))
     loopback = max(nodes) == 0 and len(set(networks)) == 1
     return Member(store, rank, size, timeout, nodes, loopback)
@@ -116,12 +116,12 @@ def retain_store_for_next_group(group: object, store: Any, size: int) -> None:
 
 
 def make_gloo(member: Member, label: str, ranks: Sequence[int] | None = None) -> Any:
-    """Make a group of gloo; its ranks call this.
+    """Create a Gloo backend. Collective: every rank in ``ranks`` must call it.
 
     Args:
         member: this rank.
-        label: which no other group of the store has.
-        ranks: those of the group, where it is not all.
+        label: a prefix that no other backend in this store uses.
+        ranks: the ranks of the backend; by default all.
     """
     ranks = range(member.size) if ranks is None else ranks
     given = dist.PrefixStore(label, member.store), ranks.index(member.rank), len(ranks)
@@ -173,11 +173,11 @@ def _underlying(store: Any) -> Any:
 
 
 def connect(member: Member, *, mpi: bool = True) -> Collectives:
-    """Choose how the ranks reach each other; all of them call this.
+    """Choose and connect the transport. Collective: every rank must call it.
 
     Args:
         member: this rank.
-        mpi: use MPI between nodes, where it has started the ranks.
+        mpi: whether to use MPI between nodes, if MPI has started the ranks.
     """
     if not member.one_node and mpi and (connected := _ranks_in_mpi(member)):
         return OverMpi(connected, member.timeout)
@@ -189,7 +189,7 @@ def connect(member: Member, *, mpi: bool = True) -> Collectives:
         if member.one_node
         else OverGloo(member, node)
     )
-    # At the latest when the program ends, as not every script destroys its process group.
+    # This runs at exit at the latest, since not every script destroys its process group.
     weakref.finalize(collectives, collectives.barrier.leave)
     return collectives
 
@@ -206,7 +206,7 @@ def agreement_of(collectives: Collectives, size: int) -> Agreement:
 
 
 def _ranks_in_mpi(member: Member) -> list[int]:
-    """Return the numbers of the ranks in MPI's world; none if it does not connect them."""
+    """Return each member's rank in ``MPI.COMM_WORLD``; an empty list unless all are in it."""
     own, launcher = -1, find_launcher()
     if launcher is not None and launcher.mpi:
         try:
@@ -220,13 +220,13 @@ def _ranks_in_mpi(member: Member) -> list[int]:
 
 
 class OverMpi:
-    """Collectives over the communicator ``mpi``."""
+    """Collectives over the ``mpi`` communicator."""
 
     description = "shared memory, MPI between nodes"
     reads_files = False
 
     def __init__(self, ranks: Sequence[int], timeout: timedelta):
-        """Connect some ranks of MPI's world; all of them call this."""
+        """Connect some ranks of ``MPI.COMM_WORLD``. Collective: each of them must call it."""
         from mpi4py import MPI
 
         from hpc_dl.comm.mpi.communicator import MpiCommunicator
@@ -257,16 +257,16 @@ class OverMpi:
 
 
 class OverGloo(NodeCollectives):
-    """Collectives over gloo, where only the ranks' sum on a node leaves it."""
+    """Hierarchical collectives: only a node's sum is sent to other nodes, over Gloo."""
 
     description = "shared memory, gloo between nodes"
 
     def __init__(self, member: Member, node: StoreGroup):
-        """Connect the nodes; all ranks of all nodes call this."""
+        """Connect the nodes. Collective: every rank must call it."""
         nodes = [member.nodes.count(number) for number in range(max(member.nodes) + 1)]
         super().__init__(node, self._between_nodes, min(nodes), member.timeout.total_seconds())
         self._all = make_gloo(member, "all")
-        # Each node cuts an array into the same shares, one for each of its first ranks.
+        # Every node splits an array into the same shards, one for each of its first ranks.
         if node.rank < min(nodes):
             same = [member.ranks_on(number)[node.rank] for number in range(len(nodes))]
             self._share = make_gloo(member, f"share{node.rank}", same)
@@ -276,7 +276,7 @@ class OverGloo(NodeCollectives):
         reduce_in_place(views, 0, len(own), op, 1.0, out=[own])
         options = dist.AllreduceOptions()
         options.reduceOp = getattr(dist.ReduceOp, op.name)
-        # Gloo has no int16. Its error would reach only the ranks that have a share.
+        # Gloo has no int16, and its error would reach only the ranks that own a shard.
         sent = own.astype(np.int32) if own.dtype == np.int16 else own
         self._share.allreduce([torch_view(sent)], options).wait()
         if sent is not own:

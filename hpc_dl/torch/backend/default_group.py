@@ -1,4 +1,4 @@
-"""The process group of all ranks, beside which alone torch makes smaller ones."""
+"""Create torch's default process group, without which torch creates no subgroups."""
 
 from functools import partial
 from typing import Any
@@ -10,12 +10,12 @@ from hpc_dl.world import allgather_object, broadcast_object, current, is_initial
 
 
 def make_default_group(device_type: str) -> None:
-    """Make torch's process group of all ranks, unless the script has; all ranks call this.
+    """Create the default process group unless it exists. Collective: every rank must call it.
 
-    After ``hvd.init()`` it has the same ranks, and ends with the job.
+    After ``hvd.init()`` the group has the same ranks as the job, and ends with it.
 
     Args:
-        device_type: of the tensors that most collectives are for.
+        device_type: the device type of the tensors in most collectives.
     """
     if dist.is_initialized():
         return
@@ -27,7 +27,7 @@ def make_default_group(device_type: str) -> None:
 
 
 def _meet() -> Job:
-    """Let all ranks meet at a free port of rank 0, which they learn from the communicator."""
+    """Rendezvous at a free port of rank 0, which the communicator broadcasts."""
     comm = current().comm
     one_node = len(set(allgather_object(find_place().node))) == 1
     store, address = None, None
@@ -42,5 +42,5 @@ def _meet() -> Job:
 
 
 def _end(made: Any) -> None:
-    if dist.is_initialized() and dist.group.WORLD is made:  # else the script has ended it
+    if dist.is_initialized() and dist.group.WORLD is made:  # unless the script has destroyed it
         dist.destroy_process_group()

@@ -1,4 +1,4 @@
-"""Validate the tensors of a process group's collectives, and view them as flat arrays."""
+"""Validate the tensors of collectives, view them as flat arrays, and share DDP's buckets."""
 
 import os
 from collections.abc import Sequence
@@ -39,7 +39,7 @@ class Buffer:
         return array
 
     def divide(self, divisor: int) -> None:
-        """Divide the values in place. Integers are rounded towards zero, as in NCCL."""
+        """Divide the values in place. Integers are rounded toward zero, as in NCCL."""
         rounding = None if self.contiguous.is_floating_point() else "trunc"
         with torch.inference_mode():
             self.contiguous.div_(divisor, rounding_mode=rounding)
@@ -109,7 +109,7 @@ def check_parts(name: str, parts: Sequence[torch.Tensor], own: torch.Tensor, siz
 
 
 def check_whole(name: str, whole: torch.Tensor, part: torch.Tensor, size: int) -> None:
-    """Check that ``whole`` is ``size`` tensors like ``part``, concatenated or stacked."""
+    """Check that ``whole`` consists of ``size`` tensors like ``part``, concatenated or stacked."""
     stacked = (size, *part.shape)
     concatenated = (size * part.shape[0], *part.shape[1:]) if part.dim() else stacked
     if whole.shape not in (concatenated, stacked) or whole.dtype != part.dtype:
@@ -124,17 +124,21 @@ def _describe(tensor: torch.Tensor) -> str:
 
 
 class BucketFiles:
-    """The files of buckets that still exist."""
+    """Moves DDP's gradient buckets to shared-memory files that the node's other ranks can map.
+
+    DDP allocates its buckets itself. Torch moves a storage to a file in place, so neither DDP nor
+    the gradients that view the bucket notice it.
+    """
 
     def __init__(self, ranks: int) -> None:
         self._ranks = ranks
         self._files: dict[int, tuple[StorageWeakRef, BufferFile]] = {}
 
     def find(self, bucket: torch.Tensor) -> BufferFile | None:
-        """Return the file of a bucket, which is moved to one when it is first reduced.
+        """Return the file of a bucket, moving the bucket there on its first reduction.
 
-        Only for the buckets of DDP: of another tensor, an array of NumPy may share the memory, and
-        would keep the address that it had.
+        Use this only for DDP's buckets: a NumPy array may share another tensor's memory, and would
+        keep the old address.
         """
         storage: Any = bucket.untyped_storage()
         if bucket.nbytes < FILE_BYTES or storage.nbytes() != bucket.nbytes:
@@ -152,7 +156,7 @@ class BucketFiles:
 
 
 def _has_space(nbytes: int) -> bool:
-    """Tell whether there is so much memory for files; its lack would end the process."""
+    """Return whether shared memory has ``nbytes`` free; running out would kill the process."""
     if not os.path.isdir(SHARED_MEMORY):
         return False
     found = os.statvfs(SHARED_MEMORY)

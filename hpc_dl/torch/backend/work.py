@@ -46,7 +46,7 @@ COMPLETED = CompletedWork([])
 
 
 class CollectiveWork(Work):
-    """A collective under way, for scripts and for DDP."""
+    """The handle of a queued collective, for scripts and for DDP."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class CollectiveWork(Work):
         self._errors = errors = list[BaseException]()
 
         def outcome(_: Future[None]) -> Any:
-            # What is raised here reaches those who wait in C++, too.
+            # An error that is raised here also reaches the callers that wait in C++.
             if errors:
                 raise errors[0]
             return result
@@ -108,11 +108,11 @@ class CollectiveWork(Work):
         return self._future
 
     def is_completed(self) -> bool:
-        """Tell whether ``wait`` would return at once."""
+        """Return whether ``wait`` would return immediately."""
         return self._queued.done()
 
     def is_success(self) -> bool:
-        """Tell whether it is complete, without an error."""
+        """Return whether the collective has completed without an error."""
         return self.is_completed() and self.exception() is None
 
     def exception(self) -> BaseException | None:
@@ -121,12 +121,12 @@ class CollectiveWork(Work):
 
     @untraced
     def result(self) -> Any:
-        """Return the tensors."""
+        """Wait for the collective, and return its output tensors."""
         self.wait()
         return self._result
 
     def synchronize(self) -> None:
-        """Return when the result is there."""
+        """Wait until the collective is complete."""
         self.wait()
 
 

@@ -55,7 +55,7 @@ class CheckpointCallback(Callback):
             return
         if is_a(trainer.strategy, "DeepSpeedStrategy", "FSDPStrategy", "ModelParallelStrategy"):
             raise UnsupportedError(
-                f"CheckpointCallback saves whole models, but {type(trainer.strategy).__name__} "
+                f"CheckpointCallback saves unsharded models, but {type(trainer.strategy).__name__} "
                 "shards them; use Lightning's ModelCheckpoint, or strategy='hpc_dl' or 'ddp'"
             )
         hvd.init()

@@ -77,7 +77,7 @@ class OptimizersPart:
 
 
 class TrainerPart:
-    """Everything of a Trainer but its optimizers. It is saved between batches or epochs.
+    """The state of a Trainer except for its optimizers. It is saved between batches or epochs.
 
     `load` only keeps the state. `restore_modules`, `start_training` and, within an epoch,
     `restore_epoch` apply it as the Trainer reaches the respective point.
@@ -128,7 +128,7 @@ class TrainerPart:
         self._groups_before_epoch = [len(x.param_groups) for x in self._trainer.optimizers]
 
     def state(self) -> dict[str, Any]:
-        """Return Lightning's checkpoint, and the state of the training that it leaves out."""
+        """Return Lightning's checkpoint, and the training state that it leaves out."""
         trainer = self._trainer
         dumped = self._connector.dump_checkpoint(weights_only=False)
         dumped["optimizer_states"] = []
@@ -387,7 +387,7 @@ class TrainerPart:
         loops = decode(self.saved["lightning"]["loops"]["fit_loop"])
         batches = loops[_BATCHES]
         done = batches["current"]["completed"]
-        if self._is_resized:  # Keep the fraction of the epoch, in whole optimizer steps.
+        if self._is_resized:  # Keep the fraction of the epoch, rounded down to optimizer steps.
             done = done * self.saved["ranks"] // self._trainer.world_size
             done = min(done, self._trainer.num_training_batches - 1)
             done -= done % self._trainer.accumulate_grad_batches

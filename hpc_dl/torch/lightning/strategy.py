@@ -24,7 +24,7 @@ from hpc_dl.torch.lightning.package import STANDALONE, DDPStrategy, is_a, pl
 from hpc_dl.torch.lightning.patches import intercept_strategy, keep_sigterm_local
 from hpc_dl.world import current
 
-#: Reductions by the names that Lightning and torch have for them.
+#: The reductions, by their names in Lightning and torch.
 _OPS = {
     "mean": hvd.Average,
     "avg": hvd.Average,
@@ -259,7 +259,7 @@ class _Strategy(_Base):
             self._accumulates = False
 
     def pre_backward(self, closure_loss: torch.Tensor) -> None:
-        """Tell the optimizers whether this pass is the last one before a reduction."""
+        """Inform the optimizers whether this pass is the last one before a reduction."""
         self._passes += 1
         for optimizer in self.optimizers:
             if optimizer in self._reduced and _has_gradients(optimizer):

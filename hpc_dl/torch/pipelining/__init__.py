@@ -1,4 +1,4 @@
-"""Pipeline parallelism: train a model whose layers are on different ranks."""
+"""Pipeline parallelism: split a model's layers into stages that run on different ranks."""
 
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -29,10 +29,10 @@ def pipeline(
 
     Args:
         model: the model, or a function that builds it. A model is modified in place and keeps only
-            the parameters of this rank's stages. With a function, no rank ever allocates the whole
+            the parameters of this rank's stages. With a function, no rank ever allocates the full
             model, and the initial weights equal those of the unsplit model. The function is called
             several times, and may call ``model.to(device)``. If it cannot run on the ``meta``
-            device, as with ``from_pretrained``, each rank builds the whole model first.
+            device, as with ``from_pretrained``, each rank builds the full model first.
         split: the number of stages; or the names of the layers that start the second and later
             stages; or a function that picks these from the names of all layers. The default is one
             stage per rank of the pipeline, and two with ``zbv``.
@@ -43,7 +43,7 @@ def pipeline(
             there are stages, and the remaining ranks are data-parallel replicas.
 
     Returns:
-        This rank's part of the pipeline.
+        This rank's stages of the pipeline.
 
     Raises:
         OptionError: the model cannot be split as requested, or the batch cannot be split into

@@ -1,4 +1,4 @@
-"""Make the mean loss of each micro-batch a term of the mean over the whole batch.
+"""Reweight the mean loss of each micro-batch, so that their average is the mean over the batch.
 
 Averaging the micro-batches' losses is right only if they all have the same denominator. They do
 not with ignored labels, class weights or a loss mask. The batch's denominator is needed before the
@@ -32,7 +32,8 @@ _PRODUCTS = {"mul", "mul_", "multiply", "__mul__", "__rmul__", "__imul__"}
 _TO_PYTHON = {"item", "tolist", "__int__", "__float__"}
 _SELECTIONS = {"__getitem__", "masked_select"}
 _COUNTS = {"sum", "count_nonzero"}
-#: What may follow the counts in a denominator: arithmetic, conversions, and guards against zero.
+#: The operations that may follow the counts in a denominator: arithmetic, conversions, and guards
+#: against zero.
 _GUARDS = {
     *("add", "add_", "__radd__", "__iadd__", *_PRODUCTS, "to", "type_as", "float", "double"),
     *("clamp", "clamp_", "clamp_min", "clamp_min_", "clip", "maximum"),
@@ -117,7 +118,7 @@ class BatchMeans(TorchFunctionMode):
         self._selected_sums = WeakIdKeyDictionary()
         """For a sum of selected rows, the number of these rows and of their elements."""
         self._inexact = WeakIdKeyDictionary()
-        """Why a mean of a tensor, or a quotient by a scalar, cannot be weighted."""
+        """The reason why a mean of a tensor, or a quotient by a scalar, cannot be weighted."""
         self._has_read_size = False
         self._is_training = torch.is_grad_enabled()
         self._means, self._has_read_count, self.is_reweighted = 0, False, False
@@ -284,7 +285,7 @@ class BatchMeans(TorchFunctionMode):
         return (counts[::-1], guards[::-1]) if counts else None
 
     def _whole(self, x: torch.Tensor, counts: list[_Op], guards: list[_Op]) -> torch.Tensor | None:
-        """Return the value that a denominator has for the whole batch, if it is known."""
+        """Return the value that a denominator has for the full batch, if it is known."""
         values = {}
         for op in counts:
             if (total := self._total(op.inputs[0], op.applied_to)) is None:

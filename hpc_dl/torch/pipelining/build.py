@@ -1,4 +1,4 @@
-"""Divide a model over the ranks of a pipeline."""
+"""Split a model into stages, and set up this rank's stages of the pipeline."""
 
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -46,7 +46,7 @@ def build(
     example_inputs: Any,
     mesh: Mesh | None,
 ) -> Pipeline:
-    """See ``hpc_dl.torch.pipeline``."""
+    """Build this rank's stages; ``hpc_dl.torch.pipeline`` documents the arguments."""
     if microbatches < 1:
         raise OptionError(f"microbatches={microbatches}; give 1 or more")
     found = find_schedule(schedule)
@@ -138,7 +138,7 @@ def initialize(model: torch.nn.Module, own: Collection[str], mesh: Mesh) -> None
     """Initialize this rank's parameters that are on the ``meta`` device.
 
     Raises:
-        OptionError: some rank cannot. Raised on all ranks.
+        OptionError: a rank cannot initialize its parameters. Raised on all ranks.
     """
     if not any(p.is_meta for p in model.parameters()):
         return
@@ -183,7 +183,7 @@ def find_stages(
     }
 
     def stage(name: str, p: torch.nn.Parameter) -> int:
-        outside = min(trace.uses.get(name, {0}))  # the stage of the layer before computes this
+        outside = min(trace.uses.get(name, {0}))  # computed by the previous layer's stage
         return layout.stage_of(calls.get(id(p), max(0, outside - 1)))
 
     return {name: stage(name, p) for name, p in model.named_parameters()}
@@ -192,7 +192,7 @@ def find_stages(
 def keep_own(
     model: torch.nn.Module, forward: ForwardPass, stages: Mapping[str, int], layout: StageLayout
 ) -> None:
-    """Free the parameters of other ranks: the model sees tensors without values in their places."""
+    """Free the parameters of other ranks, and put fake tensors in their places."""
     own = {id(p) for name, p in model.named_parameters() if stages[name] in layout.own}
     for module in list(model.modules()):
         _replace(module, module._parameters, forward, lambda x: id(x) not in own)
@@ -205,7 +205,7 @@ def leave_layers(
     trace: Trace,
     layout: StageLayout,
 ) -> None:
-    """Free the buffers in layers of other ranks, and let these layers say where they are."""
+    """Free the buffers of other ranks' layers, and record where these layers are."""
     for number, call in enumerate(trace.calls):
         stage = layout.stage_of(number)
         if stage not in layout.own:

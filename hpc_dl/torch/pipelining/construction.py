@@ -26,18 +26,18 @@ MakeModel = Callable[[], torch.nn.Module]
 
 
 def outline(make: MakeModel, device: torch.device) -> tuple[torch.nn.Module, list[str] | None]:
-    """Make a model without memory for its parameters.
+    """Build a model with its parameters on the ``meta`` device.
 
     Args:
-        device: where the model will be computed.
+        device: the device on which the model will run.
 
     Returns:
-        The model, and the names of its parameters in the order in which they were made; "" for
-        those that it has replaced. If the function needs the values of parameters, the model is
-        complete and the names are None.
+        The model, and the names of its parameters in order of creation, with "" for those that
+        were replaced. If the function needs parameter values, the model is materialized and the
+        names are None.
 
     Raises:
-        OptionError: the function returns no module, or moves it to another kind of device.
+        OptionError: the function returns no module, or moves it to another device type.
     """
     made: list[torch.nn.Parameter] = []
 
@@ -120,7 +120,7 @@ def refuse_lazy(model: torch.nn.Module) -> None:
 def fill(
     make: MakeModel, order: Sequence[str], own: Collection[str], device: torch.device
 ) -> torch.nn.Module:
-    """Build the model again, with memory for some parameters.
+    """Build the model again, and materialize only some of its parameters.
 
     Args:
         order: the names that ``outline`` has returned.
@@ -148,7 +148,7 @@ def fill(
 
 
 def _converted(function: Convert, x: torch.Tensor, device: torch.device) -> dict[str, Any]:
-    """Return the type, device and memory format that a function would give ``x`` on a device."""
+    """Return the dtype, device and memory format of ``function(x)`` if ``x`` were on ``device``."""
     shape = (2,) * x.ndim
     sample = function(torch.empty(shape, dtype=x.dtype, device=device, memory_format=_format(x)))
     return {"dtype": sample.dtype, "device": sample.device, "memory_format": _format(sample)}
@@ -165,18 +165,18 @@ def _without_memory(p: torch.nn.Parameter) -> torch.nn.Parameter:
     return torch.nn.Parameter(torch.empty_like(p, device="meta"), requires_grad=p.requires_grad)
 
 
-# --- a model that the script has made without memory -----------------------------------
+# --- models that the script has built on the meta device --------------------------------
 
 
 def fill_buffers(model: torch.nn.Module) -> None:
-    """Give the buffers of a model on the device ``meta`` memory and values.
+    """Materialize and initialize the buffers that are on the ``meta`` device.
 
     Raises:
-        OptionError: the values of some are not known.
+        OptionError: a buffer's initial values are unknown.
     """
     for prefix, module in model.named_modules():
         empty = {name: x for name, x in module._buffers.items() if x is not None and x.is_meta}
-        reset = getattr(module, "reset_running_stats", None)  # of batch normalisation
+        reset = getattr(module, "reset_running_stats", None)  # of batch normalization
         if empty and reset is None:
             name = f"{prefix}.{next(iter(empty))}".strip(".")
             raise OptionError(f"the buffer {name!r} is on the device 'meta'; {_GIVE_FUNCTION}")
@@ -187,10 +187,10 @@ def fill_buffers(model: torch.nn.Module) -> None:
 
 
 def fill_parameters(model: torch.nn.Module, own: Collection[str]) -> None:
-    """Give some parameters on the device ``meta`` memory, and values by their modules' rules.
+    """Materialize some ``meta`` parameters, and initialize them with ``reset_parameters``.
 
     Raises:
-        OptionError: a module has none.
+        OptionError: a module has no such method, or it skips a parameter.
     """
     filled: dict[int, torch.nn.Parameter] = {}
     ids = {id(p) for name, p in model.named_parameters() if name in own and p.is_meta}
@@ -224,8 +224,9 @@ def fill_parameters(model: torch.nn.Module, own: Collection[str]) -> None:
 
 
 _GIVE_FUNCTION = (
-    "give pipeline() a function that makes the model instead, such as `lambda: Model(config)`: no "
-    "rank holds more than its own stages then, either, and weights begin as in the undivided model"
+    "pass pipeline() a function that builds the model instead, such as `lambda: Model(config)`. "
+    "Each rank then still holds only its own stages, and the initial weights equal those of the "
+    "unsplit model"
 )
 
 
@@ -234,7 +235,7 @@ _OVERWRITING = {"copy_", "fill_", "zero_", "normal_", "uniform_", "random_", "be
 
 
 class _ReusedMemory(TorchDispatchMode):
-    """Gives the parameters of other ranks memory one at a time.
+    """Allocates the parameters of other ranks one at a time, and frees each one after its use.
 
     They draw the same random numbers as in the unsplit model, and some initializers read what they
     have drawn. Parameters are identified by the order of their creation.
@@ -250,7 +251,7 @@ class _ReusedMemory(TorchDispatchMode):
         self._freeable: dict[int, tuple[int, int, Any]] = {}
         """By storage address: the parameter, its bytes, and the storage, which pins the address."""
         self._present: dict[int, bool] = {}
-        """The storages that have memory now, and whether it holds their true values."""
+        """The storages that are allocated now, and whether each holds its true values."""
 
     def register(self, p: torch.nn.Parameter) -> torch.nn.Parameter:
         """Free a new parameter as soon as another is used, unless it is kept."""

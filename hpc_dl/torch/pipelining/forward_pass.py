@@ -1,13 +1,13 @@
-"""Run the part of a model's forward pass that lies between two calls of its layers.
+"""Trace a model's forward pass, and run the range of its layers that forms one stage.
 
-Each rank calls the forward method of the whole model. The layers of earlier stages are not computed
-there: they return tensors without values (torch's ``FakeTensor``), and so does all that is computed
-from these. The first layer of the own stage gets what the stage before has sent in place of them,
-and at the first layer of the next stage the pass ends. So each rank derives masks, positions and
-whatever else depends on the inputs alone by itself, and the model needs no change.
+Each rank calls the ``forward`` method of the full model. The layers of earlier stages are skipped:
+they return fake tensors, as does everything that is computed from these. The stage's first layer
+receives the previous stage's activations instead, and the pass ends at the first layer of the next
+stage. Each rank therefore derives masks, positions and anything else that depends only on the
+inputs by itself, and the model needs no changes.
 
-If the model's output also depends on what earlier layers return, such as auxiliary losses, those
-tensors are carried along to the last stage, where the skipped layers return them.
+If the model's output also depends on the return values of earlier layers, such as auxiliary losses,
+those tensors are carried along to the last stage, where the skipped layers return them.
 """
 
 import logging
@@ -35,7 +35,7 @@ from hpc_dl.torch.pipelining.tracing import (
     with_stand_ins,
 )
 
-#: What is called in place of the forward method of a layer, with its name and that method.
+#: Replaces a layer's ``forward``; it receives the layer's name, the method and its arguments.
 Handler: TypeAlias = Callable[[str, Callable[..., Any], Any, Any], Any]
 
 
@@ -43,20 +43,21 @@ _fake_log = logging.getLogger("torch._subclasses.fake_tensor")
 
 
 class LayerCall(NamedTuple):
-    """A call of a layer; all tensors in it are without values."""
+    """A traced call of a layer. All of its tensors are fake."""
 
     layer: str
     arguments: Any
-    """The positional and the named ones."""
+    """The positional and the keyword arguments."""
     from_layers: dict[int, bool]
-    """Which of the arguments, flattened, depend on earlier layers, and whether on parameters that
-    need a gradient."""
+    """The indices of the flattened arguments that depend on earlier layers, each with its
+    ``requires_grad``.
+    """
     result: Any
     overwritten: frozenset[Source]
     """The sources of arguments that were created from the inputs and then modified in place."""
 
     def received(self) -> tuple[torch.Tensor, ...]:
-        """Return the arguments that depend on earlier layers, as tensors on no device."""
+        """Return the arguments that depend on earlier layers, as meta tensors."""
         leaves = tree_leaves(self.arguments)
         return tuple(
             torch.empty(
@@ -66,10 +67,10 @@ class LayerCall(NamedTuple):
         )
 
     def take(self, leaves: Sequence[Any]) -> tuple[torch.Tensor, ...]:
-        """Return what a later call receives in these places.
+        """Select the tensors to send to the next stage from the flattened arguments of this call.
 
         Raises:
-            UnsupportedError: it is not what the next stage expects.
+            UnsupportedError: their shapes or dtypes differ from the traced ones.
         """
         expected = tree_leaves(self.arguments)
         return tuple(_checked(self.layer, leaves[i], expected[i]) for i in self.from_layers)
@@ -94,7 +95,9 @@ class Trace(NamedTuple):
 
     calls: list[LayerCall]
     uses: dict[str, set[int]]
-    """Parameter -> how many layers had been called when it was used outside of them."""
+    """For each parameter that is used outside the layers, the number of layer calls before each
+    use.
+    """
     outputs: dict[Any, frozenset[Source]]
     """The sources of each entry of the model's output; the key of a bare tensor is None."""
     links: set[tuple[int, int]]
@@ -150,7 +153,7 @@ class Trace(NamedTuple):
 
 
 class Stage(NamedTuple):
-    """The part of a trace that one stage computes."""
+    """The range of a trace that one stage computes."""
 
     calls: range
     starts: Sequence[int]
@@ -169,14 +172,14 @@ class Stage(NamedTuple):
 
 
 class _Reached(BaseException):
-    """Ends a pass at the first layer of the next stage; no model catches it."""
+    """Ends a pass at the first layer of the next stage. Models do not catch a ``BaseException``."""
 
     def __init__(self, arguments: Any):
         self.arguments = arguments
 
 
 class ForwardPass:
-    """The forward pass of a model whose layers report their calls."""
+    """Intercepts the calls of a model's layers, to trace the model or to run a single stage."""
 
     def __init__(
         self, model: torch.nn.Module, layers: Mapping[str, torch.nn.Module], device: torch.device
@@ -184,14 +187,14 @@ class ForwardPass:
         """Replace the forward methods of the layers.
 
         Args:
-            layers: by name; none is part of another.
-            device: where the model is computed.
+            layers: the layers by name; none may contain another.
+            device: the device on which the model runs.
         """
         self.model, self._device = model, device
         self._fakes = FakeTensorMode(allow_non_fake_inputs=True)
         self._handler: Handler | None = None
         self.elsewhere: dict[str, str] = {}
-        """Layer -> where it is, for those of other ranks."""
+        """The location of each layer that belongs to another rank."""
         self._delivered: Delivered | None = None
         self.hooks = ForwardHooks(model)
         self._layers = dict(layers)
@@ -199,7 +202,7 @@ class ForwardPass:
             layer.forward = partial(self._call, name, layer.forward)
 
     def release(self) -> None:
-        """Give the layers their own forward methods again."""
+        """Restore the original ``forward`` methods of the layers."""
         for layer in self._layers.values():
             own: Any = layer.forward
             del layer.forward
@@ -211,8 +214,8 @@ class ForwardPass:
             return self._handler(name, forward, args, kwargs)
         if name in self.elsewhere:
             raise HpcDlError(
-                f"the layer {name!r} is {self.elsewhere[name]}, and not here: call the pipeline "
-                "instead of the model"
+                f"the layer {name!r} is {self.elsewhere[name]}, not on this rank: call the "
+                "pipeline instead of the model"
             )
         if (delivered := self._delivered) is not None:  # recomputed by activation checkpointing
             if name == delivered.layer and any(
@@ -224,7 +227,7 @@ class ForwardPass:
 
     @contextmanager
     def delivering(self, delivered: "Delivered | None") -> Iterator[None]:
-        """Give layers that are recomputed during backward what they got in ``run``."""
+        """Let layers that are recomputed during backward receive the same tensors as in ``run``."""
         self._delivered = delivered or None
         try:
             yield
@@ -240,7 +243,7 @@ class ForwardPass:
             self._handler = None
 
     def without_values(self, x: Any) -> Any:
-        """Return a tensor of the same kind that has no memory; anything else as it is."""
+        """Return a fake tensor with the metadata of ``x``; return any other object unchanged."""
         if not isinstance(x, torch.Tensor) or isinstance(x, FakeTensor):
             return x
         with self._fakes:
@@ -255,7 +258,7 @@ class ForwardPass:
     def _detached(self, x: Any) -> Any:
         return self.without_values(x).detach() if isinstance(x, torch.Tensor) else x
 
-    # --- all layers, without values -------------------------------------------------------
+    # --- tracing --------------------------------------------------------------------------
 
     @contextmanager
     def dry_run(self) -> Iterator[list[tuple[torch.nn.Module, str, torch.Tensor]]]:
@@ -308,7 +311,7 @@ class ForwardPass:
                                 for i, (a, b) in enumerate(pairs)
                                 if _kind(a) != _kind(b)
                             )
-                # Copies tell a returned tensor from the same tensor kept by a hook.
+                # Copies distinguish a returned tensor from the same tensor kept by a hook.
                 returned, spec = tree_flatten(tree_map(self._fake_copy, result))
             for i, x in enumerate(returned):
                 if isinstance(x, torch.Tensor):
@@ -325,7 +328,7 @@ class ForwardPass:
 
         uses = ParameterUses(names, lambda: len(calls))
         with self._handled_by(call), hidden(self.model, hide, self._layers.values()):
-            _fake_log.disabled = True  # It shows tracebacks of errors that are raised, too.
+            _fake_log.disabled = True  # It also logs the tracebacks of errors that we handle.
             try:
                 with torch.enable_grad(), forked_rng(self._device), uses, flow:
                     output = inputs.call(self.model)
@@ -379,17 +382,17 @@ class ForwardPass:
             return forward(*args, **kwargs)
 
     def find_leak(self, trace: Trace, inputs: "Inputs", cut: int) -> str | None:
-        """Tell what else than the arguments of a call depends on the layers before it.
+        """Find a dependency on the layers before a call that bypasses the call's arguments.
 
         Returns:
-            The layer that uses it, or "the result"; None if a stage may begin with this call.
+            The layer that has the dependency, or "the result"; None if a stage may start here.
 
         Raises:
             UnsupportedError: the model fails if its layers are skipped.
         """
         position, leaks = 0, list[str]()
         delivered: dict[int, Any] = {}
-        """By id; this keeps them, so that no other object gets their ids."""
+        """The tensors by id. Keeping them alive prevents the reuse of their ids."""
 
         def present(x: Any) -> Any:
             fake = isinstance(x, FakeTensor)
@@ -444,7 +447,7 @@ class ForwardPass:
         """Compute the layers of one stage.
 
         Args:
-            received: what the previous stage has sent; empty for the first stage.
+            received: the previous stage's activations; empty for the first stage.
             reseed: selects the random numbers of the stage that starts with a call.
             unobserved: returns a context for the layers that compute no loss.
             record: is called with each return value of a layer that the output depends on.
@@ -487,7 +490,7 @@ class ForwardPass:
             if index == calls.start and index:
                 in_place = any(getattr(m, "inplace", False) for m in self._layers[name].modules())
                 for i, tensor in zip(trace.calls[index].from_layers, received[:count], strict=True):
-                    # Autograd refuses to change what a gradient is wanted of.
+                    # Autograd forbids in-place changes of a leaf that requires grad.
                     delivered[id(leaves[i])] = tensor.clone() if in_place else tensor
                     delivered.replaced.append(leaves[i])
             leaves = [delivered.get(id(leaf), leaf) for leaf in leaves]
@@ -543,16 +546,16 @@ class Delivered(dict[int, torch.Tensor]):
         self.layer, self.reseed = layer, reseed
         """The first layer of the stage, and the function that selects its random numbers."""
         self.replaced: list[Any] = []
-        """Kept, so that no other object gets their ids."""
+        """The fake tensors, kept alive so that their ids are not reused."""
 
 
 class Inputs(NamedTuple):
-    """The inputs of a model: one, several in a tuple, or several by name in a dictionary."""
+    """The inputs of a model: a single value, a tuple of positional inputs, or a mapping."""
 
     given: Any
 
     def call(self, model: torch.nn.Module) -> Any:
-        """Call the model with them."""
+        """Call the model with these inputs."""
         if isinstance(self.given, Mapping):
             return model(**self.given)
         return model(*self.given) if isinstance(self.given, tuple) else model(self.given)

@@ -1,4 +1,4 @@
-"""Which rank has which layers, and how a batch is divided."""
+"""Assign layers to stages and stages to ranks, and split batches into micro-batches."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -12,17 +12,17 @@ from hpc_dl.torch.pipelining.outputs import with_entries
 from hpc_dl.torch.pipelining.schedules import Schedule
 from hpc_dl.world import Mesh
 
-#: The keyword by which Transformers' losses take the number of labels in the whole batch.
+#: The keyword by which Transformers' losses take the number of labels in the full batch.
 _LABEL_COUNT = "num_items_in_batch"
 
 
 class StageLayout(NamedTuple):
-    """Which rank has which part of the model."""
+    """The assignment of layer calls to stages, and of stages to ranks."""
 
     mesh: Mesh
     schedule: Schedule
     starts: Sequence[int]
-    """The calls of layers with which the stages begin; the first is 0."""
+    """The layer calls with which the stages start; the first is 0."""
     microbatches: int
 
     @property
@@ -41,7 +41,7 @@ class StageLayout(NamedTuple):
         return sum(start <= call for start in self.starts) - 1
 
     def rank_of(self, stage: int) -> int:
-        """Return the rank that has a stage, in its pipeline."""
+        """Return the rank within the pipeline that owns a stage."""
         return self.schedule.rank_of(stage, self.mesh.pipeline_size)
 
     def calls_of(self, stage: int, trace: Trace) -> range:
@@ -104,7 +104,7 @@ def batch_size(batch: Any) -> int:
     """Return the number of samples in a batch.
 
     Raises:
-        OptionError: its tensors do not agree.
+        OptionError: its tensors differ in their first dimension.
     """
     sizes = {len(x) if x.ndim else 0 for x in tensors_in(batch)}
     if not sizes:
@@ -122,19 +122,19 @@ def batch_size(batch: Any) -> int:
 
 
 def divide(batch: Any, microbatches: int) -> list[Any]:
-    """Divide the tensors of a batch along their first dimension; all else is in each part.
+    """Split a batch's tensors along their first dimension; other values are repeated.
 
     Raises:
-        OptionError: they cannot be divided into equal parts.
+        OptionError: the batch cannot be split into equal micro-batches.
     """
     if batch is None:
         return [None] * microbatches
     size = batch_size(batch)
     if size % microbatches:
         raise OptionError(
-            f"a batch of {size} samples cannot be divided into {microbatches} equal micro-batches; "
-            f"give batches of a multiple of {microbatches} samples (drop_last=True leaves out a "
-            "smaller last one), or another number of microbatches"
+            f"a batch of {size} samples cannot be divided into {microbatches} equal "
+            f"micro-batches; use a batch size that is a multiple of {microbatches} "
+            "(drop_last=True drops a smaller last batch), or change microbatches="
         )
     rows = size // microbatches
 
@@ -157,13 +157,13 @@ def first_microbatches(batch: Any, count: int, microbatches: int) -> Any:
 
 
 def check_target(x: Any, target: Any) -> None:
-    """Refuse targets that do not belong to a batch, before ranks wait for each other.
+    """Check that the targets match the batch, before any rank waits for another.
 
     Raises:
-        OptionError: their number is no multiple of that of the samples.
+        OptionError: the number of targets is not a multiple of the number of samples.
     """
     if target is not None and batch_size(target) % batch_size(x):
         raise OptionError(
-            f"step() got {batch_size(x)} samples and {batch_size(target)} targets: give as many of "
-            "both"
+            f"step() got {batch_size(x)} samples and {batch_size(target)} targets: pass the same "
+            "number of both"
         )

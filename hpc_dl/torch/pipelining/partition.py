@@ -1,4 +1,4 @@
-"""Find the layers of a model, and the calls with which a stage may begin."""
+"""Partition a model into stages: find its layers and the valid cuts, and balance their costs."""
 
 import logging
 import math
@@ -16,12 +16,12 @@ from hpc_dl.torch.pipelining.forward_pass import ForwardPass, Inputs, LayerCall,
 from hpc_dl.torch.pipelining.tracing import ESCAPED, Source, forked_rng, hidden
 from hpc_dl.world import allgather_object, current
 
-#: What a model may give its layers besides tensors: each rank has it.
+#: Non-tensor arguments of layers that every rank can compute itself.
 PLAIN = (type(None), bool, str, torch.dtype, torch.device)
 log = logging.getLogger("hpc_dl")
-#: A weight, its gradient, and the two averages of Adam.
+#: A weight, its gradient, and Adam's two moments.
 _COPIES_OF_WEIGHTS = 4
-#: How much slower than the best the slowest stage may be, for the sake of memory.
+#: The factor by which the slowest stage may exceed the optimum, to save memory.
 _TOLERANCE = 1.05
 _REPEATS = 3
 
@@ -29,13 +29,13 @@ _REPEATS = 3
 def find_layers(
     model: torch.nn.Module, named: Collection[str] = (), depth: int = 0
 ) -> dict[str, torch.nn.Module]:
-    """Return the layers by name: the elements of lists and sequences, and what is beside these.
+    """Return the layers by name: the members of module containers, and the siblings of these.
 
-    Modules without a state are no layers: each rank computes them, where it needs them.
+    Stateless modules are not layers; each rank computes them where it needs them.
 
     Args:
-        named: layers that have to be among them.
-        depth: how many levels of the elements of lists are divided further.
+        named: modules that must be among the layers.
+        depth: the number of levels by which the members of containers are split further.
     """
     layers: dict[str, torch.nn.Module] = {}
     seen = set()
@@ -75,18 +75,18 @@ def _has_list(module: torch.nn.Module) -> bool:
 
 
 class Cuts:
-    """Where a model can be divided."""
+    """The layer calls at which a model can be split."""
 
     def __init__(self, forward: ForwardPass, trace: Trace, inputs: Inputs, spans: "Spans"):
         self._forward, self._trace, self._inputs, self._spans = forward, trace, inputs, spans
 
     @cached_property
     def possible(self) -> list[int]:
-        """The calls with which a stage may begin."""
+        """The calls with which a stage may start."""
         return [cut for cut in range(1, len(self._trace.calls)) if self.why_not(cut) is None]
 
     def why_not(self, cut: int) -> str | None:
-        """Tell why no stage can begin with a call; None if one can."""
+        """Return the reason why no stage can start with a call, or None if one can."""
         calls = self._trace.calls
         tied = next((names for first, last, names in self._spans if first < cut <= last), None)
         if tied is not None:
@@ -134,7 +134,7 @@ class Cuts:
         return None
 
 
-#: First and last call that use a parameter, and its names.
+#: The first and the last call that use a parameter, and its names.
 Spans = Sequence[tuple[int, int, str]]
 
 
@@ -162,14 +162,14 @@ def choose_cuts(
     split: int | Sequence[str] | Callable[[Sequence[str]], Sequence[str]],
     balance: Callable[[Sequence[int], int], list[int]],
 ) -> list[int]:
-    """Return the calls with which the stages after the first one begin.
+    """Return the calls with which the second and later stages start.
 
     Args:
-        split: the number of stages, or the layers with which they begin, or what chooses these.
-        balance: chooses so many stages among possible cuts.
+        split: the number of stages, the layers that start them, or a function that picks these.
+        balance: chooses among the possible cuts, for a number of stages.
 
     Raises:
-        OptionError: the model cannot be divided like this.
+        OptionError: the model cannot be split as requested.
     """
     names = [call.layer for call in trace.calls]
     if isinstance(split, int):
@@ -200,7 +200,7 @@ def _too_many(stages: int, names: Sequence[str], cuts: Cuts) -> str:
     possible = len(cuts.possible) + 1
     shown = ", ".join(names[:8]) + ", ..." * (len(names) > 8)
     message = (
-        f"{stages} stages were asked for, and this model can be divided into {possible} at most. "
+        f"{stages} stages were requested, and this model can be divided into {possible} at most. "
         f"Start fewer ranks in a pipeline, hvd.mesh(pipeline={possible}), or divide its layers "
         f"into smaller ones. It calls {len(names)} layer{'s' * (len(names) != 1)} ({shown})"
     )
@@ -214,22 +214,22 @@ def _too_many(stages: int, names: Sequence[str], cuts: Cuts) -> str:
 
 
 class Cost(NamedTuple):
-    """What a call of a layer costs."""
+    """The time and memory that one call of a layer needs."""
 
     seconds: float
-    """For a micro-batch, forward and backward."""
+    """The time of forward and backward for one micro-batch."""
     weights: int
-    """Bytes for its parameters, their gradients and the state of the optimizer."""
+    """The bytes of its parameters, their gradients and the optimizer state."""
     activations: int
-    """Bytes that it keeps of a micro-batch until backward."""
+    """The bytes of activations that it saves for backward, per micro-batch."""
 
 
 def measure(
     layers: Mapping[str, torch.nn.Module], trace: Trace, device: torch.device
 ) -> list[Cost]:
-    """Return the cost of each call; all ranks call this, and measure some of the layers each.
+    """Return the cost of each call. Collective: each rank measures some of the layers.
 
-    Layers that are alike are measured once.
+    Identical layers are measured once.
     """
     keys = [_describe(layers[call.layer], call) for call in trace.calls]
     distinct = list(dict.fromkeys(keys))
@@ -239,7 +239,7 @@ def measure(
         call = trace.calls[keys.index(key)]
         try:
             measured[key] = _measure_layer(layers[call.layer], call, device)
-        except Exception as error:  # as it gets ones for all that earlier layers compute
+        except Exception as error:  # It receives ones instead of real activations.
             log.warning("pipeline: %r could not be measured by itself (%s)", call.layer, error)
             measured[key] = None
     everything = {key: cost for part in allgather_object(measured) for key, cost in part.items()}
@@ -251,7 +251,7 @@ def measure(
 
 
 def _describe(layer: torch.nn.Module, call: LayerCall) -> str:
-    """Return what is equal for layers that cost the same."""
+    """Return a key that is equal for layers with the same cost."""
     parts = [f"{name} {tuple(p.shape)} {p.dtype}" for name, p in layer.named_parameters()]
     leaves = tree_leaves(call.arguments)
     parts += [str((tuple(x.shape), x.dtype)) for x in leaves if isinstance(x, torch.Tensor)]
@@ -259,7 +259,7 @@ def _describe(layer: torch.nn.Module, call: LayerCall) -> str:
 
 
 def _measure_layer(layer: torch.nn.Module, call: LayerCall, device: torch.device) -> Cost:
-    """Compute a layer with weights of its own, forward and backward."""
+    """Time a layer's forward and backward passes on temporary weights."""
     parameters: list[torch.Tensor] = []
 
     def fill(name: str, x: torch.Tensor) -> torch.Tensor:
@@ -271,7 +271,7 @@ def _measure_layer(layer: torch.nn.Module, call: LayerCall, device: torch.device
 
     def argument(x: Any) -> Any:
         if not isinstance(x, FakeTensor):
-            # Objects may hold what earlier layers have left there, such as a cache of attention.
+            # Objects such as a key-value cache may hold tensors of earlier layers.
             return x if isinstance(x, (*PLAIN, int, float)) else None
         filled = torch.ones(x.shape, dtype=x.dtype, device=device)
         return filled.requires_grad_(x.is_floating_point())
@@ -290,7 +290,7 @@ def _measure_layer(layer: torch.nn.Module, call: LayerCall, device: torch.device
         for _ in range(_REPEATS):
             began = time.perf_counter()
             with torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(keep, lambda x: x):
-                # Copies, as layers may change them in place.
+                # Copies, because layers may modify them in place.
                 result = layer(*tree_map(_copy, args), **tree_map(_copy, kwargs))
             outputs = [x for x in tree_leaves(result) if _needs_gradient(x)]
             if outputs:
@@ -312,15 +312,15 @@ def _needs_gradient(x: Any) -> bool:
     return isinstance(x, torch.Tensor) and x.requires_grad
 
 
-# --- the division -----------------------------------------------------------------------
+# --- balancing --------------------------------------------------------------------------
 
 
 def balance(
     costs: Sequence[Cost], possible: Sequence[int], stages: int, microbatches: int
 ) -> list[int]:
-    """Choose where stages begin, so that the slowest one takes as little time as possible.
+    """Choose the cuts that minimize the time of the slowest stage.
 
-    Among divisions that are hardly slower, it is the one whose largest stage needs least memory.
+    Among partitions within 5% of that time, choose the one with the smallest peak memory.
 
     Args:
         possible: the calls with which a stage can begin.
@@ -346,9 +346,9 @@ def balance(
 def _least_maximum(
     cost: Callable[[int, int, int], float], bounds: Sequence[int], stages: int
 ) -> tuple[float, list[int]]:
-    """Divide a range at some of its bounds so that the costliest part costs least."""
+    """Partition a range at some of its bounds, minimizing the cost of the most expensive stage."""
     best: dict[int, tuple[float, list[int]]] = {0: (0.0, [])}
-    """By the end of the stages so far, as a number in ``bounds``."""
+    """The best cost and cuts so far, by the index in ``bounds`` at which the stages end."""
     for stage in range(stages):
         last = stage == stages - 1
         longer = {}

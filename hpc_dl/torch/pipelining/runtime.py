@@ -1,4 +1,4 @@
-"""The object through which a script runs a pipeline-parallel model."""
+"""The `Pipeline` object that scripts train, evaluate and save, and its process group."""
 
 import math
 import os
@@ -36,7 +36,7 @@ from hpc_dl.torch.pipelining.outputs import computed, join
 from hpc_dl.torch.pipelining.stages import RandomStreams, Rank, Stages
 from hpc_dl.world import Mesh, allgather_object, broadcast_object, current
 
-#: For how many of the most recent input shapes the trace is kept, and the receive buffers.
+#: The number of recent input shapes whose traces, and whose receive buffers, are kept.
 _KEPT_TRACES, _KEPT_SCHEDULES = 256, 8
 
 
@@ -44,7 +44,7 @@ class Pipeline:
     """This rank's stages of a pipeline-parallel model, as returned by ``hvd.pipeline``.
 
     ``step``, ``evaluate`` and calling the pipeline are collective: every rank of a pipeline must
-    make the same calls with the same batch. Parameters keep the names they have in the whole model.
+    make the same calls with the same batch. Parameters keep the names they have in the full model.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class Pipeline:
 
         Args:
             module: the model without the parameters of other ranks.
-            forward: runs parts of the model's forward pass.
+            forward: runs a stage of the model's forward pass.
             layout: the assignment of layers to stages, and of stages to ranks.
             parameters: the parameters of each stage on this rank.
             group: the process group of the pipeline.
@@ -132,7 +132,7 @@ class Pipeline:
             raise MismatchError(
                 f"the ranks of a pipeline have different micro-batches ({each}), or differ in "
                 "autocast. All of them need the same batch: give the sampler mesh.data_rank and "
-                "mesh.data_size, and seed them alike"
+                "mesh.data_size, and use the same seed"
             )
         if changed := {name: flag for _, part in found for name, flag in part.items()}:
             # Freezing or unfreezing decides which gradients the other stages must send.
@@ -194,7 +194,7 @@ class Pipeline:
             return self._from_last(torch.as_tensor(value).to(self._device, torch.float32))
 
     def clip_grad_norm_(self, max_norm: float) -> torch.Tensor:
-        """Clip the gradients by their 2-norm over the whole model, across all stages.
+        """Clip the gradients by their 2-norm over the full model, across all stages.
 
         Call ``optimizer.synchronize()`` first if a rank has several stages, or if the schedule
         computes weight gradients separately (``interleaved``, ``zero-bubble``, ``zbv``).
@@ -204,7 +204,8 @@ class Pipeline:
         """
         gradients = [p.grad for p in self.parameters() if p.grad is not None]
         squares = torch.zeros(1, device=self._device)
-        for gradient in gradients:  # by what gradients have, too, that ranks have divided
+        # Use only operations that the proxies of sharded gradients support.
+        for gradient in gradients:
             dtype = torch.promote_types(gradient.dtype, torch.float32)
             squares += torch.linalg.vector_norm(gradient, 2.0, dtype=dtype).float().square()
         norm = allreduce(squares, op=Op.SUM, process_set=self.mesh.pipeline).sqrt()[0]
@@ -219,7 +220,7 @@ class Pipeline:
         return self._layout.last in self._layout.own
 
     def _from_last(self, value: torch.Tensor) -> torch.Tensor:
-        """Return a number of the rank with the last stage on all ranks of the pipeline."""
+        """Broadcast a scalar from the last stage's rank to all ranks of the pipeline."""
         value = value.detach().float().reshape(1)
         if self.mesh.pipeline_size > 1:
             last = self._layout.rank_of(self._layout.last)
@@ -255,22 +256,22 @@ class Pipeline:
             del self._stages[next(iter(self._stages))]
         return stages
 
-    # --- what a model has -----------------------------------------------------------------
+    # --- the interface of a module --------------------------------------------------------
 
     def parameters(self) -> Iterator[torch.nn.Parameter]:
         """Yield this rank's parameters."""
         return self.module.parameters()
 
     def named_parameters(self) -> Iterator[tuple[str, torch.nn.Parameter]]:
-        """Yield this rank's parameters with their names in the whole model."""
+        """Yield this rank's parameters with their names in the full model."""
         return self.module.named_parameters()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this rank's parameters and buffers, keyed by their names in the whole model."""
+        """Return this rank's parameters and buffers, keyed by their names in the full model."""
         return self.module.state_dict()
 
     def full_state_dict(self) -> dict[str, Any] | None:
-        """Gather the whole model's state dict in host memory. Collective: every rank must call it.
+        """Gather the full model's state dict in host memory. Collective: every rank must call it.
 
         Returns:
             The state dict on the first rank of the first pipeline, and None on all other ranks.
@@ -304,7 +305,7 @@ class Pipeline:
             ) from failure
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Load this rank's entries of a state dict, which may be that of the whole model."""
+        """Load this rank's entries of a state dict, which may be that of the full model."""
         own = self.module.state_dict().keys()
         self.module.load_state_dict({name: x for name, x in state.items() if name in own})
 
@@ -322,22 +323,22 @@ class Pipeline:
 
 
 def connect(mesh: Mesh, device: torch.device) -> Any:
-    """Return a process group of this rank's pipeline; all ranks call this.
+    """Return the process group of this rank's pipeline. Collective: every rank must call it.
 
-    Where the script has made no process group of all ranks, this makes one, which ends with the
-    job: torch makes smaller groups only beside it.
+    Torch creates subgroups only if a default process group exists. If the script has none, this
+    creates one, which lasts until the job ends.
 
     Args:
-        device: of the tensors that are sent.
+        device: the device of the tensors that are sent.
     """
     if not (dist.is_available() and dist.is_gloo_available()):
         raise MissingComponentError(
-            "a pipeline needs a torch with torch.distributed and gloo, which this one was built "
-            "without; `pip install torch`"
+            "a pipeline needs torch.distributed and Gloo, but this PyTorch was built without "
+            "them; run `pip install torch`"
         )
     if isinstance(current().comm, ThreadsCommunicator):
         raise UnsupportedError(
-            "ranks that are threads have no process group; start the pipeline with hpc-dl launch"
+            "ranks that are threads have no process group; start the pipeline with `hpc-dl launch`"
         )
     make_default_group(device.type)
     ranks = allgather_object(dist.get_rank())
@@ -345,16 +346,16 @@ def connect(mesh: Mesh, device: torch.device) -> Any:
         raise HpcDlError(
             f"the script's process group of torch.distributed has {dist.get_world_size()} ranks, "
             f"and hpc_dl {len(ranks)}: a pipeline needs the same in both. Leave out "
-            "init_process_group(), and one is made here"
+            "init_process_group(), and pipeline() creates the group"
         )
     cache, key = mesh.pipeline.group().cache, ("pipeline", device.type)
     everyone, group = cache.get(key, (None, None))
-    if everyone is not dist.group.WORLD:  # also where the script has made another one since
+    if everyone is not dist.group.WORLD:  # also if the script has replaced it since
         members = [ranks[rank] for rank in mesh.pipeline.ranks]
         backend = dist.get_default_backend_for_device(device)
         if device.type == "cpu":
-            backend = "gloo"  # also where HPC_DL_DDP_BACKEND names another, which has no messages
-        # Only the members meet, so that the number of pipelines does not matter.
+            backend = "gloo"  # HPC_DL_DDP_BACKEND's backend has no sends of its own.
+        # Only the members synchronize, so the cost does not grow with the number of pipelines.
         group = dist.new_group(members, backend=backend, use_local_synchronization=True)
         cache[key] = dist.group.WORLD, group
     return group
@@ -362,10 +363,10 @@ def connect(mesh: Mesh, device: torch.device) -> Any:
 
 @contextmanager
 def naming_lost_ranks(mesh: Mesh) -> Iterator[None]:
-    """Leave it to the launcher to name a rank that was lost, which a broken connection does not.
+    """After a broken connection, give the launcher time to report which rank failed.
 
     Raises:
-        PeerFailedError: the launcher has not ended this rank.
+        PeerFailedError: the launcher has not terminated this rank.
     """
     try:
         yield
@@ -377,7 +378,7 @@ def naming_lost_ranks(mesh: Mesh) -> Iterator[None]:
         ranks = ", ".join(str(rank) for rank in mesh.pipeline.ranks if rank != current().comm.rank)
         raise PeerFailedError(
             f"rank {current().comm.rank}: a rank of its pipeline ({ranks}) has ended; its error is "
-            "the cause. Start the same command again to go on from the last checkpoint "
+            "the cause. Start the same command again to resume from the last checkpoint "
             f"({str(error).splitlines()[0]})"
         ) from None
 

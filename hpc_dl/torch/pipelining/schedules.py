@@ -1,4 +1,4 @@
-"""The orders in which the stages of a pipeline work on micro-batches, as torch has them."""
+"""Pipeline schedules: torch's for training, and a deadlock-free order for forward-only passes."""
 
 import enum
 from collections.abc import Sequence
@@ -13,23 +13,23 @@ class Schedule(NamedTuple):
     name: str
     torch_class: str
     stages_per_rank: int | None = 1
-    """None: one or more."""
+    """The required number of stages per rank; None allows any number."""
     in_v: bool = False
-    """Whether the second half of the stages lies on the ranks in reverse order."""
+    """Whether the second half of the stages is placed on the ranks in reverse order."""
 
     def stages_of(self, rank: int, ranks: int, stages: int) -> list[int]:
         """Return the numbers of the stages on a rank of the pipeline."""
         return [stage for stage in range(stages) if self.rank_of(stage, ranks) == rank]
 
     def rank_of(self, stage: int, ranks: int) -> int:
-        """Return the rank of the pipeline that has a stage."""
+        """Return the rank within the pipeline that owns a stage."""
         return 2 * ranks - 1 - stage if self.in_v and stage >= ranks else stage % ranks
 
     def make(self, stages: Sequence[Any], microbatches: int, loss: Any) -> Any:
-        """Make torch's schedule for the stages on this rank.
+        """Create torch's schedule for the stages on this rank.
 
         Raises:
-            OptionError: it does not go with this number of micro-batches.
+            OptionError: the schedule does not support this number of micro-batches.
         """
         from torch.distributed import pipelining
 
@@ -45,7 +45,7 @@ class Schedule(NamedTuple):
         except ValueError as error:
             raise OptionError(
                 f"schedule={self.name!r} with microbatches={microbatches}: {error} Change "
-                "microbatches=, or take schedule='gpipe', which allows any number"
+                "microbatches=, or use schedule='gpipe', which allows any number"
             ) from None
 
 
@@ -65,7 +65,7 @@ def find_schedule(name: str) -> Schedule:
     """Return a schedule by name.
 
     Raises:
-        OptionError: there is none.
+        OptionError: the name is unknown.
     """
     if name.lower() not in SCHEDULES:
         raise OptionError.unknown("value for schedule", name, SCHEDULES)
@@ -73,11 +73,7 @@ def find_schedule(name: str) -> Schedule:
 
 
 def check_stages(schedule: Schedule, stages: int, ranks: int) -> None:
-    """Refuse a schedule that does not go with so many stages on so many ranks.
-
-    Raises:
-        OptionError: says what it needs.
-    """
+    """Raise ``OptionError`` if a schedule does not support these numbers of stages and ranks."""
     per_rank = schedule.stages_per_rank
     if stages != ranks * (per_rank or max(1, stages // ranks)):
         needed = f"{per_rank} on each" if per_rank else "equally many on each"
@@ -88,7 +84,7 @@ def check_stages(schedule: Schedule, stages: int, ranks: int) -> None:
 
 
 class Action(enum.Enum):
-    """What a rank does with the output of a stage for one micro-batch."""
+    """An action of a rank on the output of one stage for one micro-batch."""
 
     COMPUTE = enum.auto()
     SEND = enum.auto()
@@ -99,6 +95,10 @@ def forward_order(
     owners: Sequence[int], microbatches: int, rank: int
 ) -> list[tuple[Action, int, int]]:
     """Return the actions of one rank in order, each with its stage and micro-batch.
+
+    NCCL runs the sends and receives between two ranks on one stream, and a large send blocks that
+    stream until the peer reaches the matching receive. So all transfers of a pass are put in one
+    global order, and every rank issues its own in that order.
 
     Time is divided into ticks. In each, a rank computes at most one micro-batch of one stage, and
     then the outputs of that tick are transferred.

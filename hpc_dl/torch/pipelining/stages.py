@@ -1,4 +1,4 @@
-"""The stages on one rank, for micro-batches of one shape."""
+"""Run this rank's pipeline stages on the micro-batches of a batch, with torch's schedules."""
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,12 +19,17 @@ from hpc_dl.torch.pipelining.outputs import computed
 from hpc_dl.torch.pipelining.schedules import Action, forward_order
 from hpc_dl.torch.pipelining.tracing import forked_rng, rng_states
 
-#: Operations of torch, which a stage lists for its schedule.
+#: The point-to-point operations that a stage returns to its schedule.
 Ops = list[Any]
 
 
 class RandomStreams:
-    """Seeds the generators of the CPU and of this rank's device during a pass."""
+    """Gives each stage and micro-batch its own random numbers, derived from the global generator.
+
+    The ranks of a pipeline usually have the same seed, so that they draw the same batches. If the
+    model used the global generators directly, stages would draw equal dropout masks, and the
+    generators would drift apart, after which one rank's inputs no longer match another's labels.
+    """
 
     def __init__(self, device: torch.device, replica: int):
         self._device, self._replica, self._seed = device, replica, 0
@@ -62,7 +67,7 @@ class RandomStreams:
 
 
 class Rank(NamedTuple):
-    """What the stages of a rank share, whatever the shape of the batch."""
+    """The state that the stages of a rank share for all batch shapes."""
 
     forward: ForwardPass
     parameters: Mapping[int, Sequence[torch.nn.Parameter]]
@@ -76,7 +81,7 @@ class Rank(NamedTuple):
 
 
 class Stages:
-    """What this rank computes in a step, given micro-batches of one shape."""
+    """This rank's stages, traced for micro-batches of one shape."""
 
     def __init__(self, rank: Rank, trace: Trace, layout: StageLayout):
         """Describe the stages for a trace of the model; no rank waits for another."""
@@ -93,7 +98,7 @@ class Stages:
         self.refusal: HpcDlError | None = None
         """The reason why the last stage could not compute the loss in the latest step."""
         self.delivered: dict[tuple[int, int], Delivered] = {}
-        """What the first layer has received, by stage and micro-batch."""
+        """The activations that the first layer has received, by stage and micro-batch."""
         self._inputs: list[Any] = []
         self._targets: list[Any] = []
         self._loss_fn: Loss | None = None
@@ -142,7 +147,7 @@ class Stages:
     def train(
         self, x: Any, target: Any, loss_fn: Loss, scaler: torch.amp.GradScaler | None
     ) -> torch.Tensor:
-        """Compute the gradients of a batch, and return its loss where the last stage is."""
+        """Compute the gradients of a batch; return its loss on the last stage, and else zero."""
         microbatches = self.layout.microbatches
         self._inputs, self._targets = divide(x, microbatches), divide(target, microbatches)
         self._loss_fn, self._scaler, self.refusal = loss_fn, scaler, None
@@ -156,7 +161,7 @@ class Stages:
         try:
             for stage in early:
                 stage.begin(microbatches)
-            # Stages get the number of a micro-batch: torch divides tensors only.
+            # Stages receive the index of a micro-batch, because torch can split only tensors.
             self._schedule.step(numbers, target=numbers, microbatch=numbers)
             for stage in early:
                 stage.end()
@@ -244,7 +249,7 @@ class Stages:
     # --- forward only ---------------------------------------------------------------------
 
     def predict(self, batches: Sequence[Any]) -> list[Any]:
-        """Return the results of micro-batches on the rank with the last stage, else nothing."""
+        """Return the micro-batches' outputs on the last stage's rank, and else an empty list."""
         self._inputs = list(batches)
         self._rank.means.begin([tensors_in(x) for x in batches])
         try:
@@ -285,7 +290,7 @@ class Stages:
 
 
 class _Stage(PipelineStage):
-    """One stage, as torch's schedules call it."""
+    """A ``PipelineStage`` that supports activation checkpointing of its first layer."""
 
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Compute the gradients of a micro-batch."""
@@ -293,40 +298,48 @@ class _Stage(PipelineStage):
             return super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
 
     def backward_weight_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
-        """Compute the gradients of the weights, where a schedule does so later."""
+        """Compute the weight gradients, for schedules that defer them."""
         with self.submod.recomputing(bwd_chunk_id):  # type: ignore[operator]
             return super().backward_weight_one_chunk(bwd_chunk_id, *args, **kwargs)
 
 
 class EarlyTransfers(PipelineStage):
-    """A stage that receives and sends by itself, and leaves nothing of it to the schedule."""
+    """A stage that posts all of a step's receives at once, to overlap transfers with compute.
+
+    Torch's schedules post a receive when they need its tensors, and Gloo sends nothing before that.
+    The receive buffers exist anyway, so posting early costs no memory.
+
+    This requires a single stage per rank, so that neighbors send tensors of one kind each, in
+    micro-batch order. It is not used with NCCL, which serializes the operations with a peer, so
+    that early receives would block the sends.
+    """
 
     _microbatches = 0
     _forward: dict[int, Ops]
-    """What is being received, by micro-batch."""
+    """The pending receives, by micro-batch."""
     _backward: dict[int, Ops]
     _sent: Ops
 
     def begin(self, microbatches: int) -> None:
-        """Begin a step."""
+        """Start a step."""
         self._microbatches = microbatches
         self._forward, self._backward, self._sent = {}, {}, []
 
     def end(self) -> None:
-        """Wait until all is sent."""
+        """Wait until all sends are complete."""
         for work, _ in self._sent:
             work.wait()
         self._sent = []
 
     def get_fwd_recv_ops(self, fwd_chunk_id: int) -> Ops:
-        """Ask for the inputs of all micro-batches, and for their gradients."""
+        """Post the receives for the inputs and the gradients of all micro-batches."""
         if fwd_chunk_id == 0:
             self._forward = self._request(super().get_fwd_recv_ops)
             self._backward = self._request(super().get_bwd_recv_ops)
         return []
 
     def get_bwd_recv_ops(self, bwd_chunk_id: int) -> Ops:
-        """Return nothing: the gradients were asked for."""
+        """Return no operations: the receives for the gradients are already posted."""
         return []
 
     def get_fwd_send_ops(self, fwd_chunk_id: int) -> Ops:
@@ -344,7 +357,7 @@ class EarlyTransfers(PipelineStage):
         return super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
 
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
-        """Wait for the gradients of a micro-batch, and compute those before."""
+        """Wait for the output gradients of a micro-batch, and run its backward pass."""
         for work, _ in self._backward.pop(bwd_chunk_id):
             work.wait()
         return super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
@@ -358,12 +371,12 @@ class EarlyTransfers(PipelineStage):
 
 
 def _start(ops: Ops) -> Ops:
-    """Start operations; return them with their tensors, which have to stay until they end."""
+    """Start operations; return each with its tensor, which must stay alive until it completes."""
     return [(op.op(op.tensor, op.peer, op.group, op.tag), op.tensor) for op in ops]
 
 
 class _EarlyStage(_Stage, EarlyTransfers):
-    """One stage, which exchanges tensors while it computes."""
+    """A stage that overlaps its transfers with compute."""
 
 
 class _StageModule(torch.nn.Module):
@@ -374,11 +387,11 @@ class _StageModule(torch.nn.Module):
         self._stages, self._stage, self._own = stages, stage, parameters
 
     def parameters(self, recurse: bool = True) -> Iterator[torch.nn.Parameter]:
-        """Yield those of this stage, for schedules that compute their gradients apart."""
+        """Yield this stage's parameters, for schedules that defer the weight gradients."""
         return iter(self._own)
 
     def recomputing(self, microbatch: int) -> Any:
-        """Let checkpoints of activations call the first layer again."""
+        """Return a context in which activation checkpointing can recompute the first layer."""
         return self._stages.forward.delivering(
             self._stages.delivered.get((self._stage, microbatch))
         )
@@ -405,7 +418,7 @@ def refuse_unshared_scaler() -> None:
 
 
 def _computed_loss(loss: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
-    """Return what the last stage has computed, as it has the real target."""
+    """Return the loss unchanged: the last stage has already computed it from the real target."""
     return loss
 
 

@@ -1,4 +1,4 @@
-"""Let a model see other tensors in place of its parameters, and learn where it uses them."""
+"""Tools for tracing a model: substitute its parameters, and record its data flow between layers."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -126,13 +126,13 @@ def hidden(
     replace: Callable[[str, torch.Tensor], Any],
     layers: Iterable[torch.nn.Module] = (),
 ) -> Iterator[None]:
-    """Let a model see other tensors in place of its parameters.
+    """Temporarily substitute other tensors for a model's parameters.
 
-    Attributes of the instance hide those that ``torch.nn.Module`` registers.
+    This sets instance attributes, which shadow the parameters that ``torch.nn.Module`` registers.
 
     Args:
-        replace: returns what is seen, given the name and the parameter.
-        layers: in which buffers are hidden, too, as these would change.
+        replace: returns the substitute, given the name and the parameter.
+        layers: the modules whose buffers are substituted too, because a call would update them.
     """
     places = []
     seen: dict[int, Any] = {}
@@ -155,7 +155,7 @@ def hidden(
 
 
 def forked_rng(device: torch.device) -> AbstractContextManager[Any]:
-    """Return a context after which the generators of the CPU and of a device are as before."""
+    """Return a context that restores the generators of the CPU and of a device on exit."""
     if device.type == "cpu":
         return torch.random.fork_rng(devices=[])
     return torch.random.fork_rng(devices=[device], device_type=device.type)
@@ -169,23 +169,22 @@ def rng_states(device: torch.device) -> list[torch.Tensor]:
 
 
 class ParameterUses(TorchFunctionMode):
-    """Notes which parameters are used outside of layers, and when."""
+    """Records which parameters are used outside the layers, and when.
+
+    Args:
+        names: the names of the parameters, by id.
+        count_calls: returns the number of layer calls so far.
+    """
 
     def __init__(self, names: Mapping[int, str], count_calls: Callable[[], int]):
-        """Begin with no uses.
-
-        Args:
-            names: of the parameters, by id.
-            count_calls: returns how many layers have been called.
-        """
         super().__init__()
         self.found: dict[str, set[int]] = {}
-        """Parameter -> how many layers had been called when it was used."""
+        """For each parameter, the number of layer calls before each of its uses."""
         self._names, self._count_calls, self._is_paused = names, count_calls, False
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Note nothing, as a layer uses its own."""
+        """Ignore the uses in this context, in which a layer runs."""
         self._is_paused = True
         try:
             yield

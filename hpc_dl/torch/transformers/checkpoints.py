@@ -30,13 +30,13 @@ def last_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
             if damage is None:
                 found = str(folder)
                 break
-            log.warning("%s is not complete (%s), and is left out", folder, damage)
+            log.warning("%s is not complete (%s), and is skipped", folder, damage)
     path: str | None = hvd.broadcast_object(found)
     return path
 
 
 def _find_damage(folder: Path) -> str | None:
-    """Return what is wrong with a checkpoint; None if all of its files are complete."""
+    """Return a description of a checkpoint's damage, or None if all of its files are complete."""
     state = folder / "trainer_state.json"  # Written last.
     try:
         json.loads(state.read_text())
@@ -50,7 +50,7 @@ def _find_damage(folder: Path) -> str | None:
         else:
             continue
         if damaged and file.name.startswith("rng_state_"):
-            # Another rank's, written when rank 0 may have removed the older checkpoints already.
+            # Other ranks write these files after rank 0 may have removed the older checkpoints.
             log.warning("%s is damaged: its rank gets new random numbers", file)
             file.unlink()
         elif damaged:
@@ -59,7 +59,7 @@ def _find_damage(folder: Path) -> str | None:
 
 
 def _has_all_tensors(file: Path) -> bool:
-    """Tell whether a safetensors file is as long as its header says."""
+    """Return whether a safetensors file is as long as its header says."""
     with file.open("rb") as opened:
         length = int.from_bytes(opened.read(8), "little")
         if length > file.stat().st_size:

@@ -1,8 +1,9 @@
 """Make the Trainer continue from one of its checkpoints as if it had not been interrupted.
 
 The Trainer restores the model, optimizer, scheduler and RNGs itself. It derives its position in the
-data from the step count, so each rank adds a small file to the checkpoint with the true position
-and the state that the epoch started from.
+data from the step count, starts the epoch again and skips batches. That yields the same batches
+only if the samplers and the RNGs are as they were at the start of the epoch. So each rank adds a
+small file to the checkpoint with the true position and the state that the epoch started from.
 """
 
 import json
@@ -43,7 +44,7 @@ _RANDOM_DATA = (
 
 @dataclass
 class Position:
-    """Where a rank is in its data."""
+    """A rank's position in its training data."""
 
     epoch: int = 0
     batches: int = 0
@@ -91,7 +92,7 @@ class Resumption:
         return self._length is not None and self._position.batches >= self._length
 
     def release(self) -> None:
-        """Give the Trainer its own epoch loop back."""
+        """Restore the Trainer's own epoch loop."""
         unwrap_epochs(self._trainer)
 
     # --- following the training ------------------------------------------------------------
