@@ -28,7 +28,6 @@ from hpc_dl.core.launcher_env import (
 from hpc_dl.core.spec import check_options, parse
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
-
 log = logging.getLogger("hpc_dl.comm")
 
 #: Seconds for the other ranks to start a program, too, that joins in the place of their script.

@@ -78,6 +78,19 @@ def test_a_package_imports_only_lower_layers(package: str) -> None:
     ] == []
 
 
+def test_elasticity_is_hidden_behind_group() -> None:
+    """Other code asks ``group.is_elastic``, ``group.elastic`` or ``as_elastic``."""
+    assert [
+        f"{path}:{node.lineno}"
+        for package, path in _files()
+        if package != "comm" and path != PACKAGE / "world" / "group.py"
+        if "ElasticCommunicator" in (source := path.read_text())
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "isinstance"
+        if "ElasticCommunicator" in ast.unparse(node.args[1])
+    ] == []
+
+
 def _loaded(statement: str) -> set[str]:
     """Run a statement in a fresh interpreter and return the frameworks that it loaded."""
     code = f"{statement}\nimport json, sys\nprint(json.dumps(sorted(sys.modules)))"

@@ -11,7 +11,6 @@ from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.shm.mapped_files import FILE_BYTES, BufferFile, MappedFiles, find_file
 from hpc_dl.comm.shm.memory import CACHE_LINE, NodeBarrier, NodeGroup, SmallSums, Windows, allocate
 
-
 #: Up to this size it is not worth it to share the sum among the ranks.
 SMALL_BYTES = 64 * 1024
 #: Bytes of each rank's staging area, which should stay in cache.

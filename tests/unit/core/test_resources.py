@@ -1,5 +1,6 @@
 """What a process may use is what the system has free, and what its cgroups grant."""
 
+import resource
 from pathlib import Path
 
 import pytest
@@ -108,3 +109,22 @@ def test_jobs_follow_cores_and_memory(
 def test_this_machine_has_both() -> None:
     assert resources.cores() >= 1
     assert (resources.memory() or 0) > 10**7
+
+
+@pytest.mark.parametrize(
+    ("soft", "hard", "needed", "expected"),
+    [
+        (1024, 4096, 0, 4096),
+        (1024, 1 << 30, 0, resources.MAX_OPEN_FILES),
+        (1024, resource.RLIM_INFINITY, 1 << 18, 1 << 18),
+        (1 << 20, 1 << 30, 0, 1 << 20),
+    ],
+)
+def test_the_open_file_limit_is_raised_up_to_a_cap(
+    monkeypatch: pytest.MonkeyPatch, soft: int, hard: int, needed: int, expected: int
+) -> None:
+    limits = [(soft, hard)]
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: limits[-1])
+    monkeypatch.setattr(resource, "setrlimit", lambda kind, new: limits.append(new))
+    assert resources.raise_open_file_limit(needed) == expected
+    assert limits[-1] == (expected, hard)
