@@ -3,7 +3,7 @@
 ``KerasModel`` exposes the variables and the optimizer to the strategy as flat arrays.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NoReturn
@@ -29,11 +29,8 @@ from hpc_dl.strategies import Piece, Place, Strategy
 from hpc_dl.strategies.allreduce import AllReduce, chunks_of
 from hpc_dl.strategies.flat import AcceleratorModel
 from hpc_dl.strategies.session import StrategySession
-from hpc_dl.sync.chunks import Chunks
 from hpc_dl.sync.options import GradientOptions, is_overwritten_by_gradient
 from hpc_dl.sync.parameters import unwrap_variable
-
-Arrays = list[Array | None]
 
 
 class StrategySteps:
@@ -96,6 +93,8 @@ class StrategySteps:
         model = self._model_of(variables)
         model.check(variables)
         if backend.is_traced():
+            from hpc_dl.keras.in_graph import step_on_host
+
             is_allreduce = isinstance(self.session.strategy, AllReduce)
             chunks = chunks_of(model, self._policy) if is_allreduce else None
             step = partial(self._step, model, True)
@@ -132,47 +131,6 @@ class StrategySteps:
         finally:
             hooks.remove()
             self._hooks = None
-
-
-def step_on_host(
-    step: Callable[[Arrays], object],
-    gradients: Sequence[Any],
-    variables: Sequence[Any],
-    chunks: Chunks | None = None,
-    add_chunk: Callable[[int, Arrays], object] = lambda number, arrays: None,
-) -> None:
-    """From within a TensorFlow graph, call a Python function that updates the variables.
-
-    Args:
-        step: Receives the values of all gradients.
-        gradients: A tensor or None for each variable.
-        chunks: Defaults to a single chunk of all gradients.
-        add_chunk: Receives the index and values of each chunk as soon as the graph has them.
-    """
-    import tensorflow as tf
-
-    from hpc_dl.tensorflow import host
-
-    every = chunks or [range(len(gradients))]
-    present = [[n for n in chunk if gradients[n] is not None] for chunk in every]
-    native = [unwrap_variable(v) for v in variables]
-    received: dict[int, Array] = {}
-
-    def add(number: int, arrays: Sequence[Array]) -> None:
-        received.update(zip(present[number], arrays, strict=True))
-        add_chunk(number, [received.get(n) for n in every[number]])
-
-    def finish() -> list[Array]:
-        step([received.pop(n, None) for n in range(len(native))])
-        return [v.numpy() for v in native]
-
-    tensors = [[tf.convert_to_tensor(gradients[n]) for n in chunk] for chunk in present]
-    types, shapes = [v.dtype for v in native], [v.shape for v in native]
-    # Assign the variables again, so that the graph orders later reads after the step.
-    for v, value in zip(
-        native, host.call_by_chunks(add, finish, tensors, types, shapes), strict=True
-    ):
-        v.assign(value)
 
 
 def _arrays(gradients: Sequence[Any]) -> list[Array | None]:
