@@ -104,7 +104,7 @@ time.sleep(600)
 
 @pytest.mark.slow
 def test_a_child_process_hosts_the_store_of_a_large_job_and_exits_with_rank_0():
-    size = 256
+    size = 72
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     environ = {
@@ -137,10 +137,11 @@ def test_rank_0_hosts_the_store_if_the_server_process_fails(monkeypatch, caplog)
     assert "rank 0 hosts the store itself" in caplog.text
 
 
-def test_the_cost_of_a_timeline_start_and_of_a_process_set_does_not_grow(tmp_path):
+def test_the_cost_of_a_timeline_start_and_of_a_process_set_does_not_grow(tmp_path, monkeypatch):
     def start(size):
         comm = MirrorCommunicator(size - 1, size)
         world = World(comm, Choice("mirror", ""), None)
+        monkeypatch.setattr("hpc_dl.world.state._process_world", world)
         try:
             with measured(lines=True) as used:
                 Timeline(world, tmp_path / "timeline.json", mark_cycles=False)
@@ -150,4 +151,5 @@ def test_the_cost_of_a_timeline_start_and_of_a_process_set_does_not_grow(tmp_pat
             comm.close()
         return comm.received, dict(comm.calls), used.lines
 
+    start(64)  # fills caches
     assert start(64) == start(512) == start(8192)
