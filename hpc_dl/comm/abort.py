@@ -1,7 +1,7 @@
-"""End the whole job when one rank fails, with that rank's traceback.
+"""Abort the whole job when one rank fails, and print that rank's traceback.
 
-Without this a rank that raises would wait in ``MPI_Finalize`` while the others wait
-for it in a collective: a hang instead of an error.
+Otherwise a rank that raises would block in ``MPI_Finalize`` while the others wait for it in a
+collective, and the job would hang instead of failing.
 """
 
 import atexit
@@ -21,10 +21,7 @@ before_end: list[Callable[[], object]] = []
 
 
 def install() -> None:
-    """Make an unhandled exception on any thread of this rank end the whole job.
-
-    So does ``sys.exit`` with another code than 0.
-    """
+    """Abort the job on an unhandled exception in any thread, or on a nonzero ``sys.exit``."""
     if threading.excepthook is _report_thread:
         return
     sys.excepthook = report_and_end
@@ -34,10 +31,10 @@ def install() -> None:
 
 
 def end_job(code: int) -> NoReturn:
-    """Flush the output and end every rank of the job with ``code``; does not return.
+    """Flush the output and terminate every rank with exit code ``code``. Does not return.
 
-    Uses ``MPI_Abort`` where mpi4py runs; otherwise this process exits at once without
-    finalising, which every launcher takes as the failure of the job.
+    Uses ``MPI_Abort`` if MPI is running. Otherwise this process exits immediately without cleanup,
+    which every launcher treats as a job failure.
     """
     sys.stdout.flush()
     sys.stderr.flush()
@@ -52,11 +49,12 @@ def end_job(code: int) -> NoReturn:
 def report_and_end(
     kind: type[BaseException], error: BaseException | None, trace: TracebackType | None
 ) -> None:
-    """Print the traceback with this rank's number, then end the job; an ``excepthook``."""
+    """Exception hook that prints the traceback with the rank number and aborts the job."""
     if error is not None:
         error = original_error(error)
     text = "".join(traceback.format_exception(kind if error is None else type(error), error, trace))
-    # torch.distributed collects what hooks print, and shows it when they return; this one does not.
+    # torch.distributed captures a hook's output and prints it when the hook returns, which this one
+    # never does.
     shown = sys.__stderr__ if isinstance(sys.stderr, io.StringIO) else sys.stderr
     if shown is not None:
         shown.write(f"hpc_dl: {rank_label()} failed; ending the job\n{text}")
@@ -71,12 +69,12 @@ def _report_thread(args: "threading.ExceptHookArgs") -> None:
 
 # --- errors that TensorFlow wraps -----------------------------------------------------
 
-#: The last error raised in a place where TensorFlow passes on no more than its text.
+#: The last exception raised in a callback from which TensorFlow propagates only the message.
 _original: list[BaseException] = []
 
 
 def keep_original_error(error: BaseException) -> None:
-    """Keep an error that a framework will wrap into one of its own, for ``original_error``."""
+    """Remember an exception that a framework is about to wrap, for ``original_error``."""
     _original[:] = [error]
 
 
@@ -91,10 +89,10 @@ def original_error(error: BaseException) -> BaseException:
 
 
 class _TrackedExit(SystemExit):
-    """Raised by ``sys.exit``, to learn whether it ended the program or was caught.
+    """Raised by ``sys.exit``, to detect whether the exit was caught or terminated the program.
 
-    Python calls no hook for this exception. Where it is not caught, the interpreter drops it
-    when no code of the program is running any more.
+    Python calls no hook for ``SystemExit``. If it is not caught, the interpreter releases it when
+    no frame of the program is left.
     """
 
     status = 0
@@ -106,17 +104,17 @@ class _TrackedExit(SystemExit):
 
 
 def track_exit() -> None:
-    """Let ``fails`` know whether ``sys.exit`` has ended the program with an error."""
+    """Patch ``sys.exit`` so that ``fails`` can detect a nonzero exit."""
     sys.exit = _exit
 
 
 def _exit(status: Any = None, /) -> NoReturn:
-    """Raise SystemExit, as Python's own ``sys.exit`` does."""
+    """Raise ``SystemExit``, like the built-in ``sys.exit``."""
     raise _TrackedExit(status)
 
 
 def fails() -> bool:
-    """Tell whether this rank is leaving the program with an error, which will end the job."""
+    """Return whether this rank is exiting with an error, which will abort the job."""
     return bool(_TrackedExit.status)
 
 

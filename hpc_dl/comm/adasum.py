@@ -1,8 +1,8 @@
-"""Adasum over any communicator: pairs of ranks are combined, then pairs of pairs.
+"""Adasum reduction on top of any communicator, by recursive pairwise combination.
 
-Maleki et al., "Scaling distributed training with adaptive summation" (MLSys 2021). Each rank gets
-one share of all vectors, combines them, and sends its share of the result to the others: 2 (n-1)/n
-of the bytes of a vector in each direction, as in a ring.
+Maleki et al., "Scaling distributed training with adaptive summation" (MLSys 2021). Each rank
+receives one shard of every vector, combines them, and all-gathers its shard of the result. As in a
+ring all-reduce, it sends and receives 2 (n-1)/n times the size of a vector.
 """
 
 import sys
@@ -14,16 +14,12 @@ import numpy as np
 from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.errors import UnsupportedError
 
-#: A vector whose squared length is smaller counts as zero, as in Horovod.
+#: A vector with a smaller squared norm is treated as zero, as in Horovod.
 TINY = float(np.sqrt(np.finfo(np.float64).tiny))
 
 
 def check_size(size: int) -> None:
-    """Refuse a number of ranks that cannot be paired.
-
-    Raises:
-        UnsupportedError: it is no power of two.
-    """
+    """Raise ``UnsupportedError`` unless the number of ranks is a power of two."""
     if size & (size - 1):
         raise UnsupportedError(
             f"Adasum combines pairs of ranks and needs a power of two of them; got {size}. Use "
@@ -32,13 +28,14 @@ def check_size(size: int) -> None:
 
 
 def combine(shares: list[Array], sum_rows: Callable[[Array], Array]) -> Array:
-    """Combine the same share of each rank's vector.
+    """Combine the corresponding shards of all ranks' vectors.
 
     Args:
-        shares: by rank; a power of two of them.
-        sum_rows: sums a row of numbers over all ranks, to the same bits on each.
+        shares: One shard per rank. Their number must be a power of two.
+        sum_rows: Sums a row over all ranks, with a bitwise identical result on each.
     """
-    with np.errstate(all="ignore"):  # a warning, raised on one rank, would leave the others waiting
+    # A warning raised as an error on one rank would hang the others.
+    with np.errstate(all="ignore"):
         while len(shares) > 1:
             pairs = list(zip(shares[::2], shares[1::2], strict=True))
             products = sum_rows(np.array([(a @ b, a @ a, b @ b) for a, b in pairs]).reshape(-1))

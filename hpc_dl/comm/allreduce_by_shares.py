@@ -1,4 +1,4 @@
-"""All-reduce between nodes in which each sums a share of the buffer, piece by piece."""
+"""Pipelined inter-node all-reduce: a direct reduce-scatter followed by an all-gather."""
 
 from collections.abc import Callable, Sequence
 from typing import Protocol
@@ -11,18 +11,19 @@ from hpc_dl.core.arrays import is_half
 
 
 class Turns(Protocol):
-    """Messages between all pairs of nodes; all nodes take the same turns in the same order."""
+    """Pairwise exchanges between all nodes. Every node takes the same turns in the same order."""
 
     def take(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
-        """Start to send each node its piece, and to receive one from each.
+        """Start sending one chunk to each node and receiving one from each.
 
         Args:
-            outgoing: contiguous pieces by node, not to be written to before the turn is complete.
-            incoming: by node, as long as the piece that it sends.
+            outgoing: Contiguous chunks, by node. They must not be modified until the turn
+                completes.
+            incoming: Receive buffers, by node, each as long as the chunk that the node sends.
         """
 
     def end(self, pending: int = 0) -> None:
-        """Wait until no more than the ``pending`` last turns with a node are under way."""
+        """Wait until at most the last ``pending`` exchanges are in flight."""
 
 
 def allreduce_by_shares(
@@ -36,28 +37,29 @@ def allreduce_by_shares(
     piece_bytes: int,
     under_way: int,
 ) -> None:
-    """Combine 1-D arrays over all nodes, in place.
+    """Reduce 1-D arrays over all nodes, in place. Each node reduces one shard.
 
-    A piece is summed when those of all nodes are there, and its sum leaves at once, while later
-    pieces still come in. Sums are taken in the order of ranks, first inside a node, then between
-    nodes.
+    A chunk is reduced as soon as it has arrived from all nodes, and the result is sent while later
+    chunks are still arriving. Sums are computed in rank order, first within each node and then
+    across nodes.
 
     Args:
-        begin: starts the messages of one kind, from its number and the most turns under way.
-        rank: the number of this node.
-        size: the number of nodes.
-        views: the arrays of the ranks of this node.
+        begin: Creates a sequence of exchanges, given a tag and the maximum number in flight.
+        rank: Index of this node.
+        size: Number of nodes.
+        views: The arrays of this node's ranks.
         op: SUM, MIN, MAX or PRODUCT.
-        inside: a factor on what each node sends to the others.
-        between: a factor on the result.
-        piece_bytes: the most bytes of a message.
-        under_way: turns with other nodes that are under way at a time.
+        inside: Factor applied to a node's partial result before it is sent.
+        between: Factor applied to the final result.
+        piece_bytes: Maximum message size.
+        under_way: Maximum number of exchanges in flight.
     """
     flat, others = views[0], size - 1
     longest = -(-len(flat) // size)
     step = min(piece_bytes // flat.itemsize, longest)
     rounds = [_pieces(len(flat), size, at, step) for at in range(0, longest, step)]
-    # So many rounds are sent before the first is summed, and again before it is complete.
+    # Pipeline depth: the rounds between sending and reducing a chunk, and again until it is
+    # complete.
     ahead = min(1 + under_way // others, len(rounds))
     landing = np.empty((ahead + 1, size, step), flat.dtype)
     scatter, gather = begin(0, under_way), begin(1, under_way)
@@ -85,21 +87,19 @@ def allreduce_by_shares(
 
 
 def _pieces(length: int, size: int, at: int, step: int) -> list[slice]:
-    """Return the pieces of one round: one of each node's share, from ``at`` in it on."""
+    """Return the chunks of one round: one from each node's shard, starting at offset ``at``."""
     shares = (share_bounds(length, owner, size) for owner in range(size))
     return [slice(min(lo + at, hi), min(lo + at + step, hi)) for lo, hi in shares]
 
 
 def split_scale(dtype: np.dtype[np.generic], scale: float, ranks: int) -> tuple[float, float]:
-    """Return the factors on what a node sends, and on the result, which together are ``scale``.
+    """Split ``scale`` into a factor on each node's partial sum and a factor on the result.
 
-    The sum of a node goes on as 16 bits where the type has so many. For an average each node sends
-    its mean, which neither overflows nor is lost among many nodes.
+    Partial sums of 16-bit floats are sent in 16 bits. For an average, each node therefore sends its
+    mean, which neither overflows nor underflows with many nodes.
 
     Args:
-        dtype: of the arrays.
-        scale: a factor on the result.
-        ranks: of the largest node.
+        ranks: Number of ranks on the largest node.
     """
     if ranks > 1 and is_half(dtype) and 0 < scale < 1:
         inside = max(scale, 1 / ranks)

@@ -1,4 +1,4 @@
-"""The base class of communicators, which checks arguments, orders calls and detects stalls."""
+"""Base class of communicators: argument checks, call ordering and stall detection."""
 
 import functools
 import logging
@@ -32,9 +32,9 @@ def warn_once(rank: int, message: str) -> None:
 
 
 class BaseCommunicator(ABC):
-    """Turns the calls of users into collectives on flat, contiguous host arrays.
+    """Implements the ``Communicator`` API on top of primitives for flat, contiguous host arrays.
 
-    A subclass provides those: the methods with a leading underscore.
+    Subclasses provide the primitives, whose names start with an underscore.
     """
 
     name: str = "base"
@@ -42,7 +42,7 @@ class BaseCommunicator(ABC):
     has_adasum: bool = True
     """Always true: Adasum is built on the other collectives where a library lacks it."""
     gathers_device_tensors: bool = False
-    """Whether the collectives beside all-reduce and broadcast take tensors on GPUs, too."""
+    """Whether collectives other than all-reduce and broadcast also accept device tensors."""
     has_device_streams: bool = False
     """Whether collectives on device tensors are only enqueued, so that ``launch`` never blocks."""
 
@@ -59,7 +59,7 @@ class BaseCommunicator(ABC):
         self.watchdog = StallWatchdog(self.name, rank, size)
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Let subclasses define ``allgather_into_array`` by its name in the first release, too."""
+        """Let subclasses define ``allgather_into_array`` under its former name, ``exchange``."""
         super().__init_subclass__(**options)
         for new in ("allgather_into_array", "_allgather_into_array"):
             old = new.replace("allgather_into_array", "exchange")
@@ -75,11 +75,11 @@ class BaseCommunicator(ABC):
 
     @abstractmethod
     def _allgather(self, x: Array) -> list[Array]:
-        """Return every rank's array, by rank; the lengths of dimension 0 may differ."""
+        """Return every rank's array, in rank order. Dimension 0 may differ between ranks."""
 
     @abstractmethod
     def _broadcast(self, flat: Array, root: int) -> None:
-        """Overwrite the 1-D ``flat`` with that of rank ``root``."""
+        """Overwrite the 1-D array ``flat`` with the values of rank ``root``."""
 
     @abstractmethod
     def _alltoall(self, parts: list[Array]) -> list[Array]:
@@ -124,11 +124,11 @@ class BaseCommunicator(ABC):
         np.concatenate(self._allgather((share * scale).astype(flat.dtype)), out=flat)
 
     def _allreduce_device(self, x: Any, op: Op, scale: float) -> None:
-        """Reduce a CUDA tensor in place, where the communicator can."""
+        """Reduce a device tensor in place, if the communicator supports it."""
         raise UnsupportedError(self._no_device(x))
 
     def _adasum_device(self, x: Any, scale: float) -> None:
-        """Combine a CUDA tensor by Adasum, in place, where it may be copied through the host."""
+        """Reduce a device tensor with Adasum, in place, by copying it through the host."""
         self.check_device(x)
         warn_once(self.rank, f"tensors on {x.device.type} are copied through the host for Adasum")
         host = x.detach().cpu().contiguous()
@@ -136,7 +136,7 @@ class BaseCommunicator(ABC):
         x.copy_(host)
 
     def _broadcast_device(self, x: Any, root: int) -> None:
-        """Broadcast a CUDA tensor in place, where the communicator can."""
+        """Broadcast a device tensor in place, if the communicator supports it."""
         raise UnsupportedError(self._no_device(x))
 
     # --- the methods of Communicator -----------------------------------------------
@@ -144,17 +144,17 @@ class BaseCommunicator(ABC):
     def allreduce(
         self, x: Array, op: Op = Op.SUM, scale: float = 1.0, name: str | None = None
     ) -> Array:
-        """Combine ``x`` over all ranks, in place, and return it.
+        """Reduce ``x`` over all ranks in place, and return it.
 
         Args:
-            x: any shape, contiguous. All ranks pass the same shape and type.
-            op: AVERAGE divides the sum by the number of ranks; integers are rounded towards zero.
-            scale: a factor on the result of SUM and AVERAGE, applied in the same pass.
-            name: by which Horovod matches the calls of the ranks, in whatever order they
-                come; the other communicators match calls by their order.
+            x: A contiguous array with the same shape and dtype on all ranks.
+            op: The reduction. An AVERAGE of integers is rounded toward zero.
+            scale: Factor applied to the result of SUM or AVERAGE, in the same pass.
+            name: Horovod matches calls by this name, in any order. The other communicators match
+                calls by their order.
 
         Raises:
-            UnsupportedError: not contiguous, or a type the op is not defined for.
+            UnsupportedError: ``x`` is not contiguous, or ``op`` is not defined for its dtype.
         """
         self._queue.run(self._allreduce_call(x, op, scale))
         return x
@@ -162,15 +162,15 @@ class BaseCommunicator(ABC):
     def allreduce_async(
         self, x: Array, op: Op = Op.SUM, scale: float = 1.0, name: str | None = None
     ) -> Work:
-        """Start ``allreduce``; ``x`` is not to be touched until ``wait`` returns it."""
+        """Start an ``allreduce``. Do not access ``x`` until ``wait`` returns it."""
         return self.persistent_allreduce(x, op, scale, name)()
 
     def persistent_allreduce(
         self, x: Array, op: Op = Op.SUM, scale: float = 1.0, name: str | None = None
     ) -> Callable[[], Work]:
-        """Return a function that starts ``allreduce`` of ``x``, as often as it is called.
+        """Return a function that starts an ``allreduce`` of ``x`` each time it is called.
 
-        The arguments are checked here, once; a start costs as little as it can.
+        The arguments are checked only once, which minimizes the overhead of each start.
         """
         call = self._allreduce_call(x, op, scale)
 
@@ -200,7 +200,7 @@ class BaseCommunicator(ABC):
         return self._watched("allreduce", x, run)
 
     def allgather(self, x: Array) -> list[Array]:
-        """Return every rank's ``x``, by rank. Dimension 0 may differ, the others must not."""
+        """Return every rank's ``x``, in rank order. Only dimension 0 may differ between ranks."""
         result: list[Array] = self._queue.run(self._allgather_call(x))
         return result
 
@@ -213,12 +213,12 @@ class BaseCommunicator(ABC):
         return self._watched("allgather", x, lambda: self._allgather(x))
 
     def broadcast(self, x: Array, root: int = 0) -> Array:
-        """Overwrite ``x``, in place, with that of rank ``root``, and return it."""
+        """Overwrite ``x`` in place with the values of rank ``root``, and return it."""
         self._queue.run(self._broadcast_call(x, root))
         return x
 
     def broadcast_async(self, x: Array, root: int = 0) -> Work:
-        """Start ``broadcast``; ``x`` is not to be touched until ``wait`` returns it."""
+        """Start a ``broadcast``. Do not access ``x`` until ``wait`` returns it."""
         call = self._broadcast_call(x, root)
 
         def run() -> Array:
@@ -256,8 +256,9 @@ class BaseCommunicator(ABC):
         rows = {(tuple(part.shape[1:]), part.dtype) for part in ready}
         if len(rows) > 1 or min(part.ndim for part in ready) == 0:
             raise UnsupportedError(
-                "alltoall sends rows: parts have one dimension or more, may differ in dimension 0, "
-                f"and are alike otherwise; got shapes {[part.shape for part in ready]} of types "
+                "alltoall sends rows: the parts must have at least one dimension, the same "
+                "dtype, and the same shape except in dimension 0; got shapes "
+                f"{[part.shape for part in ready]} and dtypes "
                 f"{', '.join(dict.fromkeys(str(part.dtype) for part in ready))}"
             )
         return self._watched("alltoall", ready[0], lambda: self._alltoall(ready))
@@ -282,10 +283,10 @@ class BaseCommunicator(ABC):
         return result
 
     def reduce_scatter(self, x: Array, op: Op = Op.SUM, scale: float = 1.0) -> Array:
-        """Combine ``x`` over all ranks and return this rank's share along dimension 0.
+        """Reduce ``x`` over all ranks and return this rank's shard along dimension 0.
 
-        Rank ``r`` gets the ``r``-th of ``size`` nearly equal parts; the first
-        ``len(x) % size`` ranks get one row more.
+        Rank ``r`` receives the ``r``-th of ``size`` nearly equal shards. The first ``len(x) %
+        size`` ranks receive one extra row.
         """
         result: Array = self._queue.run(self._reduce_scatter_call(x, op, scale))
         return result
@@ -314,16 +315,17 @@ class BaseCommunicator(ABC):
         return self._watched("reduce_scatter", x, run)
 
     def reduce_scatter_into(self, out: Any, x: Any, op: Op = Op.SUM, scale: float = 1.0) -> None:
-        """Reduce ``x`` over all ranks, and write this rank's equal part of it to ``out``.
+        """Reduce ``x`` over all ranks, and write this rank's equally sized shard to ``out``.
 
-        Like the two methods below, this takes contiguous device tensors whose sizes all ranks
-        know, and needs ``gathers_device_tensors``. ``x`` is floating point, and may be changed.
+        Like ``allgather_into`` and ``alltoall_into``, this takes contiguous device tensors whose
+        sizes all ranks know, and requires ``gathers_device_tensors``. ``x`` must be floating point,
+        and may be overwritten.
         """
         op, scale = self._resolve(x, Op(op), scale, "reduce_scatter")
         self._run_into("reduce_scatter", self._reduce_scatter_into, out, x, op, scale)
 
     def allgather_into(self, out: Any, x: Any) -> None:
-        """Concatenate every rank's ``x`` in ``out``, of which ``x`` may be this rank's part."""
+        """Concatenate every rank's ``x`` into ``out``, of which ``x`` may be a slice."""
         self._run_into("allgather", self._allgather_into, out, x)
 
     def alltoall_into(
@@ -349,20 +351,20 @@ class BaseCommunicator(ABC):
     exchange = allgather_into_array  # its name in the first release
 
     def barrier(self) -> None:
-        """Wait until all ranks have called it."""
+        """Block until all ranks have reached the barrier."""
         empty = np.empty(0, np.uint8)
         self._queue.run(self._watched("barrier", empty, self._barrier))
 
     def run(self, call: Callable[[], Any]) -> Any:
-        """Make ``call``, which may use this communicator, after all collectives started before."""
+        """Run ``call``, which may use this communicator, after all pending collectives."""
         return self._queue.run(call)
 
     def submit(self, call: Callable[[], Any]) -> Work:
-        """Start ``call``, which may use this communicator, in the order of the collectives."""
+        """Enqueue ``call``, which may use this communicator, after all pending collectives."""
         return self._queue.submit(call)
 
     def launch(self, call: Callable[[], Any], device: Any = None) -> Work:
-        """Make ``call`` now, in a side stream; see ``hpc_dl.comm.streams.submit_on_device``."""
+        """Run ``call`` now, on a side stream; see ``hpc_dl.comm.streams.submit_on_device``."""
         work: Work = self._queue.launch(call, device)
         return work
 
@@ -378,14 +380,15 @@ class BaseCommunicator(ABC):
         return self._queue.submit(call)
 
     def owns(self, x: Array) -> bool:
-        """Tell whether ``x`` lies in memory from ``allocate``.
+        """Return whether ``x`` is stored in memory from ``allocate``.
 
-        Such memory has a path of its own, so all ranks must pass it alike.
+        Such memory takes a separate code path, so either all ranks or none must pass it to a
+        collective.
         """
         return False
 
     def check_device(self, x: Any) -> None:
-        """Refuse a device tensor, unless it may be copied through the host."""
+        """Raise an error for a device tensor, unless it may be copied through the host."""
         raise UnsupportedError(self._no_device(x))
 
     def note_host_copy(self, x: Any) -> None:
@@ -400,12 +403,12 @@ class BaseCommunicator(ABC):
         return f"the communicator {self.name!r} cannot make this collective on the device"
 
     def failure(self) -> HpcDlError | None:
-        """Return the error for a rank that waits for others in vain, as one is lost."""
+        """Return the error to raise instead of waiting if a peer has been lost, or None."""
         return None
 
     @abstractmethod
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
-        """Form sub-groups of the ranks that give the same color, ordered by key, then rank."""
+        """Create subgroups of the ranks that pass the same color, ordered by key, then rank."""
 
     def split_by_node(self) -> tuple[Communicator, Communicator]:
         """Return communicators of this node's ranks, and of the ranks with this local rank.
@@ -426,26 +429,26 @@ class BaseCommunicator(ABC):
         return self._by_node
 
     def allocate(self, nbytes: int) -> NDArray[np.uint8]:
-        """Return zeroed memory in which ``allreduce`` is fastest. All ranks call it alike."""
+        """Allocate zeroed memory for which ``allreduce`` is fastest. Collective."""
         return np.zeros(nbytes, np.uint8)
 
     def quiesce(self) -> None:
-        """Finish pending calls, and end the communication thread."""
+        """Complete pending calls and stop the communication thread."""
         self._queue.close()
         self.watchdog.close()
 
     def wait_for_devices(self) -> None:  # noqa: B027
-        """Return when this rank's GPU has the results of all calls so far."""
+        """Block until all collectives issued so far have completed on this rank's device."""
 
     def close(self) -> None:
-        """Finish pending calls, and free what was allocated. All ranks call it."""
+        """Complete pending calls and release resources. Collective: every rank must call it."""
         self.quiesce()
         parts, self._by_node = self._by_node or (), None
         for part in parts:
             part.close()
 
     def abandon(self) -> None:
-        """Free what can be freed without the other ranks, of which some are lost."""
+        """Release local resources without involving the other ranks, after a rank failure."""
         parts, self._by_node = self._by_node or (), None
         for part in parts:
             if isinstance(part, BaseCommunicator):
@@ -463,7 +466,7 @@ class BaseCommunicator(ABC):
         return run
 
     def _is_rescaled(self, x: Array, op: Op, scale: float) -> bool:
-        """Tell whether a sum has to be divided or scaled afterwards, as that of integers."""
+        """Return whether the sum must be scaled in a separate step, as for integers."""
         return op is Op.AVERAGE or (op is Op.SUM and scale != 1.0 and is_integer(x))
 
     def _rescale(self, total: Array, op: Op, scale: float) -> None:
@@ -472,10 +475,9 @@ class BaseCommunicator(ABC):
     # --- argument checks, made before any rank waits for another ---------------------
 
     def _resolve(self, x: Array, op: Op, scale: float, call: str) -> tuple[Op, float]:
-        """Check op and scale against the type of ``x``.
+        """Validate ``op`` and ``scale`` for the dtype of ``x``, and return the effective values.
 
-        Returns:
-            For AVERAGE a scaled SUM, except of integers; see ``BaseCommunicator._rescale``.
+        AVERAGE becomes a scaled SUM, except for integers; see ``_rescale``.
         """
         if is_device_tensor(x):
             dtype: Any = x.dtype
@@ -493,24 +495,25 @@ class BaseCommunicator(ABC):
             return Op.SUM, scale / self.size
         if scale != 1.0 and op in (Op.MIN, Op.MAX, Op.PRODUCT):
             raise UnsupportedError(
-                f"a scale factor ({scale}) goes with the ops sum and average, not with {op.value}"
+                f"a scale factor ({scale}) is supported only with the ops sum and average, not "
+                f"with {op.value}"
             )
         return op, scale
 
     def _check_array(self, x: Array, call: str) -> None:
         if not isinstance(x, np.ndarray):
             raise UnsupportedError(
-                f"{call} over {self.name!r} takes NumPy arrays; got {type(x).__name__}. "
-                "hpc_dl.arrays.host_view gives the array of a torch or TensorFlow tensor"
+                f"{call} over {self.name!r} takes NumPy arrays; got {type(x).__name__}. Convert a "
+                "torch or TensorFlow tensor with hpc_dl.arrays.host_view"
             )
         if x.dtype.hasobject:
             raise UnsupportedError(
-                f"{call} moves the bytes of an array, and one of type object holds addresses; "
-                "use hpc_dl.torch.allgather_object or broadcast_object"
+                f"{call} sends the bytes of an array, which for dtype object are pointers; use "
+                "hpc_dl.torch.allgather_object or broadcast_object"
             )
 
     def _flat(self, x: Array, call: str) -> Array:
-        """Return a view of one dimension; tensors on GPUs as they are."""
+        """Return a 1-D view of a host array; device tensors are returned unchanged."""
         if is_device_tensor(x):
             tensor: Array = self._contiguous_tensor(x, call)
             return tensor
@@ -543,8 +546,8 @@ class BaseCommunicator(ABC):
     def _no_device(self, x: Any, call: str = "this collective") -> str:
         if x.device.type == "meta":
             return (
-                "a tensor on the device 'meta' has no values; let its module have some first, by "
-                "module.to_empty(device='cpu') and what initialises it"
+                "a tensor on the device 'meta' has no values; materialize its module with "
+                "module.to_empty(device='cpu') and initialize it first"
             )
         return (
             f"{call} over {self.name!r} cannot take a tensor on {x.device}; use the "
@@ -555,7 +558,7 @@ class BaseCommunicator(ABC):
     def _check_rank(self, rank: int, argument: str) -> None:
         if not 0 <= rank < self.size:
             raise OptionError(
-                f"{argument} {rank} is no rank of this group; valid: 0..{self.size - 1}"
+                f"{argument} {rank} is not a rank of this group; valid: 0..{self.size - 1}"
             )
 
     def _check_address(self, rank: int, argument: str, tag: int) -> None:
@@ -567,17 +570,17 @@ class BaseCommunicator(ABC):
 
     def _check_color(self, color: int | None) -> None:
         if color is not None and color < 0:
-            raise OptionError(f"split: color {color}; valid: 0 or more, or None to stay outside")
+            raise OptionError(f"split: color {color}; valid: 0 or more, or None to be in no group")
 
 
 def check_number_type(dtype: np.dtype[Any], op: Op) -> bool:
-    """Refuse a type that ``op`` is not defined for, before any rank waits for another.
+    """Check that ``op`` is defined for ``dtype``, before any rank waits for another.
 
     Returns:
-        Whether values of this type can be divided: whether they have an average.
+        Whether the dtype supports true division, as an average requires.
 
     Raises:
-        UnsupportedError: the message lists what is defined.
+        UnsupportedError: It is not defined. The message lists the valid choices.
     """
     if dtype.kind == "b":
         if op not in (Op.MIN, Op.MAX):

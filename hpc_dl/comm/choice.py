@@ -1,4 +1,4 @@
-"""Choose the communicator of this process: by its launcher, and by what is installed."""
+"""Select the default communicator from the launcher and the installed libraries."""
 
 import importlib.util
 import os
@@ -77,24 +77,27 @@ def choose(framework: str | None = None) -> Choice:
 
 
 def _choose_without_mpi(launcher: Launcher) -> Choice | None:
-    """Choose for ranks that do not know MPI; None: Slurm's own library may tell it of them."""
+    """Choose for a launcher without MPI support; None if Slurm's PMI library may provide it."""
     place = find_place()
     if place.launcher != launcher.name or place.rank >= (place.size or 0):
         given = " ".join(f"{name}={os.environ.get(name)!r}" for name in ("RANK", "WORLD_SIZE"))
-        raise OptionError(f"{given}: give the number of this rank, from 0, and that of all ranks")
+        raise OptionError(
+            f"{given}: RANK must be this process's rank, counted from 0, and WORLD_SIZE the "
+            "number of ranks"
+        )
     if launcher.size == 1:
         return Choice("serial", f"started by {launcher.name} with one rank{_idle_tasks()}")
     instead = f"start them with `hpc-dl launch -n {launcher.size}`"
     if launcher.name == "Lightning":
         raise LaunchError(
-            f"Lightning started {launcher.size} ranks, but its first process has called hvd.init() "
-            "before there were others. Call it in setup() of the module or a callback, where all "
-            f"are connected, or {instead}"
+            f"Lightning started {launcher.size} ranks, but its first process called hvd.init() "
+            "before the others existed. Call it in setup() of the module or a callback, when all "
+            f"ranks are connected, or {instead}"
         )
     if launcher.name == "a launcher for PyTorch" and "MASTER_ADDR" not in os.environ:
         raise LaunchError(
-            f"RANK and WORLD_SIZE={launcher.size} are set, but no MASTER_ADDR, where ranks find "
-            f"each other. If this process is alone, `unset RANK WORLD_SIZE`; else {instead}"
+            f"RANK and WORLD_SIZE={launcher.size} are set, but no MASTER_ADDR for the rendezvous. "
+            f"For a single process, run `unset RANK WORLD_SIZE`; otherwise {instead}"
         )
     if importlib.util.find_spec("torch") is not None:
         return Choice("torch", f"started by {launcher.name}, without MPI")
@@ -107,7 +110,7 @@ def _choose_without_mpi(launcher: Launcher) -> Choice | None:
 
 
 def _idle_tasks() -> str:
-    """Say that the Slurm job of this single process has more tasks."""
+    """Return a hint if this single process runs in a Slurm job with several tasks."""
     tasks = os.environ.get("SLURM_NTASKS", "1")
     return "" if tasks == "1" else f"; the job has {tasks} tasks, which srun would start"
 
@@ -121,7 +124,7 @@ def _not_installed(launcher: str, framework: str | None) -> str:
 
 
 def has_gpu(framework: str | None) -> bool:
-    """Ask the framework, if it is loaded, whether it sees a GPU."""
+    """Return whether the framework is loaded and sees a GPU."""
     if framework in ("torch", None) and "torch" in sys.modules:
         return gpu_type() is not None
     tf = sys.modules.get("tensorflow")
@@ -130,8 +133,8 @@ def has_gpu(framework: str | None) -> bool:
     return False
 
 
-#: The backends that torch has built in, for versions that cannot be asked (before 2.6). RCCL goes
-#: by NCCL's name.
+#: torch's built-in backends, for versions before 2.6, which cannot be queried. RCCL is registered
+#: as NCCL.
 GPU_BACKENDS = {"cuda": "nccl", "xpu": "xccl"}
 
 
@@ -166,15 +169,15 @@ class HorovodBuild(NamedTuple):
     nccl: bool
 
 
-#: Framework -> Horovod's library for it.
+#: Horovod's native library for each framework.
 _LIBRARIES = {"torch": "torch/mpi_lib_v2*.so", "tensorflow": "tensorflow/mpi_lib*.so"}
 
 
 def installed_horovod() -> HorovodBuild | None:
-    """Inspect the files of an installed Horovod, without loading its libraries.
+    """Inspect the files of an installed Horovod without loading its libraries.
 
-    Returns None also where a script has put this package in Horovod's place: that one could not be
-    loaded.
+    Returns None if Horovod is missing, or cannot be imported because the script has aliased it to
+    this package.
     """
     if horovod_is_replaced():
         return None
@@ -188,12 +191,12 @@ def installed_horovod() -> HorovodBuild | None:
         for framework, pattern in _LIBRARIES.items()
         for path in Path(home).glob(pattern)
     }
-    # A build with NCCL calls it by this name; loading the library to ask would start MPI.
+    # An NCCL build references this symbol. Loading the library to query it would initialize MPI.
     nccl = any(b"ncclAllReduce" in path.read_bytes() for path in libraries.values())
     return HorovodBuild(frozenset(libraries), nccl)
 
 
 def horovod_is_replaced() -> bool:
-    """Tell whether a script has put this package in Horovod's place, in ``sys.modules``."""
+    """Return whether the script has aliased Horovod to this package in ``sys.modules``."""
     modules = (sys.modules.get(f"horovod.{name}") for name in _LIBRARIES)
     return any(getattr(module, "__name__", "").startswith("hpc_dl") for module in modules)

@@ -1,4 +1,8 @@
-"""Choose and create the communicator of a job, from a spec such as ``mpi:cuda=stage``."""
+"""Create a job's communicator from a spec string such as ``mpi:cuda=stage``.
+
+A child process of a rank gets the ``serial`` communicator, so that it does not disturb the job. The
+exception is a wrapper script that never connects: the program that it starts may act as the rank.
+"""
 
 import atexit
 import faulthandler
@@ -30,11 +34,11 @@ from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
 log = logging.getLogger("hpc_dl.comm")
 
-#: Seconds for the other ranks to start a program, too, that joins in the place of their script.
+#: Seconds that a program started by a wrapper script waits for its peers on the other ranks.
 JOIN_TIMEOUT = 600
 
-# A forked child, such as a worker of a DataLoader, must not collect garbage that it inherits: a
-# process group of gloo then waits for ever for its threads, which only the rank has.
+# A forked child, such as a DataLoader worker, must not collect inherited garbage: the destructor of
+# a gloo process group would wait forever for threads that exist only in the parent.
 os.register_at_fork(after_in_child=gc.freeze)
 
 
@@ -62,8 +66,8 @@ def make(spec: str = "auto", framework: str | None = None) -> tuple[Communicator
         raise OptionError.unknown("communicator", parsed.name, [*_MAKERS, "auto"])
     if ELASTIC in os.environ and parsed.name not in _ELASTIC:
         raise OptionError(
-            f"the communicator {parsed.name!r} cannot go on without a lost rank, and this job is "
-            f"elastic: use {' or '.join(map(repr, _ELASTIC))}, or leave the choice to 'auto'"
+            f"the communicator {parsed.name!r} cannot continue after a rank failure, and this job "
+            f"is elastic: use {' or '.join(map(repr, _ELASTIC))}, or leave the choice to 'auto'"
         )
     maker = _MAKERS[parsed.name]
     options = [name for name in inspect.signature(maker).parameters if name != "framework"]
@@ -72,7 +76,7 @@ def make(spec: str = "auto", framework: str | None = None) -> tuple[Communicator
         _refuse_separate_worlds()
     rank = find_place().rank
     if parsed.name != "serial" and is_child_of_rank(parsed.name, rank, os.environ):
-        why = f"rank {rank} of a job has started this process, which is none itself"
+        why = f"rank {rank} of a job has started this process, which is not a rank itself"
         return SerialCommunicator(), Choice("serial", why)
     try:
         with limited_wait(rank, os.environ):
@@ -88,10 +92,10 @@ def make(spec: str = "auto", framework: str | None = None) -> tuple[Communicator
 
 
 def _check_size(communicator: Communicator) -> None:
-    """Refuse silent singletons: ranks that each believe to be alone."""
+    """Raise an error if the world size differs from the launcher's, as with MPI singletons."""
     launcher, place, size = find_launcher(), find_place(), communicator.size
     if launcher is None or communicator.name in ("serial", "tcp") or ELASTIC in os.environ:
-        return  # It may have lost some.
+        return  # The job may have lost ranks already.
     least = max(place.rank + 1, place.local_size or 1)
     if launcher.size == size or (launcher.size is None and least <= size):
         return
@@ -114,7 +118,7 @@ def _check_size(communicator: Communicator) -> None:
 
 
 def _refuse_separate_worlds() -> None:
-    """Refuse several torchruns that were started together, and each as if alone."""
+    """Raise an error if several torchrun agents were started together but form separate jobs."""
     outer = find_outer_launchers()
     if outer:
         starter, count = outer[0].name, outer[0].size
@@ -144,13 +148,14 @@ def _mpi(
 
 
 def start_mpi() -> tuple[Any, bool]:
-    """Start MPI, unless it runs.
+    """Initialize MPI if necessary.
 
     Returns:
-        mpi4py's module, and whether this call has started it; it then ends with the program.
+        mpi4py's ``MPI`` module, and whether this call initialized MPI. If so, MPI is finalized at
+        exit.
 
     Raises:
-        MissingComponentError: it is not installed.
+        MissingComponentError: mpi4py or an MPI library is not installed.
     """
     if importlib.util.find_spec("mpi4py") is None:
         raise MissingComponentError(
@@ -176,19 +181,18 @@ def start_mpi() -> tuple[Any, bool]:
 
 
 def _end_mpi() -> None:
-    """Finalise MPI, which mpi4py does only if it has started it."""
+    """Finalize MPI, which mpi4py does only if it initialized MPI itself."""
     from mpi4py import MPI
 
-    stall.leave_all()  # A rank that waits for this one in another communicator never finalises.
+    stall.leave_all()  # A peer that waits for this rank in a collective would never finalize.
     if not MPI.Is_finalized():
         MPI.Finalize()
 
 
 def quieten_mpi() -> None:
-    """Leave out Open MPI's one-sided component for UCX, which prints errors where UCX cannot run.
+    """Disable Open MPI's one-sided UCX component, which prints errors where UCX cannot run.
 
-    Only shared windows are used here, and those have a component of their own. Call this before MPI
-    starts.
+    This package does not need the component. Call this before MPI is initialized.
     """
     os.environ.setdefault("OMPI_MCA_osc", "^ucx")
 
@@ -237,7 +241,7 @@ def _torch(framework: str | None, backend: str = "auto") -> Communicator:
     return make_world(backend)
 
 
-#: Those that can be used in jobs whose number of ranks changes.
+#: The communicators that support elastic jobs.
 _ELASTIC = ("tcp", "torch", "serial")
 _MAKERS: dict[str, Callable[..., Communicator]] = {
     "serial": lambda framework: SerialCommunicator(),
@@ -252,12 +256,11 @@ _MAKERS: dict[str, Callable[..., Communicator]] = {
 
 
 def is_child_of_rank(communicator: str, rank: int, environ: Mapping[str, str]) -> bool:
-    """Tell whether the variables of a rank are those of another process, which has started this.
+    """Return whether this process has only inherited the launcher's variables from a rank.
 
     Args:
-        communicator: the one that this process would join; ``torch`` has one port with the script.
-        rank: what the variables say.
-        environ: the environment of this process.
+        communicator: The communicator to be created. ``torch`` shares its port with the script.
+        rank: The rank according to the variables.
     """
     state = state_of_parent(environ)
     meets_there = communicator == "torch" and rank > 0
@@ -265,8 +268,8 @@ def is_child_of_rank(communicator: str, rank: int, environ: Mapping[str, str]) -
 
 
 def _has_group(environ: Mapping[str, str]) -> bool:
-    """Tell whether other processes are the ranks of a process group of torch.distributed."""
-    if process_group_size():  # made by this one
+    """Return whether other processes have already formed a torch.distributed process group."""
+    if process_group_size():  # created by this process
         return False
     try:
         address = environ["MASTER_ADDR"], int(environ["MASTER_PORT"])
@@ -278,7 +281,7 @@ def _has_group(environ: Mapping[str, str]) -> bool:
 
 @contextmanager
 def limited_wait(rank: int, environ: Mapping[str, str]) -> Iterator[None]:
-    """End this process if it joins in the place of its parent, and the other ranks do not come."""
+    """Exit if this process connects on behalf of its parent and the other ranks never arrive."""
     if state_of_parent(environ) != "started":
         yield
         return
@@ -287,7 +290,7 @@ def limited_wait(rank: int, environ: Mapping[str, str]) -> Iterator[None]:
         "if the other ranks start none within %d minutes",
         *(rank, JOIN_TIMEOUT // 60),
     )
-    # A thread of Python could not run while MPI waits.
+    # A Python thread could not run while MPI blocks.
     faulthandler.dump_traceback_later(JOIN_TIMEOUT, exit=True)
     try:
         yield

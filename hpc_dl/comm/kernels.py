@@ -1,12 +1,11 @@
-"""Combine buffers of several ranks, a cache-sized chunk at a time.
+"""Cache-blocked reduction kernels for host buffers.
 
-The sum is always taken in rank order and every rank gets the same bytes, so replicas stay equal bit
-for bit. 16-bit floats are summed in float32 and rounded once.
+Sums are computed in rank order and every rank receives the same bytes, so replicas stay bitwise
+identical. 16-bit floats accumulate in float32 and are rounded once.
 
-Large float sums are taken in one compiled pass where numba is installed: NumPy adds two buffers at
-a time, and copies in a pass of its own, while the compiled loop holds a block of the sum in the
-first-level cache, so that it costs hardly more than its memory traffic (docs/benchmarks.md has the
-figures). Both give the same bits.
+If numba is installed, large floating-point sums use one fused loop. NumPy adds two buffers at a
+time and copies in a separate pass, whereas the fused loop keeps a block of the sum in L1 cache and
+is bound by memory bandwidth (see docs/benchmarks.md). Both produce the same bits.
 """
 
 import functools
@@ -21,12 +20,12 @@ from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.core.arrays import host_view, is_device_tensor, is_half, torch_view
 from hpc_dl.core.compiled import compiled
 
-#: Bytes of each buffer that are worked on at a time; with a few ranks this stays in the
-#: second-level cache, so each byte crosses the memory bus once in each direction.
+#: Bytes per buffer in one chunk. With a few ranks the chunks fit in L2 cache, so each byte crosses
+#: the memory bus once in each direction.
 CHUNK_BYTES = 128 * 1024
-#: Bytes from which sums are compiled; fewer are in cache, and not worth the time to compile.
+#: Smaller sums fit in cache and do not justify the compilation time.
 MIN_BYTES = 1 << 18
-#: Elements of the sum that the compiled loop holds at a time.
+#: Elements per block of the compiled loop.
 BLOCK = 1024
 _COMPILED_TYPES = (np.dtype(np.float32), np.dtype(np.float64))
 _UFUNCS: dict[Op, Callable[..., Any]] = {
@@ -45,13 +44,13 @@ def reduce_in_place(
     scale: float = 1.0,
     out: Sequence[Array] | None = None,
 ) -> None:
-    """Combine elements ``lo:hi`` over all buffers and write them to every buffer.
+    """Reduce elements ``lo:hi`` over all buffers, and write the result to every buffer.
 
     Args:
-        buffers: 1-D, one for each rank in rank order, of one type and length.
+        buffers: 1-D arrays of the same dtype and length, in rank order.
         op: SUM, MIN, MAX or PRODUCT.
-        scale: a factor on the result.
-        out: the buffers that get the result, instead of all.
+        scale: Factor applied to the result.
+        out: Write the result to these buffers instead.
     """
     if hi <= lo:
         return
@@ -62,8 +61,8 @@ def reduce_in_place(
     combine_chunk = _combine_half if half else _combine_exact
     step = min(CHUNK_BYTES // dtype.itemsize, hi - lo)
     scratch = np.empty(0 if half else step, dtype)
-    # What overflows is infinite on every rank alike; a warning, raised as an error on one,
-    # would leave the others waiting.
+    # An overflow yields infinity on every rank. A warning raised as an error on one rank would hang
+    # the others.
     with np.errstate(all="ignore"):
         for start in range(lo, hi, step):
             stop = min(start + step, hi)
@@ -72,7 +71,7 @@ def reduce_in_place(
 
 
 def combine(parts: Sequence[Array], op: Op, scale: float = 1.0) -> Array:
-    """Combine arrays of one shape, in their order, into a new array."""
+    """Reduce arrays of the same shape, in the given order, into a new array."""
     total = np.empty_like(parts[0])
     flat = [part.reshape(-1) for part in parts]
     reduce_in_place(flat, 0, total.size, op, scale, out=[total.reshape(-1)])
@@ -80,15 +79,15 @@ def combine(parts: Sequence[Array], op: Op, scale: float = 1.0) -> Array:
 
 
 def scale_in_place(flat: Array, scale: float) -> None:
-    """Multiply the 1-D ``flat`` by a factor, 16-bit floats in float32."""
+    """Multiply the 1-D array ``flat`` by ``scale``; 16-bit floats are multiplied in float32."""
     if scale != 1.0:
         reduce_in_place([flat], 0, len(flat), Op.SUM, scale)
 
 
 def share_bounds(length: int, rank: int, size: int, align: int = 1) -> tuple[int, int]:
-    """Return the bounds of the ``rank``-th of ``size`` nearly equal parts of ``length``.
+    """Return the bounds of shard ``rank`` when ``length`` elements are split ``size`` ways.
 
-    Inner bounds are multiples of ``align``; parts at the end may be empty.
+    Inner bounds are multiples of ``align``, so trailing shards may be empty.
     """
     blocks = -(-length // align)
     lo = (blocks * rank // size) * align
@@ -134,7 +133,7 @@ def _total_half(chunks: Sequence[Array], op: Op, scale: float) -> Array:
 
 
 def _total_half_torch(chunks: Sequence[Array], op: Op, scale: float) -> Array:
-    """Do the same as ``_total_half``, to the same bits, with torch's vectorised conversions."""
+    """Bitwise equivalent of ``_total_half`` that uses torch's vectorized conversions."""
     torch = sys.modules["torch"]
     function = getattr(torch, {Op.SUM: "add", Op.PRODUCT: "mul"}.get(op, op.value + "imum"))
     tensors = [torch_view(chunk) for chunk in chunks]
@@ -155,7 +154,7 @@ def sum_into(
     """Write elements ``lo:hi`` of the scaled sum of ``sources`` to all ``targets``.
 
     Returns:
-        False where nothing was done: few bytes, another type, no numba, or not compiled yet.
+        False if nothing was done: the input is small or of another dtype, or no kernel is ready.
     """
     dtype = sources[0].dtype
     if len(sources) < 2 or (hi - lo) * dtype.itemsize < MIN_BYTES or dtype not in _COMPILED_TYPES:
@@ -172,7 +171,7 @@ def sum_into(
 
 
 class _SumsInBackground:
-    """Compiles the sums of a job whose number of ranks changes: each number needs its own."""
+    """Compiles sum kernels in the background for elastic jobs, which need one per world size."""
 
     def __init__(self) -> None:
         self.enabled = False
@@ -180,7 +179,7 @@ class _SumsInBackground:
         self._ready: set[object] = set()
 
     def is_ready(self, sources: Sequence[Array], targets: Sequence[Array]) -> bool:
-        """Tell whether the sum of such arrays is compiled; if not, begin to."""
+        """Return whether the kernel for such arrays is compiled; if not, start compiling it."""
         arrays = (*sources, *targets)
         key = (len(sources), sources[0].dtype, *(array.flags.writeable for array in arrays))
         if key not in self._begun:
@@ -209,13 +208,13 @@ def _is_compiled(sources: Sequence[Array], targets: Sequence[Array]) -> bool:
 
 
 def compile_sums_in_background() -> None:
-    """Let NumPy take sums until they are compiled, so that no step waits for that."""
+    """Fall back to NumPy while a kernel is being compiled, so that no step waits for numba."""
     _background.enabled = True
 
 
 @functools.cache
 def prepare_sums(ranks: int) -> None:
-    """Compile the sum of the gradients of so many ranks now."""
+    """Compile the kernel that sums the gradients of ``ranks`` ranks ahead of time."""
     if compiled_sum := _compiled_sum():
         array = np.zeros(1, np.float32)
         _background.is_ready([array] * ranks, [array])
@@ -250,28 +249,28 @@ def _sum(sources: Any, targets: Any, lo: int, hi: int, scale: Any) -> None:
 
 
 def is_integer(x: Any) -> bool:
-    """Tell whether ``x``, an array or a tensor on a GPU, holds integers."""
+    """Return whether an array or a device tensor has an integer dtype."""
     if is_device_tensor(x):
         return not (x.dtype.is_floating_point or x.dtype.is_complex)
     return x.dtype.kind in "iu"
 
 
 def as_int64(x: Any) -> Any:
-    """Return integers as 64 bits: their sum may be too large for a type that holds the average."""
+    """Widen integers to 64 bits, since their sum may overflow a dtype that holds their average."""
     if x.dtype.itemsize == 8:
         return x
     return x.long() if is_device_tensor(x) else x.astype(np.int64)
 
 
 def as_type(x: Any, dtype: Any) -> Any:
-    """Return ``x``, an array or a tensor on a GPU, in another type."""
+    """Cast an array or a device tensor to ``dtype``."""
     return x.to(dtype) if is_device_tensor(x) else x.astype(dtype, copy=False)
 
 
 def scale_integers(x: Any, factor: float, divisor: int = 1) -> None:
     """Multiply integers by ``factor`` and divide them by ``divisor``, in place.
 
-    A quotient alone is exact for all of them; a factor is applied in float64.
+    The division alone is exact for all values; a factor is applied in float64.
     """
     if is_device_tensor(x):
         if factor == 1.0:

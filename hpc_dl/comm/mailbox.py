@@ -1,7 +1,7 @@
-"""Messages between ranks that each have a mailbox, matched by source and tag as in MPI.
+"""Point-to-point messaging through per-rank mailboxes, with MPI's matching rules.
 
-A message completes the first of the pending receives that match it; a receive takes the first of
-the waiting messages that match it.
+A message completes the oldest pending receive that matches its source and tag, and a receive takes
+the oldest matching message.
 """
 
 import threading
@@ -21,13 +21,13 @@ Bytes = NDArray[np.uint8]
 
 
 class MailboxCommunicator(BaseCommunicator):
-    """A communicator with messages; its subclass knows how they reach a mailbox."""
+    """Base class of communicators with mailboxes. Subclasses implement the transport."""
 
     _splits = 0
-    """How often it was split: the same on all ranks."""
+    """Number of ``split`` calls so far, which is equal on all ranks."""
 
     def _set_nodes(self, nodes: Sequence[str]) -> None:
-        """Set the local and cross ranks and sizes, from the names of all ranks' nodes."""
+        """Set the local and cross ranks and sizes, given the node name of every rank."""
         own = nodes[self.rank]
         ranks_of: dict[str, list[int]] = {}
         for rank, node in enumerate(nodes):
@@ -38,11 +38,7 @@ class MailboxCommunicator(BaseCommunicator):
         self.homogeneous = len({len(ranks) for ranks in ranks_of.values()}) == 1
 
     def _choose_ranks(self, color: int | None, key: int) -> list[int] | None:
-        """Return the ranks of a new group, in its order; None if this one is in none.
-
-        Args:
-            color: see ``split``, and for ``key``, too.
-        """
+        """Return the ordered ranks of this rank's group in a ``split``, or None without a color."""
         self._check_color(color)
         row = np.array([-1 if color is None else color, key, self.rank], np.int64)
         rows = self.allgather_into_array(row).tolist()
@@ -53,7 +49,7 @@ class MailboxCommunicator(BaseCommunicator):
 
     @abstractmethod
     def _deliver(self, x: Array, dest: int, tag: int) -> None:
-        """Put the bytes of ``x`` into the mailbox of a rank; its memory may be reused then."""
+        """Put the bytes of ``x`` into the mailbox of ``dest``. ``x`` may be reused afterward."""
 
     @abstractmethod
     def _mailbox(self) -> "Mailbox":
@@ -81,7 +77,7 @@ class MailboxCommunicator(BaseCommunicator):
 
 
 class PeerFailedError(HpcDlError):
-    """Another rank has failed, so what this one waits for will never come."""
+    """A peer has failed, so the operation that this rank is waiting for cannot complete."""
 
 
 class Mailbox:
@@ -94,7 +90,7 @@ class Mailbox:
         self.aborted, self.reason = False, ""
 
     def put(self, source: int, tag: int, payload: bytes | Bytes) -> None:
-        """Add a message."""
+        """Deliver a message to a pending receive, or queue it."""
         message = _Message(source, tag, payload)
         with self._change:
             for receive in self._receives:
@@ -107,10 +103,10 @@ class Mailbox:
             self._change.notify_all()
 
     def probe(self, source: int, tag: int) -> Status | None:
-        """Describe the first message that matches, if there is one.
+        """Return the status of the oldest matching message, or None.
 
         Raises:
-            PeerFailedError: there is none, and none will come.
+            PeerFailedError: No message matches, and the mailbox was aborted.
         """
         with self._change:
             found = self._find(source, tag)
@@ -119,7 +115,7 @@ class Mailbox:
             return found.status() if found else None
 
     def receive(self, buffer: Bytes, source: int, tag: int) -> "Receive":
-        """Start to receive a message that matches into the front of ``buffer``."""
+        """Post a receive that writes a matching message to the start of ``buffer``."""
         receive = Receive(self, buffer, source, tag)
         with self._change:
             found = self._find(source, tag)
@@ -131,12 +127,10 @@ class Mailbox:
         return receive
 
     def next(self, source: int, tag: int, failure: Callable[[], HpcDlError | None]) -> Bytes:
-        """Wait for the next message of a rank with a tag; return its bytes without a copy.
+        """Wait for the next matching message, and return its bytes without copying them.
 
         Args:
-            source: the rank.
-            tag: of the message.
-            failure: returns the error to raise if there is no use in waiting, else None.
+            failure: Returns the error to raise if waiting is futile, and otherwise None.
         """
         with self._change:
             while (found := self._find(source, tag)) is None:
@@ -156,7 +150,7 @@ class Mailbox:
         return np.frombuffer(found.payload, np.uint8)
 
     def peek(self, tag: int) -> list[tuple[int, Bytes]]:
-        """Return the sources and the bytes of the messages with a tag, which stay."""
+        """Return the source and the bytes of each message with ``tag``, without removing it."""
         with self._change:
             found = [message for message in self._messages if message.tag == tag]
         return [(message.source, np.frombuffer(message.payload, np.uint8)) for message in found]
@@ -169,7 +163,7 @@ class Mailbox:
             raise PeerFailedError(self.reason)
 
     def abort(self, reason: str) -> None:
-        """Raise ``PeerFailedError`` in calls that wait for a message that has not come."""
+        """Make pending and future unmatched receives raise ``PeerFailedError``."""
         with self._change:
             self.aborted, self.reason = True, reason
             self._change.notify_all()
@@ -179,7 +173,7 @@ class Mailbox:
 
 
 class Receive:
-    """A receive under way."""
+    """Handle of a posted receive."""
 
     def __init__(self, mailbox: Mailbox, buffer: Bytes, source: int, tag: int):
         self.source, self.tag = source, tag
@@ -187,7 +181,7 @@ class Receive:
         self.message: _Message | None = None
 
     def complete(self, message: "_Message") -> None:
-        """Write a message to the buffer, if it is not too long."""
+        """Complete the receive, and copy the message into the buffer if it fits."""
         self.message = message
         size = len(message.payload)
         if size <= len(self._buffer):
@@ -220,6 +214,6 @@ class _Message(NamedTuple):
 def message_too_long(nbytes: int, source: int, tag: int) -> OptionError:
     """Return the error for a message that is longer than the buffer of its receive."""
     return OptionError(
-        f"recv has room for {nbytes} bytes, and the message from rank {source} with tag {tag} is "
-        "longer; it is lost. Ask iprobe() for the size before recv()"
+        f"the recv buffer holds {nbytes} bytes, but the message from rank {source} with tag {tag} "
+        "is longer and was discarded. Call iprobe() before recv() to get its size"
     )

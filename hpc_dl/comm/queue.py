@@ -7,7 +7,7 @@ from typing import Any
 
 
 class QueuedWork:
-    """A call that the communication thread will make, or has made."""
+    """Handle of a call on the communication thread."""
 
     def __init__(self, call: Callable[[], Any]):
         self._call = call
@@ -16,7 +16,7 @@ class QueuedWork:
         self._error: BaseException | None = None
 
     def run(self) -> None:
-        """Make the call and keep what it returned or raised."""
+        """Run the call and store its result or exception."""
         try:
             self._result = self._call()
         except BaseException as error:
@@ -35,18 +35,18 @@ class QueuedWork:
 
 
 def completed() -> QueuedWork:
-    """Return the work of a call that had nothing to wait for."""
+    """Return a work handle that has already completed."""
     work = QueuedWork(lambda: None)
     work.run()
     return work
 
 
 class CommQueue:
-    """Runs calls one after the other: on a thread if asynchronous, in the caller otherwise.
+    """Serializes calls: asynchronous ones run on a thread, and synchronous ones in the caller.
 
-    The order is that of the calls to ``submit`` and ``run``, so ranks that make the same
-    calls in the same order meet in the same collectives. A synchronous call with nothing
-    pending runs in the caller, which saves two hand-overs between threads.
+    Calls run in the order of ``submit`` and ``run``, so ranks that issue the same sequence enter
+    the same collectives. A synchronous call with nothing pending runs in the caller, which saves
+    two thread handoffs.
     """
 
     def __init__(self, name: str, threaded: bool = True):
@@ -58,13 +58,13 @@ class CommQueue:
         # Held while a call runs: two threads of a rank must never be in collectives at once.
         self.running = threading.RLock()
         self._caller: int | None = None
-        """The thread that makes a call itself, of which further calls are a part."""
+        """The thread that is running a call. Further calls from it are nested in that call."""
         self._starting = threading.Lock()
 
     def submit(self, call: Callable[[], Any]) -> QueuedWork:
-        """Run ``call`` on the communication thread, after all calls before it.
+        """Run ``call`` on the communication thread, after all earlier calls.
 
-        A call from that thread is part of the one that it makes, and runs at once.
+        A nested call runs immediately.
         """
         work = QueuedWork(call)
         if not self._threaded or self.is_here():
@@ -77,7 +77,7 @@ class CommQueue:
         return work
 
     def launch(self, call: Callable[[], Any], device: Any = None) -> Any:
-        """Make ``call`` now, in this thread, and return its work, whose ``wait`` raises errors."""
+        """Run ``call`` now, in this thread; return a handle whose ``wait`` raises its errors."""
         work = QueuedWork(call)
         self.run(work.run)
         return work
@@ -102,13 +102,13 @@ class CommQueue:
                 self._caller = outer
 
     def idle(self) -> bool:
-        """Tell whether a call that this thread makes now would come after all calls before it."""
+        """Return whether this thread can run a call now without overtaking an earlier one."""
         return self._last is None or self._last.is_set() or self.is_here()
 
     def is_here(self) -> bool:
-        """Tell whether this thread is making a call, of which another one is a part.
+        """Return whether this thread is already running a call, so that another would be nested.
 
-        To queue that one would be to wait for ever: behind others, which wait for the first.
+        Queuing a nested call would deadlock, behind calls that wait for the outer one.
         """
         return threading.get_ident() == self._caller
 
@@ -122,14 +122,14 @@ class CommQueue:
             del work  # so that its arguments and its result are freed
 
     def close(self) -> None:
-        """Finish pending calls and end the thread."""
+        """Complete pending calls and stop the thread."""
         if self._thread is not None:
             self._calls.put(None)
             self._thread.join()
             self._thread = None
 
     def abandon(self) -> None:
-        """Let the thread end when its calls do, which may be never."""
+        """Let the thread exit after its pending calls, without waiting for them; they may hang."""
         if self._thread is not None:
             self._calls.put(None)
             self._thread = None

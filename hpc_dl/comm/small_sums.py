@@ -1,4 +1,4 @@
-"""The short way of a small array through an all-reduce."""
+"""Fast path for the all-reduce of small floating-point arrays."""
 
 from abc import abstractmethod
 
@@ -9,32 +9,33 @@ from hpc_dl.comm.kernels import scale_in_place
 from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.shm.collectives import QUICK_TYPES, SMALL_BYTES
 
-# Looking an op up by its name in the enumeration takes as long as the other checks together.
+# An enum attribute lookup costs as much as all the other checks together.
 _SUM, _AVERAGE = Op.SUM, Op.AVERAGE
 
 
 def is_small(x: Array) -> bool:
-    """Tell whether the sum of such arrays takes the short way: on all ranks, queued or not."""
+    """Return whether a sum of ``x`` takes the fast path, which does not depend on the rank."""
     return x.nbytes <= SMALL_BYTES and x.dtype in QUICK_TYPES
 
 
 class QuickSums(BaseCommunicator):
-    """Sums small arrays of the common types without the checks for all the other cases.
+    """Mixin that sums small float32 and float64 arrays without the general argument checks.
 
-    These would take as long as the reduction.
+    The checks would take as long as the reduction itself.
     """
 
     @abstractmethod
     def _quick_sum(self, x: Array) -> None:
-        """Sum up to SMALL_BYTES of float32 or float64, contiguous and of any shape, in place.
+        """Sum a contiguous float32 or float64 array of at most ``SMALL_BYTES``, in place.
 
-        ``_allreduce`` must take this way, too: one rank may call at once what another has queued.
+        ``_allreduce`` must use this path too, because one rank may call directly while another has
+        queued the same collective.
         """
 
     def allreduce(
         self, x: Array, op: Op = Op.SUM, scale: float = 1.0, name: str | None = None
     ) -> Array:
-        """Combine ``x`` over all ranks, in place, and return it; see the base class."""
+        """Reduce ``x`` over all ranks in place, and return it; see the base class."""
         if (
             type(x) is np.ndarray
             and x.dtype in QUICK_TYPES
@@ -43,7 +44,7 @@ class QuickSums(BaseCommunicator):
             and (op is _SUM or op is _AVERAGE)
             and self._queue.idle()
         ):
-            with self._queue.running:  # also for the watchdog, which counts
+            with self._queue.running:  # The lock also protects the watchdog's counter.
                 self.watchdog.begin("allreduce", x)
                 try:
                     self._quick_sum(x)

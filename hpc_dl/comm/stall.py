@@ -1,4 +1,4 @@
-"""Report collectives that wait too long, and end the job if the missing ranks have left."""
+"""Stall detection: report slow collectives, and abort the job if a missing rank has exited."""
 
 import logging
 import os
@@ -13,7 +13,7 @@ from hpc_dl.core.step_clock import clock
 
 log = logging.getLogger("hpc_dl.comm")
 
-#: Seconds after which a waiting collective is reported; again after each doubling.
+#: A collective is reported after this many seconds, and again each time its wait has doubled.
 WARN_SECONDS = 60.0
 
 CAUSES = (
@@ -28,31 +28,32 @@ REMEDY = (
 
 
 class StallWatchdog:
-    """Observes, from a thread of its own, the collective that a communicator is in."""
+    """Monitors a communicator's current collective from a background thread."""
 
     def __init__(self, name: str, rank: int, size: int):
         self.warn_seconds = WARN_SECONDS
         self.abort_seconds = 0.0
         self.arrivals: ArrivalCounters | None = None
-        """Of the ranks on this node, where the communicator shares memory with them."""
+        """Counters of this node's ranks, if the communicator shares memory with them."""
         self.has_remote_ranks = False
         """Whether some ranks are on other nodes."""
         self.neighbours: RingNeighbours | None = None
-        """Report ranks on other nodes that have left, where the communicator has messages."""
+        """Detects exited ranks on other nodes, if the communicator supports messages."""
         self.agreeing_on: Any = None
-        """The call that the ranks are comparing, if this collective does so."""
+        """The call being compared, if the current collective is an agreement."""
         self.on_missing_ranks: Callable[[str], object] = _report_and_end
-        """Called with a report if this rank waits for one that has left."""
+        """Called with a report if this rank is waiting for a rank that has exited."""
         self._name, self.rank, self.size = name, rank, size
         self._current: tuple[str, Any] | None = None
         self._begun = 0.0
-        """When that began, while a time line is being recorded; else 0."""
+        """Start time of the current collective while a timeline is being recorded, and otherwise 0.
+        """
         self._closing, self._process = threading.Event(), os.getpid()
         self._thread: threading.Thread | None = None
         _open_watchdogs.add(self)
 
     def begin(self, name: str, x: Any) -> None:
-        """Start to watch the collective ``name`` on ``x``."""
+        """Start monitoring the collective ``name`` on ``x``."""
         if self._thread is None:
             self._start()
         if self.arrivals is not None:
@@ -61,15 +62,15 @@ class StallWatchdog:
         self._begun = 0.0 if clock.events is None else time.perf_counter()
 
     def end(self) -> None:
-        """Note that the collective is complete."""
+        """Mark the current collective as complete."""
         events, is_call = clock.events, self._current is not None and self.agreeing_on is None
         if events is not None and self._begun and is_call:
             events.add(self.describe_call(), self._begun)
         self._current = None
 
     def close(self) -> None:
-        """End the thread, and tell the others that this rank calls no more collectives."""
-        if os.getpid() != self._process:  # a forked child that ends
+        """Stop the thread, and notify the other ranks that this one has left."""
+        if os.getpid() != self._process:  # in a forked child
             return
         self._closing.set()
         if self._thread is not None:
@@ -91,13 +92,13 @@ class StallWatchdog:
         self._closing.clear()
         if self.arrivals is not None:
             self.arrivals.rejoin()
-        # By a weak reference, so that the thread ends with a communicator that was never closed.
+        # A weak reference lets the thread exit when a communicator is dropped without being closed.
         observed = (weakref.ref(self), self._closing)
         self._thread = threading.Thread(target=_observe, args=observed, daemon=True)
         self._thread.start()
 
     def _check(self, last: "_Observation") -> None:
-        """Compare the present collective with the one of the last observation."""
+        """Warn or abort if the collective of the last observation is still running."""
         current, now = self._current, time.monotonic()
         if current is None or current is not last.call:
             last.call, last.since, last.next_warning = current, now, self.warn_seconds
@@ -118,9 +119,9 @@ class StallWatchdog:
         return min(1.0, *(s / 8 for s in limits)) if limits else 1.0
 
     def _missing_ranks(self, waited: float) -> str:
-        """Name the ranks that have left while this one waits for them; empty: none.
+        """Return a comma-separated list of awaited ranks that have exited, or an empty string.
 
-        Of the waiting ranks of a node the first reports at once, each further one a second later.
+        The first waiting rank of a node reports immediately, and each further one a second later.
         """
         if self.arrivals is None:
             return ""
@@ -149,32 +150,29 @@ class StallWatchdog:
         return "other ranks"
 
 
-#: Of all communicators of this process that are not closed.
+#: The watchdogs of all open communicators in this process.
 _open_watchdogs: "weakref.WeakSet[StallWatchdog]" = weakref.WeakSet()
 
 
 def leave_all() -> None:
-    """Tell the ranks of all communicators that this process calls no more collectives."""
+    """Notify the peers in every communicator that this process makes no more collective calls."""
     for watchdog in list(_open_watchdogs):
         watchdog.close()
 
 
 class _Observation:
-    """A collective, since when it lasts, and after how many seconds to warn next."""
+    """The last observed collective, when it was first seen, and the wait for the next warning."""
 
     call: tuple[str, Any] | None = None
     since = next_warning = 0.0
 
 
 def _observe(watched: "weakref.ref[StallWatchdog]", closing: threading.Event) -> None:
-    """Check now and then whether a collective is still the same.
-
-    So the collectives themselves need not ask for the time.
-    """
+    """Poll the current collective, so that collectives never have to read the clock themselves."""
     last, watchdog = _Observation(), watched()
     while watchdog is not None:
         interval = watchdog._interval()
-        del watchdog  # while this waits, nothing here keeps the communicator
+        del watchdog  # Do not keep the communicator alive while sleeping.
         if closing.wait(interval):
             return
         watchdog = watched()
@@ -183,7 +181,7 @@ def _observe(watched: "weakref.ref[StallWatchdog]", closing: threading.Event) ->
 
 
 def missing_ranks_message(ranks: str, rank: int, call: str) -> str:
-    """Return the error for a rank that waits for others that have left."""
+    """Return the error message for a rank that is waiting for ranks that have exited."""
     return (
         f"rank(s) {ranks} ended the program or called shutdown(), while rank {rank} waits for "
         f"them in {call}. {REMEDY}"
@@ -196,13 +194,13 @@ def _report_and_end(report: str) -> None:
 
 
 class ArrivalCounters:
-    """How many collectives each rank of a node has entered, in memory that they share.
+    """Shared-memory counters of the collectives that each rank of a node has entered.
 
-    A rank that has left stores the complement of its count, a negative number.
+    A rank that has left stores the bitwise complement of its count, which is negative.
     """
 
     def __init__(self, counters: Sequence[memoryview], ranks: Sequence[int], own: int):
-        """Take one int64 counter for each of the ``ranks``; this rank has the ``own``-th."""
+        """Wrap one int64 counter for each of ``ranks``; ``own`` is the index of this rank."""
         self._counters, self._ranks = counters, ranks
         self._own, self._rank = counters[own], ranks[own]
         self.several = len(ranks) > 1
@@ -213,17 +211,17 @@ class ArrivalCounters:
         self._own[0] += 1
 
     def entered(self) -> int:
-        """Return how many this rank has entered."""
+        """Return the number of collectives that this rank has entered."""
         return _entered(self._own)
 
     def leave(self) -> bool:
-        """Mark that this rank enters no more; return False if it had done so already."""
+        """Mark this rank as having left. Return False if it was already marked."""
         present = self._own[0] >= 0
         self._own[0] = ~self.entered()
         return bool(present)
 
     def rejoin(self) -> None:
-        """Take back ``leave``."""
+        """Undo ``leave``."""
         self._own[0] = self.entered()
 
     def late(self) -> list[int]:
@@ -238,7 +236,7 @@ class ArrivalCounters:
         return [rank for rank in self.late() if rank in left]
 
     def waiting_before(self) -> int:
-        """Return how many ranks of lower numbers are in this collective, too."""
+        """Return the number of lower ranks that have also entered this collective."""
         late = self.late()
         return sum(rank not in late for rank in self._ranks[: self._ranks.index(self._rank)])
 
@@ -248,13 +246,14 @@ def _entered(counter: memoryview) -> int:
 
 
 class RingNeighbours(Protocol):
-    """The ranks before and after this one in a ring over all nodes.
+    """Exit notifications along a ring of all ranks.
 
-    As long as some ranks wait and others have left, one that waits comes after one that has left.
+    If some ranks are waiting and others have left, at least one waiting rank directly follows one
+    that has left.
     """
 
     def announce_leave(self, entered: int) -> None:
-        """Tell the next rank that this one leaves, and how many collectives it has entered."""
+        """Notify the next rank that this one is leaving after ``entered`` collectives."""
 
     def has_left(self, entered: int) -> int | None:
-        """Return the previous rank if it has left before it had entered so many collectives."""
+        """Return the previous rank if it left after fewer than ``entered`` collectives."""

@@ -85,12 +85,12 @@ class StreamQueue(CommQueue):
         """The device of the last collective: TensorFlow's threads have no current device."""
 
     def launch(self, call: Callable[[], Any], device: Any = None) -> Work:
-        """Make ``call`` now, in this thread and the side stream of ``device``."""
+        """Run ``call`` now, in this thread and on the side stream of ``device``."""
         self._device = device
         return self._in_side_stream(call, super().launch, device)
 
     def submit(self, call: Callable[[], Any]) -> Work:  # type: ignore[override]
-        """Make ``call`` on the communication thread, with the caller's device and mode."""
+        """Run ``call`` on the communication thread, with the caller's device and inference mode."""
         module = device_module()
         if module is None:
             return super().submit(call)
@@ -100,7 +100,7 @@ class StreamQueue(CommQueue):
         )
 
     def run(self, call: Callable[[], Any]) -> Any:
-        """Make ``call`` in this thread and its stream, after all earlier calls."""
+        """Run ``call`` in this thread and on its stream, after all earlier calls."""
         if not self.idle() and self._last is not None:
             self._last.wait()
         return super().run(call)
@@ -129,7 +129,7 @@ class StreamQueue(CommQueue):
 
 
 class StreamWork:
-    """A call whose results the device may still be computing."""
+    """Handle of a call whose results the device may still be computing."""
 
     def __init__(self, work: Work, module: Any, complete: Any, index: int | None = None):
         self._work, self._module, self._complete, self._index = work, module, complete, index

@@ -1,7 +1,6 @@
-"""Several ranks in one process, a thread each: for tests, documentation and small trials.
+"""The ``threads`` communicator: ranks as threads of one process, for tests and examples.
 
-All ranks share one address space, so every array is already where a shared window would put it, and
-ranks reduce each other's arrays directly.
+All ranks share an address space, so they reduce each other's arrays directly.
 """
 
 import threading
@@ -62,7 +61,7 @@ class ThreadGroup:
         self.counters = [memoryview(bytearray(8)).cast("q") for _ in range(size)]
         self.children: list[ThreadGroup] = []
         self.missing_ranks = ""
-        """The report on ranks that have left while others wait for them."""
+        """The error message if ranks have exited while others are waiting for them."""
 
     def abort(self) -> None:
         """Wake every rank that waits in this group, or in one split from it."""

@@ -1,10 +1,10 @@
-"""Kernels: loops that numba compiles, with a NumPy reference for machines without numba.
+"""Optional numba kernels, each with a NumPy reference implementation as the fallback.
 
-Loops run without the interpreter's lock. Both versions give the same bytes; the tests compare them.
+Compiled loops release the GIL. Both versions produce the same bytes, which the tests check.
 
-C with AVX2 would be faster. In GB/s of float32 read on one core of an EPYC processor: the largest
-1 % by a threshold 8 to 10 (numba 3.8), one bit 2.9 to 3.8 (2.3), int8 3.0 to 3.7 (2.6), a cast to
-float16 6 to 9 (torch 1.4, NumPy 0.4).
+C with AVX2 would be faster. On one EPYC core, in GB/s of float32 input: top 1% by threshold 8 to 10
+(numba 3.8), one bit 2.9 to 3.8 (2.3), int8 3.0 to 3.7 (2.6), cast to float16 6 to 9 (torch 1.4,
+NumPy 0.4).
 """
 
 import functools
@@ -15,16 +15,16 @@ from collections.abc import Callable
 from typing import Any
 
 log = logging.getLogger("hpc_dl.compress")
-#: Functions marked by ``called_by_loops`` that numba does not know yet.
+#: Functions marked with ``called_by_loops`` that are not yet registered with numba.
 _called: list[Callable[..., Any]] = []
 _lock = threading.Lock()
 
 
 def called_by_loops(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Let loops call a plain function, which numba inlines.
+    """Mark a plain function as callable from compiled loops, into which numba inlines it.
 
-    numba compiles a cached loop anew when the loop's own file changes, not when another file does.
-    So a function that may change must be in the file of the loops that call it.
+    numba invalidates a cached loop only when the loop's own file changes. A function that may
+    change must therefore be in the same file as its callers.
     """
     _called.append(function)
     return function
@@ -40,7 +40,7 @@ def _numba() -> Any:
 
 
 def available() -> bool:
-    """Tell whether loops are compiled."""
+    """Return whether numba can be imported."""
     return not isinstance(_numba(), ImportError)
 
 
@@ -57,7 +57,7 @@ def compiled(loop: Callable[..., Any]) -> Any:
             importlib.import_module("numba.extending").register_jitable(_called.pop())
     try:
         return numba.njit(nogil=True, cache=True)(loop)
-    except RuntimeError:  # No writable folder for the cache: compile in each process.
+    except RuntimeError:  # No writable cache directory, so compile in each process.
         return numba.njit(nogil=True)(loop)
 
 
@@ -76,7 +76,7 @@ class Kernel:
         return function
 
     def __call__(self, *args: Any) -> Any:
-        """Run the faster version."""
+        """Run the compiled loop, or the reference without numba."""
         return self.fastest(*args)
 
 

@@ -1,4 +1,4 @@
-"""Replace a file in one step, so that no reader and no crash ever meets a part of it."""
+"""Atomic, durable file replacement."""
 
 import errno
 import os
@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-#: What the name of a file ends with until it is complete.
+#: Suffix of a file that is still being written.
 PART = ".part"
-#: Errors of file systems that cannot force a folder to the disk, as they do it by themselves.
+#: Errors from file systems that neither support nor need ``fsync`` on a directory.
 _SYNC_NOT_NEEDED = {errno.EINVAL, errno.ENOTSUP}
 
 
@@ -21,22 +21,21 @@ def replace_file(
     durable: bool = True,
     several_writers: bool = False,
 ) -> None:
-    """Write a file under a temporary name, then rename it to ``path``.
+    """Atomically replace ``path`` by writing a temporary file and renaming it.
 
-    Readers find the old file or the new one. After an error, or if the process is killed, the old
-    one is still there.
+    Readers see either the old or the new file. After an error or a crash, the old file is intact.
 
     Args:
-        path: the file to create or replace.
-        content: its bytes, in contiguous pieces of any size; they are not copied.
-        mode: permissions; None: those that the umask leaves.
-        durable: force data and name to the disk, so that the file also survives a power cut.
-        several_writers: processes may replace this file at the same time, so each uses a temporary
-            name of its own. Otherwise the name is fixed, and a killed write leaves one file at
-            most, which the next write overwrites.
+        path: The file to create or replace.
+        content: The bytes, as contiguous chunks of any size. They are not copied.
+        mode: Permissions; by default those that the umask allows.
+        durable: Sync the file and its directory, so that the file survives a power failure.
+        several_writers: Use a unique temporary name, because several processes may write
+            concurrently. Otherwise the name is fixed, so an interrupted write leaves at most one
+            file, which the next write overwrites.
 
     Raises:
-        OSError: the file cannot be written.
+        OSError: The file cannot be written.
     """
     unique, flags = "", os.O_TRUNC
     if several_writers:
@@ -46,7 +45,7 @@ def replace_file(
         flags |= os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC
         descriptor = os.open(temporary, flags, 0o666 if mode is None else mode)
         try:
-            if mode is not None:  # the umask may have removed some of it
+            if mode is not None:  # The umask may have cleared some bits.
                 os.fchmod(descriptor, mode)
             for piece in content:
                 rest = memoryview(piece).cast("B")
@@ -66,7 +65,7 @@ def replace_file(
 
 
 def sync_folder(path: Path) -> None:
-    """Force the names in a folder to the disk; raises ``OSError``."""
+    """Flush a directory's entries to disk with ``fsync``; may raise ``OSError``."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

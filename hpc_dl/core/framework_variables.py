@@ -1,7 +1,8 @@
-"""The variables by which frameworks find the other ranks of their job.
+"""Compute the rendezvous variables of torch.distributed, TensorFlow and JAX for a rank.
 
-torch.distributed (also below Accelerate, Transformers and Lightning), TensorFlow and JAX read what
-their own launchers would set. All functions here are pure: an environment in, variables out.
+These frameworks, and Accelerate, Transformers and Lightning on top of torch, read the variables
+that their own launchers would set. All functions here are pure: they map an environment to
+variables.
 """
 
 import json
@@ -12,34 +13,34 @@ from typing import NamedTuple
 
 from hpc_dl.core.launcher_env import EXPECTED_SIZE, RankPlacement
 
-#: Set by launchers: where the ranks run, as ``host:ranks,host:ranks``, and a free port there.
+#: Set by launchers: the hosts, as ``host:ranks,host:ranks``, and a free port on the first one.
 LAUNCH_HOSTS, LAUNCH_PORT = "HPC_DL_LAUNCH_HOSTS", "HPC_DL_LAUNCH_PORT"
-#: Set by job scripts: the address of rank 0 in the network that the site names.
+#: Set by job scripts: rank 0's address on the network that the site profile names.
 LAUNCH_ADDRESS = "HPC_DL_LAUNCH_ADDRESS"
-#: The names of the variables that were set for this rank: a job that it starts gets others.
+#: Lists the variables that were set for this rank, so that a nested job can replace them.
 LAUNCH_VARIABLES = "HPC_DL_LAUNCH_VARIABLES"
-#: They describe one rank. What a shell still holds of them is wrong for the ranks that it starts.
+#: Per-rank variables. Values left over in a shell are wrong for the ranks that it launches.
 RANK_VARIABLES = frozenset(
     {"RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "NODE_RANK"}
 )
-#: They describe the network: those that the user sets stay.
+#: Network settings. Values that the user has set are kept.
 NETWORK_VARIABLES = (
     *("MASTER_ADDR", "MASTER_PORT", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"),
     *("JAX_COORDINATOR_ADDRESS", "JAX_COORDINATOR_BIND_ADDRESS"),
 )
 
-#: The ports from which those of a job are taken: systems give later ones to connections.
+#: The range of job ports, which is below the ephemeral ports.
 PORTS = range(20_000, 29_000)
 _LOOPBACK = "127.0.0.1"
-#: No program can be started with a variable that is longer than twice this.
+#: Half of Linux's limit on the length of one environment variable.
 _LONGEST = 1 << 16
-#: Together they are equal on all ranks of a job, and different at its next start.
+#: Together, these are equal on all ranks of a job and change when it restarts.
 _JOB_VARIABLES = (
     *("PMIX_NAMESPACE", "SLURM_JOB_ID", "SLURM_RESTART_COUNT"),
     *("PBS_JOBID", "LSB_JOBID", "OAR_JOB_ID", "PALS_APID", "FLUX_JOB_ID"),
     "HOROVOD_GLOO_RENDEZVOUS_PORT",
 )
-#: With these JAX reads the rank and the size from Open MPI's variables.
+#: If this is set, JAX reads the rank and the size from Open MPI's variables.
 _JAX_MARK = "OMPI_MCA_orte_hnp_uri"
 _VISIBLE_DEVICES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
@@ -52,7 +53,7 @@ class Node(NamedTuple):
 
 
 class Position(NamedTuple):
-    """The node of a rank, by its number, the number of the rank there, and of the ranks there."""
+    """A rank's node index, its local rank, and the number of ranks on its node."""
 
     node: int
     local_rank: int
@@ -60,14 +61,15 @@ class Position(NamedTuple):
 
 
 def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dict[str, str]:
-    """Return what frameworks read in the rank at this place.
+    """Return the environment variables that frameworks need in one rank.
 
     Args:
-        place: what the launcher tells this rank.
-        environ: its environment. The `NETWORK_VARIABLES` there stay as they are.
+        place: The rank's placement, according to its launcher.
+        environ: The rank's environment. Any `NETWORK_VARIABLES` in it are kept.
     """
     by_hand = not place.launcher and EXPECTED_SIZE not in environ
-    if by_hand or place.size is None or place.rank >= place.size:  # servers are no ranks
+    # Parameter servers are not ranks.
+    if by_hand or place.size is None or place.rank >= place.size:
         return {}
     nodes = find_nodes(place, environ)
     position = find_position(place, nodes)
@@ -84,7 +86,7 @@ def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dic
         **_network_variables(nodes, port, environ),
         **_jax_variables(place, position, environ),
     }
-    # torch and JAX have the ports before these.
+    # torch and JAX use the first two ports.
     workers = [f"{name}:{port + 2 + i}" for name, i in _order_ranks(nodes, environ)]
     # The rank's own index is not counted, so that either all ranks get the variable or none.
     if place.size > 1 and workers and len(json.dumps(workers)) < _LONGEST:
@@ -104,7 +106,7 @@ def is_too_large_for_tf_config(place: RankPlacement, environ: Mapping[str, str])
 def _network_variables(
     nodes: Sequence[Node], port: int, environ: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the address of rank 0, two ports there, and the network, unless they are given."""
+    """Return rank 0's address, two ports and the network interface, unless they are already set."""
     address = environ.get("MASTER_ADDR") or environ.get(LAUNCH_ADDRESS)
     address = address or (nodes[0].name if nodes else _mpirun_host(environ))
     found = {"MASTER_PORT": str(port)}
@@ -119,9 +121,9 @@ def _network_variables(
 def _jax_variables(
     place: RankPlacement, position: Position, environ: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return what ``jax.distributed.initialize()`` needs to find the rank and its devices.
+    """Return the variables that ``jax.distributed.initialize()`` needs for its rank and devices.
 
-    JAX has variables for the address alone, and reads the rest from those of Slurm or Open MPI 4.
+    JAX has its own variables only for the address, and reads the rest from Slurm or Open MPI 4.
     """
     found = {}
     numbers = (str(place.rank), str(place.size), str(position.local_rank))
@@ -134,7 +136,7 @@ def _jax_variables(
         found = {_JAX_MARK: "hpc_dl", **dict(zip(names, numbers, strict=True))}
     visible = next((environ[name].split(",") for name in _VISIBLE_DEVICES if name in environ), [])
     if 0 < len(visible) <= position.local_rank and "JAX_LOCAL_DEVICE_IDS" not in environ:
-        # JAX takes the device with the local rank's number, also where a rank sees only its own.
+        # JAX selects the device by local rank, even if the rank sees only its own device.
         found["JAX_LOCAL_DEVICE_IDS"] = str(position.local_rank % len(visible))
     return found
 
@@ -143,9 +145,9 @@ def _jax_variables(
 
 
 def find_nodes(place: RankPlacement, environ: Mapping[str, str]) -> list[Node]:
-    """Return the nodes in the order of their ranks; nothing if they are not known.
+    """Return the nodes in rank order, or an empty list if they are unknown.
 
-    Ranks on one machine find each other by the loopback address.
+    A single-node job uses the loopback address.
     """
     size = place.size or 1
     if place.local_size == size:
@@ -165,7 +167,7 @@ def find_nodes(place: RankPlacement, environ: Mapping[str, str]) -> list[Node]:
 
 
 def _order_ranks(nodes: Sequence[Node], environ: Mapping[str, str]) -> list[tuple[str, int]]:
-    """Return the node and the local rank of each rank; nothing if Slurm's order is not known."""
+    """Return each rank's node and local rank; empty if Slurm's task distribution is unknown."""
     in_blocks = [(name, i) for name, ranks in nodes for i in range(ranks)]
     order = "block" if _is_by_mpirun(environ) else environ.get("SLURM_DISTRIBUTION", "block")
     if order.startswith("cyclic"):  # also Slurm's default where each node has one rank
@@ -174,7 +176,7 @@ def _order_ranks(nodes: Sequence[Node], environ: Mapping[str, str]) -> list[tupl
 
 
 def find_position(place: RankPlacement, nodes: Sequence[Node]) -> Position:
-    """Return where a rank is, given the nodes; without them all are taken to hold equally many."""
+    """Return a rank's position. Without ``nodes``, all nodes are assumed to be equally large."""
     if not nodes:
         local_size = place.local_size or 1
         return Position(place.rank // local_size, place.local_rank or 0, local_size)
@@ -190,7 +192,7 @@ def find_position(place: RankPlacement, nodes: Sequence[Node]) -> Position:
 
 
 def find_other_node(place: RankPlacement, environ: Mapping[str, str]) -> str:
-    """Return the name of a node where other ranks run; "" if none is known."""
+    """Return the name of another node of the job, or an empty string if none is known."""
     nodes = find_nodes(place, environ)
     if len(nodes) < 2:
         return ""
@@ -198,7 +200,7 @@ def find_other_node(place: RankPlacement, environ: Mapping[str, str]) -> str:
 
 
 def expand_hosts(text: str) -> list[str]:
-    """Return the hosts that Slurm abbreviates.
+    """Expand a Slurm host list.
 
     >>> expand_hosts("login,n[09-11,20]")
     ['login', 'n09', 'n10', 'n11', 'n20']
@@ -218,7 +220,7 @@ def expand_hosts(text: str) -> list[str]:
 
 
 def _expand_counts(text: str) -> list[int]:
-    """Return the numbers that Slurm writes as ``2(x3),1``."""
+    """Expand a Slurm task count such as ``2(x3),1``."""
     pairs = re.findall(r"(\d+)(?:\(x(\d+)\))?", text)
     return [int(count) for count, times in pairs for _ in range(int(times or 1))]
 
@@ -230,12 +232,12 @@ def _split_hosts(text: str) -> tuple[list[str], list[int]]:
 
 
 def _is_by_mpirun(environ: Mapping[str, str]) -> bool:
-    """Tell whether mpirun has started this rank; a step of Slurm then holds its daemons at most."""
+    """Return whether mpirun started this rank; a Slurm step then describes only its daemons."""
     return "OMPI_COMM_WORLD_RANK" in environ or "MPI_LOCALNRANKS" in environ
 
 
 def _mpirun_host(environ: Mapping[str, str]) -> str:
-    """Return the host of Open MPI's mpirun, which batch systems start where rank 0 is; or ""."""
+    """Return the host of Open MPI's mpirun, which is rank 0's in a batch job; empty if unknown."""
     version_5 = re.fullmatch(r"prterun-(.+)-\d+@\d+", environ.get("PMIX_NAMESPACE", ""))
     version_4 = re.search(r"tcp://([\d.]+)", environ.get(_JAX_MARK, ""))
     found = version_5 or version_4
@@ -243,7 +245,7 @@ def _mpirun_host(environ: Mapping[str, str]) -> str:
 
 
 def _describe_start(environ: Mapping[str, str]) -> str:
-    """Return what is the same for all ranks of this start, and for no other."""
+    """Return a string that is equal on all ranks of this launch, and unique to it."""
     start = [environ.get(name, "") for name in _JOB_VARIABLES]
     if not _is_by_mpirun(environ):
         start.append(environ.get("SLURM_STEP_ID", ""))
@@ -251,5 +253,5 @@ def _describe_start(environ: Mapping[str, str]) -> str:
 
 
 def derive_port(start: str) -> int:
-    """Return the port that all ranks derive from this text, and hardly any other job."""
+    """Hash a launch identifier to a port, which is unlikely to collide with another job's."""
     return PORTS[zlib.crc32(start.encode()) % len(PORTS)]

@@ -1,4 +1,4 @@
-"""The rank, the job and the deadline of this process, from variables of launchers and Slurm."""
+"""Read a process's rank, job and deadline from the variables of launchers and Slurm."""
 
 import logging
 import os
@@ -17,38 +17,38 @@ from hpc_dl.core.programs import run_program
 from hpc_dl.errors import OptionError
 
 log = logging.getLogger("hpc_dl.comm")
-#: How many ranks the user asked for; a world of another size is an error.
+#: The requested number of ranks. Any other world size is an error.
 EXPECTED_SIZE = "HPC_DL_EXPECTED_SIZE"
-#: The number of a process in jobs that survive the loss of ranks: workers from 0, then servers.
+#: A process's number in a fault-tolerant job: workers from 0, then parameter servers.
 RANK = "HPC_DL_RANK"
-#: Set where Slurm numbers the processes of such a job: what to add to its numbers.
+#: The offset to add to ``SLURM_PROCID`` if Slurm numbers the processes of such a job.
 RANK_BASE = "HPC_DL_RANK_BASE"
 LOCAL_RANK, LOCAL_SIZE = "HPC_DL_LOCAL_RANK", "HPC_DL_LOCAL_SIZE"
 #: The addresses of the roster; set only in jobs that survive the loss of ranks.
 ROSTER = "HPC_DL_ROSTER"
 #: The secret that authenticates the members of a job.
 ROSTER_SECRET = "HPC_DL_ROSTER_SECRET"
-#: The fewest and the most ranks of a job whose number of ranks may change, as ``2:8``.
+#: The minimum and maximum size of an elastic job, such as ``2:8``.
 ELASTIC = "HPC_DL_ELASTIC"
-#: Seconds for which such a job waits with fewer ranks than that.
+#: Seconds that an elastic job waits while it is below its minimum size.
 ELASTIC_TIMEOUT = "HPC_DL_ELASTIC_TIMEOUT"
 DEFAULT_ELASTIC_TIMEOUT = 600.0
 #: Seconds for which the processes of a job wait for each other at the start.
 START_TIMEOUT = "HPC_DL_START_TIMEOUT"
-#: When the job will be ended, in seconds since 1970; `hpc-dl launch --deadline` sets it.
+#: The Unix time at which the job will be terminated; set by `hpc-dl launch --deadline`.
 DEADLINE = "HPC_DL_DEADLINE"
-#: A job on Slurm leaves out a node that makes steps so many times as long, when it starts again.
+#: When a Slurm job restarts, it excludes a straggler node that slows steps by this factor.
 EXCLUDE_SLOW = "HPC_DL_EXCLUDE_SLOW"
-#: The file for a time line of all ranks; Horovod's variable.
+#: Horovod's variable for the timeline file.
 TIMELINE = "HOROVOD_TIMELINE"
-#: The folder of the run, and one that `hpc-dl launch` names for scripts that report and have none.
+#: The run directory, and the one that `hpc-dl launch` proposes for scripts that report without one.
 RUN_DIR, NEW_RUN_DIR = "HPC_DL_RUN_DIR", "HPC_DL_NEW_RUN_DIR"
 
 
 class _Variables(NamedTuple):
-    """The variables that a launcher sets for each rank; "" for what it does not tell.
+    """Names of the variables that a launcher sets for each rank; empty if it sets none.
 
-    Of several local ones, separated by spaces, the first that is set counts.
+    The local fields may list several names, separated by spaces. The first one that is set is used.
     """
 
     rank: str
@@ -56,14 +56,15 @@ class _Variables(NamedTuple):
     local_rank: str = ""
     local_size: str = ""
     marks: str = ""
-    """Those by which it is known, separated by spaces, if the rank's alone does not tell."""
+    """Space-separated variables that identify the launcher, if ``rank`` alone is ambiguous."""
 
 
 _TORCH = ("RANK", "WORLD_SIZE", "LOCAL_RANK")
-#: The first launcher that fits counts. Those that other launchers start on each node come first, as
-#: their ranks inherit the variables of both: srun starts torchrun, and Open MPI its ranks by srun.
+#: The first matching launcher wins. Inner launchers come first, because their ranks inherit the
+#: variables of both: srun starts torchrun, and Open MPI starts its ranks through srun.
 _LAUNCHERS: Mapping[str, _Variables] = {
-    # Also `accelerate launch`. Its RUN_ID is no mark, as `hpc-dl launch` sets that for Lightning.
+    # Also `accelerate launch`. RUN_ID does not identify it: `hpc-dl launch` sets that for
+    # Lightning.
     "torchrun": _Variables(*_TORCH, "LOCAL_WORLD_SIZE", "RANK TORCHELASTIC_RESTART_COUNT"),
     "deepspeed": _Variables(*_TORCH, "LOCAL_SIZE", "RANK CROSS_SIZE"),
     "hpc-dl launch": _Variables(RANK, EXPECTED_SIZE, LOCAL_RANK, LOCAL_SIZE, EXPECTED_SIZE),
@@ -74,7 +75,7 @@ _LAUNCHERS: Mapping[str, _Variables] = {
     "horovodrun": _Variables(
         *("HOROVOD_RANK", "HOROVOD_SIZE", "HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE")
     ),
-    # That of MPICH and Intel MPI; that of Cray systems with PBS; `srun --mpi=pmi2`; Flux.
+    # The mpiexec of MPICH, Intel MPI and Cray systems with PBS; `srun --mpi=pmi2`; Flux.
     "mpiexec or srun (PMI)": _Variables(
         *("PMI_RANK", "PMI_SIZE"),
         "MPI_LOCALRANKID PMI_LOCAL_RANK FLUX_TASK_LOCAL_ID SLURM_LOCALID",
@@ -84,14 +85,14 @@ _LAUNCHERS: Mapping[str, _Variables] = {
         *("MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
         *("MV2_COMM_WORLD_LOCAL_RANK", "MV2_COMM_WORLD_LOCAL_SIZE"),
     ),
-    # A batch shell has SLURM_PROCID, too, but is no step.
+    # A batch script also has SLURM_PROCID, but is not a job step.
     "srun": _Variables(
         *("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", "", "SLURM_STEP_NUM_TASKS")
     ),
     "PALS's mpiexec": _Variables("PALS_RANKID", "", "PALS_LOCAL_RANKID", "PALS_LOCAL_SIZE"),
     "MPT's mpiexec": _Variables("MPT_MPI_RANK"),
     "a PMIx launcher": _Variables("PMIX_RANK"),
-    # What init_process_group() reads, set by a launcher without a mark, or by hand.
+    # The variables of init_process_group(), set by an unknown launcher or by hand.
     "a launcher for PyTorch": _Variables(*_TORCH, "LOCAL_WORLD_SIZE", "RANK WORLD_SIZE"),
     # Its first process starts the others, and has these variables only from then on.
     "Lightning": _Variables(
@@ -100,11 +101,12 @@ _LAUNCHERS: Mapping[str, _Variables] = {
 }
 #: All variables of launchers; a process without them was started by hand.
 LAUNCHER_VARIABLES = frozenset(" ".join(map(" ".join, _LAUNCHERS.values())).split())
-#: Launchers whose ranks are none of MPI's, also if MPI has started the launcher itself.
+#: Launchers whose ranks are not MPI ranks, even if mpirun started the launcher itself.
 _WITHOUT_MPI = ("torchrun", "deepspeed", "a launcher for PyTorch", "Lightning", "horovodrun")
-#: Launcher -> how many of its own processes start the ranks: one on each node.
+#: For each launcher, the variable with its number of agents, of which there is one per node.
 _AGENTS = {"torchrun": "GROUP_WORLD_SIZE", "deepspeed": "CROSS_SIZE"}
-#: srun sets one of them, or the user names Slurm's library, unless it is told `--mpi=none`.
+#: Unless it is run with `--mpi=none`, srun sets one of these, or the user names Slurm's PMI
+#: library.
 _PMI = ("PMI_RANK", "PMIX_RANK", "PALS_RANKID", "I_MPI_PMI_LIBRARY")
 
 
@@ -115,9 +117,9 @@ class Launcher(NamedTuple):
     size: int | None
     """The number of ranks, if it is known."""
     mpi: bool = True
-    """Whether its ranks can find each other by MPI."""
+    """Whether the ranks can connect over MPI."""
     mark: str = ""
-    """A variable by which it is known."""
+    """A variable that identifies the launcher."""
 
 
 def find_launcher(environ: Mapping[str, str] = os.environ) -> Launcher | None:
@@ -135,9 +137,9 @@ def _fitting(environ: Mapping[str, str]) -> Iterator[Launcher]:
 
 
 def find_outer_launchers(environ: Mapping[str, str] = os.environ) -> list[Launcher]:
-    """Return what has started several torchruns that know nothing of each other; usually nothing.
+    """Return the launchers that started several unconnected torchrun agents; usually none.
 
-    Each of them makes a world of its own, as in ``srun --nodes=2 torchrun train.py``.
+    Each such agent forms a separate job, as in ``srun --nodes=2 torchrun train.py``.
     """
     inner = find_launcher(environ)
     agents = environ.get(_AGENTS.get(inner.name, "")) if inner else None
@@ -150,15 +152,15 @@ def find_outer_launchers(environ: Mapping[str, str] = os.environ) -> list[Launch
 
 @dataclass(frozen=True)
 class RankPlacement:
-    """The rank and the node of a process.
+    """A process's rank and node, as reported by its launcher.
 
     Args:
-        launcher: the source of this; empty for a process that was started by hand.
-        rank: of the process.
-        size: the number of ranks; None where the launcher does not tell it.
-        local_rank: the rank on its node, likewise.
-        local_size: the number of ranks on its node, likewise.
-        node: the name by which the scheduler knows the node, or the host's name.
+        launcher: The launcher's name; empty for a process that was started by hand.
+        rank: The global rank.
+        size: The world size, or None if the launcher does not export it.
+        local_rank: The rank within the node, or None.
+        local_size: The number of ranks on the node, or None.
+        node: The scheduler's name for the node, or the hostname.
     """
 
     launcher: str
@@ -170,12 +172,12 @@ class RankPlacement:
 
     @property
     def mpi_size(self) -> int:
-        """The expected size of MPI's world; 0 where the launcher does not tell it."""
+        """The expected size of ``MPI_COMM_WORLD``, or 0 if the launcher does not determine it."""
         return 0 if self.launcher in _WITHOUT_MPI else self.size or 0
 
 
 def find_place(environ: Mapping[str, str] = os.environ) -> RankPlacement:
-    """Return the place of this process; rank 0 of 1 if it was started by hand."""
+    """Return this process's placement; rank 0 of 1 if it was started by hand."""
     host = socket.gethostname().partition(".")[0]
     for launcher in _fitting(environ):
         variables = _LAUNCHERS[launcher.name][:4]
@@ -196,7 +198,7 @@ def _number(text: str | None) -> int | None:
 
 
 def node_name() -> str:
-    """Return the name by which Slurm knows this node, else the host's name."""
+    """Return Slurm's name for this node, or else the hostname."""
     return os.environ.get("SLURMD_NODENAME") or socket.gethostname()
 
 
@@ -206,7 +208,7 @@ def rank_label() -> str:
 
 
 def process_group_size() -> int:
-    """Return the size of torch's process group, if the script has made one; else 0."""
+    """Return the size of torch's default process group, or 0 if there is none."""
     dist = sys.modules.get("torch.distributed")
     if dist is None or not (dist.is_available() and dist.is_initialized()):
         return 0
@@ -214,17 +216,17 @@ def process_group_size() -> int:
 
 
 def assign_rank(environ: MutableMapping[str, str]) -> None:
-    """Set ``HPC_DL_RANK`` from Slurm's number where only Slurm could tell processes apart."""
+    """Set ``HPC_DL_RANK`` from ``SLURM_PROCID`` if only Slurm distinguishes the processes."""
     if RANK_BASE in environ:
         environ[RANK] = str(int(environ.pop(RANK_BASE)) + int(environ["SLURM_PROCID"]))
 
 
 # --- processes that a rank starts -------------------------------------------------------
 
-#: Tells child processes which process is the rank, its state, by which start of a launcher, and its
-#: connection with that.
+#: Identifies the rank to its child processes: its pid, state, launch and connection to the
+#: launcher.
 RANK_PROCESS = "HPC_DL_RANK_PROCESS"
-#: Together these differ for each rank and each start of a launcher.
+#: Together, these are unique to each rank of each launch.
 _START_VARIABLES = (
     *("PMIX_NAMESPACE", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMI_FD", "PMI_PORT"),
     *("SLURM_STEP_ID", "SLURM_PROCID", "HOROVOD_RANK", "HOROVOD_GLOO_RENDEZVOUS_PORT"),
@@ -234,27 +236,29 @@ _START_VARIABLES = (
 
 
 def mark_rank(state: Literal["started", "joined"], environ: MutableMapping[str, str]) -> None:
-    """Tell the processes that this one starts from now on that it is a rank.
+    """Mark this process as a rank, for the child processes that it starts from now on.
 
     Args:
-        state: ``joined`` once it is connected with the others; until then a child may be the rank.
-        environ: the environment that they inherit.
+        state: ``started`` while a child may still act as the rank, and ``joined`` once this process
+            has connected to the other ranks.
+        environ: The environment that children inherit.
     """
     connection = _launcher_connection(environ) or "none"
     environ[RANK_PROCESS] = f"{os.getpid()} {state} {_start_id(environ)} {connection}"
 
 
 def state_of_parent(environ: Mapping[str, str]) -> str:
-    """Return the state of the rank that has started this process; "" if none has."""
+    """Return the state of the rank that started this process, or an empty string if none did."""
     process, state, start, connection = environ.get(RANK_PROCESS, "0 - - -").split()
     is_child = process != str(os.getpid()) and start == _start_id(environ)
     return state if is_child and _launcher_connection(environ) in ("", connection) else ""
 
 
 def _launcher_connection(environ: Mapping[str, str]) -> str:
-    """Return what identifies this process's own connection with Hydra; "" if it has none.
+    """Return an identifier of this process's connection to Hydra; empty if there is none.
 
-    Hydra sets the same variables at each start. A child inherits them, and this connection at most.
+    Hydra sets the same variables at every launch. A child inherits them, and has either the same
+    connection or none.
     """
     with suppress(KeyError, ValueError, OverflowError, OSError):
         found = os.fstat(int(environ["PMI_FD"]))
@@ -269,19 +273,19 @@ def _start_id(environ: Mapping[str, str]) -> str:
 
 # --- the job in its scheduler ---------------------------------------------------------
 
-#: Seconds for Slurm to answer.
+#: Timeout of ``squeue``, in seconds.
 _SQUEUE_TIMEOUT = 10.0
-#: What ``squeue -o %L`` prints: [days-][[hours:]minutes:]seconds
+#: The format of ``squeue -o %L``: [days-][[hours:]minutes:]seconds
 _TIME_LEFT = re.compile(r"(?:(\d+)-)?(?:(?:(\d+):)?(\d+):)?(\d+)")
 
 
 def scheduled_job() -> tuple[str, int]:
-    """Return Slurm's number of this job, or "", and how often it was requeued."""
+    """Return the Slurm job id, which is empty outside Slurm, and the job's requeue count."""
     return os.environ.get("SLURM_JOB_ID", ""), _number(os.environ.get("SLURM_RESTART_COUNT")) or 0
 
 
 def was_started_before() -> bool:
-    """Tell whether a scheduler runs this command again, after an earlier start in the same run."""
+    """Return whether a scheduler or launcher has restarted this command within the same run."""
     by_torchrun = _number(os.environ.get("TORCHELASTIC_RESTART_COUNT")) or 0
     return scheduled_job()[1] + by_torchrun > 0 or "HPC_DL_STARTED_BEFORE" in os.environ
 
@@ -301,15 +305,15 @@ def start_timeout(default: float = 600.0) -> float:
 
 
 def find_deadline(now: float) -> float | None:
-    """Return when this job will be ended, in seconds since 1970; None if that is not known.
+    """Return the Unix time at which this job will be terminated, or None if it is unknown.
 
-    May call ``squeue``, so that one rank should do it for all.
+    This may run ``squeue``, so only one rank should call it.
 
     Args:
-        now: the present time, likewise.
+        now: The current Unix time.
 
     Raises:
-        OptionError: ``HPC_DL_DEADLINE`` is no time.
+        OptionError: ``HPC_DL_DEADLINE`` is not a number.
     """
     known = [_read_time(DEADLINE), _slurm_deadline(now)]
     return min((deadline for deadline in known if deadline is not None), default=None)
@@ -344,9 +348,9 @@ def _slurm_deadline(now: float) -> float | None:
 
 
 def seconds_left(text: str) -> float | None:
-    """Read the time left that ``squeue`` prints, the least of several lines; None: no limit.
+    """Parse the remaining time that ``squeue`` prints; return None if it is unlimited.
 
-    There are several for the parts of a heterogeneous job, and for the tasks of an array.
+    Heterogeneous jobs and job arrays print several lines, of which the minimum is returned.
 
     >>> seconds_left("UNLIMITED\\n1-02:03:04")
     93784.0

@@ -1,4 +1,4 @@
-"""By which address, port and device the ranks of other machines reach this one."""
+"""Find and check the address, port and interface at which other nodes reach this one."""
 
 import errno
 import fcntl
@@ -7,16 +7,16 @@ import struct
 from collections.abc import Iterator
 from contextlib import suppress
 
-#: Asks Linux for the address of a network device.
+#: The Linux ioctl that returns a network interface's address.
 _SIOCGIFADDR = 0x8915
 
 
 def check_address(address: str, port: str) -> str:
-    """Return why ``torch.distributed`` cannot use an address of this machine; "" if it can."""
+    """Return why ``torch.distributed`` cannot listen on an address; empty if it can."""
     where = f"MASTER_ADDR={address} MASTER_PORT={port}"
     try:
         with socket.socket() as probe:
-            # As torch does: connections of the last job do not matter.
+            # Like torch, ignore the previous job's connections in TIME_WAIT.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind((address, int(port)))
     except (ValueError, OverflowError):
@@ -36,9 +36,9 @@ def check_address(address: str, port: str) -> str:
 
 
 def own_name_is_local() -> bool:
-    """Tell whether this machine's name leads others to themselves: 127.0.1.1 on Debian.
+    """Return whether the hostname resolves to a loopback address, such as Debian's 127.0.1.1.
 
-    Gloo would give them that address.
+    Gloo would advertise that address to other nodes.
     """
     try:
         return socket.gethostbyname(socket.gethostname()).startswith("127.")
@@ -47,7 +47,7 @@ def own_name_is_local() -> bool:
 
 
 def address_towards(host: str) -> str:
-    """Return the address by which a host would see this machine; "" if it is not found."""
+    """Return the source address of the route to ``host``, or an empty string."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, suppress(OSError):
         probe.connect((host, 9))  # This sends nothing; it looks up the route.
         return str(probe.getsockname()[0])
@@ -55,11 +55,11 @@ def address_towards(host: str) -> str:
 
 
 def device_towards(host: str) -> str:
-    """Return the network device by which this machine reaches a host; "" if it is not found."""
+    """Return the network interface of the route to ``host``, or an empty string."""
     own = address_towards(host)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
-            with suppress(OSError):  # one without an address
+            with suppress(OSError):  # The interface has no address.
                 answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()))
                 if socket.inet_ntoa(answer[20:24]) == own:
                     return name
@@ -67,7 +67,7 @@ def device_towards(host: str) -> str:
 
 
 def neighbour_pairs(size: int) -> Iterator[list[tuple[int, int]]]:
-    """Yield pairs of neighbours on a ring; no node is in two pairs at once.
+    """Yield rounds of neighbor pairs on a ring, in which each node occurs at most once.
 
     >>> list(neighbour_pairs(3))
     [[(0, 1)], [(1, 2)], [(2, 0)]]

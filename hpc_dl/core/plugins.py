@@ -1,7 +1,7 @@
-"""Find the classes that spec strings name: built in, or from packages that are installed.
+"""Registries that resolve spec strings to built-in classes or to entry-point plugins.
 
-Compressors and strategies have one `Registry` each. Another package offers a class with an entry
-point in the registry's group, whose name is the one in the spec string.
+Compressors and strategies each have a `Registry`. A third-party package provides a class through an
+entry point in the registry's group, under the name that spec strings use.
 """
 
 import importlib
@@ -18,16 +18,16 @@ T = TypeVar("T")
 
 
 class Registry(Generic[T]):
-    """All classes of one kind, by name.
+    """Maps names to the built-in and plugin classes of one kind.
 
     Args:
-        base: the class that they derive from.
-        package: where ``base`` can be imported from; it holds the modules of the built-in ones.
-        built_in: name -> module in ``package``, and class.
-        group: the group of entry points through which other packages offer theirs.
-        kind: what one is called in the option that names it, as in ``compression``.
-        rank_label: names this process, as in ``rank 0``, which alone warns of broken plugins.
-        check: called with the name and the class of a plugin; raises if the class is unfit.
+        base: Their base class.
+        package: The package that exports ``base`` and contains the built-in modules.
+        built_in: Maps each name to a module in ``package`` and a class in that module.
+        group: The entry-point group of plugins.
+        kind: The option that selects a class, such as ``compression``, for error messages.
+        rank_label: Returns a label such as ``rank 0``. Only rank 0 warns about broken plugins.
+        check: Validates a plugin, given its name and class, and raises if it is unusable.
     """
 
     def __init__(
@@ -50,10 +50,10 @@ class Registry(Generic[T]):
         return [*self._built_in, *sorted(self.plugins)]
 
     def find(self, name: str) -> type[T]:
-        """Return the class of this name.
+        """Return the class registered as ``name``.
 
         Raises:
-            OptionError: there is none.
+            OptionError: The name is unknown.
         """
         if name in self._built_in:
             module, attribute = self._built_in[name]
@@ -66,10 +66,10 @@ class Registry(Generic[T]):
         return self.plugins[name]
 
     def spec_of(self, given: str | Mapping[str, Any] | Spec) -> Spec:
-        """Read ``name:key=value,key=value``, or a mapping with ``name`` and options.
+        """Parse ``name:key=value,key=value``, or a mapping with ``name`` and options.
 
         Raises:
-            OptionError: the text has another form, or the mapping no name.
+            OptionError: The string is malformed, or the mapping has no name.
         """
         if isinstance(given, Spec):
             return given
@@ -85,7 +85,7 @@ class Registry(Generic[T]):
 
     @cached_property
     def plugins(self) -> Mapping[str, type[T]]:
-        """The classes of other packages. One that cannot be used is logged and left out."""
+        """The classes from other packages. Unusable ones are logged and skipped."""
         level = logging.WARNING if self._rank_label() == "rank 0" else logging.DEBUG
         found: dict[str, type[T]] = {}
         for entry in importlib.metadata.entry_points(group=self._group):
@@ -109,7 +109,7 @@ class Registry(Generic[T]):
     def _checked(self, name: str, found: Any) -> type[T]:
         base = self._base.__name__
         if not (isinstance(found, type) and issubclass(found, self._base)):
-            raise TypeError(f"{found!r} is no subclass of {self._package}.{base}")
+            raise TypeError(f"{found!r} is not a subclass of {self._package}.{base}")
         if name in self._built_in:
             raise ValueError(f"{name!r} is the name of a built-in {base.lower()}")
         self._check(name, found)
@@ -117,20 +117,20 @@ class Registry(Generic[T]):
 
 
 def typed_options(kind: type, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options as the dataclass ``kind`` takes them.
+    """Check and convert options to the field types of the dataclass ``kind``.
 
     Raises:
-        OptionError: a value has another type than the field.
+        OptionError: A value has the wrong type.
     """
     hints = get_type_hints(kind)
     return {key: typed_value(hints[key], key, value) for key, value in options.items()}
 
 
 def typed_value(wanted: Any, key: str, value: Any) -> Any:
-    """Accept an int for a float; refuse anything else of another type.
+    """Check the type of the option ``key``, and convert an int where a float is expected.
 
     Raises:
-        OptionError: the value of the option ``key`` is refused.
+        OptionError: The value has the wrong type.
     """
     if wanted is float and type(value) is int:
         return float(value)

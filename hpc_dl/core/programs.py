@@ -1,4 +1,4 @@
-"""Run other programs and read what they print."""
+"""Run external programs and capture their output."""
 
 import os
 import subprocess
@@ -8,16 +8,16 @@ from collections.abc import Mapping, Sequence
 def run_program(
     command: Sequence[str], timeout: float, environ: Mapping[str, str] | None = None
 ) -> "subprocess.CompletedProcess[str]":
-    """Run a program without input; return its exit code and output.
+    """Run a program without stdin, and return its exit code and output.
 
     Args:
-        command: the program and its arguments.
-        timeout: in seconds.
-        environ: its environment; None: this one.
+        command: The program and its arguments.
+        timeout: Time limit in seconds.
+        environ: The program's environment; by default this process's.
 
     Raises:
-        OSError: it cannot be started.
-        subprocess.TimeoutExpired: the timeout is over.
+        OSError: The program cannot be started.
+        subprocess.TimeoutExpired: The program timed out.
     """
     return subprocess.run(
         command,
@@ -32,7 +32,7 @@ def run_program(
 
 
 def program_output(command: Sequence[str], timeout: float = 60.0) -> str:
-    """Return what a program prints; nothing if it fails or the timeout is over."""
+    """Return a program's stdout, or an empty string if it fails or times out."""
     try:
         done = run_program(command, timeout)
     except (OSError, subprocess.TimeoutExpired):
@@ -41,5 +41,5 @@ def program_output(command: Sequence[str], timeout: float = 60.0) -> str:
 
 
 def git(folder: str | os.PathLike[str], *arguments: str, timeout: float = 30.0) -> str:
-    """Return the output of a git command in a folder; nothing if git does not track it."""
+    """Return the output of a git command in a directory; empty outside a repository."""
     return program_output(["git", "-C", os.fspath(folder), *arguments], timeout).rstrip("\n")

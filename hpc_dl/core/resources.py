@@ -1,4 +1,7 @@
-"""How many cores and how much memory this process may use, also inside a container or a job."""
+"""Resource limits of this process: cgroup-aware cores and memory, and open files.
+
+The staging agents import this module, so it may use only the standard library.
+"""
 
 import math
 import os
@@ -34,17 +37,14 @@ def raise_open_file_limit(needed: int = 0) -> float:
 
 
 def memory(root: Path = _ROOT) -> float | None:
-    """Return the bytes that can be had: what is available, at most what the cgroups grant.
+    """Return the available memory in bytes, capped by cgroup limits, or None if it is unknown.
 
     Args:
-        root: where ``proc`` and ``sys`` are; another one for tests.
-
-    Returns:
-        None where the system does not tell.
+        root: The directory that contains ``proc`` and ``sys``, for tests.
     """
     limits = [_number(text) for text in _group_files(root, "memory", "memory.max")]
     limits += [_number(text) for text in _group_files(root, "memory", "memory.limit_in_bytes")]
-    # Not MemFree, which leaves out what caches would give back.
+    # Unlike MemFree, MemAvailable includes reclaimable caches.
     for line in _text(root / "proc" / "meminfo").splitlines():
         name, _, value = line.partition(":")
         if name == "MemAvailable":
@@ -54,7 +54,7 @@ def memory(root: Path = _ROOT) -> float | None:
 
 
 def cores(root: Path = _ROOT) -> int:
-    """Return the cores that this process may run on, at most what its cgroups grant."""
+    """Return the number of cores in the affinity mask, capped by the cgroup CPU quota."""
     granted = [_share(*text.split()) for text in _group_files(root, "cpu", "cpu.max")]
     quotas = _group_files(root, "cpu", "cpu.cfs_quota_us")
     periods = _group_files(root, "cpu", "cpu.cfs_period_us")
@@ -65,14 +65,14 @@ def cores(root: Path = _ROOT) -> int:
 
 
 def _share(quota: str = "", period: str = "", *_: str) -> float:
-    """Return a quota in cores; infinite without one (``max``, or -1 in version 1)."""
+    """Convert a CPU quota to cores; infinite if unlimited (``max``, or -1 in cgroup v1)."""
     if _number(quota) > 0 and math.isfinite(_number(period)) and _number(period) > 0:
         return _number(quota) / _number(period)
     return math.inf
 
 
 def _group_files(root: Path, controller: str, name: str) -> Iterator[str]:
-    """Yield a file's content in this process's cgroup and in all above it, where it is there."""
+    """Yield the contents of a control file in this process's cgroup and in its ancestors."""
     for line in _text(root / "proc" / "self" / "cgroup").splitlines():
         number, _, rest = line.partition(":")
         controllers, _, group = rest.partition(":")

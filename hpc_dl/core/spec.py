@@ -1,4 +1,4 @@
-"""Read a spec string ``name:key=value,key=value``: how users name a part and its options."""
+"""Parse spec strings, ``name:key=value,key=value``, which select and configure a component."""
 
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -9,7 +9,7 @@ Value = bool | int | float | str
 
 
 class Spec(NamedTuple):
-    """A part's name and its options."""
+    """A component's name and options."""
 
     name: str
     options: Mapping[str, Value]
@@ -35,7 +35,7 @@ def parse(text: str) -> Spec:
             ``float`` or stay ``str``.
 
     Raises:
-        OptionError: the text is not of that form, or gives a key twice.
+        OptionError: The text is malformed, or repeats a key.
 
     >>> parse("mpi:node_size=2,cuda=stage")
     Spec(name='mpi', options={'node_size': 2, 'cuda': 'stage'})
@@ -56,7 +56,7 @@ def parse(text: str) -> Spec:
 
 
 def check_options(spec: Spec, kind: str, valid: Iterable[str]) -> None:
-    """Refuse an option that ``spec.name`` does not have, listing the valid ones."""
+    """Raise an ``OptionError`` that lists the valid options if ``spec`` has an unknown one."""
     valid = sorted(valid)
     for key in spec.options:
         if key not in valid:

@@ -1,19 +1,19 @@
-"""Break down the time of this rank's training steps.
+"""Per-step time breakdown of this rank, and the event log for timelines.
 
 A step lasts from the end of one reduction of gradients to the end of the next. Loaders,
-communicators and the ``Checkpointer`` report what they do; what is left is compute. The parts are
-exclusive, and their sum is the time that has passed, without that of measuring the links:
+communicators and the ``Checkpointer`` report their time, and the remainder is compute. The phases
+do not overlap, and add up to the elapsed time excluding link measurements:
 
 ``data``
-    the training waits for its next batch
+    waiting for the next batch
 ``compute``
-    forward, backward, the optimizer, and all that no other part names
+    forward, backward, the optimizer, and anything not listed here
 ``reduction``
-    after backward, or while it stands still for them: gradients are on their way
+    gradient communication that does not overlap with backward
 ``waiting``
-    after backward: other ranks have not come to the reduction yet
+    waiting after backward for other ranks to reach the reduction
 ``checkpoint``
-    the training waits for a checkpoint
+    waiting for a checkpoint
 
 >>> before = clock.times()
 >>> # ... some steps later: seconds of compute in each of them
@@ -27,43 +27,43 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
-#: The thread that trains, in time lines: the main one, wherever the end of a step is reported.
+#: The timeline's name for the main thread, to which steps belong whichever thread ends them.
 TRAINING = "training"
 _names = {"MainThread": TRAINING}
 
 
 class Event(NamedTuple):
-    """What a thread did for some time."""
+    """An interval of activity on one thread."""
 
     name: str
     begin: float
-    """Of ``time.perf_counter``."""
+    """Start time, by ``time.perf_counter``."""
     end: float
-    """Equal to ``begin`` for a moment."""
+    """End time, which equals ``begin`` for an instant event."""
     thread: str
 
 
 class EventLog:
-    """The events of this rank since the log was made."""
+    """In-memory log of this rank's events while a timeline is being recorded.
+
+    Args:
+        most: Maximum number of events. Later ones are dropped.
+        mark_steps: Also record an instant event at the start of each step.
+    """
 
     def __init__(self, most: int = 1_000_000, mark_steps: bool = False) -> None:
-        """Begin without any.
-
-        Args:
-            most: further events are left out.
-            mark_steps: also keep the moment at which each step begins.
-        """
         self.events: list[Event] = []
         self.left_out = 0
-        """How many events came after ``most``."""
+        """Number of dropped events."""
         self._most, self._mark_steps, self._steps = most, mark_steps, 0
 
     def add(self, name: str, begin: float, end: float | None = None, thread: str = "") -> None:
-        """Keep an event.
+        """Record an event.
 
         Args:
-            begin, end: of ``time.perf_counter``; by default it ends now.
-            thread: by default the calling one.
+            begin: Start time, by ``time.perf_counter``.
+            end: End time; by default now.
+            thread: The thread's name; by default the calling thread's.
         """
         if len(self.events) >= self._most:
             self.left_out += 1
@@ -73,7 +73,7 @@ class EventLog:
         self.events.append(Event(name, begin, end, _names.get(thread, thread)))
 
     def add_step(self, begin: float | None, reduction: float, end: float) -> None:
-        """Keep a step, and the reduction at its end; the first one of a training has no begin."""
+        """Record a step and the reduction at its end. ``begin`` is None for the first step."""
         self._steps += 1
         self.add("reduction", reduction, end, TRAINING)
         if begin is not None:
@@ -83,9 +83,9 @@ class EventLog:
 
 
 T = TypeVar("T")
-#: The parts of a step, in the order in which tables and files have them.
+#: The phases of a step, in the order used by tables and files.
 PARTS = ("data", "compute", "reduction", "waiting", "checkpoint")
-#: How many batches that are loaded ahead, and how many agreements of a step, are remembered.
+#: Maximum numbers of prefetched batches and of agreements per step that are tracked.
 MOST_AHEAD, MOST_AGREEMENTS = 1024, 4096
 
 
@@ -127,7 +127,7 @@ class StepClock:
         self._ended: float | None = None
         self._agreements = deque[tuple[float, float]](maxlen=MOST_AGREEMENTS)
         self._batches = deque[float](maxlen=MOST_AHEAD)
-        """When each batch was ready that another thread has loaded and no step has used."""
+        """The times at which prefetched batches became ready, until a step consumes them."""
         self.device_steps = deque[tuple[int, float]](maxlen=MOST_AHEAD)
         """Recent steps as an accelerator has timed them: the value of ``times().steps`` during the
         step, and the seconds from the end of the previous reduction to the end of backward."""
@@ -250,13 +250,13 @@ class StepClock:
                 self.events.add("checkpoint", begin)
 
 
-#: Of this process, whose training is one rank.
+#: The step clock of this process.
 clock = StepClock()
 _training_thread = threading.main_thread().ident
 
 
 def on_training_thread() -> bool:
-    """Tell whether this thread trains, and does not load ahead."""
+    """Return whether this is the training thread rather than a prefetching thread."""
     return threading.get_ident() == _training_thread
 
 

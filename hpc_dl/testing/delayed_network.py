@@ -1,8 +1,7 @@
-"""A network that delays each packet, for the simulated hosts of one machine.
+"""A userspace network with latency, for the simulated hosts of one machine.
 
-Linux has a queue that delays packets (netem), but not every kernel. So each host has a TUN device
-here, and a process of its own passes packets on between them, a moment later and no faster than
-the links allow.
+Not every kernel has netem. So each host gets a TUN device, and a separate process forwards packets
+between the devices, after a delay and at the links' bandwidth.
 """
 
 import ctypes
@@ -20,27 +19,27 @@ from pathlib import Path
 
 from hpc_dl.errors import MissingComponentError
 
-#: Bytes of a packet: few and large ones, as each costs this process time.
+#: Packets are large, because each one costs the forwarding process CPU time.
 MTU = 65000
-#: The device of a host.
+#: The name of each host's network interface.
 DEVICE = "eth0"
 _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x1, 0x1000
 _CLONE_NEWNET = 0x40000000
-#: Seconds of sleep at most, to see that the parent has ended.
+#: Maximum sleep in seconds, after which the forwarder checks whether its parent has exited.
 _PAUSE = 1.0
 
 
 class DelayedNetwork:
-    """The process that passes packets on."""
+    """Handle of the process that forwards packets."""
 
     def __init__(self, devices: Mapping[int, tuple[str, str]], delay: float, bandwidth: float):
-        """Make the devices, and start to pass packets on.
+        """Create the devices and start forwarding.
 
         Args:
-            devices: by the last number of its address, the network namespace of a device ("" for
-                that of this process) and its name.
-            delay: seconds of a packet on its way.
-            bandwidth: bytes a second that a host receives.
+            devices: Maps the last octet of an address to the network namespace ("" for this
+                process's) and the name of its device.
+            delay: One-way latency in seconds.
+            bandwidth: Receive bandwidth of each host in bytes/s.
         """
         pairs = [f"{number}:{space}:{name}" for number, (space, name) in devices.items()]
         command = [sys.executable, "-m", "hpc_dl.testing.delayed_network"]
@@ -55,7 +54,7 @@ class DelayedNetwork:
             raise MissingComponentError("no TUN devices here: packets cannot be delayed")
 
     def close(self) -> None:
-        """End it."""
+        """Terminate the forwarding process."""
         self._process.terminate()
         self._process.wait(timeout=10)
         for pipe in (self._process.stdin, self._process.stdout):
@@ -64,7 +63,7 @@ class DelayedNetwork:
 
 
 def _open(space: str, name: str) -> int:
-    """Make a TUN device in a network namespace; return its file."""
+    """Create a TUN device in a network namespace, and return its file descriptor."""
     libc = ctypes.CDLL(None, use_errno=True)
     with open("/proc/self/ns/net") as own:
         if space:
@@ -81,14 +80,14 @@ def _open(space: str, name: str) -> int:
 
 
 def pass_on(files: Mapping[int, int], delay: float, bandwidth: float) -> None:
-    """Pass packets on until the parent ends.
+    """Forward packets until the parent exits.
 
     Args:
-        files: those of the devices, by the last number of their addresses.
-        delay, bandwidth: as for ``DelayedNetwork``.
+        files: The devices' file descriptors, by the last octet of their addresses.
+        delay, bandwidth: See ``DelayedNetwork``.
     """
     free = dict.fromkeys(files, 0.0)
-    """When the link of each host has received all that is on its way."""
+    """The time at which each host's link has received all packets in flight."""
     waiting: list[tuple[float, int, int, bytes]] = []
     numbers = itertools.count()
     while True:
@@ -103,16 +102,16 @@ def pass_on(files: Mapping[int, int], delay: float, bandwidth: float) -> None:
         now = time.perf_counter()
         for file in filter(readable.__contains__, files.values()):
             for packet in _packets(file):
-                # IPv4 only; byte 19 is the last one of the address it is sent to.
+                # IPv4 only; byte 19 is the last octet of the destination address.
                 target = packet[19] if packet[0] >> 4 == 4 else -1
                 if target in files:
-                    # The link of the sender has taken as long, and both carry it at a time.
+                    # The sender's link takes equally long, but transmits concurrently.
                     free[target] = max(now, free[target] + len(packet) / bandwidth)
                     heapq.heappush(waiting, (free[target] + delay, next(numbers), target, packet))
 
 
 def _packets(file: int, most: int = 16) -> list[bytes]:
-    """Read the packets that are there, up to so many."""
+    """Read up to ``most`` pending packets."""
     found: list[bytes] = []
     while len(found) < most:
         try:
@@ -123,7 +122,7 @@ def _packets(file: int, most: int = 16) -> list[bytes]:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Make the devices, say so, and pass packets on."""
+    """Create the devices, print ``ready``, and forward packets."""
     delay, bandwidth, *devices = arguments
     files = {}
     for device in devices:

@@ -1,11 +1,11 @@
-"""Inject faults into a training at a given step, for tests.
+"""Fault injection: make a rank of a training run fail or slow down at a given step.
 
     hpc-dl launch -n 4 --elastic 2:4 -m hpc_dl.testing.faults kill@1:20,slow=4@2:0 train.py
 
-kills rank 1 when it is about to combine the gradients of its step 20, and makes each step of rank 2
-four times as long. In an elastic job ranks keep the numbers that they began with here, and new ones
-get the next. Servers of a job are numbered after the workers, and hit when rank 0 has taken so many
-steps. Scripts without a distributed optimizer call ``Injector.reach`` themselves.
+kills rank 1 just before it reduces the gradients of step 20, and makes each step of rank 2 take
+four times as long. In an elastic job, faults refer to the ranks' initial numbers, and new ranks get
+the next numbers. Parameter servers are numbered after the workers, and their faults follow rank 0's
+step count. Scripts without a distributed optimizer must call ``Injector.reach`` themselves.
 
 ========== ==================================================================================
 kill       SIGKILL: the process ends at once
@@ -17,13 +17,13 @@ delay=S    the next message of a strategy is sent S seconds late
 drop       the next message of a strategy is not sent
 ========== ==================================================================================
 
-``kill@1:20:POINT`` waits from that step on for a moment within a step:
+``kill@1:20:POINT`` injects the fault the next time the rank reaches POINT, from that step on:
 
 ========== ==================================================================================
 confirm    the rank has the result of a step, and others may not have it
-save       it writes its part of a checkpoint
-regroup    it connects to the ranks that are left after a loss, or to new ones
-join       it was started later, and is ready to join the others (STEP is 0)
+save       the rank is writing its shard of a checkpoint
+regroup    the rank is connecting to the survivors of a failure, or to new ranks
+join       the rank is new, and is about to request admission (STEP is 0)
 ========== ==================================================================================
 """
 
@@ -49,7 +49,7 @@ from hpc_dl.strategies.session import StrategySession
 from hpc_dl.sync import Reducer
 from hpc_dl.world import Group
 
-#: Kind -> whether it has an amount.
+#: Whether each kind of fault takes an amount.
 KINDS = {
     "kill": False,
     "stop": False,
@@ -59,7 +59,7 @@ KINDS = {
     "delay": True,
     "drop": False,
 }
-#: Where a fault may wait for its moment: the method that is called then.
+#: The injection points, and the method that marks each one.
 POINTS: dict[str, tuple[type, str]] = {
     "confirm": (Group, "confirm"),
     "save": (RankShare, "write"),
@@ -69,26 +69,26 @@ POINTS: dict[str, tuple[type, str]] = {
 
 
 class InjectedError(HpcDlError):
-    """The error of the fault ``raise``."""
+    """The exception that the fault ``raise`` injects."""
 
 
 class Fault(NamedTuple):
-    """A fault, the rank that it hits, and the step."""
+    """A fault, with the rank and the step at which it is injected."""
 
     kind: str
     rank: int
-    """Servers that are processes of their own are numbered after the workers."""
+    """The target rank. Parameter server processes are numbered after the workers."""
     step: int
-    """The number of steps that the rank has taken; for a server those of rank 0."""
+    """The number of steps that the rank has completed, or that rank 0 has for a server."""
     amount: float = 0.0
     point: str = ""
-    """One of ``POINTS``; empty: before the gradients of the step are combined."""
+    """One of ``POINTS``, or empty for just before the gradients are reduced."""
 
 
 def parse(text: str) -> list[Fault]:
-    """Read ``kind@rank:step``, ``kind=amount@rank:step`` or ``kind@rank:step:point``.
+    """Parse ``kind@rank:step``, ``kind=amount@rank:step`` or ``kind@rank:step:point``.
 
-    There may be several, with commas between them.
+    Several faults are separated by commas.
 
     >>> parse("slow=4@1:0")
     [Fault(kind='slow', rank=1, step=0, amount=4.0, point='')]
@@ -135,7 +135,7 @@ class Injector:
         self._steps += 1
 
     def reach_point(self, point: str) -> None:
-        """Inject the faults that wait for this moment, each once."""
+        """Inject the faults that are due at this point, each only once."""
         for fault in list(self._faults):
             if fault.point == point and fault.step <= max(0, self._steps - 1):
                 self._faults.remove(fault)
@@ -170,7 +170,7 @@ def _disturb_next_message(fault: Fault) -> None:
 
 
 class _FullDisk:
-    """Stands for ``os`` where files are written, and fails until the disk has room again."""
+    """Stand-in for the ``os`` module that fails writes with ENOSPC for some seconds."""
 
     def __init__(self, seconds: float):
         self._end = time.monotonic() + seconds
@@ -204,7 +204,7 @@ def process_of(rank: int) -> int:
 def install(faults: Sequence[Fault], rank: int, workers: int) -> None:
     """Inject faults into the steps of all distributed optimizers."""
     injector = Injector(faults, rank, workers)
-    # An optimizer takes its steps through one or the other.
+    # Every optimizer step goes through exactly one of these.
     _call_before(StrategySession, "step", injector.reach)
     _call_before(Reducer, "finish", injector.reach)
     for point, (owner, method) in POINTS.items():

@@ -1,9 +1,8 @@
-"""Simulate several hosts on one machine: network namespaces joined by links of a given rate.
+"""Simulate several hosts on one machine, as network namespaces with rate-limited links.
 
-Each host has a network, a host name and shared memory of its own. What it sends and receives
-goes through a token bucket, so a link has the bandwidth that it is given, and ranks started
-here by Open MPI talk over TCP as they would between machines. Needs root and Linux's ``ip``
-and ``tc``.
+Each host has its own network, hostname and shared memory. Its traffic passes through a token
+bucket, and ranks that Open MPI starts on different hosts communicate over TCP, as they would on a
+cluster. Requires root, and Linux's ``ip`` and ``tc``.
 """
 
 import math
@@ -19,16 +18,16 @@ from types import TracebackType
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.testing.delayed_network import DEVICE, MTU, DelayedNetwork
 
-#: What the hosts need besides root.
+#: The required programs.
 PROGRAMS = ("ip", "tc", "unshare", "hostname", "mount")
 
-#: Bytes that may leave at once; a few packets of a gigabit link.
+#: Burst size of the token bucket: a few packets of a gigabit link.
 BURST = "256kb"
 
 _CONGESTION = "/proc/sys/net/ipv4/tcp_congestion_control"
 
-#: Runs the command of mpirun on a host: it drops the options of ssh, and sets the host's name. The
-#: hosts know each other's.
+#: An ssh replacement for mpirun. It drops ssh's options, sets the hostname, and lets the hosts
+#: resolve each other's names.
 _AGENT = """#!/bin/sh
 while [ "${{1#-}}" != "$1" ]; do shift; done
 host=$1; shift
@@ -41,17 +40,18 @@ class Hosts:
     """The hosts ``h1``, ``h2``, ..., as a context manager that removes them at the end."""
 
     def __init__(self, count: int, rate: str | None = "1gbit", delay: float = 0.0):
-        """Describe the hosts.
+        """Configure the hosts, which are created when the context is entered.
 
         Args:
-            count: how many.
-            rate: of each host's link, in both directions, as ``tc`` writes it; None: no limit.
-            delay: seconds of a packet between two hosts, beside those that the rate makes. Such
-                hosts have one rate all the time.
+            count: Number of hosts.
+            rate: Bandwidth of each host's link in both directions, in ``tc`` syntax; None for no
+                limit.
+            delay: Additional one-way latency in seconds. With a delay, the rate cannot be changed
+                later.
 
         Raises:
-            MissingComponentError: not root, or a program is missing.
-            OptionError: more hosts than the network has addresses.
+            MissingComponentError: The user is not root, or a program is missing.
+            OptionError: There are more hosts than addresses.
         """
         if not 1 <= count <= 200:
             raise OptionError(f"{count} hosts; give 1 to 200")
@@ -120,7 +120,7 @@ class Hosts:
             _run(*inside, "link", "set", device, "mtu", str(MTU), "up")
             if space:
                 _run(*inside, "link", "set", "lo", "up")
-                # BBR would take the pauses of that process for a slow link.
+                # BBR would mistake the forwarder's pauses for a slow link.
                 _run("ip", "netns", "exec", space, "sh", "-c", f"echo reno >{_CONGESTION}")
                 if self.rate:
                     limits = ("tbf", "rate", self.rate, "burst", BURST, "latency", "50ms")
@@ -143,7 +143,7 @@ class Hosts:
         self.shape(self.rate)
 
     def shape(self, rate: str | None) -> None:
-        """Set the rate of all links, also while ranks run; None: no limit."""
+        """Set the rate of all links, even while ranks are running; None removes the limit."""
         self.rate = rate
         bucket = ("tbf", "rate", rate or "", "burst", BURST, "latency", "50ms")
         for name in self.names:
@@ -156,24 +156,24 @@ class Hosts:
                     _run("tc", *where, "qdisc", "replace", *device, *bucket)
 
     def cut(self, number: int) -> None:
-        """Disconnect a host, by its number from 0, from the network."""
+        """Disconnect the host with this zero-based index from the network."""
         _run("ip", "link", "set", f"{self._prefix}{self.names[number]}", "down")
 
     def reconnect(self, number: int) -> None:
-        """Connect such a host again."""
+        """Reconnect a host after ``cut``."""
         _run("ip", "link", "set", f"{self._prefix}{self.names[number]}", "up")
 
     def address(self, number: int) -> str:
-        """Return the address of a host, by its number from 0."""
+        """Return the address of the host with this zero-based index."""
         return f"{self._subnet}.{number + 1}"
 
     def network(self, number: int) -> Path:
-        """Return the network namespace of a host, by its number from 0."""
+        """Return the network namespace of the host with this zero-based index."""
         return Path("/run/netns", f"{self._prefix}-{self.names[number]}")
 
     @property
     def agent(self) -> Path:
-        """A program that runs a command on a host, called as ssh is."""
+        """An ssh-compatible program that runs a command on a host."""
         if self._folder is None:
             raise OptionError("the hosts do not exist yet; use them in a `with` statement")
         return Path(self._folder.name, "agent")
@@ -192,10 +192,10 @@ class Hosts:
 
 
 def bits_per_second(rate: str) -> float:
-    """Read a rate as ``tc`` writes it.
+    """Parse a rate in ``tc`` syntax.
 
     Raises:
-        OptionError: it has another unit.
+        OptionError: The unit is unknown.
 
     >>> bits_per_second("100mbit")
     100000000.0
@@ -207,7 +207,7 @@ def bits_per_second(rate: str) -> float:
 
 
 def unavailable() -> str:
-    """Return the reason why there can be no hosts here; empty if there can."""
+    """Return why hosts cannot be simulated on this machine, or an empty string if they can."""
     if os.geteuid() != 0:
         return "hosts of one machine need root: network namespaces cannot be made otherwise"
     missing = [program for program in PROGRAMS if shutil.which(program) is None]

@@ -1,4 +1,4 @@
-"""Run the members of a job that survives the loss of ranks as threads of one process."""
+"""Run the members of a fault-tolerant job as threads of one process."""
 
 import threading
 from collections.abc import Callable
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class MemberOnNode(Member):
-    """A member on a machine of so many ranks; 0: all are on one, this machine."""
+    """A member on a simulated node of ``ranks_per_node`` ranks; 0 puts all on this machine."""
 
     ranks_per_node = 0
 
@@ -23,16 +23,16 @@ class MemberOnNode(Member):
 
 
 class MemberKilled(BaseException):
-    """Ends the thread of a member that is killed: raise it after ``member.disconnect()``."""
+    """Simulates the death of a member. Raise it after ``member.disconnect()``."""
 
 
 def run_elastic_members(
     workers: int, work: Callable[[ElasticCommunicator, Member], T]
 ) -> list[T | None]:
-    """Run ``work`` on ranks of which some may be lost, while the others go on.
+    """Run ``work`` on the ranks of an elastic job, which continues if some are lost.
 
     Returns:
-        What each returned; None for one that was lost.
+        Each rank's result, or None for a lost rank.
     """
 
     def run(comm: TcpCommunicator, member: Member) -> T:
@@ -54,10 +54,10 @@ def run_members(
     """Run ``work`` on each worker and ``serve`` on each server, connected by real sockets.
 
     Args:
-        ranks_per_node: treat each run of so many workers as those of a machine; 0: all.
+        ranks_per_node: Number of consecutive workers per simulated node; 0 for a single node.
 
     Returns:
-        What each worker returned; None for one that was lost.
+        Each worker's result, or None for a lost worker.
 
     Raises:
         The first error of a member, if there is one.

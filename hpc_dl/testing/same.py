@@ -1,4 +1,4 @@
-"""Compare arrays byte by byte."""
+"""Bitwise comparison of arrays, with fast and readable failure messages."""
 
 from itertools import zip_longest
 from typing import Any

@@ -94,7 +94,7 @@ def _is(communicator: str) -> bool:
 
 
 def _ask_horovod(query: str) -> bool:
-    """Ask the running Horovod; return False without one."""
+    """Call a query function of Horovod; return False if the communicator is not Horovod."""
     if not _is("horovod"):
         return False
     return bool(getattr(current().comm.hvd, query)())  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""What ranks tell each other of the calls that they are about to make."""
+"""Call signatures, which ranks compare before a collective, and the learned order of calls."""
 
 import json
 import re
@@ -12,13 +12,14 @@ from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import gpu_type, type_named
 
-#: What a rank does in an agreement: it makes a call, or it has joined.
+#: A rank's role in an agreement: it is making a call, or it has joined.
 CALLS, JOINED = 1, 2
 #: Calls in which ranks that have joined can take part.
 JOINABLE = frozenset(
     {"allreduce", "reduce", "update", "allgather", "alltoall", "barrier", "present", "confirm"}
 )
-#: Calls that ranks agree on over Horovod, too: it sends these as bytes, and compares no shapes.
+#: Calls that need an agreement even over Horovod, which receives them as bytes and cannot compare
+#: their shapes.
 AS_BYTES = frozenset(
     {
         *("allgather", "broadcast", "alltoall", "reducescatter", "allgather_object", "gather"),
@@ -28,13 +29,13 @@ AS_BYTES = frozenset(
 
 
 class CallSignature(NamedTuple):
-    """The call that a rank is about to make: all that must be equal on all ranks."""
+    """Description of a collective call: the arguments that must match on all ranks."""
 
     what: str
-    """The collective, or another step on which ranks agree."""
+    """The kind of collective, or another operation on which ranks agree."""
     name: str
     shape: tuple[int | None, ...] = ()
-    """None where ranks may differ."""
+    """The tensor's shape, with None for dimensions that may differ between ranks."""
     dtype: str = ""
     op: str = ""
     scale: float = 1.0
@@ -42,11 +43,11 @@ class CallSignature(NamedTuple):
     state: str = ""
     """The step and the guard of a reducer's compression."""
     packed: str = ""
-    """The shapes of the tensors that are sent as this one."""
+    """The shapes of the tensors that are fused into this one."""
     rates: str = ""
     """The learning rates of the step that follows."""
     unagreed: int = 0
-    """How many device collectives have followed the first agreement of the step."""
+    """Number of device collectives since the first agreement of the step."""
 
     def describe(self) -> str:
         """Describe the call in an error message."""
@@ -70,18 +71,18 @@ class CallSignature(NamedTuple):
 
 
 def row_of(kind: int, text: str) -> Array:
-    """Return what a rank contributes to an agreement: what it does, and the hash of its call."""
+    """Return a rank's contribution to an agreement: its role and the hash of its call."""
     return np.array([kind, xxhash.xxh3_64_intdigest(text.encode())], np.uint64).view(np.int64)
 
 
 def allgather_text(comm: Communicator, text: str) -> list[str]:
-    """Return the texts of all ranks, by rank."""
+    """Return every rank's text, in rank order."""
     arrays = comm.allgather(np.frombuffer(text.encode(), np.uint8))
     return [array.tobytes().decode() for array in arrays]
 
 
 def broadcast_bytes(comm: Communicator, data: bytes, root: int) -> Array:
-    """Return the bytes of rank ``root``, whose number the other ranks do not know."""
+    """Broadcast bytes from ``root``. The other ranks need not know their length."""
     array = np.frombuffer(data, np.uint8).copy()
     length = comm.broadcast(np.array([len(array)], np.int64), root)
     if comm.rank != root:
@@ -90,13 +91,13 @@ def broadcast_bytes(comm: Communicator, data: bytes, root: int) -> Array:
 
 
 def parse_call(text: str | bytes) -> CallSignature:
-    """Read a signature that a rank has sent as JSON."""
+    """Decode a JSON-encoded ``CallSignature``."""
     what, name, shape, *rest = json.loads(text)
     return CallSignature(what, name, tuple(shape), *rest)
 
 
 def zeros_of(shape: tuple[int, ...], dtype: str) -> Any:
-    """Make zeros like those of the others: on the GPU if theirs are there."""
+    """Create zeros of a signature's shape and dtype; torch dtypes denote device tensors."""
     if dtype.startswith("torch."):
         torch = sys.modules["torch"]
         return torch.zeros(
@@ -105,13 +106,13 @@ def zeros_of(shape: tuple[int, ...], dtype: str) -> Any:
     return np.zeros(shape, type_named(dtype))
 
 
-#: Positions that are remembered; beyond that, all are learned again.
+#: Maximum number of cached positions. When the cache is full, it is cleared and relearned.
 MOST_POSITIONS = 1 << 16
 _COUNTER = re.compile(r"\.noname\.\d+$")
 
 
 class CallOrder:
-    """The collectives that followed an agreed call, as all ranks have confirmed them.
+    """Cache of the order of a step's device collectives, so that ranks agree only once per step.
 
     NCCL does not check that the ranks make the same call. So a rank may skip an agreement only for
     the call that all ranks made at the same position the last time. A rank that deviates stops at

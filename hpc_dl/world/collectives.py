@@ -1,10 +1,9 @@
-"""Collectives on tensors of any framework, and on Python objects, agreed between the ranks.
+"""Framework-independent collectives on tensors and Python objects, with mismatch detection.
 
-The adapters of torch and TensorFlow share these, and add how their frameworks differentiate and
-trace them.
+The torch and TensorFlow adapters build on these functions, and add autograd and graph support.
 
-Objects are sent pickled. The ranks of one job run the same program with the same rights, so this is
-as safe as the program itself; nothing pickled is ever stored or accepted from outside the job.
+Objects are pickled. The ranks of a job run the same program with the same privileges, so this is as
+safe as the program itself. Pickled data is never stored, or accepted from outside the job.
 """
 
 import pickle
@@ -34,7 +33,7 @@ Average, Sum, Min, Max, Product, Adasum = (
     Op.PRODUCT,
     Op.ADASUM,
 )
-#: Shapes of the tensors that are reduced as one flat tensor; ranks must pass the same.
+#: Shapes of the tensors that are fused into one flat tensor. They must match on all ranks.
 Shapes = Sequence[Sequence[int]]
 
 
@@ -47,11 +46,11 @@ class Handle:
         self._finished = False
 
     def done(self) -> bool:
-        """Tell whether ``wait`` would return at once."""
+        """Return whether ``wait`` would return immediately."""
         return self._finished or self._work.done()
 
     def wait(self) -> Any:
-        """Block until it is complete and return its result, each time the same."""
+        """Block until the collective completes and return its result. May be called repeatedly."""
         if not self._finished:
             self._result = self._finish(self._work.wait())
             self._finished = True
@@ -59,17 +58,17 @@ class Handle:
 
 
 class HandleGroup:
-    """Several pending collectives as one; its result is the list of theirs."""
+    """One handle for several pending collectives, whose result is the list of their results."""
 
     def __init__(self, handles: Sequence[Work]):
         self._handles = handles
 
     def done(self) -> bool:
-        """Tell whether ``wait`` would return at once."""
+        """Return whether ``wait`` would return immediately."""
         return all(handle.done() for handle in self._handles)
 
     def wait(self) -> list[Any]:
-        """Block until all are complete."""
+        """Block until all collectives complete, and return their results."""
         return [handle.wait() for handle in self._handles]
 
 
@@ -94,7 +93,7 @@ def allreduce_start(
     process_set: ProcessSet,
     shapes: Shapes | None = None,
 ) -> Work:
-    """Start to combine ``x``, a host array or a CUDA tensor, in place."""
+    """Start an in-place all-reduce of a host array or a device tensor."""
     group = process_set.group()
     comm, name = group.comm, group.name("allreduce", name)
     if comm.negotiates or comm.size == 1:
@@ -111,14 +110,14 @@ def allreduce_now(
     process_set: ProcessSet,
     shapes: Shapes | None = None,
 ) -> None:
-    """Combine ``x``, a host array or a CUDA tensor, in place."""
+    """All-reduce a host array or a device tensor in place, and wait for the result."""
     allreduce_in_group(process_set.group(), x, op, scale, name, shapes)
 
 
 def allreduce_in_group(
     group: Group, x: Any, op: Op, scale: float, name: str | None, shapes: Shapes | None = None
 ) -> None:
-    """Combine ``x`` in place, as ``allreduce_now`` for the group of a process set."""
+    """Like ``allreduce_now``, but for a ``Group`` instead of a process set."""
     comm, name = group.comm, group.name("allreduce", name)
     if comm.negotiates or comm.size == 1:
         comm.allreduce(x, op, scale, name)
@@ -139,8 +138,8 @@ def _describe(x: Any, op: Op, scale: float, name: str, shapes: Shapes | None) ->
 def _allreduce(comm: Communicator, x: Any, op: Op, scale: float) -> Any:
     if is_device_tensor(x) or not comm.owns(x):
         return comm.allreduce(x, op, scale)
-    # All ranks must take the communicator's path for its own memory together, but callers may
-    # have passed such memory on some ranks only.
+    # Memory from ``allocate`` takes a separate code path that all ranks must enter together, but
+    # the caller may have passed such memory on only some ranks.
     copy = x.copy()
     comm.allreduce(copy, op, scale)
     np.copyto(x, copy)
@@ -148,13 +147,13 @@ def _allreduce(comm: Communicator, x: Any, op: Op, scale: float) -> Any:
 
 
 def allgather_start(x: Any, name: str | None, process_set: ProcessSet) -> Handle:
-    """Start to concatenate every rank's ``x`` along dimension 0, which may differ."""
+    """Start concatenating every rank's ``x`` along dimension 0, whose length may differ."""
     work = allgather_parts_start(x, name, process_set)
     return Handle(work, lambda arrays: from_host(concatenate(arrays), x))
 
 
 def allgather_parts_start(x: Any, name: str | None, process_set: ProcessSet) -> Work:
-    """Start to gather every rank's ``x``; the result is a list of arrays or device tensors."""
+    """Start gathering every rank's ``x``; the result is a list of arrays or device tensors."""
     group = process_set.group()
     comm, array = group.comm, as_buffer(x, group.comm)
     if array.ndim == 0:
@@ -166,7 +165,7 @@ def allgather_parts_start(x: Any, name: str | None, process_set: ProcessSet) -> 
 
 
 def broadcast_start(x: Any, root_rank: int, name: str | None, process_set: ProcessSet) -> Work:
-    """Start to overwrite ``x``, a host array or a CUDA tensor, with that of ``root_rank``."""
+    """Start an in-place broadcast of a host array or a device tensor from ``root_rank``."""
     group = process_set.group()
     root, name = root_in_set(process_set, root_rank), group.name("broadcast", name)
     call = CallSignature("broadcast", name, tuple(x.shape), _dtype(x), root=root)
@@ -175,13 +174,13 @@ def broadcast_start(x: Any, root_rank: int, name: str | None, process_set: Proce
 
 
 def alltoall_start(x: Any, splits: Any, name: str | None, process_set: ProcessSet) -> Handle:
-    """Start to send parts of ``x`` along dimension 0 to the ranks.
+    """Start an all-to-all that splits ``x`` along dimension 0.
 
     Args:
-        splits: the number of rows for each rank; None: equal parts.
+        splits: Number of rows to send to each rank; by default equal numbers.
 
     Returns:
-        A handle on (the received rows, by source rank; their int32 number from each rank).
+        A handle whose result is the received rows in rank order, and their int32 counts per rank.
     """
     handle = alltoall_rows_start(x, splits, name, process_set)
     return Handle(handle, lambda result: (result[0], counts_like(result[1], x)))
@@ -199,7 +198,7 @@ def alltoall_rows_start(x: Any, splits: Any, name: str | None, process_set: Proc
     group = process_set.group()
     comm, array = group.comm, as_buffer(x, group.comm)
     if array.ndim == 0:
-        raise OptionError("alltoall cuts dimension 0 into parts; got a scalar. Reshape to (1,)")
+        raise OptionError("alltoall splits along dimension 0; got a scalar. Reshape to (1,)")
     rows = _splits(array, splits, comm.size)
     parts = np.split(array, np.cumsum(rows)[:-1])
     call = CallSignature(
@@ -241,13 +240,13 @@ class ScaleFactors(NamedTuple):
 
     @property
     def product(self) -> float:
-        """The factor on the result, if nothing is rounded in between."""
+        """The combined factor, which is valid if nothing is rounded in between."""
         return self.before * self.after
 
     def prescale(self, x: Any) -> float:
-        """Return the factor that remains for the reduction of ``x``, a host array or CUDA tensor.
+        """Apply the prescale factor if necessary, and return the factor for the reduction.
 
-        Integers are multiplied by ``before`` here, in place, as each factor rounds them.
+        Integers are multiplied by ``before`` here, in place, because each factor rounds them.
         """
         if not is_integer(x):
             return self.product
@@ -259,11 +258,11 @@ class ScaleFactors(NamedTuple):
 def reducescatter_start(
     x: Any, op: Op, factors: ScaleFactors, name: str | None, process_set: ProcessSet
 ) -> Handle:
-    """Start to combine ``x`` over the ranks, each keeping its part along dimension 0."""
+    """Start a reduce-scatter of ``x`` along dimension 0."""
     group = process_set.group()
     comm, array = group.comm, as_buffer(x, group.comm)
     if array.ndim == 0:
-        raise OptionError("reducescatter cuts dimension 0 into parts; got a scalar")
+        raise OptionError("reducescatter splits along dimension 0; got a scalar")
     if factors.before != 1.0:
         array = array.clone() if is_device_tensor(array) else array.copy()
     scale = factors.prescale(array)
@@ -274,7 +273,7 @@ def reducescatter_start(
 
 
 def barrier(process_set: ProcessSet) -> None:
-    """Wait until all ranks of the set have called it."""
+    """Block until all ranks of the process set have reached the barrier."""
     group = process_set.group()
     group.run(CallSignature("barrier", group.name("barrier", None)), group.comm.barrier)
 
@@ -323,7 +322,7 @@ def allgather_object(
 
 
 def gather_objects(group: Group, obj: Any, name: str | None = None) -> list[Any]:
-    """Return the objects of all ranks of a group, by rank."""
+    """Return the object of every rank of ``group``, in rank order."""
     call = CallSignature("allgather_object", group.name("allgather_object", name))
     data = np.frombuffer(pickle.dumps(obj), np.uint8)
     arrays = group.run(call, lambda: group.comm.allgather(data))
@@ -331,7 +330,7 @@ def gather_objects(group: Group, obj: Any, name: str | None = None) -> list[Any]
 
 
 def root_in_set(process_set: ProcessSet, root_rank: int) -> int:
-    """Translate a rank of the job into a rank of the set, as the communicator counts."""
+    """Translate a global rank into a rank within the process set."""
     if process_set.process_set_id == 0:
         return root_rank
     if root_rank not in process_set.ranks:
@@ -342,7 +341,7 @@ def root_in_set(process_set: ProcessSet, root_rank: int) -> int:
 
 
 def resolve_op(op: Op | str | None, average: bool | None) -> Op:
-    """Return the reduction that either of Horovod's two arguments names; by default Average."""
+    """Return the op selected by Horovod's ``op`` or ``average`` argument; by default Average."""
     if average is not None:
         if op is not None:
             raise OptionError(f"give op={op} or average={average}, not both; average is the older")
@@ -351,7 +350,7 @@ def resolve_op(op: Op | str | None, average: bool | None) -> Op:
 
 
 def pack(arrays: Sequence[Array]) -> dict[Any, Array]:
-    """Concatenate arrays into one flat array for each type."""
+    """Concatenate arrays into one flat array per dtype."""
     types = dict.fromkeys(array.dtype for array in arrays)
     return {
         dtype: np.concatenate([a.reshape(-1) for a in arrays if a.dtype == dtype])
@@ -371,9 +370,10 @@ def unpack(flats: dict[Any, Array], arrays: Sequence[Array]) -> list[Array]:
 
 
 def as_buffer(x: Any, comm: Communicator) -> Any:
-    """Return ``x`` as a host array.
+    """Convert ``x`` to a buffer that the communicator accepts.
 
-    A tensor on a GPU stays there if the communicator takes it, and is copied if that allows it.
+    A device tensor stays on its device if the communicator supports that, and is otherwise copied
+    to the host if the communicator allows it.
     """
     if is_device_tensor(x):
         comm.check_device(x)

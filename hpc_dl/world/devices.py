@@ -1,4 +1,4 @@
-"""Give each rank of a node its own accelerator."""
+"""Per-rank device selection, and unpickling of tensors onto the rank's own device."""
 
 import io
 import pickle

@@ -1,10 +1,10 @@
-"""A group of ranks that agree on each collective call before they make it.
+"""``Group``: a communicator with mismatch detection, ``join()`` support and elasticity.
 
-Each rank contributes the hash of its call's signature. If all hashes are equal, the call is made.
-If they differ, all ranks raise an error that names both calls. Ranks that have joined, which have
-run out of batches, take part in the calls of the others with zeros or no rows.
+Before a collective, the ranks compare the hashes of their call signatures, which is called the
+agreement. If the hashes differ, every rank raises an error that names both calls. Ranks that have
+run out of batches and called ``join()`` take part in the others' calls with zeros or empty arrays.
 
-Horovod compares all-reduces itself, so these are called directly.
+Horovod checks all-reduces itself, so they skip the agreement.
 """
 
 import functools
@@ -53,7 +53,7 @@ def as_elastic(comm: Communicator | None) -> ElasticCommunicator | None:
 
 
 class JoinParticipant(Protocol):
-    """A reducer in whose steps a rank that has joined takes part."""
+    """A reducer in whose steps a joined rank can take part."""
 
     def reduce_zeros(self) -> None:
         """Reduce the next bucket with zeros."""
@@ -68,25 +68,30 @@ class UnagreedStep(Protocol):
 
 
 class JoinedStep:
-    """A part of a step that a rank which has joined takes as the others do."""
+    """A phase of the optimizer step that a joined rank executes along with the other ranks.
+
+    Register it with ``Group.register`` under the name of the call that the other ranks make.
+    """
 
     def __init__(self, take: Callable[["JoinedStep"], object]):
-        """Register it under the name of the call that the others make."""
         self._take = take
         self.rates = ""
-        """The learning rates of the others."""
+        """The learning rates of the other ranks."""
         self.is_taken = False
-        """Whether this rank has made the step, and only an exchange after it is made again."""
+        """Whether this rank has applied the step, so that a retry repeats only the exchange after
+        it.
+        """
         self.then: Callable[[], object] | None = None
-        """Made once that call is complete: the next calls of the others, as they make them."""
+        """Callback that runs after the call has completed, and mirrors the other ranks' next calls.
+        """
 
     def reduce_zeros(self) -> None:
-        """Take part, without a gradient of its own."""
+        """Execute the phase without a local gradient."""
         self._take(self)
 
 
 class Group:
-    """A communicator whose ranks compare their calls, and may join at different times."""
+    """Wraps a communicator to check that calls match, serve joined ranks and retry failed calls."""
 
     def __init__(self, comm: Communicator):
         self.comm = with_current_names(comm)
@@ -95,28 +100,29 @@ class Group:
         """The recovery protocol (votes, attempts, members), or None in a job of fixed size."""
         self._counts: dict[str, int] = {}
         self._generation = 0
-        """When ranks have joined the job last, which begin to count then."""
+        """The generation in which ``_counts`` was last reset. New ranks count from zero."""
         # Optimizers own their reducers; the buckets of a deleted one must be freed.
         self._reducers: weakref.WeakValueDictionary[str, JoinParticipant] = (
             weakref.WeakValueDictionary()
         )
         self.cache: dict[Any, Any] = {}
-        """For adapters, which keep here what lives as long as this group."""
+        """Storage for adapter objects that live as long as this group."""
         self.steps_alone = 10
-        """How many training steps this rank may make alone before it joins a running job: scripts
-        create the state of an optimizer by a step."""
+        """Number of steps that a new rank may take before its admission. Scripts often take a step
+        to create the optimizer's state.
+        """
         self._joined_before: set[int] = set()
         self._joined_early: set[int] = set()
-        """The same, also while these ranks make calls as the others do; see ``JoinedStep``."""
+        """Like ``_joined_before``, but kept while joined ranks mirror calls; see ``JoinedStep``."""
         self.calls = 0
-        """How many this rank has begun to agree on."""
+        """Number of agreements that this rank has started."""
         self._order, self._view = CallOrder(), 0
         self.joins = 0
-        """How often all ranks have joined."""
+        """Number of completed ``join`` calls."""
         self._joined_call = ""
-        """The last call in which this rank took part after it had joined."""
+        """The kind of the last call that this rank served while joined."""
         self._joined_step: JoinedStep | None = None
-        """The last step of that kind."""
+        """The last ``JoinedStep`` that this rank executed."""
         self._pending: weakref.WeakValueDictionary[tuple[str, str], Work] = (
             weakref.WeakValueDictionary()
         )
@@ -137,10 +143,10 @@ class Group:
         return self.elastic is not None and self.elastic.is_joining
 
     def name(self, what: str, given: str | None) -> str:
-        """Return the caller's name for a call, or one that counts calls of that kind.
+        """Return the given name of a call, or generate one from a counter for its kind.
 
         Raises:
-            OptionError: a call of this kind and name is still pending.
+            OptionError: A call of this kind and name is still pending.
         """
         if given is not None:
             before = self._pending.get((what, given))
@@ -165,11 +171,11 @@ class Group:
         return work
 
     def run(self, call: CallSignature, make: Callable[[], Any], changed: Sequence[Any] = ()) -> Any:
-        """Agree on ``call``, then ``make`` it; return its result.
+        """Agree on ``call``, then run ``make`` and return its result.
 
         Args:
-            changed: arrays and tensors that it changes. If a rank is lost and the others go on, the
-                call is made again with their values from before.
+            changed: The arrays and tensors that ``make`` modifies. If an elastic job loses a rank,
+                they are restored and the call is retried.
         """
         return self.comm.run(lambda: self._agree_and_make(call, make, changed))
 
@@ -183,7 +189,7 @@ class Group:
         """Like ``run``, but asynchronously.
 
         Args:
-            device: of the tensors, if they are on an accelerator. With NCCL, the ranks then agree
+            device: The tensors' accelerator, if they are on one. With NCCL, the ranks then agree
                 before this returns, and the collective itself is asynchronous.
         """
         run = functools.partial(self._agree_and_make, call, make, changed)
@@ -191,7 +197,7 @@ class Group:
         return self.reserve_name(call.what, call.name, work)
 
     def watch(self, name: str, x: Any, make: Callable[[], object]) -> None:
-        """Make a collective on ``x`` that bypasses the communicator, and report it if it stalls."""
+        """Run a collective on ``x`` that bypasses the communicator, under the stall watchdog."""
         if self._watchdog is not None:
             self._watchdog.begin(name, x)
         try:
@@ -201,16 +207,16 @@ class Group:
                 self._watchdog.end()
 
     def as_one(self, calls: Callable[[], T]) -> T:
-        """Make several calls; if a rank is lost in one of them, all are made again.
+        """Run several calls as a unit, all of which are retried if a rank is lost.
 
-        They are given names, as some ranks may make more of them twice than others.
+        The calls need explicit names, because ranks may repeat different numbers of them.
         """
         return calls() if self.elastic is None else self.elastic.complete(calls)
 
     def confirm(self, succeeded: bool) -> bool:
-        """Tell whether all ranks have the result of a training step; the same answer on all.
+        """Vote on whether all ranks have completed a training step. Only for elastic jobs.
 
-        Only where ranks may be lost.
+        Every rank receives the same answer.
         """
         assert self.elastic is not None
         if self.elastic.is_joining:
@@ -218,10 +224,11 @@ class Group:
                 self.steps_alone -= 1
                 return True
             raise UnsupportedError(
-                "this rank has joined a running job, and makes a step without the state of the "
-                "others. Under hvd.elastic.run this is no error: it now takes that state, and "
-                "begins again. Else give the script a Checkpointer, and call restore() before the "
-                "first step, or let hvd.elastic.run call its training function"
+                "this rank is new to a running job, and takes a step without the state of the "
+                "others. Under hvd.elastic.run this is not an error: the rank now receives that "
+                "state and restarts the function. Otherwise give the script a Checkpointer and "
+                "call restore() before the first step, or let hvd.elastic.run call its training "
+                "function"
             )
         if succeeded:
             try:
@@ -251,12 +258,12 @@ class Group:
     def skip_agreement(self, label: str) -> bool:
         """Return whether the next device collective of an agreed step needs no agreement.
 
-        If it does, the caller must agree on it next. That is the case where a mismatch would block
+        Otherwise the caller must agree on it next. That is the case where a mismatch would block
         the host, where ranks have joined, which learn of each call from its agreement, and where
         the step does not repeat the last one (see ``CallOrder``).
 
         Args:
-            label: tells the collective from the others of a step.
+            label: Identifies the collective within a step.
         """
         if self._joined_before or not has_device_streams(self.comm):
             return False
@@ -266,7 +273,7 @@ class Group:
         return bool(self.comm.run(lambda: self._call_order().is_expected(label)))
 
     def _call_order(self) -> CallOrder:
-        """Return the order of calls; a lost rank interrupts the others at different places."""
+        """Return the call order, reset after a rank failure, which interrupts ranks unevenly."""
         if self.elastic is not None and self.elastic.met_view != self._view:
             self._view, self._order = self.elastic.met_view, CallOrder()
         return self._order
@@ -300,7 +307,7 @@ class Group:
         kinds, hashes = self._note_joined(rows)
         callers = np.flatnonzero(kinds == CALLS)
         if len(callers) < self.comm.size:
-            broadcast_bytes(self.comm, text.encode(), int(callers[0]))  # to those that have joined
+            broadcast_bytes(self.comm, text.encode(), int(callers[0]))  # for the joined ranks
         if not (hashes[callers] == hashes[callers[0]]).all():
             self._raise_mismatch(text)
         if len(callers) < self.comm.size:
@@ -308,7 +315,7 @@ class Group:
         return len(callers) == self.comm.size
 
     def _differing_rows(self, row: Array) -> Array | None:
-        """Return None if all ranks pass the same ``row``, and else the rows of all ranks."""
+        """Return None if all ranks pass the same ``row``, and otherwise every rank's row."""
         if not prefers_allgather(self.comm) and not differs_across_ranks(self.comm, row).any():
             return None
         rows = self.comm.allgather_into_array(row)
@@ -316,7 +323,7 @@ class Group:
         return None if rows.tobytes() == row.tobytes() * len(rows) else rows
 
     def none_joined(self) -> bool:
-        """Tell whether no rank has joined; all ranks that have not call this alike."""
+        """Return whether no rank has joined. Collective: every rank that has not must call it."""
         if not self.comm.negotiates:
             return bool(self.comm.run(lambda: self.agree(CallSignature("present", "present"))))
         # Ranks that have joined take part in Horovod's all-reduces with zeros.
@@ -327,22 +334,22 @@ class Group:
 
     @property
     def first_present(self) -> int | None:
-        """The first rank that has not joined, in a call that all have agreed on.
+        """The lowest rank that had not joined at the last agreement.
 
-        None where no rank has joined, or Horovod serves those that have.
+        It is None if no rank has joined, or if Horovod serves the joined ranks.
         """
         if not self._joined_before:
             return None
         return next(rank for rank in range(self.comm.size) if rank not in self._joined_before)
 
     def tell_joined(self, news: Any = None) -> Any:
-        """Tell ranks that have joined what the others know, in a call that all have agreed on.
+        """Send an object to the joined ranks, within a call that all ranks have agreed on.
 
         Args:
-            news: anything that pickles; that of ``first_present`` counts.
+            news: Any picklable object. The one from rank ``first_present`` is sent.
 
         Returns:
-            It, on all ranks; where no rank has joined, this rank's own.
+            That object on all ranks, or this rank's own if no rank has joined.
         """
         root = self.first_present
         if root is None:
@@ -372,9 +379,9 @@ class Group:
         return last
 
     def counter(self, what: str) -> Callable[[], int]:
-        """Return a function that counts its calls from 1, and counts alike after a join.
+        """Return a function that counts its calls from 1.
 
-        It begins again when ranks have joined a running job.
+        The count is resynchronized after a ``join``, and restarts when new ranks are admitted.
         """
         label, generation = self.name(f"counter.{what}", None), self.generation
 
@@ -393,16 +400,16 @@ class Group:
 
     @property
     def counts(self) -> dict[str, int]:
-        """How many calls of each kind this rank has named or counted."""
+        """This rank's call counters, by kind."""
         return dict(self._counts)
 
     def adopt_counts(self, counts: Mapping[str, int]) -> None:
-        """Go on from those of another rank, where it is ahead."""
+        """Advance the call counters to those of another rank, wherever that rank is ahead."""
         for what, count in counts.items():
             self._counts[what] = max(count, self._counts.get(what, 0))
 
     def register(self, name: str, reducer: JoinParticipant) -> None:
-        """Let a rank that has joined take part in the steps of ``reducer``."""
+        """Let this rank take part in the steps of ``reducer`` after it has joined."""
         self._reducers[name] = reducer
 
     # --- the agreement --------------------------------------------------------------
@@ -417,7 +424,7 @@ class Group:
         return run() if self.elastic is None else self.elastic.complete(run, changed)
 
     def _note_joined(self, rows: Array) -> tuple[Array, Array]:
-        """Note which ranks have joined; return what each does, and the hashes of the calls."""
+        """Record which ranks have joined; return each rank's role and call hash."""
         joined = set(np.flatnonzero(rows[:, 0] == JOINED).tolist())
         if len(joined) < self.comm.size:
             self._joined_before = self._joined_early = joined
@@ -438,9 +445,10 @@ class Group:
             )
         if one._replace(rates="") == two._replace(rates=""):
             raise MismatchError(
-                f"ranks have different learning rates: {one.rates} on rank {first}, {two.rates} on "
-                f"rank {other}. Let schedules see the same on all ranks, such as the average of a "
-                "loss, allreduce(loss); where ranks are meant to differ pass guard=False"
+                f"ranks have different learning rates: {one.rates} on rank {first}, {two.rates} "
+                f"on rank {other}. Feed schedules the same values on all ranks, such as the "
+                "average loss, allreduce(loss); if the rates are meant to differ, pass "
+                "guard=False"
             )
         if one.dtype == f"torch.{two.dtype}" or two.dtype == f"torch.{one.dtype}":
             on_gpu, on_cpu = (first, other) if one.dtype.startswith("torch.") else (other, first)
@@ -448,7 +456,7 @@ class Group:
                 f"{one.what} {one.name!r} got a tensor on the GPU on rank {on_gpu}, and one on the "
                 f"CPU on rank {on_cpu}. Move it with .to(hvd.device()) on all ranks, or on none"
             )
-        ended = "fit" in (one.what, two.what)  # on one rank, while another goes on
+        ended = "fit" in (one.what, two.what)  # fit() has ended on only some ranks
         raise MismatchError(
             f"ranks called different things: {both}. All ranks must make the same calls, with "
             "the same names, shapes and types, in the same order" + (f". {REMEDY}" if ended else "")
@@ -466,7 +474,7 @@ class Group:
         return last
 
     def _join_repeatable_call(self) -> int | None:
-        """Like ``_join_call``, and vote as the others do after each call."""
+        """Like ``_join_call``, but also take part in the vote that follows each call."""
         elastic, succeeded, last = self.elastic, True, None
         assert elastic is not None
         self._joined_call = ""
@@ -475,7 +483,7 @@ class Group:
         except PeerFailedError:
             succeeded = False
         if succeeded and self._joined_call == "reduce":
-            return None  # The buckets of a step have one vote together.
+            return None  # All buckets of a step share one vote.
         is_complete = elastic.vote(succeeded)
         if self._joined_step is not None:
             if is_complete:
@@ -511,7 +519,7 @@ class Group:
             )
 
     def _take_part(self, call: CallSignature) -> None:
-        """Make a call of the other ranks with zeros, or with no rows."""
+        """Mirror a call of the other ranks, with zeros or empty arrays."""
         rows = tuple(0 if n is None else n for n in call.shape)
         if call.what == "allreduce":
             zeros = zeros_of(rows, call.dtype)

@@ -1,4 +1,4 @@
-"""Divide the ranks in two directions: stages of a model, and copies of it that share the data."""
+"""A two-dimensional process mesh for pipeline and data parallelism."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -74,11 +74,11 @@ def mesh(pipeline: int = 1) -> Mesh:
 
 
 def arrange(nodes: Sequence[str], length: int) -> list[list[int]]:
-    """Divide ranks into pipelines, inside of nodes where they have enough ranks.
+    """Group ranks into pipelines, keeping each pipeline within a node where possible.
 
     Args:
-        nodes: that of each rank.
-        length: of a pipeline.
+        nodes: The node of each rank.
+        length: Number of ranks per pipeline.
 
     >>> arrange(["a", "a", "a", "b", "b", "b"], 2)
     [[0, 1], [2, 5], [3, 4]]

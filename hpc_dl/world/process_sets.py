@@ -1,4 +1,4 @@
-"""Process sets: named groups of ranks that reduce among themselves."""
+"""Process sets: Horovod-style subgroups of ranks for collectives."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -105,17 +105,17 @@ global_process_set = ProcessSet()
 
 
 def registered_process_sets(world: World) -> dict[int, ProcessSet]:
-    """Return all process sets by id, beginning with that of all ranks."""
+    """Return all process sets by id, starting with the global one."""
     return {0: global_process_set, **world.process_sets}
 
 
 def start(world: World, wanted: Sequence[ProcessSet | Sequence[int]] | str | None) -> None:
-    """Register the sets given to ``init``; ``"dynamic"`` is accepted, and changes nothing."""
+    """Register the sets passed to ``init``. Horovod's ``"dynamic"`` is accepted and ignored."""
     if isinstance(wanted, str):
         if wanted != "dynamic":
             raise OptionError.unknown("value for init(process_sets=...)", wanted, ["dynamic"])
         return
-    known = list(world.process_sets.values())  # by an `init` before
+    known = list(world.process_sets.values())  # from an earlier `init`
     _add(world, [s for s in map(_as_set, wanted or ()) if s not in known])
 
 
@@ -132,10 +132,10 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
 
 
 def add_partition(parts: Sequence[Sequence[int]]) -> ProcessSet:
-    """Register sets that together have each rank once, and return that of this rank.
+    """Register process sets that partition the ranks, and return the one containing this rank.
 
-    All ranks call this with the same parts. It takes one split of the ranks, however many parts
-    there are. Sets that are registered already are used again.
+    Collective: every rank must pass the same sets. This takes a single ``split``, however many sets
+    there are, and reuses sets that are already registered.
     """
     world = current()
     known = list(registered_process_sets(world).values())
@@ -159,7 +159,7 @@ def _sorted(ranks: Sequence[int]) -> list[int]:
 
 
 def _same(one: ProcessSet, other: ProcessSet) -> bool:
-    """Tell whether two sets are given by the same ranks.
+    """Return whether two sets are defined by the same ranks.
 
     All ranks must get the same answer, so sets of MPI communicators, which may differ between
     ranks, are never the same.
@@ -168,7 +168,7 @@ def _same(one: ProcessSet, other: ProcessSet) -> bool:
 
 
 def _add(world: World, wanted: Sequence[ProcessSet]) -> None:
-    """Register these sets; if one is wrong, none, so that the call can be repeated."""
+    """Register all of the sets, or none if one is invalid, so that the call can be repeated."""
     known = list(registered_process_sets(world).values())
     for process_set in wanted:
         if process_set.mpi_comm is None:
@@ -193,11 +193,7 @@ def _add(world: World, wanted: Sequence[ProcessSet]) -> None:
 
 
 def _register(world: World, process_set: ProcessSet, part: Communicator | None) -> None:
-    """Register a set.
-
-    Args:
-        part: the communicator of its ranks; None on others.
-    """
+    """Register a set, given its communicator, which is None on ranks outside the set."""
     if isinstance(part, BaseCommunicator) and isinstance(world.comm, BaseCommunicator):
         part.watchdog.warn_seconds = world.comm.watchdog.warn_seconds
         part.watchdog.abort_seconds = world.comm.watchdog.abort_seconds
@@ -232,10 +228,10 @@ def remove_process_set(process_set: ProcessSet) -> bool:
 
 
 def forget_all(world: World, ranks_lost: bool = False) -> None:
-    """Unregister every set, when the world ends.
+    """Unregister every process set, at shutdown or after a membership change.
 
     Args:
-        ranks_lost: do so without the others, as some of them may be lost.
+        ranks_lost: Do not communicate, because some ranks may be lost.
     """
     for number in list(world.process_sets):
         _unregister(world, number, ranks_lost)

@@ -18,9 +18,9 @@ from hpc_dl.world.state import current, is_initialized
 if TYPE_CHECKING:
     from hpc_dl.observe.reporter import Reporter
 
-#: About when the script began.
+#: Approximate start time of the script.
 _BEGIN = time.monotonic()
-#: By thread, where threads are ranks; else there is one.
+#: Keyed by thread if ranks are threads; otherwise there is a single entry.
 _reporters: dict[int, "Reporter"] = {}
 
 
@@ -76,24 +76,24 @@ def reporter() -> "Reporter":
 
 
 def _run_folder() -> Path | None:
-    """Return the folder that the launcher has named; None: there is none."""
+    """Return the run directory that the launcher has set, or None."""
     named = os.environ.get(RUN_DIR) or os.environ.get(NEW_RUN_DIR)
     return Path(named) if named else None
 
 
 def _close(process: int) -> None:
-    """Write the summaries at the end of the program, unless it fails or is to go on later."""
+    """Close the reporters at exit, with a summary unless the run failed or was interrupted."""
     if os.getpid() != process:  # a forked child
         return
     failed = job_abort.fails() or getattr(sys, "last_value", None) is not None
     elastic = current().group.elastic if is_initialized() else None
     if elastic is not None and elastic.rank_is_retired:
-        failed = True  # The others go on.
+        failed = True  # The run continues on the other ranks.
     close(complete=not failed and not Interrupted.raised)
 
 
 def close(complete: bool) -> None:
-    """End the reports of this process; a run that is complete gets its summary."""
+    """Close this process's reporters, and write the run's summary if it is ``complete``."""
     for found in _reporters.values():
         found.close(complete)
     _reporters.clear()

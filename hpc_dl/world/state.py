@@ -1,4 +1,4 @@
-"""The job that this process is part of: started by ``init``, ended by ``shutdown``."""
+"""Global state of the running job, which ``init`` creates and ``shutdown`` destroys."""
 
 import atexit
 import contextlib
@@ -28,60 +28,61 @@ from hpc_dl.world.group import Group
 log = logging.getLogger("hpc_dl")
 
 NOT_INITIALIZED = (
-    "hpc_dl is not initialised; call init() first (import hpc_dl.torch as hvd; hvd.init())"
+    "hpc_dl is not initialized; call init() first (import hpc_dl.torch as hvd; hvd.init())"
 )
 
 
 class InterruptedOptimizer(Protocol):
-    """An optimizer that a lost rank may leave in the middle of a step."""
+    """An optimizer whose step a rank failure may interrupt."""
 
     def discard_step(self) -> None:
-        """Forget a step that has begun, and its gradients."""
+        """Discard the interrupted step and its gradients."""
 
 
 class StateSaver(Protocol):
-    """A ``Checkpointer`` beside a function under ``hvd.elastic.run``."""
+    """The interface through which ``hvd.elastic.run`` uses a ``Checkpointer``."""
 
     @property
     def stop_requested(self) -> bool:
-        """Whether this rank is to stop."""
+        """Whether this rank has been asked to stop."""
 
     def end_with_too_few_ranks(self) -> NoReturn:
-        """Save what the ranks have committed, and end the program on all."""
+        """Save the last committed state, and exit on all ranks."""
 
 
 class World:
-    """All ranks of the job, and what is registered for them."""
+    """The job's communicator, and the process sets and optimizers registered with it."""
 
     def __init__(self, comm: Communicator, choice: Choice, framework: str | None):
         self.comm, self.choice, self.framework = comm, choice, framework
         self.group = Group(comm)
         self.process_sets: dict[int, Any] = {}
-        """By id, each registered ``ProcessSet``."""
+        """The registered ``ProcessSet`` objects, by id."""
         self.unfinished: dict[str, Callable[[], object]] = {}
-        """Calls that all ranks make before they leave, by a name that is the same on all."""
+        """Collective calls to make before shutdown, keyed by a name that is equal on all ranks."""
         self.optimizers: weakref.WeakSet[InterruptedOptimizer] = weakref.WeakSet()
-        """Those that take part in steps of all ranks."""
+        """The optimizers that step on the global process set."""
         self.sets_view = 0 if self.group.elastic is None else self.group.elastic.met_view
-        """The membership view whose ranks process sets name: others are numbered otherwise."""
+        """The membership view that process sets refer to. Other views number the ranks differently.
+        """
         self.state_saver: StateSaver | None = None
         self.elastic_calls, self.in_elastic_call = 0, False
         """How often functions under ``hvd.elastic.run`` were called, and whether one is running."""
         self._sets_made, self._process = 0, os.getpid()
 
     def next_set_id(self) -> int:
-        """Return an id for a new process set; 0 is the set of all ranks."""
+        """Return an id for a new process set; 0 is the global set."""
         self._sets_made += 1
         return self._sets_made
 
     def finish(self) -> None:
-        """Make the unfinished calls; all ranks call this before they leave."""
-        while self.unfinished and os.getpid() == self._process:  # not in a forked child that ends
+        """Make the calls in ``unfinished``. Collective: every rank must call it before it exits."""
+        while self.unfinished and os.getpid() == self._process:  # not in a forked child
             self.unfinished.pop(min(self.unfinished))()
 
 
 class _Worlds(threading.local):
-    """The world of a thread that is a rank of its own (the communicator ``threads``)."""
+    """The thread-local world, for the ``threads`` communicator."""
 
     world: World | None = None
 
@@ -107,12 +108,12 @@ def current() -> World:
 
 
 def is_initialized() -> bool:
-    """Tell whether ``init`` has been called and ``shutdown`` has not."""
+    """Return whether ``init`` has been called and ``shutdown`` has not."""
     return _running() is not None
 
 
 def start(comm: Any, framework: str | None) -> World:
-    """Start the world over ``comm``, as ``init`` gives it; return the running one if there is."""
+    """Create the world from the ``comm`` argument of ``init``, or return the running one."""
     global _process_world
     if (running := _running()) is not None:
         return running
@@ -127,7 +128,7 @@ def start(comm: Any, framework: str | None) -> World:
         mark_rank("joined", os.environ)
         job_abort.install()
         atexit.unregister(_finish_at_exit)
-        # After Horovod's, which ends it: what was registered last is called first.
+        # Exit handlers run in reverse order, so this one runs before Horovod shuts down.
         atexit.register(_finish_at_exit)
     _process_world = world
     if communicator.rank == 0:
@@ -136,7 +137,7 @@ def start(comm: Any, framework: str | None) -> World:
 
 
 def shutdown() -> None:
-    """End the world and free communicators. All ranks call it."""
+    """Destroy the world and close its communicator. Collective: every rank must call it."""
     global _process_world
     world = _running()
     if world is None:
@@ -168,13 +169,13 @@ def _communicator(comm: Any, framework: str | None) -> tuple[Communicator, Choic
 
 
 def is_mpi_communicator(comm: Any) -> bool:
-    """Tell whether ``comm`` is one of mpi4py, without loading it."""
+    """Return whether ``comm`` is an mpi4py communicator, without importing mpi4py."""
     mpi = sys.modules.get("mpi4py.MPI")
     return mpi is not None and isinstance(comm, mpi.Comm)
 
 
 def _of_ranks(ranks: Sequence[int], framework: str | None) -> tuple[Communicator, Choice]:
-    """Make a communicator of some ranks; each other rank gets one of its own."""
+    """Create a communicator of the given ranks; every other rank gets a serial one."""
     whole, choice = make("auto", framework)
     wanted = sorted({int(rank) for rank in ranks}) or list(range(whole.size))
     if wanted[0] < 0 or wanted[-1] >= whole.size:
@@ -213,21 +214,21 @@ def _seconds(variable: str, text: str) -> float:
 
 
 def _finish_at_exit() -> None:
-    """Make the calls for which other ranks wait, unless this rank fails, which ends them, too."""
+    """Make the calls that other ranks are waiting for, unless this rank is aborting the job."""
     if _process_world is None or job_abort.fails():
         return
     elastic = _process_world.group.elastic
     if elastic is not None and elastic.rank_is_retired:
-        return  # the others go on with their training
+        return  # The other ranks continue training.
     try:
         _process_world.finish()
-    except BaseException as error:  # Python would only print it, and other ranks wait for ever.
+    except BaseException as error:  # Python would only print it, and the other ranks would hang.
         job_abort.report_and_end(type(error), error, error.__traceback__)
 
 
 @atexit.register
 def _at_exit() -> None:
-    """Complete queued collectives before MPI is finalised, and announce that this rank ends."""
+    """Complete queued collectives before MPI is finalized, and announce this rank's exit."""
     if _process_world is not None and isinstance(_process_world.comm, BaseCommunicator):
         _process_world.comm.quiesce()
     stall.leave_all()

@@ -1,4 +1,4 @@
-"""A time line of all ranks: started and stopped as Horovod's, written by rank 0 as one file."""
+"""A timeline of all ranks with Horovod's API, which rank 0 writes as one Chrome trace file."""
 
 import logging
 import os
@@ -24,12 +24,12 @@ from hpc_dl.world.state import World, current
 
 log = logging.getLogger("hpc_dl")
 
-#: In place of a file: the script starts the time line itself.
+#: A value of ``HOROVOD_TIMELINE`` that leaves starting the timeline to the script.
 DYNAMIC = "DYNAMIC"
 MARK_CYCLES = "HOROVOD_TIMELINE_MARK_CYCLES"
-#: Events of all ranks together: some 500 MB, the most that viewers open.
+#: The event budget of all ranks together, about 500 MB, which is the most that viewers can open.
 MOST_EVENTS, FEWEST_PER_RANK = 4_000_000, 1000
-#: The last of the calls that ranks make before they leave; see ``World.unfinished``.
+#: Sorts last among the calls in ``World.unfinished``.
 _UNFINISHED = "~timeline"
 
 
@@ -54,8 +54,8 @@ def start_timeline(file_path: str | os.PathLike[str], mark_cycles: bool = False)
         or world.comm.name == "threads"
     ):
         raise UnsupportedError(
-            f"start_timeline() over {world.comm.name!r}: a time line needs ranks that are "
-            "processes and stay to its end; start this job without --elastic and --servers"
+            f"start_timeline() over {world.comm.name!r}: a timeline needs ranks that are "
+            "processes and stay until it ends; start this job without --elastic and --servers"
         )
     if _UNFINISHED in world.unfinished:
         raise OptionError("start_timeline(): one is being recorded; call stop_timeline() first")
@@ -74,7 +74,7 @@ def stop_timeline() -> None:
 
 
 def start_as_in_environment(environ: Mapping[str, str] = os.environ) -> None:
-    """Start the time line that ``HOROVOD_TIMELINE`` names, if any; all ranks call this."""
+    """Start the timeline requested by ``HOROVOD_TIMELINE``, if any. Collective."""
     path = environ.get(TIMELINE, "")
     if path in ("", DYNAMIC):
         return
@@ -90,10 +90,10 @@ class Timeline:
     """The events of all ranks, from ``start_timeline`` to ``stop_timeline``."""
 
     def __init__(self, world: World, path: Path, mark_cycles: bool):
-        """Start; all ranks call this alike.
+        """Start recording. Collective: every rank must call it.
 
         Raises:
-            OptionError: on all ranks: the file cannot be written.
+            OptionError: The file is not writable. Raised on all ranks.
         """
         self._group, self._path = world.group, path
         problem = "" if world.comm.rank else _problem(path)
@@ -114,7 +114,7 @@ class Timeline:
         return self._group.run(CallSignature("timeline", what), call)
 
     def stop(self) -> None:
-        """Stop, and let rank 0 write the file; all ranks call this."""
+        """Stop recording, and write the file on rank 0. Collective: every rank must call it."""
         clock.events, comm = None, self._group.comm
         end = self._run("stop", partial(measure_offset, comm))
         # Timestamps in the file are relative to the start on rank 0.
@@ -122,7 +122,7 @@ class Timeline:
         first, error = (self._run("clocks", partial(max_over_ranks, comm, own)) / 1e9).tolist()
 
         def to_microseconds(seconds: float) -> float:
-            return (to_first_clock(seconds, self._start, end) - first) * 1e6
+            return (to_first_clock(seconds, self._start, end) - float(first)) * 1e6
 
         events = trace_file.rank_events(self._log, comm.rank, node_name(), to_microseconds)
         parts = gather_bytes(self._group, zlib.compress(trace_file.encode(events), 1))
@@ -132,20 +132,20 @@ class Timeline:
             self._write([begin, horovod, *map(zlib.decompress, parts)], error)
         if self._log.left_out:
             log.warning(
-                "the time line lacks the last %d events of rank %d: stop it after fewer steps",
+                "the timeline lacks the last %d events of rank %d: stop it after fewer steps",
                 self._log.left_out,
                 comm.rank,
             )
 
     def _write(self, parts: list[bytes], error: float) -> None:
-        """Write the file; the training goes on if that fails."""
+        """Write the file. A failure is logged and does not stop training."""
         try:
             trace_file.write(self._path, parts)
         except OSError as problem:
-            log.warning("the time line %s cannot be written: %s", self._path, problem.strerror)
+            log.warning("the timeline %s cannot be written: %s", self._path, problem.strerror)
             return
         log.info(
-            "wrote the time line %s: open it in ui.perfetto.dev or chrome://tracing (clocks agree "
+            "wrote the timeline %s: open it in ui.perfetto.dev or chrome://tracing (clocks agree "
             "within %.0f us)",
             self._path,
             error * 1e6,
@@ -153,15 +153,15 @@ class Timeline:
 
 
 class HorovodTimeline:
-    """The time line that Horovod writes itself, on rank 0."""
+    """Horovod's own timeline, which it writes on rank 0."""
 
     def __init__(self, hvd: Any, path: Path | None):
-        """Take Horovod's module, and the file; None on other ranks, which may see it, too."""
+        """Store Horovod's module and the file, which is None except on rank 0."""
         self._hvd, self._path = hvd, path
 
     @classmethod
     def start(cls, comm: Any, path: Path, mark_cycles: bool) -> "HorovodTimeline | None":
-        """Start it where ranks communicate over Horovod, and it was told to be ready for that."""
+        """Start Horovod's timeline, if Horovod is in use and was initialized to allow that."""
         if comm.name != "horovod":
             return None
         own = path.with_name(f"{path.name}.horovod")
@@ -171,7 +171,7 @@ class HorovodTimeline:
         except ValueError:
             if comm.rank == 0:
                 log.warning(
-                    "the time line will lack Horovod's own events: set %s=%s before init()",
+                    "the timeline will lack Horovod's own events: set %s=%s before init()",
                     TIMELINE,
                     DYNAMIC,
                 )
@@ -179,10 +179,10 @@ class HorovodTimeline:
         return begun
 
     def stop(self, began: float) -> bytes:
-        """Stop it; return its events, encoded, and remove its file.
+        """Stop Horovod's timeline, remove its file, and return its encoded events.
 
         Args:
-            began: when the times of the whole file begin, in seconds since 1970.
+            began: The origin of the merged timeline, as a Unix time.
         """
         self._hvd.stop_timeline()
         if self._path is None or not self._path.exists():
@@ -193,7 +193,7 @@ class HorovodTimeline:
 
 
 def gather_bytes(group: Group, data: bytes) -> list[bytes]:
-    """Return the data of all ranks on rank 0, and nothing on the others."""
+    """Return every rank's data on rank 0, and an empty list on the other ranks."""
     comm, nothing = group.comm, np.empty(0, np.uint8)
     parts = [np.frombuffer(data, np.uint8), *[nothing] * (comm.size - 1)]
     call = CallSignature("timeline", "events")
@@ -202,44 +202,44 @@ def gather_bytes(group: Group, data: bytes) -> list[bytes]:
 
 
 def _problem(path: Path) -> str:
-    """Return why a file cannot be written; "" if it can."""
+    """Return the reason why a file cannot be written, or an empty string."""
     is_new = not path.exists()
     try:
         with path.open("a"):
             pass
         if is_new:
-            path.unlink()  # A job that fails leaves none.
+            path.unlink()  # A failed job should not leave an empty file.
         return ""
     except OSError as error:
         return (
-            f"start_timeline({str(path)!r}): the file cannot be written ({error.strerror}); name "
-            "one in a folder that exists and is yours"
+            f"start_timeline({str(path)!r}): the file cannot be written ({error.strerror}); "
+            "choose a path in an existing, writable directory"
         )
 
 
 # --- clock synchronization --------------------------------------------------------------
 
 
-#: Exchanges; the quickest of them count.
+#: Number of measurements. The fastest ones determine the bounds.
 ROUNDS = 20
 
 
 class ClockOffset(NamedTuple):
-    """This rank's ``time.perf_counter()`` minus that of rank 0, and when that was measured."""
+    """A measurement of this rank's ``time.perf_counter()`` minus rank 0's."""
 
     seconds: float
     error: float
-    """The offset differs from the true one by this at most."""
+    """Upper bound on the error of ``seconds``."""
     time: float
-    """By the clock of this rank."""
+    """When the offset was measured, by this rank's clock."""
 
 
 def measure_offset(comm: Communicator) -> ClockOffset:
-    """Compare the clock of this rank with that of rank 0; all ranks call this alike.
+    """Measure the offset of this rank's clock from rank 0's. Collective.
 
-    No rank has the result of an all-reduce before every rank has begun it. So if it begins at b on
-    one rank and ends at e on another, then b <= e by one common clock, which limits the offset from
-    both sides (Cristian, "Probabilistic clock synchronization", 1989).
+    No rank completes an all-reduce before every rank has started it. So if it starts at b on one
+    rank and ends at e on another, then b <= e on a common clock, which bounds the offset from both
+    sides (Cristian, "Probabilistic clock synchronization", 1989).
     """
     begins, ends = np.empty((ROUNDS, 2)), np.empty(ROUNDS)
     for number in range(ROUNDS):
@@ -261,9 +261,9 @@ def _from_first_rank(comm: Communicator, row: Array) -> Array:
 
 
 def to_first_clock(time: float, start: ClockOffset, end: ClockOffset) -> float:
-    """Return what the clock of rank 0 showed at a time of this rank's.
+    """Convert a time from this rank's clock to rank 0's.
 
-    Clocks also run at different speeds, so the offset is interpolated between two measurements.
+    Clocks drift, so the offset is interpolated between two measurements.
     """
     passed = (time - start.time) / max(end.time - start.time, 1e-9)
     return time - start.seconds - passed * (end.seconds - start.seconds)

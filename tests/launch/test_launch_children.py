@@ -69,7 +69,7 @@ def test_a_child_is_no_rank_unless_it_joins_instead_of_the_script(launch: Launch
     assert done.code == 0, done.err
     said = sorted(done.out.splitlines())
     assert said == [f"[{r}] {line}" for r in (0, 1) for line in SAID[r]], done.err
-    assert "rank 1 of a job has started this process, which is none itself" in done.err
+    assert "rank 1 of a job has started this process, which is not a rank itself" in done.err
 
 
 def test_the_exit_of_a_forked_child_is_not_the_ranks(launch: Launch) -> None:

@@ -1,7 +1,7 @@
-"""The communicator ``horovod``: Horovod's collectives, over NCCL, MPI or Gloo as it was built.
+"""The ``horovod`` communicator: Horovod's collectives over NCCL, MPI or Gloo.
 
-Only plain collectives are used, never Horovod's optimizers. Horovod compares the names, types and
-shapes of all-reduces by itself and serves ranks that have joined, so callers need not.
+Only plain collectives are used, never Horovod's optimizers. Horovod itself checks the names, dtypes
+and shapes of all-reduces and handles ranks that have joined, so callers need no agreement.
 """
 
 import functools
@@ -22,7 +22,7 @@ from hpc_dl.errors import LaunchError, MismatchError, RanksJoinedError, Unsuppor
 
 
 def make_horovod(framework: str) -> "HorovodCommunicator":
-    """Start the Horovod that is built for ``torch`` or ``tensorflow``, and wrap all its ranks."""
+    """Initialize Horovod for ``torch`` or ``tensorflow``, and return the world communicator."""
     os.environ.setdefault("HOROVOD_DYNAMIC_PROCESS_SETS", "1")
     binding: Binding
     if framework == "torch":
@@ -43,9 +43,9 @@ def make_horovod(framework: str) -> "HorovodCommunicator":
 
 @contextmanager
 def _ready_for_timeline() -> Iterator[None]:
-    """Let Horovod write its time line when it is told to, if the user wants one of all ranks.
+    """Put Horovod's timeline in dynamic mode if the user has requested a timeline.
 
-    It would write the file that ``HOROVOD_TIMELINE`` names itself, with its own events alone.
+    Otherwise Horovod would write the file in ``HOROVOD_TIMELINE`` itself, with only its own events.
     """
     given = os.environ.get("HOROVOD_TIMELINE")
     if given:
@@ -66,7 +66,7 @@ class Binding(Protocol):
 
     hvd: Any
     reducible: frozenset[str]
-    """The types that an all-reduce takes."""
+    """The dtypes that Horovod's all-reduce supports."""
     blocks: bool
     """Whether collectives are complete when their call returns."""
 
@@ -82,7 +82,7 @@ class Binding(Protocol):
         """Wait for a started collective."""
 
     def poll(self, handle: Any) -> bool:
-        """Tell whether a started collective is complete."""
+        """Return whether a started collective has completed."""
 
     def allgather(self, x: Array, name: str, group: Any) -> Array:
         """Concatenate every rank's rows."""
@@ -91,23 +91,23 @@ class Binding(Protocol):
         """Send ``rows[i]`` rows to rank ``i``; return the rows received and their counts."""
 
     def join(self) -> int:
-        """Serve the others' all-reduces until all ranks have joined; return the last one."""
+        """Take part in all-reduces until all ranks have joined; return the last rank to join."""
 
 
 class HorovodCommunicator(BaseCommunicator):
-    """Collectives over Horovod; it has no messages between two ranks."""
+    """Collectives over Horovod, which has no point-to-point messages."""
 
     name = "horovod"
     negotiates = True
 
     def __init__(self, binding: Binding, group: Any, ranks: list[int], label: str = "world"):
-        """Wrap a process set.
+        """Wrap a Horovod process set.
 
         Args:
-            binding: for the framework whose build of Horovod is used.
+            binding: The binding for the framework whose Horovod build is used.
             group: Horovod's process set.
-            ranks: the global ranks of the group, ascending.
-            label: goes into the names of the collectives; the same on all its ranks.
+            ranks: The global ranks of the set, in ascending order.
+            label: Prefix of the collectives' names. It must be equal on all ranks of the set.
         """
         self.hvd, self._binding = binding.hvd, binding
         super().__init__(ranks.index(self.hvd.rank()), len(ranks))
@@ -126,8 +126,8 @@ class HorovodCommunicator(BaseCommunicator):
         return self._group
 
     def _name(self, collective: str) -> str:
-        # Calls in the queue come one after the other, so they can share a name, by which
-        # Horovod and TensorFlow find again what they have prepared for it.
+        # Queued calls run sequentially, so they can share a name, under which Horovod and
+        # TensorFlow cache what they have prepared.
         return f"hpc_dl.{self._label}.{collective}"
 
     # --- all-reduce -----------------------------------------------------------------
@@ -135,8 +135,8 @@ class HorovodCommunicator(BaseCommunicator):
     def allreduce(
         self, x: Array, op: Op = Op.SUM, scale: float = 1.0, name: str | None = None
     ) -> Array:
-        # As part of a call in the queue it must not take a number: the caller's thread goes on and
-        # counts, too, so the number could be another one on each rank.
+        # A nested call must not use the counter, which the caller's thread increments concurrently:
+        # the names would differ between ranks.
         if self._binding.blocks or self._queue.is_here():
             return super().allreduce(x, op, scale, name)
         self.allreduce_async(x, op, scale, name).wait()
@@ -147,7 +147,7 @@ class HorovodCommunicator(BaseCommunicator):
     ) -> Callable[[], Work]:
         """Return a function that starts ``allreduce`` in Horovod's own background thread.
 
-        What Horovod does not reduce itself is a call in the queue.
+        Inputs that Horovod cannot reduce itself go through the communication thread.
         """
         if self._binding.blocks:
             return super().persistent_allreduce(x, op, scale)
@@ -171,7 +171,8 @@ class HorovodCommunicator(BaseCommunicator):
 
             return lambda: self._queue.submit(run)
         if not is_device_tensor(x):
-            self._flat(x, "allreduce")  # a check; Horovod gets the shape, which it compares
+            # Only a check: Horovod receives the original shape, and compares it.
+            self._flat(x, "allreduce")
         else:
             self._check_gpu_count(x)
         rescale: Callable[[], None] | None = None
@@ -184,7 +185,7 @@ class HorovodCommunicator(BaseCommunicator):
         return lambda: _HorovodWork(self, start(), x, rescale)
 
     def _check_gpu_count(self, x: Any) -> None:
-        """Refuse more ranks than GPUs, which NCCL would report only as "invalid usage"."""
+        """Reject more ranks than GPUs, which NCCL would report only as "invalid usage"."""
         gpus = gpu_module(x.device).device_count()
         # A rank that sees one GPU may have been given its own.
         if 1 < gpus < self.local_size and self.hvd.nccl_built():
@@ -199,7 +200,7 @@ class HorovodCommunicator(BaseCommunicator):
         return str(x.dtype).removeprefix("torch.") in self._binding.reducible
 
     def _start_widened(self, x: Any, op: Op, scale: float, name: str) -> Work:
-        """Start to reduce a device tensor, such as one of bfloat16, in a dtype that Horovod has."""
+        """Start reducing a device tensor in a wider dtype, such as float32 for bfloat16."""
         if x.is_complex():
             raise UnsupportedError(
                 f"Horovod cannot reduce {x.dtype} on {x.device.type}; pass torch.view_as_real(x), "
@@ -225,15 +226,16 @@ class HorovodCommunicator(BaseCommunicator):
         self._allreduce_otherwise(flat, op, scale)
 
     def _is_reducible(self, x: Any) -> bool:
-        """Tell whether Horovod itself reduces ``x``, and so compares the arrays of the ranks."""
+        """Return whether Horovod reduces ``x`` natively, and therefore checks for mismatches."""
         native = is_device_tensor(x) or x.dtype.name in self._binding.reducible
         return bool(native and np.prod(x.shape) != 0)
 
     def _compare_calls(self, x: Array, label: str) -> None:
-        """Raise an error if other ranks reduce another array under this label.
+        """Raise an error, instead of hanging, if other ranks reduce a different dtype under
+        ``label``.
 
-        They would wait for ever. Horovod compares types and shapes, so this all-reduces an array
-        whose shape no user has, another one for each type.
+        Horovod compares dtypes and shapes, so this all-reduces a marker whose unusual shape encodes
+        the dtype.
         """
         number = 0 if is_device_tensor(x) else x.dtype.num
         mark = np.zeros((1,) * 9 + (1 + number,), np.int32)
@@ -246,7 +248,7 @@ class HorovodCommunicator(BaseCommunicator):
             ) from None
 
     def _allreduce_otherwise(self, flat: Array, op: Op, scale: float) -> None:
-        """Reduce types that Horovod does not: bfloat16 as float32, others by a gather."""
+        """Reduce dtypes that Horovod lacks: bfloat16 as float32, and others with an all-gather."""
         if is_bfloat16(flat.dtype) and flat.size:
             wide = flat.astype(np.float32)
             self._allreduce(wide, op, scale)
@@ -315,7 +317,7 @@ class HorovodCommunicator(BaseCommunicator):
         shape, dtype = parts[0].shape[1:], parts[0].dtype
         row_bytes = dtype.itemsize * int(np.prod(shape))
         rows = np.array([len(part) for part in parts], np.int32)
-        # Horovod exchanges the counts itself, but is not given a collective without any bytes.
+        # Horovod exchanges the counts itself, but must not be called without any data.
         if not self._allgather_into_array(np.array([rows.any()], np.uint8)).any():
             return [np.empty((0, *shape), dtype) for _ in parts]
         name = self._name("alltoall")
@@ -365,9 +367,9 @@ class HorovodCommunicator(BaseCommunicator):
             ) from error
 
     def join(self) -> int:
-        """Serve the others' all-reduces with zeros until all ranks have joined."""
+        """Contribute zeros to the other ranks' all-reduces until all ranks have joined."""
         last = self._binding.join()
-        # Ranks have made different numbers of calls, and the numbers are in the names.
+        # Resynchronize the call counter, which is part of the names.
         self._joins += 1
         counts = np.array([[self._started]], np.int64).view(np.uint8)
         name = f"hpc_dl.{self._label}.joined.{self._joins}"
@@ -378,11 +380,11 @@ class HorovodCommunicator(BaseCommunicator):
     # --- groups -----------------------------------------------------------------------
 
     def split(self, color: int | None, key: int = 0) -> "HorovodCommunicator | None":
-        """Form process sets of the ranks that give the same color, in the order of ranks.
+        """Create process sets of the ranks that pass the same color, in rank order.
 
         Raises:
-            UnsupportedError: this is itself a part of the ranks (Horovod registers process
-                sets with all ranks of the job), or keys ask for another order.
+            UnsupportedError: This communicator is itself a subset (Horovod registers process sets
+                on all ranks of the job), or the keys request a different order.
         """
         self._check_color(color)
         if not self._has_all_ranks:
@@ -418,7 +420,7 @@ class HorovodCommunicator(BaseCommunicator):
 
 
 class _HorovodWork:
-    """An all-reduce under way in Horovod's background thread."""
+    """Handle of an all-reduce in Horovod's background thread."""
 
     def __init__(
         self, owner: HorovodCommunicator, handle: Any, x: Array, then: Callable[[], object] | None

@@ -1,4 +1,4 @@
-"""The binding to Horovod built for TensorFlow, which takes copies of NumPy arrays."""
+"""Binding to ``horovod.tensorflow``, which operates on copies of NumPy arrays."""
 
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -11,19 +11,19 @@ import tensorflow as tf
 
 from hpc_dl.comm.protocol import Array, Op
 
-#: Horovod's ops have the names of ours, capitalised.
+#: Horovod's ops have the same names as ours, capitalized.
 _OPS = {op: getattr(hvd, op.capitalize()) for op in Op}
 
 
-#: Arguments of an operation by name, such that they can be the key of a cache.
+#: Keyword arguments of an operation, in a hashable form.
 Options = tuple[tuple[str, Any], ...]
 
 
 class TensorFlowBinding:
-    """The functions of ``horovod.tensorflow``; TensorFlow has no handles, so they block.
+    """Wraps the functions of ``horovod.tensorflow``, which block because TensorFlow has no handles.
 
-    Each runs in a graph of its own. Run eagerly, all operations of a kind have one name for
-    Horovod, whatever name they are given, and it takes those of two communicators for one.
+    Each call runs in its own graph. In eager mode Horovod sees one name for all operations of a
+    kind, whatever name is passed, and would confuse the calls of two communicators.
     """
 
     hvd = hvd
@@ -37,8 +37,8 @@ class TensorFlowBinding:
     def allreduce_starter(
         self, x: Array, op: Op, scale: float, name: str, group: Any
     ) -> Callable[[], None]:
-        # Halves are scaled before the sum, which overflows otherwise at scale. The factor
-        # of Horovod's operation is a float32, so the others are scaled here.
+        # Scale 16-bit floats before the sum, which would overflow with many ranks. Horovod's factor
+        # is a float32, so other dtypes are scaled here.
         before, after = (scale, 1.0) if x.dtype.itemsize == 2 else (1.0, scale)
         options = (("name", name), ("op", _OPS[op]), ("prescale_factor", before))
 
@@ -53,10 +53,10 @@ class TensorFlowBinding:
         np.copyto(x, self._run(hvd.broadcast, options, group, x).numpy())
 
     def finish(self, handle: None) -> None:
-        """Do nothing: the collective has blocked until its end."""
+        """Do nothing, since collectives are blocking."""
 
     def poll(self, handle: None) -> bool:
-        """Return True: the collective has blocked until its end."""
+        """Return True, since collectives are blocking."""
         return True
 
     def allgather(self, x: Array, name: str, group: Any) -> Array:
@@ -68,8 +68,8 @@ class TensorFlowBinding:
         return output.numpy(), received.numpy()
 
     def join(self) -> int:
-        # TensorFlow takes Horovod's operation for a constant, and a second eager call would
-        # return the first one's result at once. A new graph makes it run.
+        # TensorFlow treats Horovod's op as a constant, so a second eager call would return the
+        # cached result. A new graph forces it to run.
         return int(tf.function(lambda: hvd.join(), autograph=False)())
 
     def _run(
@@ -85,7 +85,7 @@ class TensorFlowBinding:
 def _graph(
     operation: Callable[..., Any], options: Options, group: Any, kinds: tuple[tuple[int, str], ...]
 ) -> Callable[..., Any]:
-    """Return ``operation`` as a graph for arrays of these dimensions and types, of any shape."""
+    """Wrap ``operation`` in a graph for inputs of the given ranks and dtypes, of any shape."""
 
     def call(*tensors: Any) -> Any:
         return operation(*tensors, process_set=group, **dict(options))

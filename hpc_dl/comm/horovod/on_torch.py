@@ -1,4 +1,4 @@
-"""The binding to Horovod built for torch, which takes views of NumPy arrays."""
+"""Binding to ``horovod.torch``, which operates on zero-copy views of NumPy arrays."""
 
 import functools
 from collections.abc import Callable
@@ -10,12 +10,12 @@ import numpy as np
 from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.core.arrays import is_device_tensor, torch_view
 
-#: Horovod's ops have the names of ours, capitalised.
+#: Horovod's ops have the same names as ours, capitalized.
 _OPS = {op: getattr(hvd, op.capitalize()) for op in Op}
 
 
 class TorchBinding:
-    """The functions of ``horovod.torch``; started collectives run in a thread of Horovod."""
+    """Wraps the functions of ``horovod.torch``, whose collectives run in Horovod's own thread."""
 
     hvd = hvd
     blocks = False
@@ -25,7 +25,7 @@ class TorchBinding:
         self, x: Any, op: Op, scale: float, name: str, group: Any
     ) -> Callable[[], int]:
         tensor = x if is_device_tensor(x) else torch_view(x)
-        # Halves are scaled before the sum, which overflows otherwise at scale.
+        # Scale 16-bit floats before the sum, which would overflow with many ranks.
         before, after = (scale, 1.0) if tensor.dtype.itemsize == 2 else (1.0, scale)
         return functools.partial(
             hvd.allreduce_async_,

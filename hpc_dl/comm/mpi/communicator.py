@@ -1,9 +1,8 @@
-"""The communicator ``mpi``: plain MPI, with a faster all-reduce.
+"""The ``mpi`` communicator: MPI collectives and messages, with a hierarchical all-reduce.
 
-Inside a node the ranks' buffers lie in one shared window. Each rank reduces its share of
-all of them in place, chunk by chunk in cache, so that an all-reduce moves hardly more bytes
-than one copy. Only the reduced shares travel between nodes: local_size times less than if
-every rank sent its own buffer.
+Within a node, the ranks' buffers are in shared memory, and each rank reduces one shard of all of
+them in place (``NodeCollectives``). Only the reduced shards cross the network, which is
+``local_size`` times less traffic than if every rank sent its own buffer.
 """
 
 import functools
@@ -36,16 +35,16 @@ from hpc_dl.comm.through_host import ThroughHost
 from hpc_dl.core.arrays import gpu_module
 from hpc_dl.errors import OptionError, UnsupportedError
 
-#: Seconds for which a thread beside the training polls without a pause, and its longest pause.
+#: How long a background thread busy-polls, and its longest sleep afterward, in seconds.
 _SPIN_SECONDS, _LONGEST_SLEEP = 5e-5, 2.5e-4
 
 
-#: Below this MPI's own all-reduce takes less than the Python code of any other.
+#: Below this size, ``MPI_Allreduce`` is faster than the Python overhead of any alternative.
 SMALLEST_BYTES = 8 * 1024
-#: Bytes of each rank's staging area where there are other nodes: each piece has a latency.
+#: Size of each rank's staging area in multi-node jobs, where every chunk pays a network latency.
 STAGE_BYTES_BETWEEN_NODES = 16 << 20
 
-# Looking them up in an enumeration or a module takes a part of the time of a small sum.
+# Attribute lookups are a measurable part of a small sum.
 _SUM, _IN_PLACE, _MPI_SUM = Op.SUM, MPI.IN_PLACE, MPI.SUM
 
 
@@ -57,17 +56,17 @@ class MpiCommunicator(QuickSums, ThroughHost):
     def __init__(
         self, comm: MPI.Intracomm, node_size: int = 0, cuda: str = "auto", allreduce: str = "auto"
     ):
-        """Wrap a communicator; all its ranks call this.
+        """Wrap an MPI communicator. Collective: every rank must call it.
 
         Args:
-            comm: any intra-communicator; it is duplicated.
-            node_size: treat each run of so many ranks of a node as a node of its own (for
-                NUMA domains, and to try the path between nodes on one machine); 0: real nodes.
-            cuda: what to do with CUDA tensors: ``aware`` passes them to a CUDA-aware MPI,
-                ``stage`` copies them through the host, ``error`` refuses them, ``auto`` is
-                ``aware`` if MPI says that it is, else ``error``.
-            allreduce: the algorithm between nodes: ``native`` is the MPI library's, ``builtin``
-                is ours, and ``auto`` is ``native`` above 32 nodes.
+            comm: Any intracommunicator. It is duplicated.
+            node_size: Treat each run of this many local ranks as a separate node, for NUMA domains
+                or to test the inter-node path on one machine. 0 uses the real nodes.
+            cuda: How to handle device tensors. ``aware`` passes them to a GPU-aware MPI, ``stage``
+                copies them through the host, and ``error`` rejects them. ``auto`` is ``aware`` if
+                the library reports support, and otherwise ``error``.
+            allreduce: The inter-node algorithm. ``native`` is the MPI library's, ``builtin`` is
+                ours, and ``auto`` is ``native`` above 32 nodes.
         """
         if not isinstance(node_size, int) or node_size < 0:
             raise OptionError(f"node_size={node_size}; valid: 0 (real nodes) or a positive number")
@@ -95,10 +94,10 @@ class MpiCommunicator(QuickSums, ThroughHost):
         )
         self._one_rank_nodes = bool(sizes.max() == 1)
         self._one_node = bool(sizes.min() == comm.size)
-        # For the messages of collectives between nodes, which must not meet those of the user.
+        # Keeps the messages of inter-node collectives apart from the user's.
         self._pairs = None if self._one_node else self._comm.Dup()
         self.eager_bytes = 0 if self._one_node else pairwise.PIECE_BYTES
-        """Of a message that goes to another node without asking the receiver; 0: there is none."""
+        """Size up to which an inter-node message is sent eagerly; 0 on a single node."""
         self._node_group = MpiNode(self._node)
         self._shm = NodeCollectives(
             self._node_group,
@@ -140,7 +139,7 @@ class MpiCommunicator(QuickSums, ThroughHost):
             scale_in_place(flat, scale)
         elif flat.nbytes <= SMALL_BYTES and mpi_reduces(flat, op):
             if op is Op.MAX and self.local_size == self.size > FEW_RANKS:
-                # The agreement of so many ranks, in which they wait for the slowest.
+                # This is the agreement of a large node, where ranks wait for the slowest one.
                 wait_beside_training(self._comm.Iallreduce(_IN_PLACE, flat, MPI.MAX))
             else:
                 self._mpi_allreduce(flat, op)
@@ -264,10 +263,10 @@ class MpiCommunicator(QuickSums, ThroughHost):
             return MpiMessage(self._comm.Isend(buffer, dest, tag), flat)
 
     def irecv(self, x: Array, source: int = ANY, tag: int = ANY) -> Work:
-        """Start to receive into ``x``, which must have room for the message.
+        """Start receiving into ``x``, which must be large enough for the message.
 
-        Where the size is not known ask ``iprobe``, or use ``recv``, which probes first: MPI notices
-        too late that a message is longer.
+        If the size is unknown, call ``iprobe`` or use ``recv``, which probes first: MPI detects an
+        oversized message too late.
         """
         self._check_address(source, "source", tag)
         flat = self._flat(x, "irecv")
@@ -293,9 +292,9 @@ class MpiCommunicator(QuickSums, ThroughHost):
         return group
 
     def allocate(self, nbytes: int) -> NDArray[np.uint8]:
-        """Return zeroed memory in the node's shared window. All ranks call it alike.
+        """Allocate zeroed memory that the node's ranks can map. Collective.
 
-        It is freed with the last reference to it.
+        It is freed with its last reference.
         """
         if nbytes == 0 or self._one_rank_nodes:
             return np.zeros(nbytes, np.uint8)
@@ -303,19 +302,19 @@ class MpiCommunicator(QuickSums, ThroughHost):
         return memory
 
     def shared(self, nbytes: int) -> NDArray[np.uint8]:
-        """Return zeroed memory that is the same for all ranks of the node, who call it alike."""
+        """Allocate one zeroed buffer that all ranks of the node share. Collective."""
         part = -(-nbytes // self.local_size)
         segment = self._queue.run(lambda: node_memory.allocate(self._node_group, part))
         return np.frombuffer(segment.memory, np.uint8, nbytes)
 
     def owns(self, x: Array) -> bool:
-        """Tell whether ``x`` lies in a shared window."""
+        """Return whether ``x`` is stored in memory from ``allocate``."""
         return self._shm.windows.views(x) is not None
 
     def close(self) -> None:
-        """Finish pending calls and free communicators. All ranks call it.
+        """Complete pending calls and free the MPI communicators. Collective.
 
-        Memory from ``allocate`` stays as long as the caller refers to it.
+        Memory from ``allocate`` stays valid while the caller refers to it.
         """
         super().close()
         if self._comm == MPI.COMM_NULL:
@@ -330,7 +329,7 @@ class MpiCommunicator(QuickSums, ThroughHost):
 
 
 class MpiNode:
-    """The ranks of a node, as ``NodeGroup``."""
+    """Implements ``NodeGroup`` on the MPI communicator of a node."""
 
     def __init__(self, comm: MPI.Intracomm):
         self.rank, self.size, self._comm = comm.rank, comm.size, comm
@@ -349,7 +348,7 @@ class MpiNode:
 
 
 def _synchronize(x: Any) -> None:
-    """Wait for the kernels that use ``x``: MPI knows no streams."""
+    """Wait for the kernels that use ``x``, since MPI is not stream-aware."""
     gpu_module(x.device).synchronize(x.device)
 
 
@@ -377,7 +376,7 @@ def _reduce_between_nodes(
 
 
 class MpiMessage:
-    """A message under way; it keeps its memory alive."""
+    """Handle of a nonblocking send or receive, which keeps its buffer alive."""
 
     def __init__(self, request: MPI.Request, flat: Array):
         self._request, self._flat = request, flat
@@ -409,11 +408,10 @@ class MpiMessage:
 
 
 def receive(comm: MPI.Comm, flat: Array, source: int, tag: int) -> Status:
-    """Wait for a message, check its size, and write it to the front of ``flat``.
+    """Wait for a message, check its size, and write it to the start of ``flat``.
 
-    Open MPI 5.0 writes a message that is too long beyond the end of the memory before it reports
-    the error (from about 4 KB on, where it copies from process to process in one go), so this
-    probes first.
+    This probes first, because Open MPI 5.0 overruns the buffer before it reports a truncated
+    message (from about 4 KB, where it uses a single copy between processes).
     """
     found = MPI.Status()
     message = comm.Mprobe(*wildcards(source, tag), found)
@@ -428,7 +426,7 @@ def receive(comm: MPI.Comm, flat: Array, source: int, tag: int) -> Status:
 
 
 def wait_beside_training(request: MPI.Request) -> None:
-    """Wait for a request. MPI spins: on another thread it would take the core from the training."""
+    """Wait for a request. Background threads sleep, as MPI's spinning would slow down training."""
     if threading.current_thread() is threading.main_thread():
         request.Wait()
         return
@@ -447,7 +445,7 @@ def wildcards(source: int, tag: int) -> tuple[int, int]:
 
 
 def read_status(status: MPI.Status) -> Status:
-    """Return the source, the tag and the bytes of a message."""
+    """Convert an ``MPI.Status`` to a ``Status``."""
     return Status(status.Get_source(), status.Get_tag(), status.Get_elements(MPI.BYTE))
 
 
@@ -455,42 +453,39 @@ def read_status(status: MPI.Status) -> Status:
 
 #: The tag of these messages; all-to-all and all-reduce between nodes use 0 and 1.
 _LEAVE_TAG = 2
-#: Seconds to wait for the previous rank to leave, too, and between probes.
+#: Seconds to wait for the previous rank to leave as well, and seconds between probes.
 _LEAVE_TIMEOUT, _POLL_SECONDS = 1.0, 0.001
 
 
 class MpiRingNeighbours:
-    """The ranks before and after this one; see ``hpc_dl.comm.stall.RingNeighbours``."""
+    """Implements ``hpc_dl.comm.stall.RingNeighbours`` with MPI messages."""
 
     def __init__(self, comm: MPI.Comm):
-        """Take a communicator on which no other message has this tag."""
+        """Use ``comm``, on which no other message may have the tag ``_LEAVE_TAG``."""
         self._comm = comm
         self._previous = (comm.rank - 1) % comm.size
         self._sent = np.empty(1, np.int64)
         self._entered: int | None = None
-        """How many collectives the previous rank had entered when it left."""
+        """Number of collectives that the previous rank had entered when it left."""
 
     def announce_leave(self, entered: int) -> None:
-        if MPI.Is_finalized():  # by the script: no rank waits any more
+        if MPI.Is_finalized():  # The script has finalized MPI, so no rank is waiting.
             return
         self._sent[0] = entered
         next_rank = (self._comm.rank + 1) % self._comm.size
         self._sending = self._comm.Isend(self._sent, next_rank, _LEAVE_TAG)
 
     def has_left(self, entered: int) -> int | None:
-        """Return the previous rank if it has left before it had entered so many collectives.
+        """Return the previous rank if it left after fewer than ``entered`` collectives.
 
-        For the thread of the watchdog, while another one waits in MPI.
+        The watchdog thread calls this while another thread is blocked in MPI.
         """
         self._receive()
         left = self._entered is not None and self._entered < entered
         return self._previous if left else None
 
     def free(self) -> None:
-        """Free the communicator, unless a message may still come: it must not outlive that.
-
-        Call this when this rank has left.
-        """
+        """Free the communicator after this rank has left, unless a message may still arrive."""
         deadline = time.monotonic() + _LEAVE_TIMEOUT
         while not self._receive():
             if time.monotonic() > deadline:

@@ -1,4 +1,4 @@
-"""Device tensors over MPI: passed to a GPU-aware library, copied through the host, or refused."""
+"""The ``cuda`` option of the ``mpi`` communicator, and detection of a GPU-aware MPI."""
 
 import ctypes
 import sys
@@ -9,15 +9,15 @@ from hpc_dl.errors import OptionError
 
 
 class CudaMode(StrEnum):
-    """How CUDA tensors travel over plain MPI."""
+    """How the ``mpi`` communicator handles device tensors."""
 
     AWARE = "aware"
     STAGE = "stage"
     ERROR = "error"
 
 
-#: The functions by which MPI libraries tell that they take GPU memory, by the kind of GPU that
-#: torch is built for. Open MPI says ``rocm`` for what MPICH calls ``hip``.
+#: The functions that report GPU support, for each GPU platform of torch. Open MPI uses ``rocm``
+#: where MPICH uses ``hip``.
 _QUERIES = {
     "cuda": ("MPIX_Query_cuda_support",),
     "hip": ("MPIX_Query_rocm_support", "MPIX_Query_hip_support"),
@@ -28,7 +28,7 @@ def choose_cuda_mode(text: str) -> CudaMode:
     """Resolve the option ``cuda``.
 
     Raises:
-        OptionError: not one of auto, aware, stage, error.
+        OptionError: The value is not ``auto``, ``aware``, ``stage`` or ``error``.
     """
     if text == "auto":
         return CudaMode.AWARE if mpi_is_cuda_aware() else CudaMode.ERROR
@@ -39,17 +39,17 @@ def choose_cuda_mode(text: str) -> CudaMode:
 
 
 def mpi_is_cuda_aware() -> bool:
-    """Ask the MPI library that is loaded; one that cannot be asked counts as not aware."""
+    """Return whether the loaded MPI library reports GPU support; False if it cannot be queried."""
     torch, library = sys.modules.get("torch"), mpi_library()
     kind = "hip" if torch is not None and torch.version.hip else "cuda"
     return any(getattr(library, name)() for name in _QUERIES[kind] if hasattr(library, name))
 
 
 def mpi_library() -> Any:
-    """Return the MPI library that mpi4py has loaded.
+    """Return a ctypes handle for the MPI library that mpi4py has loaded.
 
-    Its names are not among those of the process, as Python keeps what extensions load apart; but
-    an extension shows the names of what it is linked with.
+    Python loads extensions with local symbol scope, so the library's symbols are not global. They
+    can be looked up through the extension that links against it.
     """
     from mpi4py import MPI
 

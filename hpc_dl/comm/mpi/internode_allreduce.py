@@ -1,9 +1,9 @@
-"""All-reduce between nodes, with our algorithms or the MPI library's.
+"""Inter-node all-reduce over MPI, with our algorithms or the library's.
 
-On a few nodes, each sums one share of the buffer and pipelines it with the reduction inside the
-node. That takes a Python call per node and piece, so many nodes use the library's collectives. The
-``builtin`` algorithm uses a ring there instead. The choice depends only on sizes, never on timing,
-so that a resumed run sums in the same order.
+With few nodes, each one reduces a shard of the buffer, pipelined with the intra-node reduction.
+That costs a Python call per node and chunk, so larger jobs use the library's collectives, or a ring
+with ``builtin``. The choice depends only on sizes, never on timing, so that a resumed run sums in
+the same order.
 """
 
 import time
@@ -22,39 +22,38 @@ from hpc_dl.core.arrays import is_half
 
 #: The values of the communicator's option ``allreduce``.
 ALGORITHMS = ("auto", "builtin", "native")
-#: Bytes below which latency counts more than bandwidth.
+#: Up to this size, an all-reduce is bound by latency rather than bandwidth.
 SMALL_BYTES = 16 * 1024
-#: The most nodes that sum by shares.
+#: Maximum number of nodes for ``allreduce_by_shares``.
 FEW = 32
 SEGMENT_BYTES = 256 * 1024
-#: The most bytes of a piece on fast links, of a round of them, and turns that are under way.
+#: On fast links: the maximum bytes per chunk and per round, and the exchanges in flight.
 LARGE_PIECE_BYTES, ROUND_BYTES, LARGE_UNDER_WAY = 1 << 20, 8 << 20, 16
-#: Bytes that a rank sends in a second over a fast link: somewhat more than 1 Gbit/s.
+#: Bytes/s per rank above which a link counts as fast, slightly more than 1 Gbit/s.
 FAST_BYTES = 150e6
-#: All-reduces that are timed, and their fewest bytes.
+#: The number of all-reduces that are timed, and their minimum size.
 TIMED, TIMED_BYTES = 8, 4 << 20
 
 
 class LinkSpeed:
-    """Tells whether the links between the ranks of a communicator are fast.
+    """Classifies the links between a communicator's ranks as fast or slow.
 
-    On slow links small pieces keep all links busy. On fast ones the processor is the limit, and
-    large pieces spare it: there are fewer calls, and MPI sends them from where they lie, while it
-    copies small ones.
+    On slow links, small chunks keep all links busy. On fast links the CPU is the bottleneck, and
+    large chunks relieve it: they need fewer calls, and MPI sends them without the copy that it
+    makes of small messages.
     """
 
     def __init__(self, comm: MPI.Comm):
-        """Begin as if they were slow."""
         self._comm, self._timed = comm, 0
         self.fast = False
 
     def record(self, nbytes: int, seconds: float) -> None:
-        """Learn from the first large all-reduces; all ranks call this alike."""
+        """Update the estimate from one of the first large all-reduces. Collective."""
         if self.fast or self._timed == TIMED or nbytes < TIMED_BYTES:
             return
         self._timed += 1
         sent = 2 * nbytes * (self._comm.size - 1) / self._comm.size
-        # The last rank to come has waited for none.
+        # Only the last rank to arrive has measured no waiting time.
         rate = np.array([sent / seconds])
         self._comm.Allreduce(MPI.IN_PLACE, rate, MPI.MAX)
         self.fast = bool(rate[0] > FAST_BYTES)
@@ -69,20 +68,20 @@ def allreduce(
     between: float = 1.0,
     algorithm: str = "auto",
 ) -> None:
-    """Combine 1-D arrays over all ranks of all nodes, in place.
+    """Reduce 1-D arrays over all ranks of all nodes, in place.
 
-    Every rank gets the same bytes. They are also the same in every run, provided that the library's
-    all-reduce is reproducible where it is used. 16-bit floats are summed in float32, and rounded
-    once in a node of several ranks and once between nodes.
+    Every rank receives the same bytes. The result is reproducible across runs if the library's
+    all-reduce, where used, is reproducible. 16-bit floats accumulate in float32, and are rounded
+    once within a multi-rank node and once between nodes.
 
     Args:
-        comm: one rank of each node.
-        speed: of the links between them.
-        views: the arrays of the ranks of this node.
+        comm: Contains one rank of each node.
+        speed: The speed of the links between these ranks.
+        views: The arrays of this node's ranks.
         op: SUM, MIN, MAX or PRODUCT.
-        inside: a factor on what each node sends to the others.
-        between: a factor on the result.
-        algorithm: one of ``ALGORITHMS``.
+        inside: Factor applied to a node's partial result before it is sent.
+        between: Factor applied to the final result.
+        algorithm: One of ``ALGORITHMS``.
     """
     flat = views[0]
     prefers_native = comm.size > FEW if algorithm == "auto" else algorithm == "native"
@@ -115,14 +114,14 @@ def allreduce_by_shares(
     between: float = 1.0,
     fast: bool = False,
 ) -> None:
-    """Combine 1-D arrays as ``allreduce`` does; each node sums a share.
+    """Implement ``allreduce`` with each node reducing one shard.
 
     Args:
-        fast: whether the links are; see ``LinkSpeed``.
+        fast: Whether the links are fast; see ``LinkSpeed``.
     """
     piece_bytes, under_way = PIECE_BYTES, UNDER_WAY
     if fast:
-        # At least two, so that one is summed while the other is on its way.
+        # Use at least two chunks, so that one is reduced while the other is in flight.
         share_bytes = -(-len(views[0]) // comm.size) * views[0].itemsize
         large = min(LARGE_PIECE_BYTES, ROUND_BYTES // comm.size, share_bytes // 2)
         piece_bytes, under_way = max(large, PIECE_BYTES), LARGE_UNDER_WAY
@@ -132,14 +131,14 @@ def allreduce_by_shares(
 
 
 def allreduce_by_ring(comm: MPI.Comm, flat: Array, op: Op) -> None:
-    """Combine the 1-D ``flat`` over the ranks of ``comm``, in place, along a segmented ring.
+    """Reduce the 1-D array ``flat`` over ``comm`` in place, with a segmented ring all-reduce.
 
     Patarasuk and Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations"
-    (2009). Each block is cut into segments, and a segment goes on to the next rank as soon as it is
-    reduced, so the wire is busy while the processor adds.
+    (2009). Each block is split into segments, which are forwarded as soon as they are reduced, so
+    that communication overlaps with computation.
 
-    Every rank gets the same bytes. The order of the sum differs from block to block, but
-    not from run to run. 16-bit floats would be rounded, and could overflow, at every hop.
+    Every rank receives the same bytes. The summation order differs between blocks, but not between
+    runs. Do not pass 16-bit floats: they would be rounded, and could overflow, at every hop.
     """
     size = comm.size
     bounds = [share_bounds(len(flat), block, size) for block in range(size)]

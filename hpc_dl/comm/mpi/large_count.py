@@ -1,4 +1,4 @@
-"""Pass memory of any size to MPI, whose calls count in C ints up to version 3 of the standard."""
+"""Large-count support: pass buffers of any size to MPI 3, whose counts are C ints."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,13 +9,13 @@ from mpi4py import MPI
 
 from hpc_dl.comm.protocol import Array
 
-#: The most items that a call counts, or that lie before an offset; and the bytes of a broadcast.
+#: Maximum count or displacement in one call, which is also the chunk size of a broadcast.
 MAX_COUNT = 1 << 30
 
 
 @contextmanager
 def bytes_type(nbytes: int) -> Iterator[MPI.Datatype | None]:
-    """Create an MPI type of ``nbytes`` bytes: calls that count in it can pass more than 2 GiB."""
+    """Yield an MPI datatype of ``nbytes`` bytes, with which one call can pass more than 2 GiB."""
     if not nbytes:
         yield None
         return
@@ -41,7 +41,7 @@ def _create_type(nbytes: int) -> MPI.Datatype:
 
 @contextmanager
 def as_bytes(flat: Array) -> Iterator[list[Any]]:
-    """Describe an array as the bytes of one message, which is started in this context."""
+    """Yield a buffer specification of an array's bytes. Start the message within this context."""
     if flat.nbytes <= MAX_COUNT:
         yield [flat, flat.nbytes, MPI.BYTE]
         return
@@ -50,11 +50,11 @@ def as_bytes(flat: Array) -> Iterator[list[Any]]:
 
 
 def pieces(flat: Any) -> list[Any]:
-    """Cut a 1-D array or tensor into pieces that a call can count."""
+    """Split a 1-D array or tensor into chunks of at most ``MAX_COUNT`` elements."""
     return [flat[start : start + MAX_COUNT] for start in range(0, len(flat), MAX_COUNT)]
 
 
 def broadcast(comm: MPI.Comm, flat: Array, root: int) -> None:
-    """Overwrite the 1-D ``flat`` with that of rank ``root``."""
+    """Overwrite the 1-D array ``flat`` with the values of rank ``root``."""
     for piece in pieces(flat.view(np.uint8)):
         comm.Bcast([piece, piece.nbytes, MPI.BYTE], root)

@@ -20,7 +20,7 @@ HALF_SHARE_BYTES = 4096
 
 
 def mpi_reduces(flat: Array, op: Op) -> bool:
-    """Return whether ``MPI_Allreduce`` gives NumPy's result for this dtype and op.
+    """Return whether ``MPI_Allreduce`` matches NumPy's result for this dtype and op.
 
     MPI has no 16-bit floats. Its minimum of a number and NaN may be either, and may differ between
     ranks. Its 8- and 16-bit sums may saturate, whereas NumPy's wrap around.

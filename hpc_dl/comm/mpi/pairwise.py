@@ -1,11 +1,11 @@
-"""All-to-all and all-gather over MPI, as messages between pairs of ranks.
+"""Pairwise-exchange all-to-all and all-gather over MPI.
 
-In turn s rank r sends a piece to r + s and receives one from r - s, so each link carries one
-in each direction. Where all ranks send to all at once, messages of several senders meet at the
-link of each receiver: switches drop packets, and TCP waits before it sends them again (Thakur,
-Rabenseifner and Gropp, "Optimization of collective communication operations in MPICH", 2005;
-on incast: Phanishayee et al., FAST 2008). Where each turn waits for the one before, a link stands
-still as soon as one of its two ranks is late. So a fixed number of turns is under way at a time.
+In turn s, rank r sends a chunk to r + s and receives one from r - s, so each link carries one
+message in each direction (Thakur, Rabenseifner and Gropp, "Optimization of collective communication
+operations in MPICH", 2005). If all ranks sent to all others at once, messages would collide at each
+receiver's link, switches would drop packets, and TCP would wait to retransmit (incast; Phanishayee
+et al., FAST 2008). If each turn waited for the previous one, a link would idle whenever one of its
+ranks is late. So a fixed number of turns is kept in flight.
 
 Every turn costs Python calls, so above ``MAX_RANKS`` ranks the MPI library's collectives take over.
 """
@@ -20,27 +20,25 @@ from numpy.typing import NDArray
 from hpc_dl.comm.mpi import large_count
 from hpc_dl.comm.protocol import Array
 
-#: Bytes of a piece: with its header less than the 64 KB up to which Open MPI sends over TCP
-#: without asking the receiver first.
+#: Chunk size. Including its header, a chunk stays below Open MPI's eager limit of 64 KB for TCP.
 PIECE_BYTES = 60 * 1024
-#: Turns that are under way: enough for links that are fast and long, and for ranks that have to
-#: wait for a core now and then.
+#: Turns in flight: enough for links with a large bandwidth-delay product, and for ranks that are
+#: occasionally descheduled.
 UNDER_WAY = 8
-#: Bytes from which an all-gather between nodes is bound by the links rather than by latency.
+#: From this size, an inter-node all-gather is bound by bandwidth rather than latency.
 LARGE_BYTES = 64 * 1024
-#: The most ranks that take turns.
+#: Maximum number of ranks for the pairwise exchange.
 MAX_RANKS = 64
 Counts = NDArray[np.int64]
 
 
 def allgather_rows(comm: MPI.Comm, pairs: MPI.Comm | None, x: Array, counts: Counts) -> list[Array]:
-    """Return the arrays of all ranks.
+    """Return every rank's array, in rank order.
 
     Args:
-        comm: the ranks.
-        pairs: the same ranks, for messages between them where they are on several nodes; else None.
-        x: the array of this rank.
-        counts: rows of each rank.
+        pairs: A duplicate of ``comm`` for pairwise messages, or None on a single node.
+        x: This rank's array.
+        counts: Number of rows on each rank.
     """
     everyone = np.empty((int(counts.sum()), *x.shape[1:]), x.dtype)
     parts = np.split(everyone, np.cumsum(counts)[:-1])
@@ -62,14 +60,12 @@ def allgather_rows(comm: MPI.Comm, pairs: MPI.Comm | None, x: Array, counts: Cou
 def alltoall_rows(
     comm: MPI.Comm, pairs: MPI.Comm | None, parts: list[Array], counts: Counts, longest: int
 ) -> list[Array]:
-    """Send each rank its part; return the received parts, by source rank.
+    """Send ``parts[i]`` to rank ``i``, and return the received arrays in rank order.
 
     Args:
-        comm: the ranks.
-        pairs: as for ``allgather_rows``.
-        parts: to be sent, by rank.
-        counts: rows that each rank sends to this one.
-        longest: the most rows that any rank sends to any other.
+        pairs: See ``allgather_rows``.
+        counts: Number of rows that each rank sends to this one.
+        longest: Maximum number of rows that any rank sends to any other.
     """
     shape, dtype = parts[0].shape[1:], parts[0].dtype
     incoming = np.empty((int(counts.sum()), *shape), dtype)
@@ -98,7 +94,7 @@ def alltoall_rows(
 def _alltoallv(
     comm: MPI.Comm, parts: list[Array], targets: list[Array], landing: Array, row: MPI.Datatype
 ) -> None:
-    """Write the received rows to ``landing``, one after the other, as many as ``targets`` have."""
+    """Receive into the contiguous ``landing``; ``targets`` only supply the row counts."""
     sent, received = (np.array([len(part) for part in x], np.int64) for x in (parts, targets))
     comm.Alltoallv(
         [np.concatenate(parts), (sent, np.cumsum(sent) - sent), row],
@@ -107,47 +103,48 @@ def _alltoallv(
 
 
 def alltoall(comm: MPI.Comm, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
-    """Send each rank its part, and write the received parts to ``incoming``.
+    """Send ``outgoing[i]`` to rank ``i``, and receive its data into ``incoming[i]``.
 
     Args:
-        comm: used for nothing else.
-        outgoing: contiguous, by rank.
-        incoming: by rank, of the lengths that are sent.
+        comm: A communicator that carries no other messages.
+        outgoing: Contiguous arrays.
+        incoming: Buffers of exactly the sizes that are sent.
     """
     sent, received = ([part.reshape(-1).view("u1") for part in x] for x in (outgoing, incoming))
     turns = Turns(comm)
     for start in range(0, max(map(len, (*sent, *received))), PIECE_BYTES):
         piece = slice(start, start + PIECE_BYTES)
         turns.take([part[piece] for part in sent], [part[piece] for part in received])
-        received[comm.rank][piece] = sent[comm.rank][piece]  # while messages are on their way
+        received[comm.rank][piece] = sent[comm.rank][piece]  # overlaps with the transfers
     turns.end()
 
 
 class Turns:
-    """The turns of one collective. All ranks take the same ones in the same order."""
+    """The pairwise exchanges of one collective. All ranks take the same turns in the same order."""
 
     def __init__(self, comm: MPI.Comm, tag: int = 0, most: int = UNDER_WAY):
-        """Use ``comm``, where no other message has this tag.
+        """Use ``comm``, on which no other message may have this tag.
 
         Args:
-            most: the most turns that are under way.
+            most: Maximum number of turns in flight.
         """
         self._comm, self._tag, self._most = comm, tag, most
         self._under_way: deque[list[MPI.Request]] = deque()
 
     def take(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
-        """Take a turn with each other rank, and return when all but the last few are complete.
+        """Exchange one chunk with every other rank; return when only the last few are in flight.
 
         Args:
-            outgoing: contiguous pieces by rank, not to be written to before their turn is complete.
-            incoming: by rank, as long as the piece that it sends; an empty one needs no message.
+            outgoing: Contiguous chunks, by rank. They must not be modified until their turn
+                completes.
+            incoming: Receive buffers of the exact sizes, by rank. An empty one needs no message.
         """
         comm = self._comm
         for shift in range(1, comm.size):
             self.end(self._most - 1)
             dest, source = (comm.rank + shift) % comm.size, (comm.rank - shift) % comm.size
-            # A turn that receives nothing is complete when its message is received. An ordinary
-            # send is complete before that, and many would pile up at a rank that is late.
+            # A turn without a receive uses a synchronous send. Standard sends complete early, and
+            # would pile up at a late rank.
             turn, send = [], comm.Issend
             if nbytes := incoming[source].nbytes:
                 turn.append(comm.Irecv([incoming[source], nbytes, MPI.BYTE], source, self._tag))
@@ -157,6 +154,6 @@ class Turns:
             self._under_way.append(turn)
 
     def end(self, pending: int = 0) -> None:
-        """Wait until no more than the ``pending`` last turns are under way."""
+        """Wait until at most the last ``pending`` turns are in flight."""
         while len(self._under_way) > pending:
             MPI.Request.Waitall(self._under_way.popleft())

@@ -1,4 +1,4 @@
-"""Collectives on flat arrays inside a node, for ranks that need no MPI."""
+"""Intra-node collectives in shared memory, used by ``mpi``, ``tcp``, ``torch`` and DDP."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -11,19 +11,20 @@ from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.shm.mapped_files import FILE_BYTES, BufferFile, MappedFiles, find_file
 from hpc_dl.comm.shm.memory import CACHE_LINE, NodeBarrier, NodeGroup, SmallSums, Windows, allocate
 
-#: Up to this size it is not worth it to share the sum among the ranks.
+#: Up to this size, every rank computes the full sum instead of one shard.
 SMALL_BYTES = 64 * 1024
-#: Bytes of each rank's staging area, which should stay in cache.
+#: Size of each rank's staging area, chosen to fit in cache.
 STAGE_BYTES = 1 << 20
-#: The types of which small sums take a short way.
+#: The dtypes whose small sums take the fast path.
 QUICK_TYPES = frozenset({np.dtype(np.float32), np.dtype(np.float64)})
 
-#: Combines the arrays of a node's ranks with those of other nodes, and writes the result to all.
+#: Reduces the arrays of a node's ranks with those of other nodes, and writes the result to each
+#: array.
 BetweenNodes = Callable[[list[Array], Op, float], None]
 
 
 class NodeCollectives:
-    """Collectives in which all ranks of a node pass 1-D arrays of equal lengths and types."""
+    """Shared-memory collectives. All ranks of the node pass 1-D arrays of one length and dtype."""
 
     description = "shared memory"
     reads_files = True
@@ -39,42 +40,43 @@ class NodeCollectives:
         lazy_staging: bool = False,
         maps_files: bool = True,
     ):
-        """Allocate shared memory; all ranks of the node call this.
+        """Allocate the shared memory. Collective: every rank of the node must call it.
 
         Args:
-            node: the ranks.
-            between: goes on with a share of an all-reduce where there are other nodes.
-            shares: into how many each node then cuts an array: the ranks of the smallest node.
-            timeout: seconds after which a rank that waits for others raises an error.
-            stage_bytes: of each rank's staging area. With other nodes each piece has a latency.
-            barrier: the barrier to use instead of a plain one.
+            node: The ranks of the node.
+            between: Continues the all-reduce of a shard across nodes; None on a single node.
+            shares: Number of shards per array, which is the number of ranks on the smallest node.
+            timeout: Seconds after which a waiting rank raises an error.
+            stage_bytes: Size of each rank's staging area. Across nodes, every chunk pays a network
+                latency.
+            barrier: Replaces the default ``NodeBarrier``.
             lazy_staging: Allocate the staging area at its first use.
-            maps_files: Check whether large arrays are in ``BufferFile``s, which costs a barrier.
+            maps_files: Check whether large arrays are in a ``BufferFile``, which costs a barrier.
         """
         self.rank, self.size = node.rank, node.size
         self._group = node
         self._between, self._shares = between, shares or node.size
         self.agree: Callable[[bool], bool] | None = None
-        """Tells the ranks with the same share, one of each node, whether something holds for all:
-        then none has to stage an array, and they send it in one go."""
+        """Logical AND over the ranks that own this shard on each node. If no node has to stage an
+        array, it is sent in one piece.
+        """
         self.barrier = barrier or NodeBarrier(node)
         self.barrier.timeout = timeout
         self.sum_small = SmallSums(node, self.barrier, SMALL_BYTES).sum
-        """Sums an array of up to SMALL_BYTES and one of QUICK_TYPES, in place."""
+        """Sums an array of at most ``SMALL_BYTES`` with a dtype in ``QUICK_TYPES``, in place."""
         self._staging = StagingArea(node, self.barrier, stage_bytes, lazy_staging)
         self._files = MappedFiles(self.barrier) if maps_files else None
         self.windows = Windows()
-        """Memory whose arrays are combined where they lie."""
+        """Shared allocations, whose arrays are reduced without a copy."""
 
     def allreduce(self, flat: Array, op: Op, scale: float, file: BufferFile | None = None) -> None:
-        """Combine ``flat`` in place.
+        """Reduce ``flat`` in place.
 
         Args:
-            flat: the array of this rank.
-            op: neither AVERAGE nor ADASUM.
-            scale: a factor on the result.
-            file: where ``flat`` lies; other ranks then work on it directly, if they have one, too.
-                By default the one from ``allocate_in_file``.
+            op: SUM, MIN, MAX or PRODUCT.
+            scale: Factor applied to the result.
+            file: The file that backs ``flat``; by default the one from ``allocate_in_file``. If
+                every rank has one, they access each other's arrays directly.
         """
         if flat.size == 0:
             return
@@ -111,11 +113,11 @@ class NodeCollectives:
             )
 
     def allocate(self, nbytes: int) -> NDArray[np.uint8]:
-        """Return zeroed memory in which ``allreduce`` is fastest; all ranks call it alike."""
+        """Allocate zeroed memory for which ``allreduce`` is fastest. Collective."""
         return self.windows.allocate(self._group, nbytes)
 
     def _reduce_share(self, views: list[Array], op: Op, scale: float) -> None:
-        """Combine this rank's share of the arrays of all ranks, over all nodes, in place."""
+        """Reduce this rank's shard of all local arrays, across all nodes, in place."""
         if self.rank >= self._shares:
             return
         if self._between is None:
@@ -132,13 +134,13 @@ class NodeCollectives:
                 self._between([part[lo:hi] for part in parts], op, scale)
 
     def _send_whole(self, possible: bool) -> bool:
-        """Tell whether all nodes can send an array in one go, of which each has to ask all."""
+        """Return whether every node can send the array in one piece. Collective across nodes."""
         if self.agree is None or self.rank >= self._shares:
             return False
         return self.agree(possible)
 
     def _share_of(self, flat: Array) -> tuple[int, int]:
-        """Return the bounds of this rank's share of an array."""
+        """Return the bounds of this rank's shard of an array."""
         return share_bounds(len(flat), self.rank, self._shares, CACHE_LINE // flat.itemsize)
 
     def allgather(self, flat: Array, results: Sequence[Array]) -> None:
@@ -146,7 +148,7 @@ class NodeCollectives:
         self._staging.allgather(flat, results)
 
     def read_parts(self, sent: Array, longest: int, parts: Sequence[tuple[int, Array]]) -> None:
-        """Let each rank read parts of the others' bytes; see ``StagingArea``."""
+        """Read a byte range from every rank; see ``StagingArea.read_parts``."""
         self._staging.read_parts(sent, longest, parts)
 
     def allgather_arrays(self, x: Array) -> list[Array]:
@@ -172,11 +174,11 @@ class NodeCollectives:
         return received
 
     def broadcast(self, flat: Array, root: int) -> None:
-        """Overwrite ``flat`` with that of rank ``root``."""
+        """Overwrite ``flat`` with the values of rank ``root``."""
         self._staging.broadcast(flat, root)
 
     def reduce_scatter(self, parts: Sequence[Array], result: Array, op: Op, scale: float) -> None:
-        """Combine ``parts[r]`` of all ranks into ``result`` of rank r."""
+        """Reduce ``parts[r]`` over all ranks into ``result`` on rank ``r``."""
         self._staging.reduce_scatter(parts, result, op, scale)
 
     def free(self) -> None:
@@ -185,7 +187,7 @@ class NodeCollectives:
         self._staging.free()
 
     def close(self) -> None:
-        """Leave the others; the memory goes with the last reference to it."""
+        """Leave the group. The memory is freed with its last reference."""
         self.barrier.leave()
 
 
@@ -195,11 +197,11 @@ def _bytes(x: Array) -> Array:
 
 
 class StagingArea:
-    """Passes arrays through two slots of shared memory for each rank, in turn, piece by piece.
+    """Double-buffered shared memory through which arrays in private memory pass, chunk by chunk.
 
-    While one slot is read the next piece is written to the other, so one barrier for each piece is
-    enough: a rank that writes to a slot again has since passed the barrier of the other slot, and
-    so have all ranks after they had read this one. Small slots stay in cache.
+    Each rank has two slots. One is read while the next chunk is written to the other, so one
+    barrier per chunk suffices: before a rank overwrites a slot, it has passed the other slot's
+    barrier, which every rank reaches only after reading this one. Small slots stay in cache.
     """
 
     def __init__(self, node: NodeGroup, barrier: NodeBarrier, nbytes: int, lazy: bool = False):
@@ -225,16 +227,16 @@ class StagingArea:
         return [slot.view(dtype) for slot in self._slots[self._turn]]
 
     def pieces(self, length: int, itemsize: int) -> list[slice]:
-        """Return the pieces in which arrays of a length pass through the slots."""
+        """Return the chunks in which an array of this length passes through the slots."""
         step = self.nbytes // itemsize
         return [slice(at, min(at + step, length)) for at in range(0, length, step)]
 
     def allreduce(self, flat: Array, op: Op, scale: float) -> None:
-        """Combine the 1-D ``flat`` in place.
+        """Reduce the 1-D array ``flat`` in place.
 
-        Each rank combines a share of a piece: its own values from where they are, those of the
-        others from their slots. It needs no room for its own values in its slot, so the result goes
-        there, while other parts of the slot already get the next piece but one.
+        Each rank reduces one shard of a chunk, reading its own values from ``flat`` and the others'
+        from their slots. Its own row of its slot is therefore free to hold the result, while the
+        other rows already receive the chunk after next.
         """
         step = self._row_length(flat.itemsize) * self._size
         pieces = [flat[start : start + step] for start in range(0, len(flat), step)]
@@ -254,15 +256,15 @@ class StagingArea:
         self._collect_shares(*reduced)
 
     def _row_length(self, itemsize: int) -> int:
-        """Return the most elements of a share: each has a row in a slot, and lines of its own."""
+        """Return the maximum length of a shard, which occupies one cache-aligned row of a slot."""
         align = CACHE_LINE // itemsize
         return self.nbytes // itemsize // self._size // align * align
 
     def _stage_shares(self, piece: Array) -> tuple[list[Array], list[Array]]:
-        """Write the shares of the other ranks to this rank's slot.
+        """Copy the other ranks' shards of a chunk to this rank's slot.
 
         Returns:
-            all shares of the piece, and the slots of all ranks, with a row for each share.
+            All shards of the chunk, and every rank's slot with one row per shard.
         """
         shape = self._size, self._row_length(piece.itemsize)
         slots = self._next_slots(piece.dtype)
@@ -281,12 +283,12 @@ class StagingArea:
                 share[:] = rows[rank][rank][: len(share)]
 
     def allreduce_between(self, flat: Array, reduce_views: Callable[[list[Array]], None]) -> None:
-        """Combine the 1-D ``flat`` in place, also with arrays on other nodes.
+        """Reduce the 1-D array ``flat`` in place, across nodes.
 
         Args:
-            flat: of the same length and type on all ranks.
-            reduce_views: combines a share of the arrays of all ranks, in place; the shares of all
-                ranks are the whole.
+            flat: Has the same length and dtype on all ranks.
+            reduce_views: Reduces this rank's shard of all local arrays in place. Together, the
+                shards of the node's ranks cover the array.
         """
         pieces = [flat[piece] for piece in self.pieces(len(flat), flat.itemsize)]
         slots = self._next_slots(flat.dtype)
@@ -316,12 +318,12 @@ class StagingArea:
                 result[piece] = slot[:count]
 
     def read_parts(self, sent: Array, longest: int, parts: Sequence[tuple[int, Array]]) -> None:
-        """Let each rank read parts of the others' bytes.
+        """Read a byte range from the buffer of every rank.
 
         Args:
-            sent: the bytes of this rank, 1-D.
-            longest: the length of the longest ``sent``.
-            parts: for each rank, where the part begins in what it has sent, and where it goes.
+            sent: This rank's bytes, as a 1-D array.
+            longest: Maximum length of ``sent`` over all ranks.
+            parts: For each rank, the offset into its ``sent`` and the destination array.
         """
         for piece in self.pieces(longest, 1):
             slots, own = self._next_slots(sent.dtype), sent[piece]
@@ -333,7 +335,7 @@ class StagingArea:
                     result[lo - start : hi - start] = slot[lo - piece.start : hi - piece.start]
 
     def broadcast(self, flat: Array, root: int) -> None:
-        """Overwrite the 1-D ``flat`` with that of rank ``root``."""
+        """Overwrite the 1-D array ``flat`` with the values of rank ``root``."""
         for piece in self.pieces(len(flat), flat.itemsize):
             slot, count = self._next_slots(flat.dtype)[root], piece.stop - piece.start
             if self._rank == root:
@@ -343,7 +345,7 @@ class StagingArea:
                 flat[piece] = slot[:count]
 
     def reduce_scatter(self, parts: Sequence[Array], result: Array, op: Op, scale: float) -> None:
-        """Combine ``parts[r]`` of all ranks, 1-D and of one length, into ``result`` of rank r."""
+        """Reduce the equally long 1-D ``parts[r]`` over all ranks into ``result`` on rank ``r``."""
         for piece in self.pieces(len(result), result.itemsize * self._size):
             slots, count = self._next_slots(result.dtype), piece.stop - piece.start
             for rank, part in enumerate(parts):

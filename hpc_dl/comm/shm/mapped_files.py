@@ -1,4 +1,4 @@
-"""Buffers of other processes on this node, mapped from the files in memory that they lie in."""
+"""Zero-copy access to the buffers of other processes on this node, through memory files."""
 
 import mmap
 import os
@@ -11,30 +11,31 @@ from numpy.typing import NDArray
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.shm.memory import NodeBarrier
 
-#: Bytes from which it is worth it to ask whether all ranks' arrays lie in files.
+#: Minimum size at which it pays to check whether all ranks' arrays are backed by files.
 FILE_BYTES = 1 << 18
 
 
 class BufferFile:
-    """The file that a buffer of this process lies in, at its beginning.
+    """The memory file that backs a buffer of this process, starting at offset 0.
 
-    Others map it as long as this object is referred to.
+    Other processes keep it mapped while this object is alive.
     """
 
     def __init__(self, descriptor: int):
         self.descriptor = descriptor
         self.inode = os.fstat(descriptor).st_ino
-        """Tells it from former files with this descriptor, and from those of other processes."""
+        """Distinguishes the file from earlier ones with this descriptor, and from other processes'.
+        """
 
 
-#: The files of buffers that this process still refers to, by address.
+#: The files of this process's live buffers, by address.
 _files: dict[int, BufferFile] = {}
 
 
 def allocate_in_file(nbytes: int) -> NDArray[np.uint8]:
-    """Return zeroed memory that other processes of this node can map, if it is worth it.
+    """Allocate zeroed memory that other processes on this node can map, if it is large enough.
 
-    Unlike memory that ranks allocate together, it does not depend on who they are.
+    Unlike a collective allocation, it stays usable when the set of ranks changes.
     """
     if nbytes < FILE_BYTES:
         return np.zeros(nbytes, np.uint8)
@@ -43,7 +44,8 @@ def allocate_in_file(nbytes: int) -> NDArray[np.uint8]:
     except OSError:  # too many open files
         return np.zeros(nbytes, np.uint8)
     try:
-        os.posix_fallocate(descriptor, 0, nbytes)  # later, a lack of memory would be a bus error
+        # Otherwise, running out of memory would be a SIGBUS at first touch.
+        os.posix_fallocate(descriptor, 0, nbytes)
         memory = np.frombuffer(mmap.mmap(descriptor, nbytes), np.uint8)
     except OSError:
         os.close(descriptor)
@@ -59,7 +61,7 @@ def _free(address: int) -> None:
 
 
 def find_file(flat: Array) -> BufferFile | None:
-    """Return the file that an array lies in, at its beginning; None: it does not."""
+    """Return the file that starts at the address of ``flat``, or None."""
     return _files.get(flat.ctypes.data)
 
 
@@ -68,16 +70,17 @@ class MappedFiles:
 
     def __init__(self, barrier: NodeBarrier):
         self._barrier = barrier
-        # What the ranks have exchanged -> the files; they agree on whether there is an entry.
+        # Maps the exchanged file identifiers to their mappings. Either all ranks have an entry or
+        # none has.
         self._maps: WeakKeyDictionary[BufferFile, dict[object, list[Array] | None]]
         self._maps = WeakKeyDictionary()
 
     def views(self, flat: Array, file: BufferFile | None) -> list[Array] | None:
-        """Wait for all ranks; return the buffers of all if each has told its file, and can be read.
+        """Wait for all ranks, and return their buffers if every one is backed by a readable file.
 
         Args:
-            flat: the buffer of this rank, 1-D; of the same length and type on all.
-            file: where it lies; None: not in a file.
+            flat: This rank's 1-D buffer, with the same length and dtype on all ranks.
+            file: The file that backs it, if any.
         """
         own = (os.getpid(), file.descriptor, file.inode) if file else (0, 0, 0)
         files = self._barrier.exchange(*own)
@@ -95,9 +98,9 @@ class MappedFiles:
 
 
 def _map(process: int, descriptor: int, inode: int, *, nbytes: int) -> Array | None:
-    """Map a file that another process of this user has open; None if that is not possible.
+    """Map a file that another process of this user has open, or return None if that fails.
 
-    In another container the number of the process may be that of a different one here.
+    If the process is in another container, its id may refer to a different process here.
     """
     try:
         file = os.open(f"/proc/{process}/fd/{descriptor}", os.O_RDWR | os.O_CLOEXEC)

@@ -1,4 +1,4 @@
-"""Memory that the ranks of a node share, and a barrier and sums on it."""
+"""Shared-memory primitives for the ranks of a node: allocation, a barrier and small sums."""
 
 import ctypes
 import functools
@@ -22,7 +22,7 @@ from hpc_dl.errors import HpcDlError
 
 
 class NodeGroup(Protocol):
-    """Some ranks that can reach the same memory; all of them call the methods alike."""
+    """Bootstrap collectives among ranks that can share memory. Every rank must call each method."""
 
     rank: int
     size: int
@@ -31,25 +31,24 @@ class NodeGroup(Protocol):
         """Return the text of rank 0."""
 
     def all(self, succeeded: bool) -> bool:
-        """Tell whether all ranks have succeeded, once all of them have called this."""
+        """Wait for all ranks, and return whether all of them have succeeded."""
 
 
 class Store(Protocol):
-    """Values that processes give each other by name, as a ``Store`` of ``torch.distributed``."""
+    """The subset of the ``torch.distributed.Store`` interface that ``StoreGroup`` uses."""
 
     def set(self, key: str, value: str) -> None: ...
     def get(self, key: str) -> bytes:
-        """Return a value, once there is one."""
+        """Wait for a key and return its value."""
 
     def add(self, key: str, amount: int) -> int:
-        """Add to a number, and return the sum."""
+        """Increment a counter and return its new value."""
 
 
 class StoreGroup:
-    """Ranks that meet in a store."""
+    """Implements ``NodeGroup`` on a key-value store. ``label`` must be unique within the store."""
 
     def __init__(self, store: Store, label: str, rank: int, size: int):
-        """Take part in the group that no other of this store shares the ``label`` with."""
         self.rank, self.size = rank, size
         self._store, self._label, self._calls = store, label, 0
 
@@ -73,32 +72,32 @@ class StoreGroup:
 
 
 T = TypeVar("T")
-#: Where Linux keeps files in memory.
+#: The tmpfs for POSIX shared memory on Linux.
 SHARED_MEMORY = "/dev/shm"
-#: A counter that each rank writes has a cache line of its own.
+#: Each rank's counters have their own cache line, to avoid false sharing.
 CACHE_LINE = 64
 
 
 class SharedSegment(NamedTuple):
-    """A shared allocation: a part for each rank of the node, all of the same size."""
+    """A shared allocation with one equally sized part for each rank of the node."""
 
     parts: list[NDArray[np.uint8]]
     memory: Any
-    """The whole of it, as a buffer."""
+    """The entire allocation, as a buffer."""
     start: int
     """The offset of this rank's part."""
     address: int
     nbytes: int
 
     def own(self) -> NDArray[np.uint8]:
-        """Return this rank's part as an array that lives as long as any view of it.
+        """Return this rank's part as an array that lives exactly as long as any view of it.
 
-        A view of ``parts`` would keep alive what they all are views of.
+        A view of ``parts`` would instead keep their common base array alive.
         """
         return np.frombuffer(self.memory, np.uint8, self.nbytes, self.start)
 
     def views(self, flat: Array) -> list[Array] | None:
-        """Return every rank's counterpart of ``flat`` if it lies in this rank's part."""
+        """Return every rank's counterpart of ``flat``, or None if it is not in this segment."""
         start = flat.ctypes.data - self.address
         if start < 0 or start + flat.nbytes > self.nbytes:
             return None
@@ -106,23 +105,22 @@ class SharedSegment(NamedTuple):
 
 
 def allocate(node: NodeGroup, nbytes: int, used: int | None = None) -> SharedSegment:
-    """Allocate ``nbytes`` for each rank of ``node``, zeroed; all of them call it alike.
+    """Allocate ``nbytes`` of zeroed shared memory for each rank of ``node``. Collective.
 
-    The memory is a file without a name that every rank maps. Unlike a window of MPI each rank frees
-    it by itself, with its last view: MPI frees the windows that are left when the program ends in
-    the order of its handles, and ranks whose groups differ then wait for each other for ever (seen
-    with Open MPI 5.0).
+    The memory is an unlinked file that every rank maps, and unmaps independently with its last
+    view. MPI windows are not used because MPI frees leftover windows at exit in handle order, which
+    deadlocks ranks that belong to different groups (seen with Open MPI 5.0).
 
     Args:
-        used: the bytes at the front of this rank's part that are ever touched; None: all.
+        used: Number of leading bytes of this rank's part that are ever accessed; by default all.
 
     Raises:
-        HpcDlError: on all ranks of the node: there is not that much, or no shared memory.
+        HpcDlError: Shared memory is unavailable or too small. Raised on all ranks of the node.
     """
     if node.size == 1:
         alone = np.zeros(nbytes, np.uint8)
         return SharedSegment([alone], alone.data, 0, alone.ctypes.data, nbytes)
-    # Parts begin on pages of their own: each rank's pages are then near its core.
+    # Parts are page-aligned, so that each rank's pages are local to its NUMA node.
     stride = -(-nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
     file = _open_shared(node)
     try:
@@ -138,7 +136,7 @@ def allocate(node: NodeGroup, nbytes: int, used: int | None = None) -> SharedSeg
 
 
 class Windows:
-    """Shared allocations as long as they are referred to, in which no copy is needed."""
+    """Tracks the live shared allocations, whose arrays can be reduced without a copy."""
 
     def __init__(self) -> None:
         # By the number of the allocation.
@@ -146,7 +144,7 @@ class Windows:
         self._allocations = 0
 
     def allocate(self, node: NodeGroup, nbytes: int) -> NDArray[np.uint8]:
-        """Return zeroed memory; all ranks of the node call this alike."""
+        """Allocate zeroed memory. Collective: every rank of the node must call it."""
         segment = allocate(node, nbytes)
         memory = segment.own()
         self._allocations += 1
@@ -155,7 +153,7 @@ class Windows:
         return memory
 
     def views(self, flat: Array) -> list[Array] | None:
-        """Return the counterparts of ``flat`` on all ranks, if it lies in such memory."""
+        """Return every rank's counterpart of ``flat``, or None if it is in no allocation."""
         for segment in list(self._segments.values()):  # another thread may remove one
             views = segment.views(flat)
             if views is not None:
@@ -163,7 +161,7 @@ class Windows:
         return None
 
     def clear(self) -> None:
-        """Forget all allocations; what callers refer to stays."""
+        """Stop tracking all allocations. Memory that callers refer to stays valid."""
         self._segments.clear()
 
 
@@ -172,14 +170,14 @@ def _folder() -> str:
 
 
 def shared_memory_of_this_process() -> str:
-    """Name the memory that ``allocate`` takes: processes that can share it give the same name."""
+    """Return an identifier that is equal for processes that can share memory from ``allocate``."""
     return (
         f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}:{os.stat(_folder()).st_dev}"
     )
 
 
 def _open_shared(node: NodeGroup) -> int:
-    """Open one new file on all ranks of the node, and remove its name."""
+    """Create a file, open it on all ranks of the node, and unlink it."""
     name = node.broadcast(f"hpc_dl.{secrets.token_hex(16)}".encode())
     path = os.path.join(_folder(), name.decode())
     file, error = -1, None
@@ -195,7 +193,7 @@ def _open_shared(node: NodeGroup) -> int:
             f"the ranks of this node cannot share files in {_folder()} ({error or 'on another'}); "
             "start them in one container, or with --ipc=host",
         )
-    except RuntimeError:  # also of a store, where a rank has ended
+    except RuntimeError:  # also raised by a store after a rank has exited
         if file >= 0:
             os.close(file)
         raise
@@ -213,7 +211,7 @@ def _open(path: str, flags: int) -> tuple[int, OSError | None]:
 
 
 def _reserve(file: int, length: int, start: int, nbytes: int) -> OSError | None:
-    """Reserve the memory now: later, its lack would be a bus error at the first access."""
+    """Reserve the memory now, since a shortage at first touch would be a SIGBUS."""
     try:
         os.ftruncate(file, length)
         os.posix_fallocate(file, start, nbytes)
@@ -233,18 +231,18 @@ def _no_room(ranks: int, nbytes: int, error: OSError | None) -> str:
 
 
 def _raise_on_all(node: NodeGroup, succeeded: bool, message: str) -> None:
-    """Raise an error on all ranks of the node if one has not succeeded."""
+    """Raise an error on all ranks of the node if any of them has failed."""
     if not node.all(succeeded):
         raise HpcDlError(message)
 
 
 @functools.cache
 def fence() -> Callable[[], None]:
-    """Return a memory fence, which orders this rank's accesses to shared memory.
+    """Return a function that acts as a memory fence for shared memory.
 
-    Processors of the kind x86 show the writes of a core to others in their order, and read in
-    order; and no compiler moves accesses across calls of Python's. Elsewhere a system call serves
-    that asks whether threads wait at an address: it begins with a full barrier.
+    x86 reorders neither stores with stores nor loads with loads, and no compiler moves accesses
+    across Python calls, so no fence is needed there. Other architectures use a futex wake, which
+    starts with a full barrier.
     """
     machine = platform.machine()
     if machine in ("x86_64", "AMD64", "i686"):
@@ -259,34 +257,33 @@ def fence() -> Callable[[], None]:
 
 
 def _no_fence() -> None:
-    """Order nothing, as the processor does it."""
+    """Do nothing, since the processor already preserves the order."""
 
 
-#: Integers that ranks can give each other at a barrier.
+#: Number of integers that each rank can publish at a barrier.
 NUMBERS = 3
-#: Checks of a counter that keep the core, 40 nanoseconds each: where other processes want it, one
-#: that yields it gets it back much later.
+#: Polls without yielding, about 40 ns each. On a contended core, a thread that yields is
+#: rescheduled much later.
 SPINS = 250
-#: Further checks without a sleep, a microsecond each if no other thread wants the core: the
-#: other ranks are usually that near, or wait for this very core.
+#: Further polls that yield but do not sleep, about 1 us each on an idle core. The other ranks are
+#: usually this close, or are waiting for this very core.
 EAGER_CHECKS = 100
 #: Seconds between later checks; the kernel rounds this up to its timer slack of 50 us.
 SLEEP_SECONDS = 1e-5
-#: Python's own os.sched_yield keeps Python's lock, time.sleep(0) the core.
+#: ``os.sched_yield`` holds the GIL, and ``time.sleep(0)`` does not yield the core.
 _yield_core = ctypes.CDLL(None).sched_yield
 
 
 class NodeBarrier:
-    """A barrier that leaves the core to other threads while it waits.
+    """A shared-memory barrier that yields the core while it waits.
 
-    MPI's barriers spin: on a node filled with ranks, a communication thread that spins takes the
-    core from the thread that computes gradients. Here each rank counts its arrivals in shared
-    memory. It yields the core between checks of the others' counts, after a moment sleeps, and
-    releases Python's lock all the while.
+    MPI's barriers spin, so on a fully subscribed node the communication thread would take the core
+    from the backward pass. Here each rank counts its arrivals in shared memory and polls the other
+    counters. It first yields and then sleeps between polls, releasing the GIL each time.
     """
 
     def __init__(self, node: NodeGroup):
-        """Allocate the counters; all ranks of the node call this."""
+        """Allocate the counters. Collective: every rank of the node must call it."""
         segment = allocate(node, CACHE_LINE)
         counters = [part.data.cast("q") for part in segment.parts]
         self._own = counters[node.rank]
@@ -294,21 +291,21 @@ class NodeBarrier:
         self._counters, self._rank = counters, node.rank
         self._process = os.getpid()
         self.timeout = math.inf
-        """Seconds after which a rank waits no longer for the others, and raises an error."""
+        """Seconds after which a waiting rank raises an error."""
         self.failure: Callable[[], HpcDlError | None] = lambda: None
-        """Returns the error to raise if there is no use in waiting, else None: for ranks that
-        learn in another way that one is lost, or waits for others."""
+        """Returns the error to raise if waiting is futile, and otherwise None. It lets a
+        communicator report that a rank is lost, or is waiting elsewhere.
+        """
         self._failed = False
         self._arrivals = self._exchanges = 0
         self._fence = fence()
 
     def wait(self) -> None:
-        """Return once all ranks of the node have called this as often as this one."""
+        """Block until all ranks of the node have reached the barrier."""
         if self._failed or self._own[7]:
             self._check_usable()
         self._arrivals += 1
-        # The fences order what was written to shared memory before the arrival, and what is
-        # read from it afterwards.
+        # The fences order shared-memory writes before the arrival, and reads after it.
         self._fence()
         self._own[0] = self._arrivals
         for counter in self._others:
@@ -320,9 +317,9 @@ class NodeBarrier:
         self._fence()
 
     def in_rank_order(self, items: Iterable[T]) -> Iterator[T]:
-        """Yield each item when the rank before this one has asked for its next.
+        """Yield each item once the previous rank has finished with its corresponding item.
 
-        All ranks loop over equally many. None waits for those after it.
+        All ranks must iterate over the same number of items. No rank waits for a higher one.
         """
         self._check_usable()
         for item in items:
@@ -344,7 +341,7 @@ class NodeBarrier:
             )
 
     def _wait_for(self, counter: Any) -> None:
-        """Return once another rank has counted as many arrivals as this one."""
+        """Block until another rank's counter has reached this rank's."""
         checks = 0
         while counter[0] < self._arrivals:
             checks += 1
@@ -353,26 +350,26 @@ class NodeBarrier:
                 continue
             if (error := self.failure()) is not None:
                 self._fence()
-                if counter[0] >= self._arrivals:  # It has come since.
+                if counter[0] >= self._arrivals:  # It has arrived in the meantime.
                     break
-                # One that counts as lost, and runs again, must not take this for an arrival,
-                # and write to the memory of this rank.
+                # Withdraw the arrival: a rank that was declared lost but resumes must not pass the
+                # barrier and write to this rank's memory.
                 self._own[0] -= 1
                 self._failed = True
                 raise error
             if counter[7]:
-                self._fence()  # It may have come before it left.
+                self._fence()  # It may have arrived before it left.
                 if counter[0] < self._arrivals:
                     raise HpcDlError(self._left())
             if checks == EAGER_CHECKS:
                 deadline = time.monotonic() + self.timeout
             elif time.monotonic() > deadline:
-                self.leave()  # The ranks would take each other's later calls for this one.
+                self.leave()  # Otherwise, later calls would be matched with this one.
                 raise HpcDlError(self._late())
             time.sleep(SLEEP_SECONDS)
 
     def leave(self) -> None:
-        """Let the other ranks raise an error where they wait for this one, which comes no more."""
+        """Mark this rank as gone, so that ranks waiting for it raise an error."""
         if os.getpid() == self._process:  # not in a forked child
             self._own[7] = 1
 
@@ -393,13 +390,13 @@ class NodeBarrier:
         )
 
     def exchange(self, *numbers: int) -> list[tuple[int, ...]]:
-        """Wait for all ranks, and return the numbers that each has given, by rank.
+        """Wait for all ranks, and return the numbers that each one passed, in rank order.
 
-        They have two places in turn: a rank that writes to one again has since passed the barrier
-        of the other, and so have all ranks after they had read this one.
+        The numbers are double-buffered: before a rank overwrites a buffer, it has passed the other
+        buffer's barrier, which every rank reaches only after reading this one.
 
         Args:
-            numbers: up to NUMBERS, equally many on all ranks.
+            numbers: At most ``NUMBERS`` integers, equally many on all ranks.
         """
         self._exchanges += 1
         start = 1 + NUMBERS * (self._exchanges % 2)
@@ -410,18 +407,18 @@ class NodeBarrier:
 
 
 class SmallSums:
-    """Sums of small arrays inside a node, with one barrier.
+    """Intra-node all-reduce of small arrays, with a single barrier.
 
-    Each rank copies its array to shared memory, and sums all of them for itself. That is more work
-    than to share the sum, but saves a second barrier, which for a small array is most of the time:
-    it takes less than MPI's own all-reduce.
+    Each rank copies its array to shared memory and computes the full sum itself. That is more work
+    than reducing one shard each, but saves the second barrier, which dominates for small arrays. It
+    is faster than ``MPI_Allreduce``.
 
-    There are two slots for each rank, used in turn. A rank that writes to a slot again has since
-    passed the barrier of the other slot, and so have all ranks after they had read this one.
+    The slots are double-buffered: before a rank overwrites a slot, it has passed the other slot's
+    barrier, which every rank reaches only after reading this one.
     """
 
     def __init__(self, node: NodeGroup, barrier: NodeBarrier, max_bytes: int):
-        """Allocate the slots; all ranks of the node call this."""
+        """Allocate the slots. Collective: every rank of the node must call it."""
         self._barrier, self._rank = barrier, node.rank
         segment = allocate(node, 2 * max_bytes)
         self._slots = {
@@ -434,9 +431,9 @@ class SmallSums:
         self._turn = 0
 
     def sum(self, x: Array) -> None:
-        """Replace ``x``, of float32 or float64, by the sum over the ranks.
+        """Sum a float32 or float64 array over the ranks, in place.
 
-        All ranks add in the same order, so they get the same bits.
+        All ranks add in the same order, so the results are bitwise identical.
         """
         self._turn ^= 1
         slots, count = self._slots[x.dtype][self._turn], x.size

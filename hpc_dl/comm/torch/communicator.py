@@ -44,7 +44,7 @@ log = logging.getLogger("hpc_dl.comm")
 SMALL_BYTES, SMALL_BYTES_PER_RANK = 64 * 1024, 2048
 #: Gloo's rendezvous costs the store n ** 3 bytes, and is reported to fail near 1,000 ranks.
 MAX_GLOO_RANKS = 512
-#: Seconds between checks whether an awaited rank has ended, and for its last message to arrive.
+#: Seconds between checks whether an awaited rank has exited, and the wait for its last message.
 _CHECK_SECONDS, _LAST_MESSAGE_SECONDS = 0.5, 2.0
 
 
@@ -65,7 +65,7 @@ def make_world(backend: str = "auto") -> "TorchCommunicator":
 
 
 def make_group(process_group: Any) -> "TorchCommunicator":
-    """Connect the ranks of a process group beside it; only they call this."""
+    """Create a communicator for the ranks of a process group. Only these ranks call it."""
     return _connect(Ranks(job_of(process_group)))
 
 
@@ -78,10 +78,10 @@ def _connect(ranks: "Ranks") -> "TorchCommunicator":
 
 
 class Ranks:
-    """All ranks of the job: where they are, and messages between them."""
+    """The placement of all ranks of the job, and the connections between them."""
 
     def __init__(self, job: Job, backend: str = "auto"):
-        """Learn about the others; all ranks call this."""
+        """Exchange node names and addresses. Collective: every rank must call it."""
         self.job, self.backend = job, backend
         secret = secrets.token_hex(32) if job.rank == 0 else ""
         own = json.dumps([find_place().node, shared_memory_of_this_process(), secret])
@@ -102,11 +102,11 @@ class Ranks:
         )
 
     def connect(self, members: Sequence[int], label: str, backend: str) -> Any:
-        """Make a process group of some ranks; all of them call this.
+        """Create a process group. Collective: every rank in ``members`` must call it.
 
         Args:
-            label: which no other group has.
-            backend: ``gloo``, or that of an accelerator.
+            label: A unique name for the group.
+            backend: ``gloo``, or an accelerator's backend.
         """
         store = self.job.store
         if backend == "gloo" and hasattr(store, "clone"):
@@ -117,19 +117,19 @@ class Ranks:
         return make_process_group(store, rank, len(members), backend, self._host)
 
     def close(self) -> None:
-        """End the threads that serve this rank."""
+        """Close the connections and stop their threads."""
         if self._failures is not None:
             self._failures.close()
         self.connections.close()
 
 
 def make_process_group(store: Any, rank: int, size: int, backend: str, host: str) -> Any:
-    """Make a process group that torch does not count among those of the script.
+    """Create a process group without registering it with ``torch.distributed``.
 
     Args:
-        store: by which the ranks meet, of this group alone.
-        backend: ``gloo``, or that of an accelerator.
-        host: the address of this rank, for gloo where the user names no network.
+        store: The rendezvous store, which no other group may use.
+        backend: ``gloo``, or an accelerator's backend.
+        host: This rank's address, which gloo uses unless ``GLOO_SOCKET_IFNAME`` is set.
     """
     if backend != "gloo":
         return make_backend(backend, store, rank, size, None)
@@ -142,26 +142,26 @@ def make_process_group(store: Any, rank: int, size: int, backend: str, host: str
 
 
 def _own_address(nodes: Sequence[str]) -> str:
-    """Return the address by which the other nodes reach this one: in the network of rank 0."""
+    """Return this node's address on the network of rank 0."""
     other = next(node for node in nodes if node != find_place().node)
     for host in (os.environ.get("MASTER_ADDR", ""), other):
         address = address_towards(host)
-        if address and not address.startswith("127."):  # as where the host is this one
+        if address and not address.startswith("127."):  # loopback: the host is this node
             return address
     return socket.gethostbyname(socket.gethostname())
 
 
 class TorchCommunicator(DeviceTensors, MailboxCommunicator):
-    """Collectives over process groups of ``torch.distributed``, and messages."""
+    """Collectives over ``torch.distributed`` backends, and point-to-point messages over TCP."""
 
     name = "torch"
 
     def __init__(self, ranks: Ranks, members: Sequence[int], label: str):
-        """Connect some ranks of the job; all of them call this.
+        """Connect a subset of the job's ranks. Collective: every member must call it.
 
         Args:
-            members: their numbers in the job, in the order that they have here.
-            label: which no other group of these ranks has had.
+            members: Global ranks, in the order of their ranks in this communicator.
+            label: A name that no other group of these ranks has used.
         """
         super().__init__(members.index(ranks.job.rank), len(members))
         self._ranks, self._members, self._label = ranks, members, label
@@ -182,21 +182,21 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
         return Tree(links, self.rank, [self._ranks.nodes[member] for member in self._members])
 
     def _share_memory(self) -> NodeCollectives | None:
-        """Return collectives in shared memory, if all ranks can reach the same."""
+        """Return shared-memory collectives, or None unless all ranks can share memory."""
         if self.size == 1 or len({self._ranks.memories[member] for member in self._members}) > 1:
             return None
         node = StoreGroup(self._ranks.job.store, f"{self._label}/node", self.rank, self.size)
         try:
             collectives = NodeCollectives(node)
             counters = [part.data.cast("q") for part in allocate(node, CACHE_LINE).parts]
-        except HpcDlError as error:  # on all of them
+        except HpcDlError as error:  # raised on all ranks
             log.warning("ranks of one node send messages to each other: %s", error)
             return None
         self.watchdog.arrivals = ArrivalCounters(counters, range(self.size), self.rank)
         return collectives
 
     def _connect(self, purpose: str, backend: str) -> Any:
-        """Make a process group of these ranks, one for each purpose; all of them call this."""
+        """Create this communicator's process group for ``purpose``. Collective."""
         return self._ranks.connect(self._members, f"{self._label}/{purpose}", backend)
 
     def _make_collectives(self, backend: str) -> DeviceCollectives:
@@ -224,11 +224,11 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
     def _exchange_parts(self, sent: Sequence[Array], received: Sequence[Array]) -> None:
         """Send ``sent[i]`` to rank ``i`` over gloo, and receive from it into ``received[i]``.
 
-        Both are contiguous, and of the length that the other side expects.
+        All arrays must be contiguous, and have the length that the peer expects.
         """
         works = []
         try:
-            for shift in range(1, self.size):  # so that not all send to the same
+            for shift in range(1, self.size):  # staggered, to avoid incast
                 source, dest = (self.rank - shift) % self.size, (self.rank + shift) % self.size
                 if received[source].nbytes:
                     works.append(
@@ -321,9 +321,9 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
     # --- groups and memory ----------------------------------------------------------
 
     def allocate(self, nbytes: int) -> NDArray[np.uint8]:
-        """Return zeroed memory, which the ranks share if they are on one node.
+        """Allocate zeroed memory, which is shared if all ranks are on one node. Collective.
 
-        It is freed with the last reference to it. All ranks call it alike.
+        It is freed with its last reference.
         """
         node = self._node
         if node is None or nbytes == 0:
@@ -342,8 +342,8 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
         return TorchCommunicator(self._ranks, members, f"{self._label}/{self._splits}.{color}")
 
     def close(self) -> None:
-        """Finish pending calls, and free the connections. All ranks call it."""
-        if self._closed or os.getpid() != self._process:  # a forked child does so when it ends
+        """Complete pending calls and close the connections. Collective: every rank must call it."""
+        if self._closed or os.getpid() != self._process:  # Forked children run this at exit.
             return
         super().close()
         self._closed = True
@@ -364,7 +364,7 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
 
 
 def _empty_parts(like: Array, rows: Iterable[int]) -> list[Array]:
-    """Return new arrays of so many rows, each as those of ``like``."""
+    """Allocate one array for each row count, with the row shape and dtype of ``like``."""
     return [np.empty((int(count), *like.shape[1:]), like.dtype) for count in rows]
 
 
@@ -376,7 +376,7 @@ def _lost(watchdog: StallWatchdog, cause: str) -> PeerFailedError:
 
 
 class _Links:
-    """The messages of one communicator's tree."""
+    """Implements the tree's ``Links`` on the job's TCP connections."""
 
     def __init__(
         self,

@@ -1,4 +1,8 @@
-"""Device tensors over the communicator ``torch``: NCCL or its like, or through the host."""
+"""Collectives on device tensors for the ``torch`` communicator, over NCCL, RCCL or XCCL.
+
+They are enqueued on the current stream, so the host never waits for the device. With the ``gloo``
+backend, tensors are copied through the host instead.
+"""
 
 import functools
 import os
@@ -28,7 +32,7 @@ def check_backend(backend: str) -> None:
     """Validate the option ``backend`` of the communicator ``torch``.
 
     Raises:
-        OptionError: it is neither ``auto``, ``gloo`` nor the backend of an accelerator.
+        OptionError: It is not ``auto``, ``gloo`` or an accelerator's backend.
         MissingComponentError: torch was built without it.
     """
     known = getattr(dist.Backend, "default_device_backend_map", {})
@@ -55,8 +59,8 @@ def make_backend(name: str, store: Any, rank: int, size: int, timeout: timedelta
 
     Args:
         name: a backend that is built into torch, or one that a vendor's package has registered.
-        store: for the rendezvous of this group alone.
-        timeout: of a collective; None keeps the backend's default.
+        store: the rendezvous store, which no other group may use.
+        timeout: the timeout of each collective; None keeps the backend's default.
     """
     if (kind := getattr(dist, f"ProcessGroup{name.upper()}", None)) is not None:
         options = kind.Options()
@@ -73,7 +77,7 @@ def make_backend(name: str, store: Any, rank: int, size: int, timeout: timedelta
 
 Tensor = torch.Tensor
 
-#: The types that NCCL reduces.
+#: The dtypes that NCCL can reduce.
 NATIVE = frozenset(
     {
         *(torch.float16, torch.bfloat16, torch.float32, torch.float64),
@@ -83,14 +87,13 @@ NATIVE = frozenset(
 
 
 class DeviceCollectives:
-    """The collectives of a process group on its devices."""
+    """Device collectives on a ``torch.distributed`` backend that one communicator owns."""
 
     def __init__(self, group: Any, size: int):
-        """Take a backend of ``torch.distributed``, which this communicator alone uses."""
         self._group, self._size = group, size
 
     def close(self) -> None:
-        """End the process group, when its collectives are complete."""
+        """Wait for pending collectives, and shut down the process group."""
         if (gpus := device_module()) is not None:
             gpus.synchronize()
         if hasattr(self._group, "shutdown"):  # not before torch 2.4
@@ -118,7 +121,7 @@ class DeviceCollectives:
         return True
 
     def reduce_scatter_into(self, out: Tensor, x: Tensor, op: Op, scale: float) -> None:
-        """Reduce ``x``, which may be changed, and write this rank's part to ``out``."""
+        """Reduce ``x``, which may be overwritten, and write this rank's shard to ``out``."""
         if not x.numel():
             return
         options = dist.ReduceScatterOptions()
@@ -127,7 +130,7 @@ class DeviceCollectives:
             self._group._reduce_scatter_base(out.view(-1), x.view(-1), options).wait()
 
     def broadcast(self, x: Tensor, root: int) -> None:
-        """Overwrite the contiguous tensor ``x`` with that of rank ``root``."""
+        """Overwrite the contiguous tensor ``x`` with the values of rank ``root``."""
         self._group.broadcast([_as_bytes(x)], broadcast_options(root)).wait()
 
     def allgather(self, x: Tensor, rows: Sequence[int]) -> list[Tensor]:
@@ -184,7 +187,7 @@ def _scaled(x: Tensor, result: Tensor, scale: float) -> Iterator[None]:
 
 
 def combine(parts: Sequence[Tensor], op: Op, scale: float) -> Tensor:
-    """Combine tensors of one shape, in their order; 16-bit floats are rounded once."""
+    """Reduce tensors of the same shape in the given order; 16-bit floats are rounded once."""
     dtype = parts[0].dtype
     half = dtype.is_floating_point and dtype.itemsize == 2
     total = parts[0].float() if half else parts[0].clone()
@@ -217,7 +220,7 @@ _WITHOUT_ARITHMETIC = (torch.uint16, torch.uint32, torch.uint64)
 
 
 class DeviceTensors(ThroughHost):
-    """The collectives on device tensors."""
+    """Mixin that routes device tensors to the accelerator's backend, or through the host."""
 
     gathers_device_tensors = True
     _devices: DeviceCollectives | None = None
@@ -264,7 +267,7 @@ class DeviceTensors(ThroughHost):
         return self._devices
 
     def _check_gpus(self, device: torch.device, backend: str) -> None:
-        """Refuse two ranks on one GPU, which NCCL cannot serve."""
+        """Raise an error if two ranks share a GPU, which NCCL does not support."""
         own = f"{gpu_module(device).device_count()} {_identity(device)}"
         texts = self._allgather(np.frombuffer(own.encode(), np.uint8))
         visible, gpus = zip(*(text.tobytes().decode().split(" ", 1) for text in texts), strict=True)
@@ -284,7 +287,7 @@ class DeviceTensors(ThroughHost):
         )
 
     def _check_further_gpu(self, device: torch.device) -> None:
-        """Refuse a tensor on another rank's GPU, for which NCCL would try to connect and hang."""
+        """Reject a tensor on another rank's GPU, for which NCCL would try to connect and hang."""
         user = self._users.get(_identity(device), self.rank)
         if user != self.rank:
             raise LaunchError(
@@ -295,7 +298,7 @@ class DeviceTensors(ThroughHost):
         self._own_gpus |= {device}
 
     def close(self) -> None:
-        """Finish pending calls, and free the process group of the GPUs. All ranks call it."""
+        """Complete pending calls and shut down the device process group. Collective."""
         super().close()
         if self._devices is not None:
             self._devices.close()
@@ -352,7 +355,7 @@ class DeviceTensors(ThroughHost):
         tensor: Any = x
         if not is_device_tensor(x) or tensor.dtype not in NATIVE or not tensor.numel():
             return super()._reduce_scatter(x, op, scale)
-        # The first ranks get one row more; the parts of the others are padded to that length.
+        # The first ranks receive one extra row; the other shards are padded to that length.
         (rows, longer), row = divmod(len(x), self.size), x.shape[1:]
         padded = tensor.new_zeros((self.size, rows + bool(longer), *row))
         split = longer * (rows + 1)

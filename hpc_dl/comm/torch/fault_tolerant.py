@@ -1,7 +1,7 @@
-"""The communicator ``torch`` in jobs that go on without lost ranks: NCCL or RCCL on GPUs.
+"""The ``torch`` communicator for elastic jobs, with abortable NCCL or RCCL collectives.
 
-On the host arrays travel as those of ``tcp``. Gloo is not used there: it waits for a rank that is
-stopped or cut off, and cannot be interrupted.
+Host arrays use the ``tcp`` communicator's transport. Gloo is not used, because it cannot be
+interrupted while it waits for a stopped or unreachable rank.
 """
 
 import atexit
@@ -32,13 +32,13 @@ from hpc_dl.core.arrays import gpu_module, is_device_tensor
 from hpc_dl.errors import HpcDlError
 
 T = TypeVar("T")
-#: The method that ends all collectives: in torch 2.8 and later, from 2.5 on, and before.
+#: The name of the abort method in torch 2.8 and later, in 2.5 to 2.7, and before 2.5.
 _ABORT_METHODS = ("abort", "_abort", "_shutdown")
-#: Seconds in which a GPU has to be free after that.
+#: Seconds within which the GPU must become idle after an abort.
 _ABORT_TIMEOUT = 30.0
-#: Seconds in which an aborted call returns, unless it is stuck connecting the ranks.
+#: Seconds within which an aborted call returns, unless it is stuck connecting the ranks.
 _RETURN_TIMEOUT = 2.0
-#: By default NCCL's process group ends the whole process when another rank is gone.
+#: By default, NCCL's process group terminates the process when a peer is gone.
 _SURVIVE = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_ENABLE_MONITORING": "0",
@@ -46,14 +46,14 @@ _SURVIVE = {
 }
 
 
-#: Seconds in which the roster knows of a loss that has broken a collective.
+#: Seconds within which the roster detects a rank failure that has broken a collective.
 _ROSTER_TIMEOUT = MIN_TIMEOUT + 5
 #: Before torch 2.5 only CUDA had this error.
 _OUT_OF_MEMORY: type[Exception] = getattr(torch, "OutOfMemoryError", torch.cuda.OutOfMemoryError)
 
 
 def make_world(backend: str = "auto") -> ElasticCommunicator:
-    """Connect all workers of the job; ``backend`` is as for ``torch_distributed.make_world``."""
+    """Connect all workers of an elastic job. For ``backend``, see ``communicator.make_world``."""
     check_backend(backend)
     world = connect_elastic(local_member(), backend)
     atexit.register(world.quiesce)
@@ -67,17 +67,17 @@ def connect_elastic(member: Member, backend: str = "auto") -> ElasticCommunicato
 
 
 class ElasticGroup(DeviceTensors, TcpCommunicator):
-    """The present workers of a job: all of its calls raise an error when one is lost."""
+    """The current workers of an elastic job. Every call raises an error once one is lost."""
 
     name = "torch"
 
     def __init__(self, member: Member, backend: str, members: Sequence[int], label: str):
-        """Connect some members; all of them call this alike.
+        """Connect a set of members. Collective: every one of them must call it.
 
         Args:
-            backend: for tensors on GPUs, see ``torch_distributed.make_world``.
-            members: their numbers, by rank.
-            label: which no other group has.
+            backend: The backend for device tensors; see ``communicator.make_world``.
+            members: Member numbers, in rank order.
+            label: A unique name for the group.
         """
         self._backend = backend
         self._recoverable = RecoverableCollectives(len(members), self._explain)
@@ -91,7 +91,7 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
     # --- tensors on GPUs ------------------------------------------------------------
 
     def _make_collectives(self, backend: str) -> DeviceCollectives:
-        """Connect the GPUs, by a store that the first rank keeps."""
+        """Connect the devices, through a store that rank 0 hosts."""
         host = self._member.connections.peers[self._member.number].host
         store, address = None, ""
         if self.rank == 0:
@@ -110,9 +110,10 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
         return self._recoverable
 
     def _explain(self, error: RuntimeError) -> RuntimeError:
-        """Return the error to raise for one of torch: usually a rank is lost.
+        """Translate a torch error into ``PeerFailedError`` if a rank failure caused it.
 
-        Its connections break on all others, before these hear of it from the roster.
+        The connections of a lost rank break before the roster reports the loss, so this waits for
+        the roster.
         """
         members = set(self._members)
         if isinstance(error, _OUT_OF_MEMORY) or not self._member.wait(
@@ -154,17 +155,17 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
 
 
 class WarmupGroup(DeviceTensors, WarmupCommunicator):
-    """A rank that was started later, which copies tensors of GPUs through the host."""
+    """Communicator of a new rank before its admission; device tensors go through the host."""
 
     name = "torch"
     _backend = "auto"
-    _gpus_are_connected = True  # to nothing
+    _gpus_are_connected = True  # There are no peers yet.
 
     def _make_collectives(self, backend: str) -> DeviceCollectives:
         raise AssertionError("there is nobody to connect to yet")
 
     def _broadcast_device(self, x: Any, root: int) -> None:
-        self._broadcast(np.empty(0, np.uint8), root)  # which counts it
+        self._broadcast(np.empty(0, np.uint8), root)  # counts the call
 
 
 # --- collectives that can be aborted ----------------------------------------------------
@@ -180,11 +181,11 @@ class RecoverableCollectives(DeviceCollectives):
     """
 
     def __init__(self, size: int, explain: Callable[[RuntimeError], RuntimeError]):
-        """Prepare the collectives of ``size`` ranks.
+        """Create the collectives of ``size`` ranks, to be connected later.
 
         Args:
-            explain: returns the error to raise instead of one of torch's, whose cause may be the
-                loss of a rank.
+            explain: Translates a torch error, whose cause may be a rank failure, into the error to
+                raise.
         """
         super().__init__(_GroupProxy(self._issue), size)
         self._backend: Any = None
@@ -222,10 +223,10 @@ class RecoverableCollectives(DeviceCollectives):
             gpu_module().set_device(self._device)
 
     def _run(self, call: Callable[[], T]) -> T:
-        """Make a call on the helper thread, and wait until it returns or a rank is lost.
+        """Run a call on the helper thread, and wait until it returns or a rank is lost.
 
         Raises:
-            PeerFailedError: a rank is lost.
+            PeerFailedError: A rank is lost.
         """
 
         def run() -> T:
@@ -248,7 +249,7 @@ class RecoverableCollectives(DeviceCollectives):
         return result
 
     def interrupt(self, reason: str) -> None:
-        """Raise an error in the call under way and in later ones, and end what GPUs wait for."""
+        """Fail the current call and all later ones, and abort the collectives on the device."""
         with self._lock:
             if self._lost:
                 return
@@ -270,10 +271,10 @@ class RecoverableCollectives(DeviceCollectives):
             gpu_module().synchronize()
 
     def abandon(self) -> None:
-        """Free what can be freed without the other ranks.
+        """Abort the process group and release it, without involving the other ranks.
 
         Raises:
-            HpcDlError: the GPU still waits for a lost rank.
+            HpcDlError: The GPU is still waiting for a lost rank.
         """
         self.interrupt("the ranks have formed a new group since")
         if self._aborting is not None:
@@ -302,10 +303,10 @@ class RecoverableCollectives(DeviceCollectives):
         self._free_group()
 
     def _free_group(self) -> None:
-        """Let the other thread free the process group, which may wait for threads of its own."""
+        """Release the process group on the helper thread, since its destructor may block."""
         group, self._backend, self._under_way = self._backend, None, None
         if self._lost:
-            # A call that was left behind may have begun after all had been aborted.
+            # An abandoned call may have started after the first abort.
             self._queue.submit(partial(_abort, group))
             self._queue.abandon()
         else:
@@ -339,7 +340,7 @@ def _abort(group: Any) -> None:
 
 @contextmanager
 def _variables(changed: dict[str, str]) -> Iterator[None]:
-    """Change variables of the environment for a moment."""
+    """Temporarily set environment variables."""
     before = {name: os.environ.get(name) for name in changed}
     os.environ.update(changed)
     try:

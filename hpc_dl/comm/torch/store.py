@@ -1,4 +1,4 @@
-"""The store of ``torch.distributed``, by which the ranks of a job find each other."""
+"""Rendezvous of a job's ranks through a ``torch.distributed`` store."""
 
 import atexit
 import functools
@@ -28,14 +28,14 @@ from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.errors import LaunchError, OptionError
 
 log = logging.getLogger("hpc_dl.comm")
-#: Its own type hints leave out most of what is needed here.
+#: Typed as Any, because torch's annotations omit most of what is needed here.
 dist: Any = torch.distributed
-#: How long ranks wait for each other at the start: some load their libraries slowly.
+#: The rendezvous timeout. Some ranks take minutes to load their libraries.
 START_TIMEOUT = timedelta(seconds=start_timeout())
 #: An error names at most this many ranks.
 _NAMED = 16
-#: Longer than a job: what waits for too long is reported by the watchdog for stalls. Torch counts
-#: milliseconds in 32 bits.
+#: Effectively no timeout, since the stall watchdog reports long waits. torch stores milliseconds in
+#: 32 bits.
 FOREVER = timedelta(days=24)
 #: Above this many ranks, a child process of rank 0 hosts the store and its socket for each rank.
 #: Smaller jobs do not wait for another process to import torch.
@@ -50,29 +50,29 @@ _groups: Counter[tuple[int, ...]] = Counter()
 
 
 class Job(NamedTuple):
-    """The ranks that were started together."""
+    """A rank's identity in a job, and the job's rendezvous store."""
 
     store: Any
-    """Of this communicator alone."""
+    """The store, with a prefix that only this communicator uses."""
     rank: int
     size: int
 
 
 def find_job() -> Job:
-    """Return the job of the script's process group, else that of the launcher's variables.
+    """Return the job of the script's process group, or else the one that the launcher describes.
 
-    No process group is made by this: the script may still make one.
+    This creates no process group, so the script may still create its own.
 
     Raises:
-        LaunchError: nothing tells where the ranks meet, or they cannot.
+        LaunchError: The rendezvous address is unknown or unreachable.
     """
     job = _job_of_process_group() if dist.is_initialized() else _job_of_launcher()
-    # All ranks make their worlds in the same order.
+    # All ranks create their worlds in the same order.
     return job._replace(store=dist.PrefixStore(f"hpc_dl/{next(_worlds)}", job.store))
 
 
 def job_of(process_group: Any) -> Job:
-    """Return the ranks of a process group as a job of their own; only they call this."""
+    """Return a ``Job`` for the ranks of a process group. Only these ranks call it."""
     members = tuple(dist.get_process_group_ranks(process_group))
     _groups[members] += 1
     store = dist.PrefixStore(f"hpc_dl/{members}/{_groups[members]}", _job_of_process_group().store)
@@ -82,8 +82,8 @@ def job_of(process_group: Any) -> Job:
 def _job_of_process_group() -> Job:
     if dist.get_backend() == "mpi":
         raise LaunchError(
-            "the script's process group is of the backend 'mpi', which has no store by which "
-            "ranks could meet; use hvd.init('mpi'), or init_process_group('gloo')"
+            "the script's process group uses the backend 'mpi', which has no store for a "
+            "rendezvous; use hvd.init('mpi'), or init_process_group('gloo')"
         )
     store = dist.distributed_c10d._get_default_store()
     return Job(store, dist.get_rank(), dist.get_world_size())
@@ -100,9 +100,9 @@ def _job_of_launcher() -> Job:
     address, port = environ.get("MASTER_ADDR", ""), environ.get("MASTER_PORT", "")
     if not address:
         raise LaunchError(
-            "the communicator 'torch' does not know where ranks meet: MASTER_ADDR is not set. "
-            "Start the script with `hpc-dl launch` or torchrun, or set it to the address of rank "
-            "0's node"
+            "the communicator 'torch' has no rendezvous address: MASTER_ADDR is not set. Start "
+            "the script with `hpc-dl launch` or torchrun, or set it to the address of rank 0's "
+            "node"
         )
     if not port.isdigit():
         raise OptionError(f"MASTER_PORT={port!r}; give the number of a free port on {address}")
@@ -111,14 +111,14 @@ def _job_of_launcher() -> Job:
 
 
 def _size_of_mpi() -> int:
-    """Return the number of ranks where the launcher does not tell it."""
+    """Return MPI's world size, for launchers that do not export it."""
     from mpi4py import MPI
 
     return int(MPI.COMM_WORLD.size)
 
 
 def _meet_over_mpi() -> Job:
-    """Let rank 0 choose a port, and tell the others by MPI."""
+    """Create the store on a free port of rank 0's node, and broadcast its address over MPI."""
     from mpi4py import MPI
 
     comm, place = MPI.COMM_WORLD, np.zeros(256, np.uint8)
@@ -134,16 +134,15 @@ def _meet_over_mpi() -> Job:
         address, _, port = place.tobytes().rstrip(b"\0").decode().rpartition(":")
         with _readable_errors(address, int(port)):
             store = open_store(address, int(port), comm.size, False)
-    _kept_stores.append(store)  # Other ranks may be slower to shut down.
     return Job(store, comm.rank, comm.size)
 
 
 @functools.cache
 def _tcp_store(address: str, port: int, rank: int, size: int) -> Any:
-    """Connect to the store; rank 0 makes it, unless torchrun has done so.
+    """Connect to the job's store, which rank 0 creates unless torchrun hosts it.
 
-    It stays until the process ends, as the others may be slower to leave a world, and all may form
-    another one.
+    The store stays open until the process exits, because other ranks may be slower to shut down,
+    and the ranks may initialize again.
     """
     with _readable_errors(address, port):
         if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
@@ -254,10 +253,10 @@ def open_store(address: str, port: int, size: int | None, is_server: bool, **opt
 
 
 def meeting_address() -> str:
-    """Return the address of this node, which has rank 0, for the ranks on others.
+    """Return the address at which other nodes reach this one, which runs rank 0.
 
-    The launcher has it where the site names a network, and where nodes do not know each other's
-    names.
+    The launcher sets it if the site profile names a network, or if nodes cannot resolve each
+    other's names.
     """
     given = os.environ.get("MASTER_ADDR", "")
     is_here = given not in ("", *_LOOPBACK) and not check_address(given, "0")
@@ -323,7 +322,7 @@ def _announced(job: Job, label: str) -> dict[int, str]:
 
 
 def broadcast_options(root: int) -> Any:
-    """Return what a backend of torch needs to broadcast the one tensor of rank ``root``."""
+    """Return torch's ``BroadcastOptions`` for a single tensor from rank ``root``."""
     options = dist.BroadcastOptions()
     options.rootRank, options.rootTensor = root, 0
     return options

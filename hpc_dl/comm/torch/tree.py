@@ -49,7 +49,7 @@ def parents_of(nodes: Sequence[Hashable]) -> list[int]:
 
 
 class Tree:
-    """One rank's place in the tree. Every rank must make the same calls in the same order.
+    """One rank's view of the tree. Every rank must make the same calls in the same order.
 
     Args:
         nodes: Identifies the node of each rank.
@@ -62,7 +62,7 @@ class Tree:
         self.children: list[int] = np.flatnonzero(self._parents == rank).tolist()
 
     def broadcast(self, flat: Array, root: int = 0) -> None:
-        """Overwrite the contiguous ``flat`` with that of rank ``root``."""
+        """Overwrite the contiguous array ``flat`` with the values of rank ``root``."""
         source, data = self._neighbour_towards(root), as_bytes(flat)
         dests = [rank for rank in (self.parent, *self.children) if rank not in (source, -1)]
         for start in range(0, len(data), CHUNK_BYTES):

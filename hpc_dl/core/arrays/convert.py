@@ -1,7 +1,7 @@
-"""Views between framework tensors and NumPy arrays, and number types that NumPy does not have.
+"""Zero-copy conversion between framework tensors and NumPy arrays, and extra dtypes.
 
-No framework is imported here: a torch tensor cannot exist before the script has imported torch.
-``ml_dtypes``, whose import can take a second, is imported when one of its types is first needed.
+No framework is imported here, since a tensor cannot exist before the script has imported its
+framework. ``ml_dtypes``, whose import can take a second, is imported on first use.
 """
 
 import functools
@@ -85,10 +85,10 @@ def torch_view(x: Array) -> Any:
 
 
 def from_host(array: Array, like: Any) -> Any:
-    """Make a tensor of ``like``'s framework, on its device, from a NumPy array.
+    """Convert a NumPy array to a tensor of ``like``'s framework, on its device.
 
-    A tensor of torch is returned as it is.
-    The result may share the array's memory, which is not to be used afterwards.
+    A torch tensor is returned unchanged. The result may share memory with ``array``, so do not use
+    the array afterward.
     """
     if _is_torch(array):
         return array
@@ -105,14 +105,14 @@ def from_host(array: Array, like: Any) -> Any:
 
 
 def concatenate(parts: Sequence[Any]) -> Any:
-    """Join arrays, or tensors of torch, along dimension 0."""
+    """Concatenate NumPy arrays or torch tensors along dimension 0."""
     return sys.modules["torch"].cat(parts) if _is_torch(parts[0]) else np.concatenate(parts)
 
 
 def is_device_tensor(x: object) -> bool:
-    """Tell whether ``x`` is a tensor in the memory of an accelerator.
+    """Return whether ``x`` is a torch tensor on an accelerator.
 
-    TensorFlow's tensors are not counted: its runtime copies them to the host on demand.
+    TensorFlow tensors do not count, because its runtime copies them to the host on demand.
     """
     return _is_torch(x) and not is_host_device(x.device)  # type: ignore[attr-defined]
 
@@ -137,7 +137,7 @@ def _is_tensorflow(x: object) -> bool:
 
 @functools.cache
 def bfloat16() -> np.dtype[np.generic]:
-    """Return bfloat16 as a NumPy type."""
+    """Return the NumPy dtype of bfloat16."""
     import ml_dtypes
 
     found: np.dtype[np.generic] = np.dtype(ml_dtypes.bfloat16)
@@ -145,20 +145,20 @@ def bfloat16() -> np.dtype[np.generic]:
 
 
 def is_bfloat16(dtype: np.dtype[Any]) -> bool:
-    """Tell whether a type is bfloat16, which does not exist before ``ml_dtypes`` is loaded."""
+    """Return whether a dtype is bfloat16, without importing ``ml_dtypes``."""
     return dtype.itemsize == 2 and "ml_dtypes" in sys.modules and dtype == bfloat16()
 
 
 def is_half(dtype: np.dtype[Any]) -> bool:
-    """Tell whether a type is a 16-bit float."""
+    """Return whether a dtype is float16 or bfloat16."""
     return dtype.itemsize == 2 and (dtype == _FLOAT16 or is_bfloat16(dtype))
 
 
 def type_named(name: str) -> np.dtype[Any]:
-    """Return a type of NumPy or ``ml_dtypes`` by its name.
+    """Look up a NumPy or ``ml_dtypes`` dtype by name.
 
     Raises:
-        TypeError: neither has it.
+        TypeError: The name is unknown.
 
     >>> type_named("int16"), type_named("bfloat16")
     (dtype('int16'), dtype(bfloat16))
@@ -172,7 +172,7 @@ def type_named(name: str) -> np.dtype[Any]:
 
 
 def largest(dtype: np.dtype[Any]) -> float:
-    """Return the largest number of a type of floats."""
+    """Return the largest finite value of a floating-point dtype."""
     if dtype.kind == "f":
         return float(np.finfo(dtype).max)
     import ml_dtypes

@@ -1,4 +1,4 @@
-"""The accelerator that torch reports on this machine, whatever its vendor."""
+"""Vendor-neutral access to torch's accelerator, and event-based timing of device work."""
 
 import sys
 from collections import deque
@@ -42,12 +42,12 @@ def has_streams(device: Any) -> bool:
     return device.type not in ("cpu", "meta") and hasattr(gpu_module(device), "current_stream")
 
 
-#: Intervals that the device has not finished yet; while there are so many, new ones are dropped.
+#: Maximum number of intervals that the device has not finished; further ones are dropped.
 MOST_PENDING = 64
 
 
 class DeviceTimer:
-    """Measures intervals in the current stream of a device; their lengths are known later."""
+    """Times intervals on a device's current stream with events, without blocking the host."""
 
     def __init__(self, device: Any):
         self._device, self._module = device, gpu_module(device)

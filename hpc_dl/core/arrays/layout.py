@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-#: Bytes to which offsets are aligned: one cache line, and any number type.
+#: Alignment of offsets in bytes: one cache line, which also suits every dtype.
 ALIGNMENT = 64
 
 
 class Parameter(NamedTuple):
-    """A parameter's name and shape, and the type in which its gradient is sent."""
+    """A parameter's name and shape, and the dtype in which its gradient is sent."""
 
     name: str
     shape: tuple[int, ...]
@@ -33,7 +33,7 @@ class Parameter(NamedTuple):
 
 
 class Bucket(NamedTuple):
-    """Parameters of one type that are reduced together; offsets are in elements."""
+    """Parameters of one dtype that are reduced together. Offsets are in elements."""
 
     dtype: np.dtype[np.generic]
     parameters: tuple[Parameter, ...]
@@ -42,18 +42,18 @@ class Bucket(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """The bytes of the bucket, padding included."""
+        """The size of the bucket in bytes, including padding."""
         return self.size * self.dtype.itemsize
 
 
 class BucketLayout(NamedTuple):
-    """All buckets, in the order in which they are reduced."""
+    """The fusion buckets of a model, in the order in which they are reduced."""
 
     buckets: tuple[Bucket, ...]
 
     @property
     def nbytes(self) -> int:
-        """The bytes of all buckets."""
+        """The total size of all buckets in bytes."""
         return sum(bucket.nbytes for bucket in self.buckets)
 
     def place(self) -> dict[str, tuple[int, int]]:
@@ -82,21 +82,18 @@ def plan(
     kinds: Mapping[str, Hashable] = MappingProxyType({}),
     overfill: bool = False,
 ) -> BucketLayout:
-    """Divide parameters into buckets.
+    """Assign parameters to fusion buckets.
 
     Args:
-        parameters: in the order in which their gradients become ready.
-        capacity: bytes after which a bucket is closed; a larger parameter has its own.
-        groups: names that must share a bucket, with no others; a group with several types
-            becomes one bucket for each type.
-        kinds: by name, a value that all parameters of a bucket must have in common, beside
-            their type.
-        overfill: close a bucket once it has reached ``capacity``, as DDP does, rather than before
+        parameters: The parameters, in the order in which their gradients become ready.
+        capacity: Bucket size in bytes. A larger parameter gets its own bucket.
+        groups: Sets of names that each get a bucket of their own, or one per dtype.
+        kinds: Maps names to a key. The parameters of a bucket have the same key and dtype.
+        overfill: Close a bucket once it has reached ``capacity``, as DDP does, rather than before
             it would exceed it. A bias between two large matrices then gets no bucket of its own.
 
     Returns:
-        Buckets of one type each, in the order of the last parameter of each bucket, which is that
-        in which they become ready.
+        The buckets in the order in which they become ready, which their last parameters determine.
     """
     group_of = {name: number for number, group in enumerate(groups) for name in group}
     open_buckets: dict[Hashable, list[int]] = {}

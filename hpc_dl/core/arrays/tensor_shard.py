@@ -1,4 +1,4 @@
-"""A tensor that the ranks have divided among them."""
+"""Shards of a distributed tensor, and partial reads of checkpointed tensors."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol, runtime_checkable
@@ -6,7 +6,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
-#: An attribute of parameters where ranks have different layers: their names in the whole model.
+#: In pipeline parallelism, the attribute that holds a parameter's name in the full model.
 NAME_IN_MODEL = "_hpc_dl_name_in_model"
 
 
@@ -23,16 +23,16 @@ class TensorShard(NamedTuple):
 
 @runtime_checkable
 class StoredTensor(Protocol):
-    """A tensor in the files of a checkpoint, of which a rank reads the part that it needs."""
+    """A lazily loaded tensor in a checkpoint, from which a rank reads only the block it needs."""
 
     shape: tuple[int, ...]
-    """Of the whole."""
+    """Shape of the full tensor."""
     dtype: np.dtype[Any]
 
     def read(
         self, offsets: Sequence[int] | None = None, shape: Sequence[int] | None = None
     ) -> NDArray[Any]:
-        """Return a new array: the box that begins at ``offsets``; without arguments the whole."""
+        """Read the block at ``offsets`` into a new array; by default the full tensor."""
 
 
 def read_box(tensor: Any, offsets: Sequence[int], shape: Sequence[int]) -> Any:

@@ -45,7 +45,7 @@ def _assert_whole(sent: Floats, residual: Floats, whole: Floats, claims: Claims)
 
 
 class ContractConformance(Suite):
-    """``encode``, ``select`` and ``rounds``, called directly."""
+    """Tests that call ``encode``, ``select`` and ``rounds`` directly."""
 
     def test_declarations(self, scheme: Scheme) -> None:
         compressor = scheme.compressor
@@ -159,7 +159,7 @@ class ContractConformance(Suite):
 
 
 class EdgesConformance(Suite):
-    """Unusual gradients, through the engine, on one to three ranks."""
+    """End-to-end tests with edge-case gradients, on one to three ranks."""
 
     def run(
         self,
@@ -184,7 +184,7 @@ class EdgesConformance(Suite):
 
     @pytest.mark.parametrize("length", ODD_LENGTHS)
     def test_lengths(self, scheme: Scheme, claims: Claims, steps: range, length: int) -> None:
-        """More ranks than elements, and lengths that are no multiple of a block or a byte."""
+        """Covers more ranks than elements, and lengths that fill no whole block or byte."""
         unit = Unit.single("weight", (length,))
         for size in self.sizes if length < 1000 else self.sizes[-1:]:
             self.run(scheme, claims, size, noise(unit), steps[:2], unit)
@@ -204,7 +204,7 @@ class EdgesConformance(Suite):
     def test_zeros_stay_between_parameters(
         self, scheme: Scheme, claims: Claims, steps: range
     ) -> None:
-        """Other values would stay in the bucket and be sent with the next gradient."""
+        """Nonzero padding would stay in the bucket and be sent with the next gradient."""
         used = np.zeros(UNIT.size, bool)
         for segment in UNIT.segments:
             used[segment.offset : segment.stop] = True

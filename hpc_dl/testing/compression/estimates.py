@@ -1,7 +1,4 @@
-"""Tests of averages: nothing is lost, errors are as small as claimed, bytes are as in theory.
-
-Results are the same each time, on all ranks and from every framework, and nothing else changes.
-"""
+"""Tests of a compressor's accuracy, wire size, reproducibility and isolation."""
 
 import importlib
 import random
@@ -37,7 +34,7 @@ MARGIN = 16
 
 
 class EstimatesConformance(Suite):
-    """Accuracy and size, through the engine."""
+    """End-to-end tests of accuracy and wire size."""
 
     def test_error_feedback_loses_nothing(
         self, scheme: Scheme, claims: Claims, steps: range
@@ -111,7 +108,7 @@ class EstimatesConformance(Suite):
 
 
 class SamenessConformance(Suite):
-    """Reproducibility and isolation, through the engine."""
+    """End-to-end tests of reproducibility across runs, ranks and frameworks, and of isolation."""
 
     def test_same_seed_same_bytes(self, scheme: Scheme, steps: range) -> None:
         for size in self.sizes:
@@ -166,6 +163,8 @@ class SamenessConformance(Suite):
                 assert (memory[:MARGIN] == 42).all()
                 assert (memory[-MARGIN:] == 42).all()
                 for array in exchange.state.values():
-                    assert not np.shares_memory(array, memory), "state lies in the bucket"
+                    assert not np.shares_memory(array, memory), (
+                        "the state shares memory with the bucket"
+                    )
 
         run_threads(self.sizes[-1], main)

@@ -27,7 +27,7 @@ PLACES = (11, UNIT.segments[-1].stop - 1)
 
 
 class StateConformance(Suite):
-    """Compressors, schemes, and the arrays of an exchange."""
+    """Tests of saving and loading compressors, schemes and the state of an exchange."""
 
     def test_copies_are_equal(self, scheme: Scheme) -> None:
         for again in (pickle.loads(pickle.dumps(scheme)), copy.deepcopy(scheme), copy.copy(scheme)):
@@ -40,7 +40,7 @@ class StateConformance(Suite):
             assert make(scheme.describe()) == scheme
 
     def test_state_is_by_parameter(self, scheme: Scheme) -> None:
-        """Otherwise it would be lost when buckets change."""
+        """State that is keyed by bucket would be lost when the buckets change."""
         one, two = (scheme.compressor.init(UNIT) for _ in range(2))
         known = {segment.name for segment in UNIT.segments}
         for key, array in one.items():
@@ -109,7 +109,7 @@ def assert_no_trace(with_it: list[Trace], without: list[Trace], at: int) -> None
 
 
 class NotFiniteConformance(Suite):
-    """Steps with NaN or infinity, through the engine: residuals, momentum and state stay."""
+    """Tests that a step with NaN or infinity leaves residuals, momentum and state unchanged."""
 
     sizes: ClassVar[tuple[int, ...]] = (1, 2, 3, 4)
 
@@ -136,7 +136,7 @@ class NotFiniteConformance(Suite):
     def test_step_that_is_not_finite_changes_nothing(
         self, scheme: Scheme, steps: range, value: float, at: int, place: int
     ) -> None:
-        """Neither on the rank with the bad gradient nor on those with finite gradients."""
+        """No state changes, on the rank with the bad gradient or on any other."""
         self.check(
             scheme, steps, at, lambda size: _with_bad_value(value, place, size - 1, steps[at])
         )

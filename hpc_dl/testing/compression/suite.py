@@ -1,4 +1,4 @@
-"""Shared by all tests of compressors: the author's claims, and steps on several ranks."""
+"""Base class and helpers of the compressor suite: declared claims, and multi-rank steps."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, NamedTuple, cast
@@ -80,7 +80,7 @@ def constant(value: float, unit: Unit = UNIT) -> Gradients:
 
 
 class Trace(NamedTuple):
-    """The record of one rank over some steps."""
+    """One rank's inputs, outputs and state over several steps."""
 
     outs: list[Floats]
     sent: list[int]
@@ -89,7 +89,7 @@ class Trace(NamedTuple):
     saved: list[dict[str, Array]]
     """The exchange's arrays, after each step."""
     residual: Floats
-    """What a flush adds to the next gradient."""
+    """The residual that a flush adds to the next gradient."""
 
 
 def run_steps(
@@ -172,7 +172,7 @@ def saved_residual(scheme: Scheme, traces: Sequence[Trace], unit: Unit) -> Array
 
 
 def _rounded_away(scheme: Scheme, traces: Sequence[Trace]) -> float:
-    """Return a bound of the norm that the residuals' type has rounded away."""
+    """Return a bound on the norm that is lost by rounding to the residuals' dtype."""
 
     def cost(values: Array) -> float:
         if scheme.residual == "bf16":
@@ -194,14 +194,14 @@ def _norm(x: Array) -> float:
 
 
 class Suite:
-    """The base class of all tests: fixtures that authors override, and those made of them."""
+    """Base class of the tests, with the fixtures that authors override, and derived ones."""
 
     sizes: ClassVar[tuple[int, ...]] = (1, 2, 3)
-    """Numbers of ranks."""
+    """The world sizes to test."""
 
     @pytest.fixture
     def compression(self) -> Any:
-        """Return a spec string, a compressor or a scheme; each class of tests has its own."""
+        """Return the spec string, compressor or scheme to test. Subclasses must override it."""
         pytest.fail(
             f"{type(self).__name__} does not say what to test; define a fixture "
             "`compression` in it that returns a spec string, a compressor or a scheme",

@@ -1,4 +1,4 @@
-"""All-reduce of every op, type and shape, on ordinary memory and on that of ``allocate``."""
+"""Conformance tests of all-reduce for every op, dtype and shape, and of ``allocate``."""
 
 import math
 import warnings
@@ -39,7 +39,7 @@ REDUCTIONS = (
 
 
 class AllreduceConformance(Suite):
-    """``allreduce`` on ordinary memory."""
+    """Tests of ``allreduce`` on ordinary memory."""
 
     @pytest.mark.parametrize(("op", "dtype"), REDUCTIONS, ids=lambda p: str(p))
     def test_allreduce(self, on_ranks: OnRanks, op: Op, dtype: Dtype) -> None:
@@ -118,7 +118,7 @@ class AllreduceConformance(Suite):
         on_ranks(check)
 
     def test_integers_are_exact(self, on_ranks: OnRanks) -> None:
-        """No algorithm may use a float type: these need 60 bits."""
+        """The values need 60 bits, so no algorithm may convert them to floats."""
 
         def check(comm: Communicator) -> None:
             for length in (5, *around(self.thresholds[:1], np.dtype(np.int64))):
@@ -154,7 +154,7 @@ class AllreduceConformance(Suite):
 
     @pytest.mark.parametrize("dtype", INTEGERS, ids=str)
     def test_integers_wrap_as_in_numpy(self, on_ranks: OnRanks, dtype: Dtype) -> None:
-        """MPI's own sums of 8 and 16 bits may stop at the largest number instead."""
+        """MPI's own 8- and 16-bit sums may saturate instead."""
 
         def check(comm: Communicator) -> None:
             for length in (5, 1000, *around(self.thresholds[:1], dtype)):
@@ -193,7 +193,7 @@ class AllreduceConformance(Suite):
             on_ranks(check)
 
     def test_rows_of_a_larger_array(self, on_ranks: OnRanks) -> None:
-        """They are contiguous; the other rows do not change."""
+        """A slice of rows is contiguous, and the other rows must not change."""
 
         def check(comm: Communicator) -> None:
             whole = np.full((5, 4), float(comm.rank))
@@ -228,7 +228,7 @@ class AllreduceConformance(Suite):
 
 
 def _allocated(comm: Communicator, shape: tuple[int, ...], dtype: Dtype) -> Array:
-    """Return an array in memory of ``allocate`` with this rank's values."""
+    """Return this rank's values in memory from ``allocate``."""
     size = int(np.prod(shape))
     x = comm.allocate(size * dtype.itemsize).view(dtype)[:size].reshape(shape)
     x[...] = values(shape, dtype, comm.rank)
@@ -236,7 +236,7 @@ def _allocated(comm: Communicator, shape: tuple[int, ...], dtype: Dtype) -> Arra
 
 
 class AllocatedConformance(Suite):
-    """``allocate``, ``owns``, and ``allreduce`` on such memory."""
+    """Tests of ``allocate``, ``owns``, and ``allreduce`` on allocated memory."""
 
     def test_allocated_memory_is_zeroed_and_owned(self, on_ranks: OnRanks) -> None:
         def check(comm: Communicator) -> None:
@@ -274,7 +274,7 @@ class AllocatedConformance(Suite):
         on_ranks(check)
 
     def test_allocated_parts(self, on_ranks: OnRanks) -> None:
-        """Buckets: some parts are reduced, in one order on all ranks; the others do not change."""
+        """Reduce some slices of an allocation, like buckets; the others must not change."""
 
         def check(comm: Communicator) -> None:
             bounds = [(0, 3), (3, 20_003), (20_003, 60_000), (70_000, 70_001)]
@@ -319,18 +319,18 @@ LENGTHS = (1, 37, 9000)
 
 
 def _spacing(dtype: Dtype, x: Array) -> Array:
-    """Return the distance between neighbouring numbers of ``dtype`` at ``x``."""
+    """Return the distance between adjacent values of ``dtype`` at ``x``."""
     digits = {"float16": 10, "bfloat16": 7}[dtype.name]
     exponent = np.floor(np.log2(np.maximum(np.abs(x), 2.0**-14)))
     return np.asarray(2.0 ** (exponent - digits))
 
 
 class HalvesConformance(Suite):
-    """``allreduce`` and ``reduce_scatter`` of float16 and bfloat16."""
+    """Tests of ``allreduce`` and ``reduce_scatter`` on float16 and bfloat16."""
 
     @pytest.mark.parametrize("allocated", [False, True], ids=["ordinary", "allocated"])
     def test_average_does_not_overflow(self, on_ranks: OnRanks, allocated: bool) -> None:
-        """The sum of two of these is beyond float16; their average is one of them."""
+        """The sum of two inputs overflows float16, but their average does not."""
 
         def check(comm: Communicator) -> None:
             for length in (*LENGTHS, *around(self.thresholds[:1], HALVES[0])):
@@ -360,7 +360,7 @@ class HalvesConformance(Suite):
 
     @pytest.mark.parametrize("dtype", HALVES, ids=str)
     def test_small_terms_are_not_lost(self, on_ranks: OnRanks, dtype: Dtype) -> None:
-        """A 16-bit sum stays at the large term: each small one is less than half a step."""
+        """A 16-bit accumulator would drop the small terms, which are below half an ulp."""
 
         def check(comm: Communicator) -> None:
             small = 1 / 4096 if dtype.name == "float16" else 1 / 512

@@ -1,4 +1,4 @@
-"""Asynchronous collectives, several at a time and with waits in any order."""
+"""Conformance tests of asynchronous collectives that overlap and are awaited in any order."""
 
 import time
 
@@ -29,7 +29,7 @@ def _poll(work: Work) -> None:
 
 
 class AsynchronousConformance(Suite):
-    """The ``*_async`` methods, ``run`` and ``submit``."""
+    """Tests of the ``*_async`` methods, ``run`` and ``submit``."""
 
     @pytest.mark.parametrize("dtype", [d for d in ALL if d != BOOL], ids=str)
     def test_allreduce_async(self, on_ranks: OnRanks, dtype: Dtype) -> None:

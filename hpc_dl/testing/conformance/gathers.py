@@ -1,4 +1,4 @@
-"""All-gather, all-to-all, reduce-scatter and broadcast."""
+"""Conformance tests of all-gather, all-to-all, reduce-scatter and broadcast."""
 
 import numpy as np
 import pytest
@@ -29,7 +29,7 @@ def _equal(got: Array, want: Array) -> None:
 
 
 class GathersConformance(Suite):
-    """The collectives that return new arrays, and broadcast."""
+    """Tests of broadcast, and of the collectives that return new arrays."""
 
     @pytest.mark.parametrize("dtype", ALL, ids=str)
     def test_allgather(self, on_ranks: OnRanks, dtype: Dtype) -> None:
@@ -88,7 +88,7 @@ class GathersConformance(Suite):
 
     @pytest.mark.parametrize("dtype", REAL, ids=str)
     def test_reduce_scatter(self, on_ranks: OnRanks, dtype: Dtype) -> None:
-        """Also where the rows are fewer than the ranks, or do not divide."""
+        """Includes row counts that are smaller than, or not divisible by, the world size."""
 
         def check(comm: Communicator) -> None:
             for shape in ((0,), (1,), (comm.size,), (2 * comm.size + 1, 3), (1001,)):
@@ -148,7 +148,7 @@ class GathersConformance(Suite):
         on_ranks(check)
 
     def test_inputs_may_have_any_strides(self, on_ranks: OnRanks) -> None:
-        """They are copied where they are not contiguous; read-only memory works as well."""
+        """Non-contiguous and read-only inputs are accepted."""
 
         def check(comm: Communicator) -> None:
             whole = values((6, 8), FLOATS[0], comm.rank)

@@ -1,4 +1,4 @@
-"""Ranks and sizes, barriers, and groups of some of the ranks."""
+"""Conformance tests of ranks and sizes, barriers and subgroups."""
 
 import time
 
@@ -18,7 +18,7 @@ def _sum_of(comm: Communicator, value: float, length: int = 3) -> float:
 
 
 class GroupsConformance(Suite):
-    """``barrier``, ``split`` and the numbers of ranks."""
+    """Tests of ``barrier``, ``split``, and the rank and size attributes."""
 
     def test_numbers(self, on_ranks: OnRanks) -> None:
         def check(comm: Communicator) -> None:
@@ -130,7 +130,7 @@ class GroupsConformance(Suite):
         on_ranks(check)
 
     def test_a_group_of_all_ranks_has_collectives_of_its_own(self, on_ranks: OnRanks) -> None:
-        """Also where two threads make the calls, in another order on every other rank."""
+        """The groups stay independent even if two threads call them in different orders."""
 
         def check(comm: Communicator) -> None:
             group = comm.split(0)

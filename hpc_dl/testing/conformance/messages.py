@@ -1,4 +1,4 @@
-"""Messages between two ranks."""
+"""Conformance tests of point-to-point messages."""
 
 import time
 
@@ -141,7 +141,7 @@ class PointToPointConformance(Suite):
             dest = (comm.rank + 1) % comm.size
             work = comm.isend(np.ones(length), dest)
             memory = np.zeros(2 + length)
-            with pytest.raises(OptionError, match=r"room for 16 bytes.*iprobe"):
+            with pytest.raises(OptionError, match=r"holds 16 bytes.*iprobe"):
                 comm.recv(memory[:2])
             assert not memory[2:].any()
             work.wait()
@@ -156,7 +156,7 @@ class PointToPointConformance(Suite):
             memory = np.zeros(12)
             receive = comm.irecv(memory[:2])
             for _ in range(2):
-                with pytest.raises(OptionError, match=r"room for 16 bytes.*iprobe"):
+                with pytest.raises(OptionError, match=r"holds 16 bytes.*iprobe"):
                     receive.wait()
             assert receive.done()
             assert not memory[2:].any()

@@ -1,4 +1,4 @@
-"""Errors for bad arguments, on every rank before it waits."""
+"""Conformance tests of argument validation."""
 
 from collections.abc import Callable
 from typing import Any
@@ -36,7 +36,7 @@ REFUSED: dict[str, tuple[Call, type[HpcDlError], str]] = {
     "objects": (
         lambda c: c.allgather(np.array([{}, "x"], object)),
         UnsupportedError,
-        "holds addresses",
+        "are pointers",
     ),
     "strings": (lambda c: c.allreduce(np.array(["a"])), UnsupportedError, "sum .* <U1; valid"),
     "dates": (
@@ -115,7 +115,7 @@ def _read_only() -> Array:
 
 
 class RefusalsConformance(Suite):
-    """Errors for bad arguments, raised before any rank waits for another."""
+    """Tests that invalid arguments raise an error before any rank waits for another."""
 
     @pytest.mark.parametrize("name", REFUSED)
     def test_refused(self, on_ranks: OnRanks, name: str) -> None:
@@ -133,7 +133,7 @@ class RefusalsConformance(Suite):
             for other in (np.ones((1, 3)), np.ones((1, 2), np.float32)):
                 parts = [np.ones((1, 2))] * (comm.size - 1) + [other]
                 if comm.size > 1:
-                    with pytest.raises(UnsupportedError, match=r"parts .* alike"):
+                    with pytest.raises(UnsupportedError, match=r"parts .* same shape"):
                         comm.alltoall(parts)
                 else:
                     np.testing.assert_array_equal(comm.alltoall(parts)[0], other)

@@ -26,7 +26,7 @@ Dtype = np.dtype[Any]
 
 
 class Suite:
-    """The properties that authors may declare, and the fixture that runs a check on all ranks."""
+    """Base class of the suites, with declarable properties and the ``on_ranks`` fixture."""
 
     thresholds: ClassVar[tuple[int, ...]] = (1 << 16,)
     """Bytes at which an all-reduce changes its algorithm; tested just below, at and above.
@@ -36,19 +36,19 @@ class Suite:
     adasum: ClassVar[bool] = True
     """Whether ``op=adasum`` is available (at a power of two of ranks)."""
     nests: ClassVar[bool] = True
-    """Whether a group that was split off can be split again."""
+    """Whether a subgroup can be split again."""
     orders_by_key: ClassVar[bool] = True
     """Whether ``split`` orders the ranks of a group by their keys."""
     spreads_nan: ClassVar[bool] = True
     """Whether min and max return NaN where any rank has NaN."""
     fuses: ClassVar[bool] = False
-    """Whether the order of a sum, and so its bits, may depend on other reductions under way."""
+    """Whether the summation order, and hence the result, may depend on concurrent reductions."""
     half_roundings: ClassVar[int | None] = 1
     """How often a sum of 16-bit floats is rounded; None: at each addition."""
 
     @pytest.fixture
     def on_ranks(self, comm: Communicator) -> OnRanks:
-        """Run a check on this process's rank; override it where a process has several."""
+        """Run a check on this process's rank. Override it if a process has several ranks."""
 
         def run(check: Callable[[Any], None]) -> None:
             check(with_current_names(comm))
@@ -79,7 +79,7 @@ def values(shape: tuple[int, ...], dtype: Dtype, rank: int) -> Array:
 
 
 def factors(shape: tuple[int, ...], dtype: Dtype, rank: int, size: int) -> Array:
-    """Return ones and at most three twos by element, so that their product fits every type."""
+    """Return ones and at most three twos per element, so that the product fits every dtype."""
     index = np.arange(int(np.prod(shape)), dtype=np.int64).reshape(shape)
     return np.asarray(1 + ((index + rank) % size < 3), dtype)
 
@@ -90,14 +90,14 @@ def inputs(op: Op, shape: tuple[int, ...], dtype: Dtype, rank: int, size: int) -
 
 
 def wide(dtype: Dtype) -> Dtype:
-    """Return a type in which results for ``dtype`` are exact."""
+    """Return a dtype in which results for ``dtype`` are exact."""
     if dtype.kind == "b":
         return dtype
     return np.dtype({"c": np.complex128, "i": np.int64, "u": np.uint64}.get(dtype.kind, np.float64))
 
 
 def expected(op: Op, shape: tuple[int, ...], dtype: Dtype, size: int) -> Array:
-    """Return the reduction of everyone's ``inputs``, in a wide type."""
+    """Return the reduction of all ranks' ``inputs``, in a wide dtype."""
     stack = np.stack([inputs(op, shape, dtype, r, size).astype(wide(dtype)) for r in range(size)])
     if op is Op.AVERAGE:
         return np.asarray(stack.mean(axis=0))

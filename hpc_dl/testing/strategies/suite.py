@@ -1,4 +1,4 @@
-"""The conformance suite of strategies, and a small model in NumPy to train with them."""
+"""The conformance suite for strategies, and a small NumPy model to train with them."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -240,7 +240,7 @@ class StrategyConformance:
     def test_a_run_resumes_from_its_state(self, strategy: Any, compression: Any) -> None:
         """A run resumed from saved state ends with bitwise identical weights."""
         if not make(strategy).repeatable:
-            pytest.skip(f"{strategy}: two runs need not end alike")
+            pytest.skip(f"{strategy}: two runs need not end with the same weights")
         half = 13
 
         def on_rank(comm: Communicator) -> tuple[bytes, bytes]:

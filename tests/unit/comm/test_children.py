@@ -61,7 +61,7 @@ def test_it_is_alone(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(name, value)
     communicator, choice = make("mpi")
     assert (communicator.name, communicator.size) == ("serial", 1)
-    assert choice.reason == "rank 1 of a job has started this process, which is none itself"
+    assert choice.reason == "rank 1 of a job has started this process, which is not a rank itself"
 
 
 def test_garbage_of_a_rank_is_not_collected_in_a_forked_child() -> None:

@@ -96,7 +96,7 @@ def test_choice_and_its_reason(setup: Setup, machine: Machine, spec: str, reason
 
 def test_an_elastic_job_refuses_what_cannot_go_on(setup: Setup) -> None:
     setup(Machine(ELASTIC))
-    with pytest.raises(OptionError, match=r"'mpi' cannot go on without a lost rank.*'tcp' or"):
+    with pytest.raises(OptionError, match=r"'mpi' cannot continue after a rank failure.*'tcp' or"):
         make("mpi")
 
 

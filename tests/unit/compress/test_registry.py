@@ -258,8 +258,8 @@ def test_a_plugin_that_requires_options_is_listed(entries: list[Any]) -> None:
         ("topk", Halves, "name of a built-in compressor"),
         ("bare", Bare, r"write @dataclass\(frozen=True\)"),
         ("changing", Changing, r"write @dataclass\(frozen=True\)"),
-        ("halves", dict, "no subclass of hpc_dl.compress.Compressor"),
-        ("halves", 3, "no subclass of hpc_dl.compress.Compressor"),
+        ("halves", dict, "not a subclass of hpc_dl.compress.Compressor"),
+        ("halves", 3, "not a subclass of hpc_dl.compress.Compressor"),
     ],
 )
 def test_a_bad_plugin_is_one_warning(
