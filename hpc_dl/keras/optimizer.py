@@ -87,7 +87,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     """Make a Keras optimizer apply gradients that are reduced over all ranks.
 
     Clipping, weight decay, loss scaling, moving averages and Keras' own gradient accumulation
-    operate on the reduced gradients, as they would on one rank with the whole batch.
+    operate on the reduced gradients, as they would on one rank with the full batch.
 
     Args:
         optimizer: A Keras 3 optimizer. It is modified in place and keeps its state.

@@ -38,7 +38,7 @@ class AcceleratorModel(ABC):
         """Return a view of this model whose flat arrays are tensors on the accelerator.
 
         Raises:
-            UnsupportedError: The arrays must go through the host. The message gives the reason.
+            UnsupportedError: The arrays must go through the host. The message states the reason.
         """
 
 

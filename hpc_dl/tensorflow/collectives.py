@@ -107,8 +107,8 @@ def allreduce(
         compression: A member of ``Compression`` or its name, or a class with ``compress`` and
             ``decompress``.
         op: ``Average`` (the default), ``Sum``, ``Min``, ``Max``, ``Product`` or ``Adasum``. Integer
-            averages are rounded towards zero.
-        prescale_factor: A factor applied before a sum or average. Integers are rounded towards
+            averages are rounded toward zero.
+        prescale_factor: A factor applied before a sum or average. Integers are rounded toward
             zero.
         postscale_factor: A factor applied after a sum or average, with the same rounding.
         name: Identifies the call; it must be the same on all ranks. By default calls are numbered.

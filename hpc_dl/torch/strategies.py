@@ -386,7 +386,7 @@ class TorchModel(AcceleratorModel):
         """Return a view of this model whose flat arrays are tensors on the accelerator.
 
         Raises:
-            UnsupportedError: The arrays must go through the host. The message gives the reason.
+            UnsupportedError: The arrays must go through the host. The message states the reason.
         """
         device = self._accelerator()
         if device is None:
