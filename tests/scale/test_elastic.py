@@ -22,7 +22,7 @@ from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.tcp.roster import MIN_TIMEOUT, Roster, heartbeat_interval
 from hpc_dl.comm.tcp.updates import DIRECT_MEMBERS, decode_runs, diff_views, encode_runs, patch_view
-from hpc_dl.core import size_limits as limits
+from hpc_dl.core import size_limits
 from hpc_dl.core.connection import LENGTH, Channel
 from hpc_dl.errors import MismatchError, UnsupportedError
 from hpc_dl.strategies.server.worker import start_service
@@ -128,6 +128,7 @@ def test_256_members_start_lose_a_node_admit_another_and_exit(monkeypatch):
     # All members share one interpreter, which heartbeats alone could saturate on a busy machine.
     monkeypatch.setattr("hpc_dl.comm.tcp.member.HEARTBEAT_SECONDS", 10.0)
     monkeypatch.setattr("hpc_dl.comm.tcp.roster.MIN_TIMEOUT", 120.0)
+    monkeypatch.setattr("hpc_dl.comm.tcp.relay._FLUSH_TIMEOUT", 60.0)
     roster, send, sent = Roster(size), PeerConnections.send, []
     send_update, relayed = Channel.send, []
 
@@ -248,7 +249,7 @@ class TestTree(CommunicatorConformance):
 
 
 def test_tcp_refuses_too_many_nodes(monkeypatch):
-    view = MembershipView(0, tuple(range(limits.MAX_TCP_NODES + 1)))
+    view = MembershipView(0, tuple(range(size_limits.MAX_TCP_NODES + 1)))
     member = SimpleNamespace(number=0, first_view=view, node=str)
     monkeypatch.setattr(communicator, "local_member", lambda: member)
     with pytest.raises(UnsupportedError, match=r"at most 256 nodes, .* has 257\. .* MPI or NCCL"):
@@ -264,9 +265,9 @@ def test_parameter_servers_refuse_too_many_workers():
 @pytest.mark.parametrize(
     "check",
     [
-        partial(limits.check_tcp, 257),
-        partial(limits.check_elastic, 8193, 1),
-        partial(limits.check_servers, 513),
+        partial(size_limits.check_tcp, 257),
+        partial(size_limits.check_elastic, 8193, 1),
+        partial(size_limits.check_servers, 513),
     ],
 )
 def test_a_variable_turns_the_size_limits_into_warnings(check, monkeypatch, caplog):

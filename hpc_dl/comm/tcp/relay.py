@@ -26,7 +26,7 @@ log = logging.getLogger("hpc_dl.comm")
 
 LABEL = "roster relay"
 #: Seconds that a departing member waits for its last messages to be sent.
-_FLUSH_TIMEOUT = 1.0
+_FLUSH_TIMEOUT = 5.0
 
 
 class Relay:

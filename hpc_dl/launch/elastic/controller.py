@@ -127,7 +127,8 @@ class ElasticSupervisor:
                 self._follow_hosts(now)
                 self._start_ranks(now)
                 self._begin(now)
-                if self._has_begun:
+                # Ranks that exit because another one has failed are not a change of size.
+                if self._has_begun and not self._roster.end_reason:
                     self._admitted_at.update(dict.fromkeys(self._log.update(self._running), now))
                 self._wait_for_least(now)
             else:
@@ -179,7 +180,7 @@ class ElasticSupervisor:
         staying = self._retired.keys() & set(view.workers) - set(view.retiring)
         self._roster.limit_workers(size + len(staying))
         missing = wanted - len(self._running.keys() - self._retired.keys())
-        if missing <= 0 or self._failures >= _MAX_FAILURES:
+        if missing <= 0 or self._failures >= _MAX_FAILURES or self._roster.end_reason:
             return
         for slot in self._slots.free(now)[:missing]:
             self._forget_failures()
@@ -239,6 +240,9 @@ class ElasticSupervisor:
             return
         if number in self._retired:
             return
+        if code == os.EX_UNAVAILABLE and roster.end_reason:
+            roster.process_ended(number, self._log.exits[number])
+            return  # It was told to exit, and the failed rank's exit code is still to come.
         roster.process_ended(number, self._log.exits[number])
         self._slots.release(slot, now)
         # Some end by themselves as soon as they have joined, as they cannot take over the state.

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from waiting import wait_until
 
 from hpc_dl.comm.tcp.roster import Roster, local_addresses
-from hpc_dl.core import size_limits as limits
+from hpc_dl.core import size_limits
 from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.launch import members
 from hpc_dl.launch.elastic.starters import JobProcesses, Location, Process
@@ -207,16 +207,16 @@ def test_a_job_that_is_too_large_starts_nothing(
 def test_it_is_refused_at_submission(
     ranks: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    nodes = min(limits.MAX_ELASTIC_NODES, limits.MAX_ELASTIC_RANKS // ranks)
+    nodes = min(size_limits.MAX_ELASTIC_NODES, size_limits.MAX_ELASTIC_RANKS // ranks)
     paths = dict.fromkeys(("folder", "run", "log", "python", "supervisor"), tmp_path)
     work = JobSpec(name="a", title="a.py", command=("a.py",), **paths)  # type: ignore[arg-type]
     largest = {"nodes": nodes, "tasks_per_node": ranks, "keep_running": True}
     assert "launch.members" in render("elastic", merge(largest), work)
     with pytest.raises(OptionError, match="at most 8192 ranks on 1024 nodes"):
         render("elastic", merge(largest, {"grow_nodes": 1}), work)
-    monkeypatch.setenv(limits.IGNORE_SIZE_LIMITS, "1")
+    monkeypatch.setenv(size_limits.IGNORE_SIZE_LIMITS, "1")
     script = render("elastic", merge(largest, {"grow_nodes": 1}), work)
-    assert f"export {limits.IGNORE_SIZE_LIMITS}=1\n" in script
+    assert f"export {size_limits.IGNORE_SIZE_LIMITS}=1\n" in script
 
 
 def test_the_limit_on_open_files_is_raised() -> None:
