@@ -193,7 +193,7 @@ def test_what_cannot_be_divided_is_refused_before_the_first_step():
         def update_step(self, gradient, variable, learning_rate):
             super().update_step(gradient + np.random.normal(), variable, learning_rate)
 
-    with pytest.raises(UnsupportedError, match="Noisy depends on the others"):
+    with pytest.raises(UnsupportedError, match="in Noisy, the update of a variable depends"):
         wrap(Noisy(0.1))
     net = model()
     optimizer = wrap(adam(0.1))

@@ -24,7 +24,7 @@ def test_a_step_costs_the_same_at_any_size(mode):
     for size in SIZES:
         figures = step(mode, size)
         assert 1 <= figures["device_collectives"] <= 3
-        # A sharded step also all-reduces the flags that say which gradients exist.
+        # A sharded step also all-reduces a hash of which gradients exist; see `_exchange_flags`.
         assert figures["messages"] <= (2 if mode == "sharded" else 1)
         assert figures["bytes"] <= 100
         assert figures["lines"] <= small["lines"] + 50

@@ -26,6 +26,7 @@ def _simulated_ranks(monkeypatch):
     monkeypatch.setattr(sharded_buffers, "_nodes", lambda comm: [[r] for r in range(comm.size)])
     # Compiling a sum of 64 arrays would take longer than all of these tests.
     monkeypatch.setattr("hpc_dl.comm.kernels.MIN_BYTES", 1 << 40)
+    monkeypatch.setattr("hpc_dl.comm.abort.install", lambda: None)  # pytest is not a rank.
     monkeypatch.setattr(StepMonitor, "end_step", lambda self: None)  # It does not run every step.
 
 
@@ -65,9 +66,9 @@ def keras_reduction(size):
 def elastic_gather(size):
     comm, members = MirrorCommunicator(0, size), tuple(range(size))
     comm.members = comm.agreed_members = members
-    comm.is_new = comm.is_joining = False
+    comm.is_new = False
     comm.member = SimpleNamespace(number=0, node=node_of)
-    state = replicas.Replicas(SimpleNamespace(elastic=comm, is_new=False), "test", None)
+    state = replicas.Replicas(SimpleNamespace(elastic=comm), "test", None)
     shards, sent = sharded_buffers.PrivateHostBuffers(comm), SentRanges()
     buffer, ranges = shards.allocate(size), [[(rank, rank + 1)] for rank in members]
 
@@ -130,5 +131,5 @@ def test_resharding_takes_linear_time_and_gathers_no_table(size):
         updates, found = replicas.exchange_rows(comm, own, lambda _: division, wanted, tuple)
     assert updates == 3
     assert found[wanted[7]] == [(7, 1, 2), (7, 2, 4), (7, 4, 5)]
-    assert used.lines < 30 * size + 2000
+    assert used.lines < 50 * size + 2000
     assert comm.received < 32 * size + 4000

@@ -43,7 +43,7 @@ class Placement(NamedTuple):
 
         A new rank that has not been admitted yet warms up as if it were the last rank.
         """
-        if comm.is_joining:
+        if comm.is_new:
             return cls((*range(1 - comm.size, 0), comm.member.number), ())
         return cls.of(comm, comm.agreed_members)
 
@@ -253,7 +253,7 @@ class Replicas:
     def restart(self) -> None:
         """Place the partitions on the current ranks, before a state is loaded. Collective."""
         self.placement = Placement.at_start(self._comm)
-        self.updates = -1 if self._comm.is_joining else 0
+        self.updates = -1 if self._comm.is_new else 0
         """The number of updates of the state; see ``Holding``."""
 
     def count_update(self) -> None:
@@ -275,7 +275,7 @@ class Replicas:
         members, size = self._comm.members, self._comm.size
         if self._senders[0] != (key := (self.placement, members, size)):
             # Each of two ranks updates all rows, and a new rank has no peers during its warm-up.
-            is_local = self._group.is_new or self.ranks == 1 or len(self.placement.replicas) == 2
+            is_local = self._comm.is_new or self.ranks == 1 or len(self.placement.replicas) == 2
             self._senders = key, [()] * size if is_local else self.placement.senders(members)
         return self._senders[1]
 
@@ -292,7 +292,7 @@ class Replicas:
         if not leaving and comm.agreed_members == self.placement.members:
             return
         members, before = {*comm.agreed_members} - {*leaving}, {*self.placement.members}
-        if comm.is_joining or members == before:
+        if comm.is_new or members == before:
             return
         # Ranks that have called join() cannot take part in resharding, so the replicas stand in.
         if members <= before and not leaving and not self._group.none_joined():

@@ -419,6 +419,12 @@ class ShardedOptimizer(torch.optim.Optimizer):
             return None
         return {number for number, p in self._sharded.numbered() if p in self._sharded.pieces}
 
+    def local_rows(self) -> dict[int, list[slice]] | None:
+        """Return the rows of each parameter whose state this rank loads; None if unknown."""
+        if self.is_replicated:  # Loading reshards across the current ranks.
+            return None
+        return {n: [x.rows for x in self._sharded.held(p)] for n, p in self._sharded.numbered()}
+
     def whole_parameters(self) -> Sequence[Sequence[torch.Tensor]]:
         """Return the unsharded parameters of each group."""
         return self._sharded.wholes

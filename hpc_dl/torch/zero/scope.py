@@ -16,13 +16,8 @@ import torch
 
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.zero.scope import SHAPE, Scope
-from hpc_dl.torch.server_optimizer import Recipe
+from hpc_dl.torch.server_optimizer import ELEMENTWISE_OPTIMIZERS, Recipe
 
-_ELEMENTWISE = (
-    *(torch.optim.SGD, torch.optim.ASGD, torch.optim.RMSprop, torch.optim.Rprop),
-    *(torch.optim.Adam, torch.optim.AdamW, torch.optim.Adamax, torch.optim.NAdam),
-    *(torch.optim.RAdam, torch.optim.Adagrad, torch.optim.Adadelta),
-)
 #: The attributes that wrapping adds to an optimizer.
 _OURS = "_sharded", "_synchronizer", "_joined", "_forward", "_whole_state"
 #: The gradient scales of consecutive trial steps; the large one triggers any built-in clipping.
@@ -94,7 +89,7 @@ def refusal(kind: type, reason: str) -> UnsupportedError:
 
 def _is_elementwise(kind: type) -> bool:
     """Return whether a class is one of PyTorch's elementwise optimizers, with the same update."""
-    base = next((each for each in kind.__mro__ if each in _ELEMENTWISE), None)
+    base = next((each for each in kind.__mro__ if each in ELEMENTWISE_OPTIMIZERS), None)
     return base is not None and all(
         # torch wraps `step` when a class is first instantiated.
         inspect.unwrap(getattr(kind, name)) is inspect.unwrap(getattr(base, name))
