@@ -1,1 +1,1 @@
-"""Complete training jobs: one file is one run."""
+"""Complete training jobs, one per script, with the models and training loops that they share."""

@@ -1,6 +1,6 @@
-"""Train a small convolutional network on real handwritten digits.
+"""Train a small convolutional network on handwritten digits.
 
-On any number of ranks, over any communicator, in PyTorch or Keras; see ``--help``.
+The job runs on any number of ranks and any communicator, in PyTorch or Keras; see ``--help``.
 """
 
 import click
@@ -26,7 +26,7 @@ MOMENTUM = 0.9
 def train_torch(
     options: JobOptions, compute: ComputeOptions, plan: TrainingPlan, running: Session
 ) -> Outcome:
-    """Train in PyTorch."""
+    """Build the model and optimizer in PyTorch, and train."""
     import torch
     from torch.nn.functional import cross_entropy
 
@@ -65,7 +65,7 @@ def train_torch(
 def train_keras(
     options: JobOptions, compute: ComputeOptions, plan: TrainingPlan, running: Session
 ) -> Outcome:
-    """Train in Keras."""
+    """Build the model and optimizer in Keras, and train."""
     import keras
 
     import hpc_dl.keras as hvd
@@ -115,8 +115,8 @@ def main(**given: object) -> None:
       hpc-dl launch -n 2 jobs/digits.py --framework keras --epochs 5
       hpc-dl launch -n 2 jobs/digits.py --compression powersgd:rank=4
       hpc-dl launch -n 4 jobs/digits.py --strategy local_sgd:every=8
-      hpc-dl launch -n 4 --elastic 2:4 jobs/digits.py    survives the loss of ranks
-      hpc-dl launch -n 2 jobs/digits.py --run-dir try    stop it and run it again: it resumes
+      hpc-dl launch -n 4 --elastic 2:4 jobs/digits.py    survives rank failures
+      hpc-dl launch -n 2 jobs/digits.py --run-dir try    resumes when run again
       python -m hpc_dl.jobs.digits --run-dir /tmp/try    from an installed package
     """
     options = JobOptions(**{k: v for k, v in given.items() if k in JobOptions._fields})  # type: ignore[arg-type]

@@ -1,6 +1,6 @@
-"""Train a GPT on text files, from nothing or from a pretrained model.
+"""Train a GPT on text files, from scratch or from a pretrained model.
 
-On any number of ranks, over any communicator, in PyTorch; see ``--help``.
+The job runs on any number of ranks and any communicator, in PyTorch; see ``--help``.
 """
 
 import codecs
@@ -30,18 +30,18 @@ from hpc_dl.observe.run_directory import SUMMARY
 if TYPE_CHECKING:
     from hpc_dl.jobs.models.gpt_torch import GPT, Sizes
 
-#: Of Adam: the weights of the past in the means of gradients and of their squares.
+#: Adam's beta1 and beta2.
 MEAN, SQUARES = 0.9, 0.95
-#: The highest learning rates of a new and of a pretrained model.
+#: The peak learning rates for training from scratch and for fine-tuning.
 LR, PRETRAINED_LR = 1e-3, 5e-5
-#: The learning rate at the end, relative to the highest.
+#: The final learning rate, as a fraction of the peak.
 LAST_RATE = 0.1
-#: The folder of the trained model, in that of the run.
+#: The subdirectory of the run directory that holds the trained model.
 MODEL = "model"
 
 
 class Options(NamedTuple):
-    """The options of this job besides those of every job."""
+    """The options specific to the language job."""
 
     data: tuple[str, ...]
     encoding: str
@@ -61,7 +61,7 @@ class Options(NamedTuple):
     untied: bool
 
     def facts(self) -> dict[str, Any]:
-        """Return the options as data for JSON."""
+        """Return the options in JSON-serializable form."""
         return {**self._asdict(), "data": [as_submitted(path) for path in self.data]}
 
 
@@ -74,7 +74,7 @@ def train(
     model: "GPT",
     pipeline: Any,
 ) -> Outcome:
-    """Train the model, or this rank's layers of it."""
+    """Train the model, or this rank's pipeline stage."""
     import torch
     from torch.nn.functional import cross_entropy
 
@@ -86,7 +86,7 @@ def train(
         compile_blocks(model.h, plan.has_static_shapes)
     if pipeline is None:
         hvd.broadcast_parameters(model.state_dict(), root_rank=0)
-    # Matrices decay; biases and the parameters of normalisation do not.
+    # Apply weight decay to matrices, but not to biases and normalization parameters.
     matrices = [p for p in model.parameters() if p.ndim > 1]
     vectors = [p for p in model.parameters() if p.ndim == 1]
     groups: list[dict[str, Any]] = [{"params": matrices}, {"params": vectors, "weight_decay": 0.0}]
@@ -100,7 +100,7 @@ def train(
         process_set=hvd.global_process_set if pipeline is None else pipeline.mesh.data,
         shard=own.shard,
     )
-    torch.manual_seed(common.seed + world.rank())  # each rank drops other activations
+    torch.manual_seed(common.seed + world.rank())  # Give each rank its own dropout masks.
     epochs = plan.epochs / 20 if own.warmup_epochs is None else own.warmup_epochs
     schedule = Cosine(plan.whole, round(epochs * plan.planned_steps), LAST_RATE)
 
@@ -115,11 +115,11 @@ def train(
 def follow_model(
     common: JobOptions, own: Options, sizes: "Sizes", given: set[str]
 ) -> tuple[JobOptions, Options]:
-    """Return the options for a pretrained model, of which the user has given some."""
+    """Adapt the options to a pretrained model; ``given`` names those that the user has set."""
     if fixed := given & {"layers", "width", "heads"}:
         raise OptionError(
-            f"--{fixed.pop()} is for new models, and --pretrained {own.pretrained} has its own "
-            "sizes; leave out one of them"
+            f"--{fixed.pop()} applies only to new models, and --pretrained {own.pretrained} has "
+            "its own sizes; remove one of the options"
         )
     if own.context > sizes.context:
         raise OptionError(
@@ -130,19 +130,19 @@ def follow_model(
 
 
 def microbatches(own: Options, batch_size: int) -> int:
-    """Return into how many parts a pipeline divides a batch."""
+    """Return the number of micro-batches into which the pipeline splits a batch."""
     if own.microbatches is None:
         return max(n for n in range(1, 4 * own.pipeline + 1) if batch_size % n == 0)
     if batch_size % own.microbatches:
         raise OptionError(
-            f"--batch-size {batch_size} cannot be divided by --microbatches {own.microbatches}; "
+            f"--batch-size {batch_size} is not divisible by --microbatches {own.microbatches}; "
             "change one of them"
         )
     return own.microbatches
 
 
 def check_pipeline(own: Options, compute: ComputeOptions) -> None:
-    """Refuse options that pipeline parallelism does not support."""
+    """Reject options that pipeline parallelism does not support."""
     if own.pipeline > 1 and compute.precision == "fp16":
         raise OptionError(
             f"--pipeline {own.pipeline} does not support fp16, because its stages would have to "
@@ -151,7 +151,7 @@ def check_pipeline(own: Options, compute: ComputeOptions) -> None:
     if own.pipeline > 1 and compute.compile:
         raise OptionError(
             f"--pipeline {own.pipeline} traces the model itself, and does not support --compile; "
-            "leave out one of them"
+            "remove one of the options"
         )
 
 
@@ -159,7 +159,9 @@ def _check_encoding(ctx: click.Context, parameter: click.Parameter, value: str) 
     try:
         codecs.lookup(value)
     except LookupError as error:
-        raise click.BadParameter(f"{value!r}; give utf-8, cp1252, latin-1 or another.") from error
+        raise click.BadParameter(
+            f"{value!r} is not a known encoding; pass one such as utf-8, cp1252 or latin-1."
+        ) from error
     return value
 
 
@@ -167,7 +169,7 @@ def _check_encoding(ctx: click.Context, parameter: click.Parameter, value: str) 
 @click.option(
     "--data",
     multiple=True,
-    metavar="FILE|FOLDER",
+    metavar="FILE|DIR",
     help="Text or JSON Lines files, optionally compressed, or directories of them (repeatable); or "
     "one dataset from `hpc-dl data pack --tokenizer`. Default: Python's built-in help.",
 )
@@ -180,55 +182,55 @@ def _check_encoding(ctx: click.Context, parameter: click.Parameter, value: str) 
 )
 @click.option(
     "--pretrained",
-    metavar="NAME|FOLDER",
-    help="Begin from this model: one of the kind GPT-2 on the Hugging Face Hub, such as "
-    "distilbert/distilgpt2, or the folder `model` of an earlier run.",
+    metavar="NAME|DIR",
+    help="Fine-tune this model: a GPT-2 model on the Hugging Face Hub, such as "
+    "distilbert/distilgpt2, or the `model` directory of an earlier run.",
 )
 @click.option(
     "--context",
     type=click.IntRange(min=2),
     default=128,
     show_default=True,
-    help="Length of a text in a batch, in tokens.",
+    help="Sequence length, in tokens.",
 )
 @click.option(
     "--layers",
     type=click.IntRange(min=1),
     default=4,
     show_default=True,
-    help="Layers of a new model.",
+    help="Number of transformer layers of a new model.",
 )
 @click.option(
     "--width",
     type=click.IntRange(min=1),
     default=128,
     show_default=True,
-    help="Length of the vector for each token in a new model.",
+    help="Embedding dimension of a new model.",
 )
 @click.option(
     "--heads",
     type=click.IntRange(min=1),
     default=4,
     show_default=True,
-    help="Attention heads in each layer of a new model.",
+    help="Number of attention heads per layer of a new model.",
 )
 @click.option(
     "--dropout",
     type=click.FloatRange(0, 1, max_open=True),
     default=0.0,
     show_default=True,
-    help="The part of the activations that is dropped in training: 0.1 or more for little text.",
+    help="Dropout probability. Use 0.1 or more for small datasets.",
 )
 @click.option(
     "--steps",
     type=click.IntRange(min=1),
-    help="End each epoch after this many optimizer steps, and test on at most as many batches. "
-    "Default: all of the text.",
+    help="End each epoch after this many optimizer steps, and evaluate on at most as many "
+    "batches. Default: all of the text.",
 )
 @click.option(
     "--warmup-epochs",
     type=click.FloatRange(min=0),
-    help="Epochs in which the learning rate rises; else 1/20 of all.",
+    help="Epochs of learning-rate warm-up. Default: 1/20 of all epochs.",
 )
 @click.option(
     "--weight-decay",
@@ -242,44 +244,44 @@ def _check_encoding(ctx: click.Context, parameter: click.Parameter, value: str) 
     type=click.FloatRange(min=0),
     default=1.0,
     show_default=True,
-    help="The largest norm of the gradients of a step; 0: any.",
+    help="Clip the gradients to this global norm; 0 disables clipping.",
 )
 @click.option(
     "--shard",
     type=click.Choice(["optimizer", "gradients"]),
-    help="Divide the state of the optimizer among the ranks, or also the gradients; else each has "
-    "all.",
+    help="Shard the optimizer state (ZeRO-1), or also the gradients (ZeRO-2), across the "
+    "ranks. Default: no sharding.",
 )
 @click.option(
     "--pipeline",
     type=click.IntRange(min=1),
     default=1,
     show_default=True,
-    help="Divide the layers of the model over so many ranks.",
+    help="Number of pipeline stages, each on its own rank.",
 )
 @click.option(
     "--microbatches",
     type=click.IntRange(min=1),
-    help="Into how many parts a pipeline divides a batch; else up to 4 for each of its ranks.",
+    help="Number of micro-batches per batch in a pipeline. Default: up to 4 per stage.",
 )
 @click.option(
     "--untied",
     is_flag=True,
-    help="Embed and predict tokens by two matrices, as a pipeline always does: give this to resume "
-    "its run without one.",
+    help="Do not tie the input and output embeddings. A pipeline never ties them, so pass "
+    "this to resume its run without --pipeline.",
 )
 @click.option(
     "--generate",
     metavar="TEXT",
-    help="Let the trained model continue this text; else one that it was tested on. If the run is "
-    "complete already, do only that: its folder is enough then.",
+    help="Prompt for the trained model to continue. Default: a passage from the test set. "
+    "For a completed run, --run-dir and --generate suffice to generate without training.",
 )
 @click.option(
     "--generate-tokens",
     type=click.IntRange(min=0),
     default=200,
     show_default=True,
-    help="How many tokens to add to it at most.",
+    help="Maximum number of tokens to generate.",
 )
 @job_options(
     epochs=5,
@@ -287,23 +289,23 @@ def _check_encoding(ctx: click.Context, parameter: click.Parameter, value: str) 
     lr=LR,
     samples="texts",
     frameworks=["torch"],
-    lr_help=f"Highest learning rate, for any number of ranks. With --pretrained {PRETRAINED_LR:g} "
-    "unless it is given.",
+    lr_help="Peak learning rate, independent of the number of ranks. With --pretrained, the "
+    f"default is {PRETRAINED_LR:g}.",
 )
 @compute_options
 def main(generate: str | None, generate_tokens: int, **given: object) -> None:
-    """Train a GPT to predict the next token of texts.
+    """Train a GPT language model.
 
     A new model reads bytes or packed tokens; a pretrained one uses its own tokenizer. Trains with
     AdamW, a warmup, and cosine decay to a tenth of the learning rate. Writes summary.json,
-    metrics.jsonl, curve.png, the model in the format of Transformers, and a generated text.
+    metrics.jsonl, curve.png, the model in Transformers format, and a sample of generated text.
 
     \b
     Examples:
       hpc-dl launch -n 2 jobs/language.py                          on Python's own help
       hpc-dl launch -n 2 jobs/language.py --data book.txt --data notes/
       hpc-dl launch -n 2 jobs/language.py --pretrained distilbert/distilgpt2 --epochs 1
-      hpc-dl launch -n 2 jobs/language.py --run-dir try            stop it, and call it again
+      hpc-dl launch -n 2 jobs/language.py --run-dir try            resumes when run again
       python jobs/language.py --run-dir try --generate "The with"  from the trained model
     """
     common = JobOptions(**{k: v for k, v in given.items() if k in JobOptions._fields})  # type: ignore[arg-type]
@@ -350,7 +352,7 @@ def main(generate: str | None, generate_tokens: int, **given: object) -> None:
         common, own = follow_model(common, own, pretrained.sizes, chosen)
     elif own.width % own.heads:
         raise OptionError(
-            f"--width {own.width} cannot be shared by --heads {own.heads}; give a multiple of them"
+            f"--width {own.width} is not divisible by --heads {own.heads}; change one of them"
         )
     mesh = world.mesh(own.pipeline) if own.pipeline > 1 else None
     texts = [Path(path) for path in own.data]
@@ -369,7 +371,7 @@ def main(generate: str | None, generate_tokens: int, **given: object) -> None:
         common.batch_size,
         common.seed,
         own.steps,
-        shares_gradients=False,  # the learning rate does not follow the number of ranks
+        shares_gradients=False,  # Do not scale the learning rate with the world size.
         counted="tokens",
         keeps_batch=common.keeps_batch,
         balance=common.shares,
@@ -383,8 +385,8 @@ def main(generate: str | None, generate_tokens: int, **given: object) -> None:
         "language", options, plan, common.run_dir, common.saving, again, defaults=defaults
     ) as running:
         compute = compute.for_session(running)
-        check_pipeline(own, compute)  # again, with the precision of a resumed run
-        # Weights that are both in the first and in the last layer would have to be on one rank.
+        check_pipeline(own, compute)  # Check again, with the precision of a resumed run.
+        # Tied weights would have to be on both the first and the last stage.
         tied = mesh is None and not own.untied
         sizes = Sizes(tokenizer.size, own.context, own.layers, own.width, own.heads, tied)
         if pretrained is not None:

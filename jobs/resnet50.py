@@ -1,6 +1,6 @@
-"""Train ResNet-50 on images such as ImageNet's, in folders or packed, or on noise to measure speed.
+"""Train ResNet-50 on an image dataset such as ImageNet, or on synthetic data as a benchmark.
 
-On any number of ranks, over any communicator, in PyTorch or Keras; see ``--help``.
+The job runs on any number of ranks and any communicator, in PyTorch or Keras; see ``--help``.
 """
 
 from typing import Any, NamedTuple
@@ -27,12 +27,12 @@ from hpc_dl.jobs.training.schedule import WarmupSteps
 
 MOMENTUM = 0.9
 
-#: Batches of noise in an epoch, and its number of classes.
+#: The steps per epoch and the number of classes for synthetic data.
 SYNTHETIC_STEPS, SYNTHETIC_CLASSES = 10, 1000
 
 
 class Options(NamedTuple):
-    """The options of this job besides those of every job."""
+    """The options specific to the ResNet-50 job."""
 
     data: str
     image_size: int
@@ -45,7 +45,7 @@ class Options(NamedTuple):
 
 
 def load(common: JobOptions, own: Options, accumulate: int = 1) -> LabelledImages:
-    """Return the images for training, and those for the test if there are any."""
+    """Open the training images, and the test images if there are any."""
     if own.data != "synthetic":
         return open_images(own.data, own.image_size, common.seed, own.workers)
     batches = (own.steps or SYNTHETIC_STEPS) * accumulate
@@ -68,7 +68,7 @@ def train_torch(
     schedule: WarmupSteps,
     running: Session,
 ) -> Outcome:
-    """Train in PyTorch."""
+    """Build the model and optimizer in PyTorch, and train."""
     import torch
 
     import hpc_dl.torch as hvd
@@ -83,7 +83,7 @@ def train_torch(
     if compute.compile:
         blocks = [block for block in model.children() if isinstance(block, Bottleneck)]
         compile_blocks(blocks, plan.has_static_shapes)
-    # Weights decay; biases and the parameters of normalisation do not.
+    # Apply weight decay to weights, but not to biases and normalization parameters.
     matrices = [p for p in model.parameters() if p.ndim > 1]
     vectors = [p for p in model.parameters() if p.ndim == 1]
     groups: list[dict[str, Any]] = [
@@ -120,7 +120,7 @@ def train_keras(
     schedule: WarmupSteps,
     running: Session,
 ) -> Outcome:
-    """Train in Keras."""
+    """Build the model and optimizer in Keras, and train."""
     import keras
 
     import hpc_dl.keras as hvd
@@ -164,9 +164,9 @@ def train_keras(
     "--data",
     default="synthetic",
     show_default=True,
-    metavar="synthetic|FOLDER",
-    help="Noise; a folder with train/CLASS/*.jpg and, for the test, val/CLASS/*.jpg; or one that "
-    "`hpc-dl data pack` has written.",
+    metavar="synthetic|DIR",
+    help="Random images; a directory with train/CLASS/*.jpg and optionally val/CLASS/*.jpg; "
+    "or a dataset from `hpc-dl data pack`.",
 )
 @click.option(
     "--image-size",
@@ -178,8 +178,8 @@ def train_keras(
 @click.option(
     "--steps",
     type=click.IntRange(min=1),
-    help=f"End each epoch after this many optimizer steps. Default: all of FOLDER, or "
-    f"{SYNTHETIC_STEPS} steps of noise.",
+    help="End each epoch after this many optimizer steps. Default: the full dataset, or "
+    f"{SYNTHETIC_STEPS} steps of synthetic data.",
 )
 @click.option(
     "--warmup-epochs",
@@ -187,7 +187,11 @@ def train_keras(
     help="Epochs of learning-rate warm-up. Default: 1/18 of all epochs.",
 )
 @click.option(
-    "--weight-decay", type=click.FloatRange(min=0), default=1e-4, show_default=True, help="L2."
+    "--weight-decay",
+    type=click.FloatRange(min=0),
+    default=1e-4,
+    show_default=True,
+    help="L2 weight decay.",
 )
 @click.option(
     "--label-smoothing",
@@ -200,7 +204,7 @@ def train_keras(
 @click.option(
     "--workers",
     type=click.IntRange(min=1),
-    help="Threads that decode images on each rank. Default: 4; with a GPU the rank's share of the "
+    help="Image decoding threads per rank. Default: 4, or with a GPU the rank's share of the "
     "cores, from 4 to 16.",
 )
 @job_options(epochs=1, batch_size=32, lr=0.0125)

@@ -1,1 +1,1 @@
-"""Job scripts for Slurm: templates and site profiles, no code."""
+"""Templates of Slurm job scripts, and site profiles. This package contains no code."""

@@ -1,4 +1,4 @@
-"""The command line: ``hpc-dl``."""
+"""The ``hpc-dl`` command line."""
 
 import importlib
 from typing import Any
@@ -47,7 +47,7 @@ _COMMANDS = {name for commands in _SECTIONS.values() for name in commands}
 
 
 class CommandGroup(click.Group):
-    """A group that imports a sub-command only when it is run, so that the program starts fast."""
+    """A click group that imports each subcommand lazily, to keep startup fast."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted(_COMMANDS)
@@ -66,7 +66,7 @@ class CommandGroup(click.Group):
                 formatter.write_dl([(name.ljust(width), text) for name, text in commands.items()])
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the command; print errors of this package as one message, without a traceback."""
+        """Run the subcommand, and print an `HpcDlError` as a message without a traceback."""
         try:
             return super().invoke(ctx)
         except HpcDlError as error:

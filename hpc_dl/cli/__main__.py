@@ -1,4 +1,4 @@
-"""``python -m hpc_dl.cli``: the command line without an ``hpc-dl`` on the PATH."""
+"""Run the command line as ``python -m hpc_dl.cli``, for when ``hpc-dl`` is not on ``PATH``."""
 
 from hpc_dl.cli import main
 

@@ -1,4 +1,4 @@
-"""The check that ``hpc-dl doctor`` runs on ranks: one all-reduce, reported as a line of JSON.
+"""The all-reduce test that ``hpc-dl doctor`` runs on real ranks. It prints one line of JSON.
 
 Run as ``hpc-dl launch -n 2 -m hpc_dl.cli.allreduce_check COMM [FRAMEWORK]``.
 """
@@ -11,7 +11,7 @@ import numpy as np
 from hpc_dl.comm import make
 from hpc_dl.errors import LaunchError
 
-#: Elements in the array: large enough for several chunks, small enough for any /dev/shm.
+#: Large enough to span several chunks, and small enough for any /dev/shm.
 _ELEMENTS = 100_003
 
 _THREAD_LEVELS = ("single", "funneled", "serialized", "multiple")
@@ -20,7 +20,7 @@ _THREAD_LEVELS = ("single", "funneled", "serialized", "multiple")
 def main(spec: str, framework: str | None) -> None:
     """Sum an array over all ranks and check each element."""
     if framework is not None:
-        __import__(framework)  # the communicator depends on whether it sees GPUs
+        __import__(framework)  # The choice of communicator depends on the GPUs that it sees.
     communicator, choice = make(spec, framework)
     size, rank = communicator.size, communicator.rank
     data = np.arange(_ELEMENTS, dtype=np.float64) + rank
@@ -29,7 +29,7 @@ def main(spec: str, framework: str | None) -> None:
     if not np.array_equal(data, expected):
         wrong = int(np.flatnonzero(data != expected)[0])
         raise LaunchError(
-            f"the all-reduce over {communicator.name} gave {data[wrong]} instead of "
+            f"the all-reduce over {communicator.name} returned {data[wrong]} instead of "
             f"{expected[wrong]} in element {wrong} on rank {rank}"
         )
     if rank == 0:
@@ -45,7 +45,7 @@ def main(spec: str, framework: str | None) -> None:
 
 
 def _horovod_parts() -> list[str]:
-    """Return what the loaded Horovod was built with; nothing if none is loaded."""
+    """Return the backends that the loaded Horovod was built with, or an empty list."""
     for name in ("horovod.torch", "horovod.tensorflow"):
         horovod = sys.modules.get(name)
         if horovod is not None:

@@ -1,4 +1,4 @@
-"""``hpc-dl cancel``."""
+"""``hpc-dl cancel``: cancel the Slurm jobs of a run."""
 
 import click
 
@@ -23,6 +23,6 @@ def command(run: str) -> None:
     known = jobs_of(run)
     found = [one for one in known if any(not job.ended for job in jobs.find(one))]
     if not found:
-        raise OptionError(f"{run}: there is nothing to cancel, job {jobs.ids(known)} has ended")
+        raise OptionError(f"{run}: nothing to cancel; job {jobs.ids(known)} has ended")
     jobs.cancel(found)
     click.echo(f"cancelled job {jobs.ids(found)}")

@@ -1,4 +1,4 @@
-"""``hpc-dl compress``."""
+"""``hpc-dl compress``: list the gradient compressors."""
 
 import inspect
 import json
@@ -12,7 +12,7 @@ from hpc_dl.compress import Unit, names
 from hpc_dl.compress.compatibility import device_support
 from hpc_dl.compress.registry import REQUIRED, SCHEME_OPTIONS, find, options_of
 
-#: Ratios are those of a matrix of this shape among this number of ranks.
+#: Compression ratios are computed for a matrix of this shape on this many ranks.
 SHAPE, RANKS = (1024, 1024), 4
 
 
@@ -48,7 +48,7 @@ def list_command(as_json: bool) -> None:
         return
     out = console()
     table = Table(show_edge=False)
-    for title in ("name", "class", "ratio", "options and their defaults", "what it sends"):
+    for title in ("name", "class", "ratio", "options and defaults", "description"):
         table.add_column(title, justify="right" if title == "ratio" else "left")
     for facts in found:
         options = ", ".join(f"{key}={value}" for key, value in facts["options"].items())
@@ -59,11 +59,11 @@ def list_command(as_json: bool) -> None:
     for where in dict.fromkeys(facts["accelerators"] for facts in found):
         matching = [facts["name"] for facts in found if facts["accelerators"] == where]
         out.print(f"  {where}: {', '.join(matching)}")
-    out.print("\noptions of each of them:")
+    out.print("\noptions that all compressors accept:")
     for key, text in SCHEME_OPTIONS.items():
         out.print(f"  {key:16}{text}")
     out.print("\ninstead of a name:")
-    out.print("  auto            chooses the fastest after the first steps, perhaps none")
+    out.print("  auto            measures the first steps and picks the fastest, which may be none")
 
 
 def _facts(name: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""``hpc-dl launch``."""
+"""``hpc-dl launch``: run a script on several ranks, on this machine or over ssh."""
 
 import os
 import sys
@@ -21,20 +21,20 @@ def _parse_environment(pairs: tuple[str, ...]) -> dict[str, str]:
     for pair in pairs:
         name, equals, value = pair.partition("=")
         if not equals or not name:
-            raise OptionError(f"--env {pair!r}: write it as NAME=VALUE")
+            raise OptionError(f"--env {pair!r}: expected NAME=VALUE")
         environment[name] = value
     return environment
 
 
 def _run_variables(given: Path | None, script: str) -> dict[str, str]:
-    """Return the variable that names the folder of the run.
+    """Return the environment variable that names the run directory.
 
     Args:
-        given: by the user.
-        script: its name, for a folder that the first report makes.
+        given: The value of ``--run-dir``.
+        script: The script's name, for the default directory, which the first report creates.
     """
     if given is not None:
-        from hpc_dl.observe.run_directory import make_run_folder  # It takes NumPy along.
+        from hpc_dl.observe.run_directory import make_run_folder  # This imports NumPy.
 
         return {RUN_DIR: str(make_run_folder(given.absolute(), script, goes_on=True))}
     return {NEW_RUN_DIR: str(new_run_name(script).absolute())}

@@ -1,4 +1,4 @@
-"""``hpc-dl logs``."""
+"""``hpc-dl logs``: print or follow the log of a Slurm job."""
 
 import itertools
 import re
@@ -15,7 +15,7 @@ from hpc_dl.launch.slurm.record import LOG
 
 #: Bytes to read at once from the end of a log.
 _CHUNK = 1 << 16
-#: The end of a log is not searched further than this many bytes for lines that differ.
+#: The maximum number of bytes to read from the end of a log in search of distinct lines.
 _MAX_MERGED = 1 << 24
 #: A line is merged if it occurs more often than this in one burst.
 MAX_REPEATS = 16
@@ -60,7 +60,7 @@ def command(run: str | None, follow: bool, lines: int, task: int | None, raw: bo
         ended = not follow
         while not ended:
             if time.monotonic() >= next_call:
-                # Before the log is read: it then holds all that the job has printed.
+                # Check before reading, so that the last read includes all of the job's output.
                 ended = _has_ended(folder, task)
                 next_call = time.monotonic() + next(intervals)
             new = log.read().splitlines(keepends=True)
@@ -69,14 +69,14 @@ def command(run: str | None, follow: bool, lines: int, task: int | None, raw: bo
 
 
 def _wait_until_printed(folder: Path, path: Path, follow: bool) -> None:
-    """Wait for a job's log; meanwhile print why the job does not start."""
+    """Wait until a job's log exists, and meanwhile print why the job has not started."""
     printed = None
     for pause in poll_intervals():
         if path.exists():
             return
         status = job_statuses(folder)[0]
         message = ", ".join(filter(None, (status.state, status.message)))
-        message = f"job {status.job} has printed nothing: {message}"
+        message = f"job {status.job} has no output yet: {message}"
         if not follow or status.code is not None:
             raise LaunchError(message)
         if message != printed:
@@ -88,7 +88,7 @@ def _wait_until_printed(folder: Path, path: Path, follow: bool) -> None:
 def _has_ended(folder: Path, task: int | None) -> bool:
     try:
         found = job_statuses(folder)
-    except LaunchError:  # the controller is away; the log goes on
+    except LaunchError:  # The controller is down, but the job keeps writing its log.
         return False
     chosen = [status for status in found if task is None or status.job.endswith(f"_{task}")]
     return all(status.code is not None for status in chosen)
@@ -100,7 +100,8 @@ def _show_last(log: BinaryIO, lines: int, raw: bool = False) -> None:
     found, start, length = list[bytes](), end, _CHUNK
     while start and len(found) <= lines:
         start = log.seek(max(0, end - length))
-        read = log.read(end - start).splitlines(keepends=True)[bool(start) :]  # whole lines
+        # Skip the partial line.
+        read = log.read(end - start).splitlines(keepends=True)[bool(start) :]
         found = read if raw else merge_repeats(read)
         if length >= _MAX_MERGED and len(read) > lines:
             break

@@ -1,4 +1,7 @@
-"""Parse quantities with units: ``25M``, ``10Gbit``, ``20us``, ``8h``."""
+"""Options and value parsers that several commands share.
+
+The parsers accept quantities with units, such as ``25M``, ``10Gbit``, ``20us`` and ``8h``.
+"""
 
 import re
 import time
@@ -31,7 +34,7 @@ _NUMBER = re.compile(r"\s*([0-9]*\.?[0-9]+(?:e[+-]?[0-9]+)?)\s*(.*?)\s*", re.IGN
 
 
 def host_options(command: Any) -> Any:
-    """Add the parameters ``hosts`` and ``hostfile`` under the names that mpirun gives them."""
+    """Add ``--hosts`` and ``--hostfile``, with mpirun's aliases, to a click command."""
     hosts = click.option(
         *("-H", "--hosts", "--host", "hosts"),
         metavar="A:2,B:2",
@@ -61,7 +64,7 @@ def read_host_options(hosts: str | None, hostfile: Path | None) -> dict[str, int
 
 
 def given_options() -> set[str]:
-    """Return the names of those that do not have their default."""
+    """Return the names of the current command's options that the user has set explicitly."""
     context = click.get_current_context()
     sources = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
     return {name for name in context.params if context.get_parameter_source(name) in sources}
@@ -79,7 +82,7 @@ def parse_bandwidth(text: str) -> float:
     """
     example = "100Gb/s, 100Gbps or 100Gbit for bits, or 12.5GB/s for bytes"
     if re.search(r"[kmgt]b(/s)?\s*$|[KMGT]B(PS|/S)\s*$", str(text)):
-        raise click.BadParameter(f"{text!r} could be bits or bytes; write for example {example}")
+        raise click.BadParameter(f"{text!r} could be bits or bytes; use a value such as {example}")
     is_bytes = re.search(r"B(?![iI][tT])|(?i:byte)", str(text))
     return _parse_quantity(text, "bandwidth", _BYTE_RATES if is_bytes else _BIT_RATES, example)
 
@@ -95,7 +98,7 @@ def parse_duration(text: str) -> float:
 
 
 def parse_time(text: str) -> float:
-    """Parse ``8h`` (from now) or ``2026-12-18T18:30``; return seconds since 1970."""
+    """Parse a delay such as ``8h`` or a date such as ``2026-12-18T18:30`` into a Unix time."""
     now = time.time()
     if "-" not in text:
         return now + _parse_quantity(
@@ -120,5 +123,5 @@ def _parse_quantity(text: str, kind: str, units: Mapping[str, float], example: s
     factor = units.get(matched.group(2).casefold()) if matched else None
     value = float(matched.group(1)) * factor if matched and factor else 0.0
     if not 0 < value < float("inf"):
-        raise click.BadParameter(f"{text!r} is not a valid {kind}; write for example {example}")
+        raise click.BadParameter(f"{text!r} is not a valid {kind}; use a value such as {example}")
     return value

@@ -4,7 +4,7 @@ import os
 
 from rich.console import Console
 
-#: Columns where the output is no terminal: enough for lines not to be wrapped.
+#: The console width when the output is not a terminal. It is wide enough to avoid wrapping.
 WIDTH = 160
 
 

@@ -1,4 +1,8 @@
-"""``hpc-dl preflight``."""
+"""``hpc-dl preflight``: check the health of an allocation's nodes before training.
+
+Each rank inspects its node, one rank per node times an all-reduce with its neighbors, and rank 0
+compares the reports.
+"""
 
 import ctypes
 import faulthandler
@@ -31,31 +35,31 @@ from hpc_dl.launch import outcome
 
 #: Packages whose versions must be the same on all nodes.
 PACKAGES = ("hpc_dl", "horovod", "keras", "mpi4py", "numpy", "tensorflow", "torch")
-#: Where Linux lists AMD's GPUs, among the processors.
+#: The sysfs directory that lists AMD GPUs, along with the CPUs.
 _AMD_GPUS = Path("/sys/class/kfd/kfd/topology/nodes")
-#: Where drivers show their GPUs, and what programs need to use NVIDIA's.
+#: The directory of GPU device files, and the library that NVIDIA GPUs require.
 _DEVICE_FILES, _DRIVER = Path("/dev"), "libcuda.so.1"
-#: A GPU, or a slice of the one above it (MIG), as ``nvidia-smi -L`` shows them.
+#: A line of ``nvidia-smi -L``: a GPU, or a MIG slice of the preceding GPU.
 _LISTED = re.compile(r"^(?:GPU \d+:.*|\s+MIG (\S+) .*)\(UUID: ([^)]+)\)", re.MULTILINE)
 _QUERY = "uuid,name,ecc.errors.uncorrected.volatile.total"
-#: Seconds for nvidia-smi: on a GPU that has failed it may hang.
+#: Timeout of nvidia-smi, in seconds. It can hang on a failed GPU.
 _TIMEOUT = 60
 #: Bytes that the scratch disk must have free.
 MIN_FREE_BYTES = 1e9
-#: Seconds by which a node's clock may differ from the others'.
+#: The maximum difference between a node's clock and the median, in seconds.
 MAX_CLOCK_SKEW = 5.0
-#: How many times slower than the others a node's links may be.
+#: The maximum ratio of a node's all-reduce time to the median.
 MAX_SLOWDOWN = 3.0
-#: Node -> what is wrong with it.
+#: The problems of each unhealthy node, by node name.
 Problems = Mapping[str, Sequence[str]]
-#: Float32 numbers of an all-reduce: 64 MB.
+#: The number of float32 elements in the timed all-reduce (64 MB).
 COUNT = 1 << 24
-#: It is made in pieces, and after so many seconds the time of those that are left is estimated.
+#: The all-reduce runs in pieces. After this many seconds, the remaining time is extrapolated.
 PIECES, ENOUGH_SECONDS = 16, 0.5
 
-#: Seconds after which a rank that is blocked ends the preflight.
+#: Seconds after which a blocked rank aborts the preflight.
 TIMEOUT = 600
-#: Nodes that are listed in the log.
+#: The maximum number of nodes to list in the log.
 MAX_NODES_SHOWN = 64
 
 
@@ -87,15 +91,15 @@ def command(ranks: int, gpus: int, imports: tuple[str, ...]) -> None:
     try:
         quieten_mpi()
         from mpi4py import MPI
-    except (ImportError, RuntimeError) as error:  # the latter where it finds no MPI library
-        if ranks == 1:  # which trains without MPI, too
+    except (ImportError, RuntimeError) as error:  # RuntimeError means that there is no MPI library.
+        if ranks == 1:  # A single rank can train without MPI.
             alone = [inspect_node(0, place.node, scratch, imports, True, gpus)]
             problems: Problems = check_reports(alone, gpus)
             _show(alone, problems)
             sys.exit(_exit_code(problems, alone))
         raise LaunchError(
             f"{place.node}: mpi4py cannot be imported: {error}. Run `pip install 'hpc_dl[mpi]'`, "
-            "or submit a script that needs no MPI without this check: --set preflight=false"
+            "or, if the script does not need MPI, skip this check with --set preflight=false"
         ) from error
     world = MPI.COMM_WORLD
     if world.size != ranks:
@@ -115,7 +119,7 @@ def command(ranks: int, gpus: int, imports: tuple[str, ...]) -> None:
 
 @dataclass(frozen=True)
 class Gpu:
-    """A GPU: its id, its name, and the memory errors that it could not correct."""
+    """A GPU with its UUID, name, and number of uncorrectable ECC errors."""
 
     uuid: str
     name: str
@@ -124,17 +128,18 @@ class Gpu:
 
 @dataclass(frozen=True)
 class RankReport:
-    """What a rank has found on its node.
+    """The findings of one rank about its node.
 
     Args:
-        rank: its number.
-        node: the name of its node.
-        cores: the cores that it may use.
-        gpus: the GPUs that it sees; None if that cannot be found out.
-        versions: of `PACKAGES`.
-        free_bytes: bytes free on the node's scratch disk.
-        problems: what failed.
-        broken: whether a GPU has failed: the node is at fault, even if most nodes have problems.
+        rank: The reporting rank.
+        node: The name of its node.
+        cores: The number of cores that it may use.
+        gpus: The visible GPUs, or None if they cannot be determined.
+        versions: The installed version of each of `PACKAGES`.
+        free_bytes: The free space on the node's scratch disk.
+        problems: The checks that failed.
+        broken: Whether a GPU has failed. The node is then excluded even if most nodes have
+            problems.
     """
 
     rank: int
@@ -150,15 +155,15 @@ class RankReport:
 def inspect_node(
     rank: int, node: str, scratch: str, imports: Sequence[str], leader: bool, gpus: int = 0
 ) -> RankReport:
-    """Return what this rank finds on its node.
+    """Inspect this rank's node.
 
     Args:
-        rank: the rank of this process.
-        node: the name of its node.
-        scratch: a folder on the node's disk.
-        imports: modules to import.
-        leader: whether this rank also checks what the ranks of a node share.
-        gpus: how many GPUs the job uses on each node; without any, their problems do not count.
+        rank: The rank of this process.
+        node: The name of its node.
+        scratch: A node-local directory.
+        imports: Modules that must be importable.
+        leader: Whether to also run the checks that are needed only once per node.
+        gpus: The number of GPUs per node that the job uses. If 0, GPU problems are ignored.
     """
     seen, problems = find_gpus(wanted=gpus)
     if not gpus:
@@ -170,17 +175,17 @@ def inspect_node(
     for name in imports:
         try:
             importlib.import_module(name)
-        except Exception as error:  # whatever a module raises
+        except Exception as error:  # An import can raise anything.
             problems.append(f"cannot import {name}: {error}")
     free = float("inf")
-    if "HPC_DL_STAGING" in os.environ:  # which has checked the disk, and can do without it
+    if "HPC_DL_STAGING" in os.environ:  # Staging has checked the disk, and can do without it.
         return RankReport(rank, node, cores, seen, _versions(), free, problems, broken)
     try:
         with tempfile.TemporaryFile(dir=scratch) as file:
             file.write(bytes(1 << 20))
         free = shutil.disk_usage(scratch).free
     except OSError as error:
-        problems.append(f"cannot write in {scratch}: {error.strerror}")
+        problems.append(f"cannot write to {scratch}: {error.strerror}")
     return RankReport(rank, node, cores, seen, _versions(), free, problems, broken)
 
 
@@ -200,16 +205,16 @@ def find_gpus(
     devices: Path = _DEVICE_FILES,
     wanted: int = 0,
 ) -> tuple[list[Gpu] | None, list[str]]:
-    """Return the GPUs that this process sees, and the problems in finding them.
+    """Return the GPUs that this process sees, and any problems in querying them.
 
     Args:
-        program: NVIDIA's.
-        kernel: where Linux lists AMD's.
-        devices: where drivers show theirs.
-        wanted: how many the job requests; Slurm counts each slice of a GPU (MIG) as one.
+        program: The nvidia-smi executable.
+        kernel: The sysfs directory that lists AMD GPUs.
+        devices: The directory of device files.
+        wanted: The number of GPUs that the job requests. Slurm counts each MIG slice as one.
 
     Returns:
-        None for the GPUs if there are some that no program describes.
+        The GPUs and the problems. The GPUs are None if some exist but cannot be queried.
     """
     try:
         shown = run_program([program, f"--query-gpu={_QUERY}", "--format=csv,noheader"], _TIMEOUT)
@@ -231,14 +236,14 @@ def _has_other_gpus(devices: Path) -> bool:
     if any(devices.glob("nvidia[0-9]*")):
         try:
             ctypes.CDLL(_DRIVER)
-        except OSError:  # a container that shows the devices without their driver
+        except OSError:  # A container may expose the devices without their driver.
             return False
         return True
     return any(devices.glob("dri/renderD*"))
 
 
 def _slices(program: str, gpus: list[Gpu]) -> list[Gpu]:
-    """Return the slices of GPUs that are partitioned (MIG), and the other GPUs."""
+    """Return the GPUs, with each MIG-partitioned GPU replaced by its slices."""
     whole = {gpu.uuid: gpu for gpu in gpus}
     found: dict[str, list[Gpu]] = {uuid: [] for uuid in whole}
     above = ""
@@ -253,21 +258,21 @@ def _slices(program: str, gpus: list[Gpu]) -> list[Gpu]:
 
 
 def _find_amd_gpus(kernel: Path) -> list[Gpu] | None:
-    """Return the GPUs that the kernel lets this process use; it does not list memory errors."""
+    """Return the AMD GPUs that this process may use. The kernel does not list their ECC errors."""
     numbers = []
     for path in sorted(kernel.glob("*/gpu_id")):
-        with suppress(OSError):  # one that belongs to another job
+        with suppress(OSError):  # The GPU belongs to another job.
             numbers.append(path.read_text().strip())
     gpus = [Gpu(number, "AMD GPU", 0) for number in numbers if number not in ("", "0")]
     return gpus or None
 
 
 def check_reports(reports: Iterable[RankReport], gpus: int) -> dict[str, list[str]]:
-    """Return what is wrong with each node that is not fit.
+    """Return the problems of each unhealthy node.
 
     Args:
-        reports: of all ranks.
-        gpus: how many GPUs a node should have.
+        reports: The reports of all ranks.
+        gpus: The expected number of GPUs per node.
     """
     nodes: dict[str, list[RankReport]] = {}
     for report in reports:
@@ -289,16 +294,17 @@ def check_reports(reports: Iterable[RankReport], gpus: int) -> dict[str, list[st
         ]
         free = min(report.free_bytes for report in ranks)
         if free < MIN_FREE_BYTES:
-            problems.append(f"only {free / 1e9:.1f} GB are free on its scratch disk")
+            problems.append(f"only {free / 1e9:.1f} GB free on its scratch disk")
         seen = {gpu.uuid: gpu for report in ranks for gpu in report.gpus or ()}
         if len(seen) < gpus and any(report.gpus is not None for report in ranks):
-            problems.append(f"{len(seen)} GPUs are there, {gpus} were requested")
+            problems.append(f"found {len(seen)} GPUs, but {gpus} were requested")
             if not seen:
                 problems[-1] += (
-                    "; a container shows them with --set container_args=--nv, or =--rocm"
+                    "; in a container, pass --set container_args=--nv or --set "
+                    "container_args=--rocm"
                 )
         problems += [
-            f"{gpu.name} {gpu.uuid} has {gpu.errors} memory errors that it could not correct"
+            f"{gpu.name} {gpu.uuid} has {gpu.errors} uncorrectable memory errors"
             for gpu in seen.values()
             if gpu.errors
         ]
@@ -308,9 +314,9 @@ def check_reports(reports: Iterable[RankReport], gpus: int) -> dict[str, list[st
 
 
 def check_clocks(clocks: Mapping[str, float]) -> dict[str, list[str]]:
-    """Return the nodes whose clock, read at the same moment, differs from most others'.
+    """Return the nodes whose clock is skewed against the median of simultaneous readings.
 
-    With two nodes it is unknown which one is wrong.
+    With only two nodes, it is impossible to know which clock is wrong.
     """
     if len(clocks) < 3:
         return {}
@@ -323,11 +329,11 @@ def check_clocks(clocks: Mapping[str, float]) -> dict[str, list[str]]:
 
 
 def check_links(seconds: Mapping[str, float]) -> dict[str, list[str]]:
-    """Return the nodes that are much slower than the median of the others.
+    """Return the nodes whose link is much slower than the median of the others.
 
     Args:
-        seconds: of each node's all-reduce with the better of its two neighbours. Of two nodes
-            it is unknown which is the slow one.
+        seconds: Each node's all-reduce time with the faster of its two neighbors. With only two
+            nodes, it is impossible to know which is slow.
     """
     found = {}
     for node, took in seconds.items():
@@ -340,16 +346,16 @@ def check_links(seconds: Mapping[str, float]) -> dict[str, list[str]]:
 
 
 def time_links(comm: Any, count: int = COUNT) -> float:
-    """Return the seconds of this node's all-reduce with the better of its neighbours.
+    """Return this node's all-reduce time with the faster of its neighbors, in seconds.
 
     Args:
-        comm: an MPI communicator with one rank of each node.
-        count: float32 numbers to sum.
+        comm: An MPI communicator with one rank per node.
+        count: The number of float32 elements to reduce.
     """
     best = float("inf")
     for pairs in neighbour_pairs(comm.size):
         mine = next((i for i, pair in enumerate(pairs) if comm.rank in pair), None)
-        # A node without a neighbour in this round gets a communicator of its own.
+        # A node without a neighbor in this round gets a communicator of its own.
         pair = comm.Split(len(pairs) + comm.rank if mine is None else mine)
         comm.Barrier()
         if mine is not None:
@@ -359,34 +365,34 @@ def time_links(comm: Any, count: int = COUNT) -> float:
 
 
 def _time_allreduce(pair: Any, count: int) -> float:
-    """Return the seconds that it takes, without waiting for all of it on a slow link."""
+    """Return the duration of an all-reduce. On a slow link, it is extrapolated from a part."""
     values = np.zeros(max(1, count // PIECES), np.float32)
     total = np.zeros_like(values)
-    pair.Allreduce(values[:1024], total[:1024])  # connect first
+    pair.Allreduce(values[:1024], total[:1024])  # Establish the connection before timing.
     taken: list[float] = []
     while len(taken) < PIECES and not total[0]:
-        values[0] = sum(taken) > ENOUGH_SECONDS  # Both ranks stop if one has had enough.
+        values[0] = sum(taken) > ENOUGH_SECONDS  # Either rank can stop both.
         start = time.perf_counter()
         pair.Allreduce(values, total)
         taken.append(time.perf_counter() - start)
-    # By the fastest piece: a pause of the node must not count many times.
+    # Extrapolate from the fastest piece, so that a single stall is not multiplied.
     return sum(taken) + (PIECES - len(taken)) * min(taken)
 
 
 def _wrong_size(size: int, ranks: int, place: RankPlacement) -> str:
     wrong = f"{ranks} ranks were requested, but there are {size}"
     if size > 1:
-        return f"{wrong}: the launcher was given other options than the job"
+        return f"{wrong}: the launcher's options differ from the job's"
     return (
-        f"{wrong}: each rank is alone in its world, as {place.launcher or 'the launcher'} and the "
-        "MPI that mpi4py loads use different protocols. Choose another one with --set "
-        "mpi=NAME (`srun --mpi=list` shows those of srun, pmix is Open MPI's), or --set "
+        f"{wrong}: each rank sees a world size of 1, because {place.launcher or 'the launcher'} "
+        "and the MPI that mpi4py loads use different protocols. Choose another plugin with --set "
+        "mpi=NAME (`srun --mpi=list` lists them; Open MPI uses pmix), or use --set "
         "launcher=mpirun"
     )
 
 
 def _compare_nodes(world: Any, leader: bool, node: str) -> Problems:
-    """Compare the clocks and links of all nodes; return problems on rank 0, nothing elsewhere."""
+    """Compare the clocks and links of all nodes. Only rank 0 gets the problems."""
     leaders = world.Split(0 if leader else 1)
     if not leader:
         return {}
@@ -399,7 +405,7 @@ def _compare_nodes(world: Any, leader: bool, node: str) -> Problems:
 
 
 def _show(reports: Sequence[RankReport], problems: Problems) -> None:
-    """Print which ranks are on which node, its GPUs, and the problems."""
+    """Print each node's ranks and GPUs, followed by the problems."""
     nodes: dict[str, list[RankReport]] = {}
     for report in reports:
         nodes.setdefault(report.node, []).append(report)
@@ -409,19 +415,19 @@ def _show(reports: Sequence[RankReport], problems: Problems) -> None:
         gpus = f", {len(names)} x {next(iter(names.values()))}" if names else ""
         click.echo(f"{node}: rank {numbers}, {ranks[0].cores} cores each{gpus}")
     if len(nodes) > MAX_NODES_SHOWN:
-        click.echo(f"and {len(nodes) - MAX_NODES_SHOWN} nodes more")
+        click.echo(f"and {len(nodes) - MAX_NODES_SHOWN} more nodes")
     for node, found in problems.items():
-        click.echo(f"{node} is not fit: {'; '.join(found)}")
+        click.echo(f"{node} is unhealthy: {'; '.join(found)}")
 
 
 def _exit_code(problems: Problems, reports: Sequence[RankReport]) -> int:
-    """Return the exit code; exclude nodes that are broken, or differ from most others."""
+    """Return the exit code, and exclude the nodes that are broken or differ from the majority."""
     if not problems:
         return 0
     nodes = {report.node for report in reports}
     broken = {report.node for report in reports if report.broken}
     if 2 * len(problems) > len(nodes) and not set(problems) <= broken:
-        click.echo("most nodes have problems, so no single node is to blame: see the lines above")
+        click.echo("most nodes have problems, so none is excluded; see the lines above")
         return 1
     path = outcome.take_path(os.environ)
     if path is not None:

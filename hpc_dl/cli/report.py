@@ -1,4 +1,4 @@
-"""``hpc-dl report``: a run as one page."""
+"""``hpc-dl report``: render a run as a self-contained HTML page, with secrets redacted."""
 
 import json
 import os
@@ -62,13 +62,13 @@ _SPECIAL_TOKEN = re.compile(r"(?<![a-z])(bos|eos|pad|unk|sep|cls|mask).?token", 
 _HARMLESS = re.compile(r"-?[\d_.,]{1,16}(e\+?\d{1,2}|[kmbgt])?|true|false|none", re.IGNORECASE)
 _URL_PASSWORD = re.compile(r"(?<=://)[^/@\s]+(?=@)")
 
-#: The most rows: those of the ranks that others wait for.
+#: The maximum number of ranks in the table. The slowest are shown.
 MOST_RANKS = 64
-#: What each part of a step means.
+#: The legend text for each phase of a step.
 _MEANINGS = {
     "data": "waiting for the next batch",
     "compute": "forward, backward and optimizer",
-    "reduction": "exchanging gradients",
+    "reduction": "reducing gradients",
     "waiting": "idle until other ranks arrive",
     "checkpoint": "saving",
     "working": "everything but waiting",
@@ -130,24 +130,24 @@ def command(run: str | None, output: Path | None) -> None:
 
 
 class Rank(NamedTuple):
-    """A row of the table."""
+    """One row of the per-rank table."""
 
     cells: Sequence[str]
     bar: Markup
 
 
 class RankTable(NamedTuple):
-    """The table; without any rows if nothing is known."""
+    """The per-rank step time breakdown. It has no rows if the run recorded no timings."""
 
     columns: Sequence[str]
     rows: Sequence[Rank]
     parts: Sequence[tuple[str, str]]
-    """The name and the meaning of each part of the bars."""
+    """The name and description of each segment of the bars."""
     note: str = ""
 
 
 class Page(NamedTuple):
-    """What the template shows."""
+    """The content that the HTML template renders."""
 
     title: str
     folder: str
@@ -166,7 +166,7 @@ class Page(NamedTuple):
 
 
 def read_page(run: Path) -> Page:
-    """Return the content of the page; files that are missing or damaged leave a gap."""
+    """Collect the content of the page. Missing or corrupt files are skipped."""
     notes: list[str] = []
     summary = _read_json(run / SUMMARY, notes)
     records = _read_records(run / METRICS, notes)
@@ -243,7 +243,7 @@ def _read_records(path: Path, notes: list[str]) -> list[dict[str, Any]]:
 def _read_submission(run: Path, notes: list[str]) -> record.Record | None:
     try:
         return record.read(run)
-    except OptionError:  # It was not submitted.
+    except OptionError:  # The run was not submitted to Slurm.
         return None
     except DataError as error:
         notes.append(f"The settings could not be read: {error}.")
@@ -271,7 +271,7 @@ def _state(run: Path, summary: Mapping[str, Any], runs_now: bool) -> tuple[str, 
 
 
 def _task_states(run: Path, submitted: record.Record | None) -> dict[str, str]:
-    """Return the state of each task of a job array by its directory's name; else nothing."""
+    """Return the state of each task of a job array, by directory name; empty for other runs."""
     if submitted is None or submitted.template != "array":
         return {}
     started = {int(path.name) for path in run.iterdir() if path.name.isdecimal()}
@@ -335,7 +335,7 @@ def _facts(
     beats: Sequence[Heartbeat],
     starts: Sequence[Start],
 ) -> TableRows:
-    """Return the figures at the top of the page."""
+    """Return the headline figures for the top of the page."""
     latest = {name: value for one in records for name, value in one.items() if value is not None}
     latest |= summary
     results = {name: shorten(value) for name, value in summary.items() if is_number(value)}
@@ -358,7 +358,7 @@ def _facts(
 
 
 def _events(run: Path, starts: Sequence[Start], lines: Sequence[step_times.Line]) -> TableRows:
-    """Return what has happened to the job, in the order of time."""
+    """Return the job's starts, size changes and stragglers in chronological order."""
     found = [(event.time, f"job {event.job}: {event.words}") for event in record.history(run)]
     found += [(change.time, str(change)) for change in read_size_changes(run)]
     for number, start in enumerate(starts, 1):
@@ -388,7 +388,7 @@ def _settings(
         settings["comm"] = f"{summary['comm']} (chosen by auto)"
     if submitted:
         settings |= {"site": submitted.site, "template": submitted.template}
-        # Defaults would mislead: they name a container and servers, also where there are none.
+        # Hide defaults, which name a container runtime and servers even if the job uses neither.
         usual = {k: v for k, v in vars(Settings()).items() if k not in _ALWAYS}
         given = submitted.settings.items()
         settings |= {k: v for k, v in given if v not in (None, "", [], {}, usual.get(k))}
@@ -418,12 +418,12 @@ def _rows(values: Mapping[str, Any], prefix: str = "") -> TableRows:
 
 
 def rank_table(lines: Sequence[Line], beats: Sequence[Heartbeat], now: float) -> RankTable:
-    """Return the table of a run.
+    """Build the per-rank table of a run.
 
     Args:
-        lines: where the time of its steps went.
-        beats: the last heartbeats of the ranks, if they are training.
-        now: the present time, in seconds since 1970.
+        lines: The recorded step times.
+        beats: The latest heartbeats, if the ranks are still training.
+        now: The current Unix time.
     """
     times, hosts = _mean_steps(lines), lines[-1].hosts if lines else ()
     known = {beat.rank: beat for beat in beats}
@@ -461,12 +461,12 @@ def rank_table(lines: Sequence[Line], beats: Sequence[Heartbeat], now: float) ->
 
 
 def _alone(parts: Mapping[str, float] | None) -> float:
-    """Return the time in which a rank did not wait: for the one with the most, others wait."""
+    """Return a rank's busy time per step. The other ranks wait for the busiest one."""
     return sum(value for part, value in (parts or {}).items() if part != "waiting")
 
 
 def _mean_steps(lines: Sequence[Line]) -> dict[int, dict[str, float]]:
-    """Return the parts of a mean step by rank, in seconds, with the last number of ranks."""
+    """Return each rank's mean seconds per phase, over the steps with the latest world size."""
     used = [line for line in lines if len(line.ranks) == len(lines[-1].ranks)]
     steps = sum(line.steps for line in used)
     if not steps:
@@ -479,7 +479,7 @@ def _mean_steps(lines: Sequence[Line]) -> dict[int, dict[str, float]]:
 
 
 def is_secret(name: str, value: str) -> bool:
-    """Guess whether a setting is a secret. A token of a language model is not.
+    """Guess whether a setting is a secret. Options about language-model tokens are not.
 
     >>> is_secret("--hf-token", "hf_abc"), is_secret("--max-tokens", "512")
     (True, False)

@@ -1,4 +1,4 @@
-"""``hpc-dl resume``."""
+"""``hpc-dl resume``: resubmit the job script of a run."""
 
 import sys
 

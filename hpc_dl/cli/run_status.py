@@ -1,4 +1,4 @@
-"""The status of submitted runs, from Slurm and from the files in their directories."""
+"""Find runs and determine their status, from Slurm and from the files in their directories."""
 
 import errno
 import json
@@ -25,29 +25,29 @@ from hpc_dl.observe.provenance import read_starts
 from hpc_dl.observe.run_directory import END, METRICS, SUMMARY
 from hpc_dl.observe.step_times import read_last
 
-#: Seconds between two calls of Slurm: at first, and after some time.
+#: The initial and the maximum interval for polling Slurm, in seconds.
 MIN_INTERVAL, MAX_INTERVAL = 0.5, 15.0
 #: The line of a traceback that names the error.
 _ERROR = re.compile(r"^(?:\w+\.)*\w*(?:Error|Exception): .*", re.MULTILINE)
-#: Errors that only Slurm reports: a wrong --mpi, a crash, memory that ran out.
+#: Errors that only Slurm reports, such as an invalid --mpi, a crash or an out-of-memory kill.
 _SLURM_ERROR = re.compile(r"^(?:srun|slurmstepd): error: .*", re.MULTILINE)
-#: The end of a log that is searched for them.
+#: The number of bytes at the end of a log that are searched for errors.
 _TAIL_BYTES = 1 << 16
 #: The states of a task, in the order in which they are ranked.
 STATES = COMPLETE, UNFINISHED, DIVERGED = "complete", "not finished", "diverged"
 
 
 class JobStatus(NamedTuple):
-    """The status of a job, or of one task of an array.
+    """The status of a job, or of one task of a job array.
 
     Args:
-        run: the directory of its results.
-        job: its id.
-        state: one word.
-        message: why it waits or failed, or the last event of its history.
-        starts: how often it has started.
-        progress: how far training is.
-        code: the exit code of a job that has ended; None before.
+        run: The run directory.
+        job: The Slurm job ID, or an empty string for a launched run.
+        state: A single word, such as ``running``.
+        message: Why the job is pending or has failed, or else the last event in its history.
+        starts: The number of times that the job has started.
+        progress: The training progress, as text.
+        code: The exit code, or None if the job has not ended.
     """
 
     run: Path
@@ -60,20 +60,20 @@ class JobStatus(NamedTuple):
 
 
 def job_statuses(run: Path) -> list[JobStatus]:
-    """Return the status of a run's jobs: of a chain the current one, of an array all tasks.
+    """Return the status of a run's job, of a chain's current job, or of every task of an array.
 
     Raises:
-        LaunchError: Slurm does not answer.
+        LaunchError: Slurm does not respond.
     """
     submitted = record.read(run)
     said = any(event.words == "finished" for event in record.history(run)[-1:])
-    # The supervisor says so before it removes staged files, and only then does the outcome count.
+    # The supervisor logs "finished" before it removes staged files. Until then, ignore the outcome.
     if said and record.outcome(run) == "finished":
         # Slurm may have forgotten the job.
         return [_job_status(run, False, Job(jobs.ids(submitted.jobs[-1:]), ""))]
     found: list[Job] = []
     for one in submitted.jobs:
-        # Of the jobs of a chain, the first that has not ended is the current one.
+        # A chain's current job is the first that has not ended.
         found = jobs.find(one) or [Job(jobs.ids([one]), "")]
         if not all(job.ended for job in found) and found[0].state:
             break
@@ -83,12 +83,12 @@ def job_statuses(run: Path) -> list[JobStatus]:
 
 
 def _add_forgotten_tasks(run: Path, number: str, known: list[Job]) -> list[Job]:
-    """Add the tasks that Slurm has forgotten, some minutes after their end."""
+    """Add the array tasks that Slurm has purged, which it does a few minutes after they end."""
     tasks = {job.number.partition("_")[2]: job for job in known if "_" in job.number}
     for path in run.glob("[0-9]*/slurm/history"):
         task = path.parents[1].name
         tasks.setdefault(task, Job(f"{number}_{task}", ""))
-    # Pending tasks are one entry, as 3-7.
+    # Pending tasks share one entry, such as 3-7.
     return sorted(tasks.values(), key=lambda job: int(re.findall(r"\d+", job.number)[1])) or known
 
 
@@ -135,7 +135,7 @@ def mark_diverged(status: JobStatus) -> JobStatus:
 
 def last_error(log: Path) -> str:
     """Return the last error in a job's log, or that the disk is full and the log incomplete."""
-    if not log.exists():  # it never started
+    if not log.exists():  # The job never started.
         return ""
     try:
         with tempfile.TemporaryFile(dir=log.parent) as file:
@@ -154,7 +154,7 @@ def last_error(log: Path) -> str:
 
 
 def progress(folder: Path, running: bool) -> str:
-    """Return how far a run is, and the time that is left if it is running."""
+    """Return a run's progress as a percentage, with the remaining time if it is running."""
     position = read_run_position(folder)
     if position is None:
         return ""
@@ -166,10 +166,10 @@ def progress(folder: Path, running: bool) -> str:
 
 
 def find_run(named: str | None) -> Path:
-    """Return a run directory by its path or by the id of a job; by default the newest.
+    """Return a run directory by its path or Slurm job ID; by default, the newest submitted run.
 
     Raises:
-        OptionError: there is none.
+        OptionError: There is no such run.
     """
     known = record.runs(Path("runs"))
     if named is None:
@@ -186,11 +186,11 @@ def find_run(named: str | None) -> Path:
 
 
 def _owner(named: str, known: Iterable[Path]) -> tuple[Path, str] | None:
-    """Return the newest run that has a job of this id, and the job as sbatch has printed it.
+    """Return the newest run that has a job with this ID, and the job as sbatch printed it.
 
     Raises:
-        OptionError: jobs of two clusters have this id.
-        DataError: no run has one that can be read, and one cannot be read.
+        OptionError: Jobs on several clusters have this ID.
+        DataError: No readable run has the job, and some run's submission is corrupt.
     """
     given, where = jobs.split_cluster(named)
     number = given.partition("_")[0]
@@ -199,7 +199,7 @@ def _owner(named: str, known: Iterable[Path]) -> tuple[Path, str] | None:
     for run in known:
         try:
             several = record.read(run).jobs
-        except DataError as error:  # report it only if no other run has the job
+        except DataError as error:  # Report this only if no other run has the job.
             damaged = error
             continue
         for one in several:
@@ -209,18 +209,20 @@ def _owner(named: str, known: Iterable[Path]) -> tuple[Path, str] | None:
         raise damaged
     if len(found) > 1:
         runs = ", ".join(map(str, found.values()))
-        raise OptionError(f"jobs {named} of several clusters belong to {runs}; name the run")
+        raise OptionError(
+            f"job ID {named} exists on several clusters, in {runs}; pass the run directory"
+        )
     return next(((run, one) for one, run in found.items()), None)
 
 
 def jobs_of(named: str) -> tuple[str, ...]:
-    """Return the jobs of a run directory, or of a job's id, as sbatch has printed them.
+    """Return the jobs of a run directory or job ID, as sbatch printed them.
 
-    An id of a run in ./runs stands for all jobs of that run, as a chain has several; that of one
-    task of an array for this task.
+    The ID of a run in ./runs selects all of that run's jobs, of which a chain has several. The ID
+    of an array task selects only that task.
 
     Raises:
-        OptionError: the directory has none.
+        OptionError: The directory was never submitted.
     """
     if not named[:1].isdigit() or Path(named).is_dir():
         return record.read(Path(named)).jobs
@@ -233,7 +235,7 @@ def jobs_of(named: str) -> tuple[str, ...]:
 
 
 def poll_intervals() -> Iterator[float]:
-    """Yield growing intervals between calls of Slurm: the end of a short job shows soon."""
+    """Yield increasing intervals for polling Slurm, so that a short job is noticed quickly."""
     pause = MIN_INTERVAL
     while True:
         yield pause
@@ -241,7 +243,7 @@ def poll_intervals() -> Iterator[float]:
 
 
 def wait_for(run: Path) -> int:
-    """Wait until the jobs of a run have ended, and print changes; return an exit code."""
+    """Wait for a run's jobs to end, print their state changes, and return the exit code."""
     before = None
     for pause in poll_intervals():
         try:
@@ -260,13 +262,13 @@ def wait_for(run: Path) -> int:
 
 
 def is_launched(run: Path) -> bool:
-    """Tell whether a folder holds a run that was not submitted."""
+    """Return whether a directory holds a run that was started without ``hpc-dl submit``."""
     known = (METRICS, POSITION, SUMMARY, divergence.DIVERGED, END)
     return not (run / record.SUBMIT).exists() and any((run / name).exists() for name in known)
 
 
 def launched_runs(folder: Path) -> list[Path]:
-    """Return such runs below a folder, the newest first."""
+    """Return the launched runs in a directory, newest first."""
     found = [run for run in folder.glob("*") if run.is_dir() and is_launched(run)]
     return sorted(found, key=lambda run: run.stat().st_mtime, reverse=True)
 
@@ -290,18 +292,18 @@ def find_any_run(named: str | None, prefer_running: bool = False) -> Path:
 
 
 def is_running(run: Path) -> bool:
-    """Tell whether any rank has sent a heartbeat lately."""
+    """Return whether any rank has sent a heartbeat recently."""
     return last_heartbeat(run)[1]
 
 
 def record_exit(run: Path, code: int, message: str) -> None:
-    """Record how a launched job ended. Only its owner can read the file: errors may quote tokens."""
+    """Record how a launched job ended. The file is private, because errors may quote secrets."""
     end = {"code": code, "message": message.partition("\n")[0]}
     record.write_private(run / END, json.dumps(end) + "\n")
 
 
 def has_records(run: Path) -> bool:
-    """Return whether the ranks or Slurm have left files that show how far a run is."""
+    """Return whether the ranks or Slurm have written files that show the run's progress."""
     return any((run / name).exists() for name in (record.SUBMIT, METRICS, POSITION, SUMMARY))
 
 
@@ -318,7 +320,7 @@ def status_from_exit(run: Path) -> JobStatus | None:
 
 
 def launched_status(run: Path) -> JobStatus:
-    """Return the status of such a run, from its files alone."""
+    """Return the status of a launched run, from its files alone."""
     latest, runs_now = last_heartbeat(run)
     if not runs_now and (ended := status_from_exit(run)) is not None:
         return mark_diverged(ended)
@@ -328,7 +330,7 @@ def launched_status(run: Path) -> JobStatus:
     message = changes[-1].describe() if changes else ""
     if runs_now and (times := read_last(run)) is not None and times.slow is not None:
         message = times.slow.describe()
-    if state == "stopped" and latest is not None:  # killed, or in a very long step
+    if state == "stopped" and latest is not None:  # It was killed, or is in a very long step.
         message = f"no heartbeat for {duration(time.time() - latest)}"
     code = None if runs_now else 0 if complete else 1
     starts, done = len(read_starts(run)), progress(run, runs_now)

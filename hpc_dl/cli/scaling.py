@@ -1,4 +1,4 @@
-"""``hpc-dl scaling``: the same job on several numbers of ranks, and how well it scales."""
+"""``hpc-dl scaling``: run a job at several sizes, and report its strong or weak scaling."""
 
 import csv
 import io
@@ -39,56 +39,56 @@ from hpc_dl.observe.run_directory import END, METRICS
 from hpc_dl.observe.step_times import read_last
 from hpc_dl.sync.auto.step_recorder import VARIABLE
 
-#: What is compared, in the run directory; and how a run ended that was launched here.
+#: The file that identifies the study, so that rerunning the command continues it.
 KEY = "scaling.json"
 LOG = "job.log"
 
 FORMATS = ("text", "csv", "json")
-#: Exit codes of runs that have ended well: at their end, after a save, or when their time was over.
+#: Exit codes of runs that completed, stopped after a checkpoint, or reached their time limit.
 _ENDED = (0, 75, TIMED_OUT)
 _NO_SPEED = (
-    "reported no speed: call hvd.report(step=step) after each step, and let it run for more steps "
+    "reported no throughput: call hvd.report(step=step) after each step, and run for more steps "
     "or --minutes"
 )
 
-#: Parameters that only jobs on Slurm have, besides their settings.
+#: Parameters that apply only to Slurm jobs, in addition to the job settings.
 _SLURM = ("site", "after", "pairs", "sbatch_arg", "dry_run", "wait")
 
 
 class Batch(NamedTuple):
-    """The samples of a step."""
+    """The batch size of a scaling study."""
 
     whole: int | None
-    """Over all ranks; None: each has those of the script."""
+    """The global batch size, or None to keep the script's per-rank batch size."""
     option: str
-    """Of the script, for the samples of a rank."""
+    """The script's option for the per-rank batch size."""
 
     def arguments(self, ranks: int) -> tuple[str, ...]:
-        """Return the arguments of the script for so many ranks.
+        """Return the script arguments that set the per-rank batch size for ``ranks`` ranks.
 
         Raises:
-            OptionError: they cannot have equally many samples.
+            OptionError: The global batch size is not divisible by ``ranks``.
         """
         if self.whole is None:
             return ()
         if self.whole % ranks:
             raise OptionError(
-                f"--global-batch {self.whole} does not divide among {ranks} ranks; give a multiple "
-                "of each number of ranks"
+                f"--global-batch {self.whole} is not divisible by {ranks} ranks; pass a multiple "
+                "of every number of ranks"
             )
         return (f"--{self.option.lstrip('-')}={self.whole // ranks}",)
 
 
 def run_folder(given: Path | None, key: Mapping[str, Any], create: bool = True) -> Path:
-    """Return the directory of all runs: that of the same command before, or a new one.
+    """Return the study's directory, reusing the one of an earlier identical command.
 
     Args:
-        given: by the user.
-        key: what is compared.
-        create: make it, if it is new.
+        given: The value of ``--run-dir``.
+        key: The command and settings that identify the study.
+        create: Whether to create the directory if it is new.
 
     Raises:
-        OptionError: the given one holds other runs.
+        OptionError: ``given`` holds a different study.
     """
     if given is None:
         known = sorted(Path("runs").glob(f"*/{KEY}"), key=lambda path: path.stat().st_mtime)
@@ -100,7 +100,7 @@ def run_folder(given: Path | None, key: Mapping[str, Any], create: bool = True) 
     folder = make_run_folder(given, f"{label(key['command'])}-scaling", goes_on=True)
     path = folder / KEY
     if path.exists() and _read(path) != key:
-        raise OptionError(f"{folder} holds the runs of another command; give another --run-dir")
+        raise OptionError(f"{folder} holds the runs of another command; pass a different --run-dir")
     write_private(path, json.dumps(key, indent=2) + "\n")
     return folder
 
@@ -115,11 +115,11 @@ def _read(path: Path) -> Any:
 def launch_size(
     words: Sequence[str], ranks: int, hosts: str | None, minutes: float, place: Path
 ) -> None:
-    """Run the script on so many ranks of this machine, or of the first hosts, and wait.
+    """Run the script on ``ranks`` ranks, locally or on the first hosts, and wait for it.
 
     Args:
-        words: the script, or ``-m`` and a module, and its arguments.
-        place: the directory of this run.
+        words: The script, or ``-m`` and a module, followed by its arguments.
+        place: The directory of this run.
     """
     module = words[0] == "-m"
     script, *arguments = words[module:]
@@ -137,7 +137,7 @@ def launch_size(
     click.echo(f"{ranks} rank(s), for up to {minutes:g} min; output in {log}", err=True)
     with log.open("wb") as output:
         result = launch(request, output, output)
-    if result.interrupted and result.code >= 128:  # The user ends the other sizes, too.
+    if result.interrupted and result.code >= 128:  # An interrupt also skips the remaining sizes.
         raise SystemExit(result.code)
     record_exit(place, result.code, result.message)
 
@@ -155,8 +155,8 @@ def first_hosts(hosts: str | None, ranks: int) -> list[str]:
 
 
 def submit_size(job: JobRequest, requested: Mapping[str, Any], minutes: float, place: Path) -> None:
-    """Submit a job that runs once, for so many minutes, in the directory ``place``."""
-    job = job._replace(run_dir=place, wait=False)  # The others are to be in the queue, too.
+    """Submit a job that runs for ``minutes`` in the directory ``place`` and is not requeued."""
+    job = job._replace(run_dir=place, wait=False)  # Queue all sizes before waiting.
     warned = int(requested.get("warn_seconds", Settings.warn_seconds))
     seconds = math.ceil(60 * minutes) + warned
     time = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
@@ -168,14 +168,14 @@ def submit_size(job: JobRequest, requested: Mapping[str, Any], minutes: float, p
     _make_fresh_directory(place)
     said = io.StringIO()
     try:
-        with redirect_stdout(said), redirect_stderr(said):  # standard output is for the results
+        with redirect_stdout(said), redirect_stderr(said):  # Keep stdout for the results.
             submit_job(job, settings, "train")
     finally:  # This command has no --time.
         click.echo(said.getvalue().replace("more --time", "more --minutes"), nl=False, err=True)
 
 
 def _make_fresh_directory(place: Path) -> None:
-    """Make the directory of a run, and keep that of one that has failed under another name."""
+    """Create an empty run directory, renaming the one of an earlier failed attempt."""
     if place.exists():
         names = (place.with_name(f"{place.name}-failed-{n}") for n in itertools.count(1))
         place.rename(next(name for name in names if not name.exists()))
@@ -183,22 +183,22 @@ def _make_fresh_directory(place: Path) -> None:
 
 
 class Size(NamedTuple):
-    """A run on some ranks."""
+    """The state and measurements of the run at one size."""
 
     number: int
-    """Of ranks or nodes, as the user has given it."""
+    """The number of ranks or nodes, as given by the user."""
     ranks: int
     state: str
-    """In words; empty for one with a result."""
+    """Why there is no result; empty if there is one."""
     is_due: bool = False
-    """Whether to start it, perhaps again."""
+    """Whether the run needs to be started or retried."""
     speed: float | None = None
-    """Steps a second."""
+    """The throughput in steps/s."""
     samples: float | None = None
-    """Of a step, over all ranks."""
+    """The global batch size."""
     counted: str = "batches"
     waiting: float | None = None
-    """The part of the time in which ranks wait for the reduction and for each other."""
+    """The fraction of time spent in gradient reduction and waiting for other ranks."""
 
 
 def read_size(place: Path, number: int, ranks: int) -> Size:
@@ -212,7 +212,8 @@ def read_size(place: Path, number: int, ranks: int) -> Size:
             state = ", ".join(filter(None, (status.state, status.message)))
             return empty._replace(state=state, is_due=False)
         failure = f"{status.state}: {status.message}" if status.code not in _ENDED else ""
-        # Slurm may have ended it in time, whatever the script makes of that.
+        # The measurement is valid even if the script failed when Slurm stopped it at the time
+        # limit.
         found = _measured(place, empty)
         return found if found.speed else empty._replace(state=failure or _NO_SPEED)
     try:
@@ -225,7 +226,7 @@ def read_size(place: Path, number: int, ranks: int) -> Size:
 
 
 def _measured(place: Path, empty: Size) -> Size:
-    """Return the speed of a run that has ended."""
+    """Return the measurements of a run that has ended."""
     position = read_run_position(place)
     if position is not None and position.speed:
         counted = position.counted if position.samples else "batches"
@@ -239,7 +240,7 @@ def _measured(place: Path, empty: Size) -> Size:
 
 
 def _waiting(place: Path) -> float | None:
-    """Return the part of the time in which ranks wait, in the mean over all; None: not known."""
+    """Return the mean fraction of time in reduction and waiting, or None if it was not recorded."""
     line = read_last(place)
     if line is None or not (total := sum(rank.total for rank in line.ranks)):
         return None
@@ -247,7 +248,7 @@ def _waiting(place: Path) -> float | None:
 
 
 def _reported_speed(path: Path) -> float | None:
-    """Return the steps a second in the later half of what a script has reported."""
+    """Return the steps/s over the second half of a script's reported metrics."""
     records = read_metrics(path) if path.exists() else []
     known = [record for record in records if "seconds" in record and "step" in record]
     steps = steps_over_epochs(training_steps(known))
@@ -262,11 +263,11 @@ def _reported_speed(path: Path) -> float | None:
 
 
 def rows(sizes: Sequence[Size], unit: str, strong: bool) -> list[dict[str, Any]]:
-    """Return a row for each size: throughput, and efficiency compared with the smallest one.
+    """Return one row per size, with its throughput and its efficiency relative to the smallest.
 
     Args:
-        unit: what the user has given numbers of.
-        strong: whether the batch of a step is the same for all sizes.
+        unit: ``"ranks"`` or ``"nodes"``.
+        strong: Whether the global batch size is the same at every size.
     """
     found: list[dict[str, Any]] = []
     base: tuple[float, int] | None = None
@@ -289,7 +290,7 @@ def rows(sizes: Sequence[Size], unit: str, strong: bool) -> list[dict[str, Any]]
 
 
 def _same_columns(found: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Give all rows the column of throughput that those with a result have."""
+    """Rename the throughput column of every row to match the rows that have a result."""
     known = {k for row in found for k, v in row.items() if k.endswith("_per_second") and v}
     name = next(iter(known), "batches_per_second")
     return [
@@ -352,11 +353,7 @@ def _numbers(_: click.Context, option: click.Parameter, text: str | None) -> tup
 
 
 def _refuse_slurm_options(names: Collection[str]) -> None:
-    """Refuse options that only jobs on Slurm have.
-
-    Raises:
-        OptionError: one is given.
-    """
+    """Raise an `OptionError` if any of these Slurm-only options is set."""
     given = given_options()
     for option in click.get_current_context().command.params:
         if option.name in names and option.name in given:
@@ -451,7 +448,7 @@ def command(
     per_node = 1 if ranks else merge(load(job.site).settings, requested).tasks_per_node
     batch = Batch(global_batch, batch_option)
     sizes = ranks or nodes
-    for size in sizes:  # Refuse what does not fit before anything runs.
+    for size in sizes:  # Validate every size before running any.
         batch.arguments(size * per_node)
         first_hosts(hosts, size)
     key = {
@@ -461,7 +458,7 @@ def command(
         "per_node": per_node,
         "global_batch": global_batch,
     }
-    if nodes:  # Without --after, which says nothing once that job has ended.
+    if nodes:  # Omit --after, which is meaningless once that job has ended.
         settings = job._replace(after=None).settings()
         key |= json.loads(json.dumps({"site": job.site, "settings": settings}))
     folder = run_folder(job.run_dir, key, create=not job.dry_run)
@@ -487,5 +484,5 @@ def command(
     show(found, folder, kind, "ranks" if ranks else "nodes", strong=global_batch is not None)
     if any(size.speed is None for size in found):
         again = shlex.join(["hpc-dl", *sys.argv[1:]])
-        click.echo(f"For what is missing run the same command again: {again}", err=True)
+        click.echo(f"To complete the missing sizes, rerun: {again}", err=True)
     sys.exit(any(size.is_due for size in found))

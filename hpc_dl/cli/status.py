@@ -1,4 +1,4 @@
-"""``hpc-dl status``."""
+"""``hpc-dl status``: show the state and progress of runs."""
 
 import json
 from pathlib import Path
@@ -58,13 +58,13 @@ def command(run: str | None, as_json: bool) -> None:
 
 
 def _fields(status: JobStatus) -> dict[str, object]:
-    """Return a status as ``--json`` prints it; scripts know its message as ``said``."""
+    """Return a status for ``--json``. Existing scripts read the message under the key ``said``."""
     fields = status._asdict() | {"run": str(status.run)}
     return {("said" if name == "message" else name): value for name, value in fields.items()}
 
 
 def _job_statuses(run: Path, alone: bool) -> list[JobStatus]:
-    """Return the status of a run's jobs; a damaged run does not hide the others."""
+    """Return the status of a run's jobs. A corrupt run does not hide the other runs."""
     if is_launched(run):
         return [launched_status(run)]
     try:

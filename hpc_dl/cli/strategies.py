@@ -1,4 +1,4 @@
-"""``hpc-dl strategies``: the synchronisation strategies and their options."""
+"""``hpc-dl strategies``: list the synchronization strategies and their options."""
 
 from dataclasses import fields
 

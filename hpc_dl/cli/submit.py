@@ -1,4 +1,4 @@
-"""``hpc-dl submit``, and the options that it shares with ``hpc-dl sweep``."""
+"""``hpc-dl submit``, and the job options that it shares with ``sweep`` and ``scaling``."""
 
 import shlex
 import sys
@@ -21,7 +21,7 @@ from hpc_dl.launch.slurm.stage_options import warn_unnamed_data
 from hpc_dl.launch.slurm.submission import label, prepare, submit
 from hpc_dl.observe import make_run_folder
 
-#: Settings that are options, too: name -> (type, help).
+#: Settings that have their own command-line option, with its type and help text.
 _SETTINGS = {
     "nodes": (int, "Number of nodes."),
     "tasks_per_node": (int, "Ranks per node."),
@@ -48,21 +48,21 @@ class ScriptCommand(click.Command):
     """A command that runs a script, whose own options come after ``--``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse; the error for an unknown option explains where options of the script stand."""
+        """Parse the arguments; on an unknown option, explain that script options follow ``--``."""
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
-            text = f"{error.format_message()} An option of the script comes after `--`."
+            text = f"{error.format_message()} Put the script's own options after `--`."
             raise click.UsageError(text, ctx) from None
 
 
 class JobRequest(NamedTuple):
-    """What the arguments of ``job_settings`` say: a script, and how Slurm is to run it."""
+    """A script and its Slurm options, as parsed by `job_settings`."""
 
     command: tuple[str, ...]
     """The script, or ``-m`` and a module, and its arguments."""
     given: Mapping[str, Any]
-    """Settings that are options, by name; None where it is not given."""
+    """The settings that have their own option, by name. Those not given are None."""
     site: str
     after: str | None
     pairs: tuple[str, ...]
@@ -72,7 +72,7 @@ class JobRequest(NamedTuple):
     wait: bool
 
     def settings(self, more: Mapping[str, Any] | None = None) -> dict[str, Any]:
-        """Return all settings that are given, and ``more`` of them."""
+        """Return all settings that the user gave, combined with ``more``."""
         return read_options({**self.given, **(more or {})}, self.pairs, self.sbatch_arg, self.after)
 
 
@@ -112,11 +112,11 @@ def _listing_option(
 
 
 def job_settings(function: Any, without: Collection[str] = ()) -> Any:
-    """Add a script, and the options that describe its job, to a click command.
+    """Add the script argument and the Slurm options to a click command.
 
     Args:
-        function: gets them as a ``JobRequest``, and its own options by name.
-        without: settings that the command has itself.
+        function: Receives them as a `JobRequest`, and its own options as keyword arguments.
+        without: Settings for which the command defines its own options.
     """
 
     @wraps(function)
@@ -237,7 +237,7 @@ def command(
     more: dict[str, Any] = {"array": array}
     if elastic or grow:
         if template not in (None, "elastic"):
-            raise OptionError(f"--elastic and --grow require the template elastic, not {template}")
+            raise OptionError(f"--elastic and --grow require the elastic template, not {template}")
         template = "elastic"
         more |= {"keep_running": "true", "grow_nodes": grow}
     requested = job.settings(more)
@@ -255,11 +255,11 @@ def submit_job(
     template: str,
     tasks: Sequence[Mapping[str, str]] = (),
 ) -> None:
-    """Submit a job, or only print its script; print the next commands.
+    """Submit a job and print how to follow it, or print its script for ``--dry-run``.
 
     Args:
-        job: says what runs where.
-        settings: all that differ from those of the site.
+        job: The script and its options.
+        settings: The settings that override the site profile.
     """
     make = partial(prepare, job.command, load(job.site), settings, template, tasks=tasks)
     submission = make(run=job.run_dir, submitted=not job.dry_run)
@@ -268,7 +268,7 @@ def submit_job(
         missing = unset_settings(submission.record.template, merge(submission.record.settings))
         click.echo(f"unset: {', '.join(missing)}", err=True)
         return
-    if job.run_dir is None:  # the job is valid: now it gets a directory that no other job has
+    if job.run_dir is None:  # The job is valid, so reserve a unique directory for it.
         submission = make(run=make_run_folder(None, label(job.command)))
     submitted = submit(submission)
     run = submission.work.run
@@ -287,26 +287,26 @@ def submit_job(
 def read_options(
     given: Mapping[str, Any], pairs: Sequence[str], more: Sequence[str], after: str | None
 ) -> dict[str, Any]:
-    """Return the settings from the options of the command line.
+    """Convert command-line options to job settings.
 
     Args:
-        given: options by name; those that were not given are None.
-        pairs: ``key=value``.
-        more: options for sbatch.
-        after: the id or the run directory of a job to wait for.
+        given: Options by name. Those not given are None.
+        pairs: The ``KEY=VALUE`` arguments of ``--set``.
+        more: Extra sbatch options.
+        after: The ID or run directory of a job to wait for.
     """
-    if given.get("stage_data") == "":  # as from a variable of the shell that is not set
-        raise OptionError("--stage-data is empty; name a file or a folder")
+    if given.get("stage_data") == "":  # For example, from an unset shell variable.
+        raise OptionError("--stage-data is empty; pass a file or a directory")
     named = [f"{key}={value}" for key, value in given.items() if value is not None]
     found = {**read(pairs), **read(named, "option")}
     for option in more:
         if not option.startswith("-"):
-            raise OptionError(f"--sbatch-arg {option!r}: write it as --sbatch-arg=--option=value")
+            raise OptionError(f"--sbatch-arg {option!r}: expected --sbatch-arg=--option=value")
     if after is not None and (job := _job_to_wait_for(after)):
         number, where = jobs.split_cluster(job)
         waits = (found.get("dependency"), f"afterok:{number}")
         found["dependency"] = ",".join(filter(None, waits))
-        # A job can wait for others of its own cluster only.
+        # Dependencies work only within one cluster.
         more = (*more, *where)
     if more:
         found["sbatch_args"] = (*found.get("sbatch_args", ()), *more)
@@ -314,15 +314,15 @@ def read_options(
 
 
 def _job_to_wait_for(after: str) -> str:
-    """Return the job to wait for; nothing if it has succeeded already.
+    """Return the job to depend on, or an empty string if it has already succeeded.
 
     Raises:
-        OptionError: it has failed, and would never succeed.
+        OptionError: The job has ended without succeeding.
     """
     if Path(after).is_dir() and record.outcome(Path(after)) == "finished":
         return ""
     job = jobs_of(after)[-1]
-    # Slurm forgets jobs some minutes after their end; it would then not wait at all, or for ever.
+    # Slurm purges jobs minutes after they end. A dependency on one is ignored or never satisfied.
     try:
         known = jobs.find(job)
     except MissingComponentError:  # --dry-run works without Slurm

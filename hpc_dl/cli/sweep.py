@@ -1,4 +1,4 @@
-"""``hpc-dl sweep``: a grid search as one job array, and its report."""
+"""``hpc-dl sweep``: submit a grid search as one job array, and rank and tabulate its results."""
 
 import csv
 import itertools
@@ -41,12 +41,12 @@ _NAME = re.compile(r"[A-Za-z][\w-]*")
 
 
 class SweepGroup(click.Group):
-    """``sweep report`` is a command; ``sweep SCRIPT`` starts one."""
+    """A click group in which ``sweep SCRIPT`` is short for ``sweep start SCRIPT``."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Treat a name that is no command as a script."""
+        """Treat any name that is not a subcommand as a script."""
         if args and args[0] not in self.commands:
             return "start", start, args
         return super().resolve_command(ctx, args)
@@ -120,7 +120,7 @@ def report(run: str | None, metric: str | None, lowest: bool | None) -> None:
     """Compare the runs of a sweep in a table, and write sweep.csv and sweep.png.
 
     Complete runs come first, from best to worst. Unfinished runs follow with their latest values,
-    and diverged runs stand last.
+    and diverged runs come last.
 
     \b
     Examples:
@@ -219,7 +219,7 @@ class Result(NamedTuple):
 
     @property
     def label(self) -> str:
-        """The settings in one line."""
+        """The task's settings, on one line."""
         return "  ".join(f"{key} {value}" for key, value in self.task.items())
 
     def value(self, metric: str) -> float | None:

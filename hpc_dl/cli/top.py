@@ -28,7 +28,7 @@ from hpc_dl.observe.heartbeat import (
 
 #: A rank is shown in red once it has missed this many heartbeats.
 LATE_INTERVALS = 10
-#: How many changes of the number of ranks are shown.
+#: The number of recent size changes to show.
 CHANGES = 5
 #: A job with more than ``MAX_ROWS`` ranks is summarized, and only ``OUTLIERS`` ranks are listed.
 MAX_ROWS, OUTLIERS = 32, 12
@@ -98,14 +98,14 @@ def make_table(
     times: record.Line | None = None,
     show_all: bool = False,
 ) -> Table:
-    """Return a table with what each rank is doing, and what concerns all below it.
+    """Return a table with one row per rank, and a caption about the job as a whole.
 
     Args:
-        beats: the last heartbeat of each rank.
-        now: seconds since 1970.
-        changes: of the number of ranks; the last ones are shown.
-        times: where the time of the ranks' steps goes.
-        show_all: list every rank, however many there are.
+        beats: The latest heartbeat of each rank.
+        now: The current Unix time.
+        changes: The size changes of an elastic job. The most recent are shown.
+        times: The latest step time breakdown.
+        show_all: Whether to list every rank, even in a large job.
     """
     counted = beats[0].counted if beats else "samples"
     parts = ("data", "compute", "reduction") if times and len(times.ranks) == len(beats) else ()

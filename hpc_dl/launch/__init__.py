@@ -1,1 +1,1 @@
-"""Start jobs on many ranks: here, on other hosts, or on Slurm."""
+"""Launch jobs on many ranks: locally, over ssh, or on Slurm."""

@@ -1,4 +1,4 @@
-"""The launcher's connections to its ranks: their output, their exit reports, their process ids."""
+"""The launcher's connections to local ranks, which carry their output, PIDs and exit reports."""
 
 import contextlib
 import fcntl
@@ -25,7 +25,7 @@ _LONGEST_PATH = 100
 
 @dataclass
 class _Connection:
-    """The state of one connection: its handshake, and what has arrived of the next message."""
+    """The state of one connection: its handshake, and the partial message received so far."""
 
     handshake: Handshake | None = None
     incomplete: bytes = b""
@@ -42,10 +42,10 @@ class _OutputPipe:
 
 
 class RankConnections:
-    """Accept the ranks' connections, write their output to the screen, keep their reports.
+    """Accepts connections from ranks, forwards their output, and collects their exit reports.
 
     Args:
-        screen: where output goes. While its buffer is full, the ranks' output is not read.
+        screen: The destination of the output. Ranks are not read while its buffer is full.
     """
 
     def __init__(self, screen: Screen) -> None:
@@ -70,7 +70,7 @@ class RankConnections:
         self._listener.setblocking(False)
         #: Descriptors of the screen that are not writable yet.
         self._blocked: set[int] = set()
-        self._selector = selectors.PollSelector()  # unlike epoll, poll accepts regular files
+        self._selector = selectors.PollSelector()  # Unlike epoll, poll accepts regular files.
         self._selector.register(self._listener, selectors.EVENT_READ, self._accept)
 
     @property
@@ -80,16 +80,17 @@ class RankConnections:
 
     @property
     def connected_pids(self) -> list[int]:
-        """The process ids of the connected ranks, also of those that have finished the script."""
+        """The PIDs of the connected ranks, including those that have finished the script."""
         return [c.handshake.pid for c in self._connections.values() if c.handshake is not None]
 
     def watch(self, descriptor: int, read: Callable[[], object], *, output: bool = False) -> None:
-        """Also call ``read`` whenever this descriptor is readable.
+        """Call ``read`` whenever ``descriptor`` is readable.
 
         Args:
-            descriptor: what to poll.
-            read: the callback.
-            output: it carries output for the screen, and is not read while the screen is full.
+            descriptor: The file descriptor to poll.
+            read: The callback.
+            output: Whether it carries output for the screen, and so pauses while the screen is
+                full.
         """
         if output:
             self._sources[descriptor] = read
@@ -103,7 +104,7 @@ class RankConnections:
             self._selector.unregister(descriptor)
 
     def poll(self, timeout: float) -> None:
-        """Handle everything that is ready, after at most ``timeout`` seconds."""
+        """Wait up to ``timeout`` seconds for events, and handle all that are ready."""
         self._screen.write_buffered()
         self._watch_screen(self._screen.blocked)
         if self._screen.full is not self._paused:
@@ -120,7 +121,7 @@ class RankConnections:
             self._receive(link)
 
     def take_report(self, rank: int) -> ExitReport | None:
-        """Return the report of a rank that has ended, and forget it."""
+        """Remove and return the exit report of a rank that has ended."""
         self.accept_pending()
         for link, connection in list(self._connections.items()):
             if connection.handshake is not None and connection.handshake.rank == rank:
@@ -129,14 +130,14 @@ class RankConnections:
         return self.exit_reports.pop(rank, None)
 
     def drain(self) -> None:
-        """Read the rest, once no process of the job is left that could write more."""
+        """Read the remaining reports and output, after all of the job's processes have ended."""
         self.accept_pending()
         for link in list(self._connections):
             while link in self._connections and self._receive(link):
                 pass
         for pipe in list(self._outputs):
-            # A process that has escaped the launcher may write for ever. The job itself has
-            # written no more than a pipe holds.
+            # A process that escaped the launcher may write forever. The job's own remaining output
+            # is at most one pipe buffer.
             limit = fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)
             while limit > 0 and (count := self._read_output(pipe)):
                 limit -= count
@@ -175,7 +176,7 @@ class RankConnections:
         self._selector.register(link, selectors.EVENT_READ, partial(self._receive, link))
 
     def _receive(self, link: socket.socket) -> bool:
-        """Read from a rank's connection; return whether there was something."""
+        """Read from a rank's connection, and return whether any data arrived."""
         connection = self._connections[link]
         try:
             flags = socket.MSG_CMSG_CLOEXEC
@@ -194,7 +195,7 @@ class RankConnections:
                 report = protocol.decode_exit_report(message)
                 self.exit_reports.setdefault(connection.handshake.rank, report)
             elif not self._complete_handshake(connection, message):
-                self._close_connection(link)  # this is no rank
+                self._close_connection(link)  # The peer is not a rank.
                 return False
         return True
 
@@ -215,7 +216,7 @@ class RankConnections:
         return True
 
     def _read_output(self, pipe: int) -> int:
-        """Read from a rank's output; return how many bytes there were."""
+        """Forward a rank's available output, and return the number of bytes read."""
         try:
             data = os.read(pipe, _CHUNK)
         except BlockingIOError:

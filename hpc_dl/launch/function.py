@@ -1,4 +1,4 @@
-"""Run a function on several ranks, from a program or notebook that is itself no rank."""
+"""``hpc_dl.run``: call a function on new ranks, from a program or notebook that is not a rank."""
 
 import importlib.util
 import pickle
@@ -55,10 +55,10 @@ def run(
     least = min_num_proc if min_np is None else min_np
     most = max_num_proc if max_np is None else max_np
     is_elastic = least is not None or most is not None
-    # Other machines share the current folder with this one, but rarely /tmp.
+    # Other hosts share the working directory, but rarely /tmp.
     with tempfile.TemporaryDirectory(prefix=".hpc_dl.run.", dir="." if hosts else None) as folder:
         call = Path(folder, "call").resolve()
-        # The path comes first: it is needed to import the modules of what follows.
+        # sys.path comes first, because unpickling the function imports its module.
         call.write_bytes(pickle.dumps(sys.path) + _pickled((func, args, kwargs or {}), func))
         request = Request(
             __name__,
@@ -78,7 +78,7 @@ def run(
 
 
 def _binary_stream(name: str) -> BinaryIO:
-    """Return a standard stream for bytes; those of notebooks accept text only."""
+    """Return a standard stream in binary mode. The streams of a notebook accept only text."""
     stream: BinaryIO = (
         getattr(getattr(sys, name), "buffer", None) or getattr(sys, f"__{name}__").buffer
     )
@@ -91,7 +91,7 @@ def _pickled(value: Any, func: Callable[..., Any]) -> bytes:
         return data
     if getattr(func, "__module__", "__main__") == "__main__":
         raise MissingComponentError(
-            f"{func!r} is defined in the program itself, which ranks cannot import; run `pip "
+            f"{func!r} is defined in the main program, which the ranks cannot import; run `pip "
             "install cloudpickle`, or move the function into a module"
         )
     return pickle.dumps(value)
@@ -102,7 +102,7 @@ def _result_path(call: Path, rank: int) -> Path:
 
 
 def _call_function(call: Path) -> None:
-    """Call the function as one of the ranks, and write its result."""
+    """Call the pickled function on this rank, and write its result to a file."""
     with call.open("rb") as file:
         sys.path[:] = pickle.load(file)
         func, args, kwargs = pickle.load(file)

@@ -1,7 +1,7 @@
-"""Run a job on other hosts: mpirun reaches them over ssh and forwards the output of the ranks.
+"""Run a job on remote hosts, through an mpirun that uses ssh and forwards the ranks' output.
 
-Those ranks cannot connect to the launcher's socket. They write their exit report to stderr, in a
-line that begins with `protocol.REPORT_PREFIX`.
+Remote ranks cannot connect to the launcher's Unix socket. They write their exit report to stderr
+instead, on a line that starts with `protocol.REPORT_PREFIX`.
 """
 
 import os
@@ -25,15 +25,15 @@ from hpc_dl.launch.mpirun import Mpirun
 from hpc_dl.launch.protocol import ExitReport
 from hpc_dl.launch.screen import LineSplitter, Screen
 
-#: Open MPI's option that tags the output of ranks, before version 5 and since, and the pattern of
-#: the tags: job, rank, stream.
+#: Open MPI's output-tagging option before and since version 5, and the pattern of its tags, which
+#: name the job, rank and stream.
 _TAGS = {
     "--tag-output": re.compile(rb"\[\d+,(\d+)\]<(?:stdout|stderr)>:"),
     "--output": re.compile(rb"\[\d+,(\d+)\]<(?:stdout|stderr)>: "),
 }
-#: Seconds between two attempts to write output that a slow reader has not taken.
+#: Seconds between attempts to write to a slow reader.
 _POLL_INTERVAL = 0.05
-#: Seconds between SIGTERM and SIGKILL.
+#: Seconds between SIGTERM and SIGKILL, before scaling by `shutdown_scale`.
 _TERMINATE_TIMEOUT = 10.0
 
 
@@ -70,7 +70,7 @@ def count_ranks(hosts: Sequence[str]) -> int:
 
 
 def names_for_all(hosts: Sequence[str]) -> str:
-    """Return the hosts as one list, in which this machine has a name that the others know.
+    """Join the hosts into one list, replacing localhost with a name that other hosts resolve.
 
     >>> names_for_all(["a:2", "b"])
     'a:2,b'
@@ -80,24 +80,25 @@ def names_for_all(hosts: Sequence[str]) -> str:
 
 
 def host_options(hosts: Sequence[str], mpirun: Mpirun) -> list[str]:
-    """Return mpirun's options to start ranks on these hosts and tag their output.
+    """Return the mpirun options that start ranks on these hosts and tag their output.
 
     Raises:
-        OptionError: this mpirun has no tags.
+        OptionError: The mpirun is not Open MPI's, and cannot tag output.
     """
     if not hosts:
         return []
     if mpirun.family != "openmpi":
         raise OptionError(
-            f"--hosts needs Open MPI's mpirun, and {mpirun.path} is {mpirun.version}; name another "
-            "with --mpirun, or start `python -m hpc_dl.launch.worker SCRIPT` with this one"
+            f"--hosts needs Open MPI's mpirun, but {mpirun.path} is {mpirun.version}; pass "
+            "another with --mpirun, or start `python -m hpc_dl.launch.worker SCRIPT` with this "
+            "one"
         )
     old = re.search(r"Open MPI\) [1-4]\.", mpirun.version)
     return ["--host", ",".join(hosts), *(["--tag-output"] if old else ["--output", "tag"])]
 
 
 def run_on_hosts(job: Job, screen: Screen) -> JobResult:
-    """Run the job to its end and show its output.
+    """Run a job on remote hosts until it ends, and forward its output.
 
     Raises:
         LaunchError: mpirun could not be started.
@@ -156,7 +157,7 @@ def _run_once(job: Job, screen: Screen) -> JobResult:
 def _forward_output(
     mpirun: "subprocess.Popen[bytes]", output: "_TaggedOutput", timer: "_StopTimer", screen: Screen
 ) -> None:
-    """Show what mpirun prints until it closes its streams; end it when its time is over."""
+    """Forward mpirun's output until it closes its streams, and signal it when the timer expires."""
     with selectors.DefaultSelector() as selector:
         for stream in (mpirun.stdout, mpirun.stderr):
             assert stream is not None
@@ -165,7 +166,7 @@ def _forward_output(
             if due := timer.due_signal():
                 mpirun.send_signal(due)
             screen.write_buffered()
-            if screen.full:  # nothing is read, so that the ranks wait for the slow reader
+            if screen.full:  # Stop reading, so that the slow reader blocks the ranks.
                 time.sleep(_POLL_INTERVAL)
                 continue
             for key, _ in selector.select(_POLL_INTERVAL if screen.blocked else 0.2):
@@ -177,7 +178,7 @@ def _forward_output(
 
 
 class _TaggedOutput:
-    """Separates mpirun's output into lines of ranks, exit reports, and mpirun's own messages."""
+    """Demultiplexes mpirun's output into rank output, exit reports and mpirun's own messages."""
 
     def __init__(self, screen: Screen, tag: re.Pattern[bytes]) -> None:
         self.exit_reports: dict[int, ExitReport] = {}
@@ -186,14 +187,15 @@ class _TaggedOutput:
         self._screen, self._tag = screen, tag
 
     def add_line(self, text: bytes, error: bool) -> None:
-        """Handle one line of mpirun's, which may hold unfinished lines of several ranks."""
+        """Handle one line from mpirun, which may contain partial lines of several ranks."""
         before, *pairs = self._tag.split(text)
         if before and not show_message(before, self._screen, self._take_report):
             self.mpirun_output = (self.mpirun_output + before + b"\n")[-(1 << 16) :]
         for rank, line in zip(map(int, pairs[::2]), pairs[1::2], strict=True):
             self.ranks.add(rank)
             if line.startswith(protocol.REPORT_PREFIX):
-                with suppress(ValueError):  # a torn line; mpirun's exit code then has to do
+                # If the line is garbled, fall back to mpirun's exit code.
+                with suppress(ValueError):
                     report = protocol.decode_exit_report(line[len(protocol.REPORT_PREFIX) :])
                     self.exit_reports.setdefault(rank, report)
             else:
@@ -204,7 +206,7 @@ class _TaggedOutput:
 
 
 class _StopTimer:
-    """When the job must end, and the signals that end it."""
+    """Tracks a remote job's deadline, and escalates from SIGTERM to SIGKILL once it passes."""
 
     def __init__(self, timeout: float | None, kill_delay: float) -> None:
         self._kill_delay = kill_delay
@@ -213,10 +215,10 @@ class _StopTimer:
         self._at = float("inf") if timeout is None else time.monotonic() + timeout
 
     def translate(self, number: int, grace: float) -> int:
-        """Return the signal for mpirun, given one that the launcher received.
+        """Return the signal to send to mpirun for a signal that the launcher received.
 
-        On a signal that ends it, mpirun would kill its ranks at once. It forwards SIGUSR1, on
-        which ranks with a Checkpointer save, and the others end.
+        On SIGINT or SIGTERM, mpirun would kill its ranks immediately. It forwards SIGUSR1, however,
+        which makes ranks with a Checkpointer save and terminates the others.
         """
         if number not in (signal.SIGINT, signal.SIGTERM) or self.stop_signal is not None:
             return number
@@ -225,7 +227,7 @@ class _StopTimer:
         return signal.SIGUSR1
 
     def due_signal(self) -> int | None:
-        """Return the signal that mpirun must get now, if any."""
+        """Return the signal that is due for mpirun, if any."""
         if time.monotonic() < self._at:
             return None
         number = signal.SIGKILL if self.expired else signal.SIGTERM

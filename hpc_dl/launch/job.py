@@ -1,4 +1,7 @@
-"""Run one job: start its ranks, show their output, and leave no process behind."""
+"""Run a local job: start its ranks, forward their output and signals, and clean up its processes.
+
+The shutdown timeouts below are for small jobs; `shutdown_scale` extends them for large ones.
+"""
 
 import contextlib
 import math
@@ -28,18 +31,19 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 #: Signals that are only forwarded to the ranks.
 FORWARDED_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT)
 
-#: How often mpirun is started if it finds files that a killed one with its process id has left.
+#: The number of attempts to start mpirun, which fails if a killed mpirun with the same PID left
+#: files behind.
 START_ATTEMPTS = 3
 
-#: Seconds that ranks have to end after a stop signal, unless they handle SIGTERM.
+#: Seconds for ranks to exit after a stop signal, unless they handle SIGTERM.
 STOP_TIMEOUT = 10.0
-#: Seconds that mpirun has to end the job after a rank failed, before the launcher does it.
+#: Seconds for mpirun to abort the job after a rank fails, before the launcher does it.
 FAILURE_TIMEOUT = 2.0
-#: Seconds that ranks have to print their stacks after the time limit, and then to end.
+#: Seconds for ranks to print their stacks at the time limit, and then to exit.
 TRACEBACK_TIMEOUT = 1.0
 TERMINATE_TIMEOUT = 2.0
-#: Seconds that mpirun may outlive ranks that have all finished. That of Open MPI 5.0 can miss the
-#: end of one while the machine is busy, and then waits for ever.
+#: Seconds that mpirun may outlive its finished ranks. On a busy machine, Open MPI 5.0 can miss a
+#: rank's exit and then wait forever.
 MPIRUN_TIMEOUT = 10.0
 #: Seconds that child processes of the ranks may outlive a job that succeeded.
 CHILDREN_TIMEOUT = 1.0
@@ -47,24 +51,24 @@ CHILDREN_TIMEOUT = 1.0
 KILL_TIMEOUT = 2.0
 #: The launcher holds three descriptors per rank, and the soft limit is often 1,024 or less.
 _RANKS_WITHIN_FILE_LIMIT = 64
-#: Seconds for which an unfinished line of rank 0 holds back the lines of other ranks.
+#: Seconds for which a partial line from rank 0 delays the lines of other ranks.
 _LINE_TIMEOUT = 0.3
 _POLL_INTERVAL = 0.1
 
 
 @dataclass(frozen=True)
 class Job:
-    """What to run.
+    """The command that starts a job's ranks, and the job's limits.
 
     Args:
-        command: the program that starts all ranks, with its arguments.
-        environment: its environment.
-        size: the number of ranks that it starts.
-        timeout: seconds after which the job is ended; None for no limit.
-        grace: seconds that ranks have to save on SIGINT, SIGTERM or SIGHUP, if they handle
-            SIGTERM, as those with a Checkpointer do.
-        may_lose_ranks: the job continues without ranks that are killed, and the exit code of
-            ``command`` says whether it succeeded.
+        command: The program that starts all ranks, with its arguments.
+        environment: The program's environment.
+        size: The number of ranks that it starts.
+        timeout: The time limit in seconds, or None for no limit.
+        grace: Seconds for ranks to save after SIGINT, SIGTERM or SIGHUP. It applies if they handle
+            SIGTERM, as a Checkpointer does.
+        may_lose_ranks: Whether the job survives killed ranks. The exit code of ``command`` then
+            determines whether it succeeded.
     """
 
     command: Sequence[str]
@@ -74,7 +78,7 @@ class Job:
     grace: float = 600.0
     may_lose_ranks: bool = False
     is_elastic: bool = False
-    """``command`` also decides which failures end the job, and may start more ranks."""
+    """Whether ``command`` also decides which failures are fatal, and may start new ranks."""
 
 
 def shutdown_scale(size: int) -> float:
@@ -89,13 +93,13 @@ def shutdown_scale(size: int) -> float:
 def show_message(
     line: bytes, screen: Screen, take_report: Callable[[int], ExitReport | None]
 ) -> bool:
-    """Show a line that the program that starts the ranks has for the user; tell whether it is one.
+    """Show a line from the rank starter if it is meant for the user, and return whether it was.
 
     Args:
-        line: what the program has printed.
-        screen: where it goes.
-        take_report: returns the report of a rank, and forgets it. A failure that does not end the
-            job is shown at once.
+        line: A line printed by the program that starts the ranks.
+        screen: The destination.
+        take_report: Removes and returns a rank's exit report, so that a non-fatal failure can be
+            shown immediately.
     """
     if line.startswith(protocol.IGNORED_PREFIX):
         rank = int(line.removeprefix(protocol.IGNORED_PREFIX))
@@ -110,21 +114,21 @@ def show_message(
 
 
 def run_job(job: Job, screen: Screen, terminal: Terminal | None) -> JobResult:
-    """Run the job to its end.
+    """Run a job on this machine until it ends.
 
     Args:
-        job: what to run.
-        screen: where output goes.
-        terminal: the terminal of rank 0, if the user's stdout is one.
+        job: The job to run.
+        screen: The destination of its output.
+        terminal: The pseudo-terminal for rank 0, if stdout is a terminal.
 
     Raises:
-        LaunchError: the program could not be started.
+        LaunchError: The command could not be started.
     """
     return until_started(partial(_run_once, job, screen, terminal))
 
 
 def until_started(run: Callable[[], JobResult]) -> JobResult:
-    """Run a job, and again if its mpirun needs another process id."""
+    """Run a job, and retry if mpirun fails to start because of stale files for its PID."""
     for _ in range(START_ATTEMPTS):
         result = run()
         if not result.needs_another_pid:
@@ -146,7 +150,7 @@ def _run_once(job: Job, screen: Screen, terminal: Terminal | None) -> JobResult:
 
 
 class _JobRun:
-    """A running job, and the signals that are scheduled to end it."""
+    """A running job, with the schedule of signals that shuts it down."""
 
     def __init__(
         self, job: Job, screen: Screen, connections: RankConnections, terminal: Terminal | None
@@ -158,15 +162,15 @@ class _JobRun:
         self._terminal = terminal
         self._mpirun_output, self._mpirun_lines = b"", LineSplitter()
         self._mpirun_output_closed = False
-        #: When lines that rank 0's unfinished line holds back are shown.
+        #: The next time to print the lines that a partial line from rank 0 is delaying.
         self._show_lines_at = 0.0
         self._stop_signal: int | None = None
         self._timed_out = False
-        #: The launcher had to end the job after a rank failed.
+        #: Whether the launcher had to abort the job after a rank failed.
         self._forced = False
-        #: Signals to send to all ranks and mpirun, with their times, in order.
+        #: Pending ``(time, signal)`` pairs for all ranks and mpirun, in order.
         self._scheduled: deque[tuple[float, int]] = deque()
-        #: When all ranks had finished and ended.
+        #: The time at which all ranks had exited successfully.
         self._finished_at = math.inf
 
     def run(self) -> JobResult:
@@ -211,7 +215,7 @@ class _JobRun:
                 stdin=subprocess.DEVNULL if sys.stdin is None or sys.stdin.isatty() else None,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
-                # Ctrl-C then reaches the launcher alone, which forwards it to the ranks.
+                # Ctrl-C then reaches only the launcher, which forwards it to the ranks.
                 start_new_session=True,
                 preexec_fn=partial(processes.die_with_parent, os.getpid()),
             )
@@ -227,7 +231,7 @@ class _JobRun:
                 mpirun.stdout.close()
 
     def _supervise(self, mpirun: "subprocess.Popen[bytes]", signals: deque[int]) -> int:
-        """Return mpirun's exit code, once all output of the job is shown."""
+        """Forward output and signals until the job ends, and return mpirun's exit code."""
         assert mpirun.stdout is not None
         pipe = mpirun.stdout.fileno()
         os.set_blocking(pipe, False)
@@ -259,7 +263,7 @@ class _JobRun:
         limit = time.monotonic() + CHILDREN_TIMEOUT
         while code == 0 and self._connections.open and not signals and time.monotonic() < limit:
             self._poll()
-        # Without a process that could write more, the rest of the output has an end.
+        # Kill all writers first, so that draining the output terminates.
         processes.kill_remaining(self._connections.path, KILL_TIMEOUT * self._scale)
         self._connections.drain()
         while self._read_mpirun_output(pipe):
@@ -270,7 +274,7 @@ class _JobRun:
         return code
 
     def _outlives_ranks(self, now: float) -> bool:
-        """Return whether mpirun still waits for ranks, though all have finished and ended."""
+        """Return whether mpirun has been stuck for too long after all ranks exited successfully."""
         reports = self._connections.exit_reports.values()
         if (
             self._job.may_lose_ranks
@@ -285,7 +289,7 @@ class _JobRun:
     def _poll(self) -> None:
         self._connections.poll(_POLL_INTERVAL)
         if self._job.may_lose_ranks and self._terminal is not None and 0 in self._connections.lost:
-            # The others go on without the rank that draws.
+            # The job continues without rank 0, which owned the terminal.
             while self._draw():
                 pass
             self._connections.unwatch(self._terminal.master)
@@ -297,13 +301,13 @@ class _JobRun:
             self._show_lines_at = now + _LINE_TIMEOUT
 
     def _draw(self) -> bool:
-        """Show what rank 0 drew on its terminal; return whether there was something."""
+        """Forward rank 0's terminal output, and return whether there was any."""
         data = b"" if self._terminal is None else self._terminal.read()
         self._screen.draw(data)
         return bool(data)
 
     def _read_mpirun_output(self, pipe: int) -> bool:
-        """Keep mpirun's own output, which is only shown if it explains a failure."""
+        """Buffer mpirun's own output, which is shown only if it explains a failure."""
         try:
             data = os.read(pipe, 1 << 16)
         except BlockingIOError:
@@ -330,31 +334,32 @@ class _JobRun:
         self._connections.accept_pending()
         ranks = self._connections.connected_pids
         if number in FORWARDED_SIGNALS:
-            # What starts the ranks of an elastic job has to know which signals may end them.
+            # The controller of an elastic job must know which signals may terminate its ranks.
             through_starter = self._job.is_elastic and number != signal.SIGQUIT
             processes.send_signal([mpirun.pid] if through_starter else ranks, number)
             return
-        if self._stop_signal is not None:  # the second one ends the job at once
+        if self._stop_signal is not None:  # A second signal kills the job.
             self._schedule(now, (0, signal.SIGKILL))
             return
         self._stop_signal = number
         # Ranks that have not connected yet can only be reached through mpirun.
         complete = len(self._connections.pids) == self._job.size and not self._job.is_elastic
         processes.send_signal(ranks if complete else [mpirun.pid], number)
-        if self._scheduled:  # a job that is being ended already gets no more time
+        if self._scheduled:  # A shutdown that is in progress is not extended.
             return
         timeout = STOP_TIMEOUT * self._scale
         if any(processes.has_handler(rank, signal.SIGTERM) for rank in ranks):
             timeout = self._job.grace
             name = signal.Signals(number).name
             text = (
-                f"hpc-dl launch: {name}: ranks may save for {timeout:g} s; a second one ends them"
+                f"hpc-dl launch: {name}: ranks may save for {timeout:g} s; a second signal kills "
+                "them"
             )
             self._screen.write_line(text.encode(), error=True)
         self._schedule(now + timeout, (0, signal.SIGTERM))
 
     def _schedule(self, start: float, *steps: tuple[float, int]) -> None:
-        """Replace the scheduled signals: each follows after its delay, and SIGKILL in the end."""
+        """Replace the signal schedule with these ``(delay, signal)`` steps, followed by SIGKILL."""
         self._scheduled.clear()
         at = start
         for delay, number in steps:
@@ -375,9 +380,9 @@ class _JobRun:
 
 @contextlib.contextmanager
 def _collected_signals() -> Iterator[deque[int]]:
-    """Collect arriving signals instead of acting on them.
+    """Queue incoming signals instead of acting on them.
 
-    An ignored signal stays ignored: nohup, for one, starts its command with SIGHUP ignored.
+    Ignored signals stay ignored, because nohup starts its command with SIGHUP ignored.
     """
     received: deque[int] = deque()
 

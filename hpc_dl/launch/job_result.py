@@ -1,6 +1,6 @@
 """Determine how a job ended: its exit code, and the message that explains a failure.
 
-Most failures are reported by a rank. For the others the output of mpirun is searched for the cause.
+Most failures are reported by a rank. For the rest, the cause is parsed from mpirun's output.
 """
 
 import os
@@ -11,40 +11,47 @@ from dataclasses import dataclass, replace
 
 from hpc_dl.launch.protocol import ExitReport
 
-#: The exit code of a job that ran into its time limit, as of timeout(1).
+#: The exit code of a job that reached its time limit, as in timeout(1).
 TIMED_OUT = 124
-#: How many different errors are listed after the first.
+#: The maximum number of distinct errors to list after the first.
 _MAX_FAILURES = 8
-#: What the launcher itself sends; where mpirun reports one of these, it may be the launcher's.
+#: Signals that the launcher sends. If mpirun reports one of these, the launcher may be the cause.
 _LAUNCHER_SIGNALS = (signal.SIGTERM, signal.SIGKILL)
 _SIGNAL_REMEDIES = {
-    signal.SIGKILL: "the kernel or the scheduler does this when memory runs out: use a smaller "
-    "batch, fewer ranks on a node, or ask for more memory",
-    signal.SIGSEGV: "a crash in compiled code: the lines above show where Python was; "
-    "`hpc-dl doctor` checks that the libraries fit together",
-    signal.SIGBUS: "often a full /dev/shm: give the container more shared memory",
-    signal.SIGILL: "a library was compiled for another processor: "
-    "`hpc-dl horovod build --force` on this machine",
+    signal.SIGKILL: (
+        "The kernel or the scheduler sends this when memory runs out; use a smaller batch or "
+        "fewer ranks per node, or request more memory"
+    ),
+    signal.SIGSEGV: (
+        "This is a crash in compiled code; the lines above show the Python stack, and `hpc-dl "
+        "doctor` checks that the libraries are compatible"
+    ),
+    signal.SIGBUS: "This often means that /dev/shm is full; give the container more shared memory",
+    signal.SIGILL: (
+        "A library was compiled for a different CPU; run `hpc-dl horovod build --force` on this "
+        "machine"
+    ),
 }
 
 
 @dataclass(frozen=True)
 class JobObservations:
-    """What the launcher observed of a job.
+    """Everything that the launcher observed about a job.
 
     Args:
-        size: how many ranks were asked for.
-        exit_reports: the reports of the ranks, in the order in which they arrived.
-        connected: the ranks that connected to the launcher.
+        size: The requested number of ranks.
+        exit_reports: The ranks' reports, in order of arrival.
+        connected: The ranks that connected to the launcher.
         mpirun_code: mpirun's exit code; negative for a signal, as in `subprocess`.
-        mpirun_output: what mpirun and MPI themselves printed.
-        lost: ranks that disconnected without a report, in that order.
-        forced: the launcher had to end the job after a rank failed, as mpirun did not.
-        stop_signal: the signal that the user sent to the launcher, if any.
-        timeout: the time limit in seconds, if the job reached it.
-        may_lose_ranks: the program that started the ranks decides whether missing ones matter.
-        is_elastic: likewise whether failed ones do. The last line of its output says why a job
-            failed that no rank explains.
+        mpirun_output: The output of mpirun and the MPI library.
+        lost: Ranks that disconnected without a report, in order.
+        forced: Whether the launcher had to abort the job after a rank failed, because mpirun did
+            not.
+        stop_signal: The signal that the user sent to the launcher, if any.
+        timeout: The time limit in seconds, if the job reached it.
+        may_lose_ranks: Whether the program that started the ranks decides if lost ranks are fatal.
+        is_elastic: Whether it also decides if failed ranks are. The last line of its output then
+            explains any failure that no rank reported.
     """
 
     size: int
@@ -62,18 +69,17 @@ class JobObservations:
 
 @dataclass(frozen=True)
 class JobResult:
-    """How a job ended.
+    """The exit code of a job, and the explanation of its failure.
 
     Args:
-        code: the exit code: the failed rank's, 128 + signal, or 75 for a job that has saved and
-            can be run again to continue.
-        message: one paragraph on the failure; empty after success.
-        failed_rank: the rank whose traceback is shown, if one rank caused the failure.
-        traceback: that traceback.
-        mpirun_output: what mpirun and MPI printed, if that may explain the failure.
-        interrupted: a signal or the time limit ended the job.
-        lacks_ranks: too few were left; the job can go on when there are more.
-        needs_another_pid: mpirun has started no rank, and may do so with another process id.
+        code: The failed rank's exit code, 128 + signal, or 75 if the job saved and can be resumed.
+        message: A paragraph that describes the failure; empty on success.
+        failed_rank: The rank that caused the failure, if it is known.
+        traceback: That rank's traceback.
+        mpirun_output: The output of mpirun and MPI, if it may explain the failure.
+        interrupted: Whether a signal or the time limit ended the job.
+        lacks_ranks: Whether too few ranks were left. The job can resume once more are available.
+        needs_another_pid: Whether mpirun started no rank, but may succeed under a different PID.
     """
 
     code: int
@@ -87,24 +93,24 @@ class JobResult:
 
 
 def determine_result(job: JobObservations) -> JobResult:
-    """Return the result of a job. Its first cause decides, never mpirun's exit code alone."""
+    """Return a job's result from its root cause. mpirun's exit code alone is not trusted."""
     failed = {rank: report for rank, report in job.exit_reports.items() if report.code != 0}
     if job.is_elastic and job.mpirun_code in (0, os.EX_TEMPFAIL):
         failed = {}
     enough = job.may_lose_ranks and job.mpirun_code == 0
     done = (enough or len(job.exit_reports) == job.size) and not failed
     resumable = [report for report in job.exit_reports.values() if report.resumable]
-    if done and resumable:  # also if ranks were killed after they had saved
+    if done and resumable:  # Even if ranks were killed after they had saved.
         return JobResult(os.EX_TEMPFAIL, resumable[0].summary, interrupted=True)
     if job.timeout is not None:
         message = (
-            f"the job was still running after {job.timeout:g} s and was ended; the lines above "
-            "show where each rank stood. If it only needs longer, raise --timeout"
+            f"the job was still running after {job.timeout:g} s and was terminated; the lines "
+            "above show each rank's stack. If it just needs more time, raise --timeout"
         )
         return _interrupted_result(TIMED_OUT, message, failed)
     if job.stop_signal is not None and not (done and job.mpirun_code == 0):
         name = signal.Signals(job.stop_signal).name
-        message = f"ended by {name}, all {job.size} ranks with it"
+        message = f"interrupted by {name}; all {job.size} ranks were terminated"
         return _interrupted_result(128 + job.stop_signal, message, failed)
     if failed:
         return _failed_ranks_result(job, failed)
@@ -122,10 +128,10 @@ def determine_result(job: JobObservations) -> JobResult:
 
 
 def _interrupted_result(code: int, message: str, failed: Mapping[int, ExitReport]) -> JobResult:
-    """Name what ended the job, and a rank that failed while it ended, such as in a save."""
+    """Report an interruption, along with any rank that failed during shutdown, as in a save."""
     for rank, report in failed.items():
         if report.traceback:
-            message += f"\nrank {rank} failed meanwhile: {report.summary}"
+            message += f"\nrank {rank} failed during shutdown: {report.summary}"
             return JobResult(code, message, rank, report.traceback, interrupted=True)
     return JobResult(code, message, interrupted=True)
 
@@ -136,7 +142,7 @@ def _failed_ranks_result(job: JobObservations, failed: Mapping[int, ExitReport])
     cause = f": {report.summary}" if report.summary else ""
     message = f"rank {first} failed with exit code {report.code}{cause}"
     if job.size > 1:
-        message += f"; all {job.size} ranks were ended"
+        message += f"; all {job.size} ranks were terminated"
     by_summary: dict[str, list[int]] = {}
     for rank in others:
         by_summary.setdefault(failed[rank].summary, []).append(rank)
@@ -159,14 +165,14 @@ def _result_without_reports(job: JobObservations, done: bool) -> JobResult:
     """Return the result of a job in which no rank reported a failure."""
     killed = _find_signal(job)
     by_launcher = job.forced and (killed is None or killed[0] in _LAUNCHER_SIGNALS)
-    # An mpirun that is only slow still says what became of the rank that was lost first.
+    # An mpirun that was merely slow still reports what happened to the first lost rank.
     explains = job.mpirun_code > 0 or _SIGNAL.search(job.mpirun_output)
     blamed = _blamed_rank(job.mpirun_output) if explains else None
     if by_launcher and job.lost and blamed != job.lost[0]:
         return JobResult(
             1,
-            f"rank {job.lost[0]} left without finishing the script, and its exit code is not known "
-            f"(os._exit); all {job.size} ranks were ended",
+            f"rank {job.lost[0]} exited without finishing the script, and its exit code is "
+            f"unknown (os._exit); all {job.size} ranks were terminated",
         )
     if killed is not None:
         return _signal_result(job, *killed)
@@ -184,8 +190,8 @@ def _result_without_reports(job: JobObservations, done: bool) -> JobResult:
     unfinished = sorted(set(range(job.size)) - job.exit_reports.keys())
     return JobResult(
         1,
-        f"mpirun reports success, but {_list_ranks(unfinished)} left without finishing the script "
-        "(os._exit, or a node that was lost); end a script by returning from it or by sys.exit",
+        f"mpirun reports success, but {_list_ranks(unfinished)} exited without finishing the "
+        "script (os._exit, or a node failure); end a script by returning or by calling sys.exit",
     )
 
 
@@ -194,11 +200,11 @@ def _signal_result(job: JobObservations, number: int, rank: int | None) -> JobRe
     try:
         sign = signal.Signals(number)
     except ValueError:
-        return JobResult(128 + number, f"{who} was ended by signal {number}")
+        return JobResult(128 + number, f"{who} was killed by signal {number}")
     remedy = _SIGNAL_REMEDIES.get(sign)
-    message = f"{who} was ended by signal {number} ({sign.name})"
+    message = f"{who} was killed by signal {number} ({sign.name})"
     if job.size > 1:
-        message += f"; all {job.size} ranks were ended"
+        message += f"; all {job.size} ranks were terminated"
     return JobResult(128 + number, message + (f". {remedy}" if remedy else ""), rank)
 
 
@@ -206,9 +212,9 @@ def _mpirun_result(job: JobObservations) -> JobResult:
     code = job.mpirun_code
     if not job.connected:
         hint = (
-            "; the allocation has fewer slots than ranks: lower -n, or give more tasks"
+            "; the allocation has fewer slots than ranks: lower -n, or request more tasks"
             if _NO_SLOTS.search(job.mpirun_output)
-            else "; its words are above. `hpc-dl doctor` checks the MPI installation"
+            else "; see its output above. `hpc-dl doctor` checks the MPI installation"
         )
         message = f"mpirun started no rank and ended with exit code {code}{hint}"
         return JobResult(code, message, needs_another_pid=_NO_LISTENER in job.mpirun_output)
@@ -219,7 +225,7 @@ def _mpirun_result(job: JobObservations) -> JobResult:
     unfinished = sorted(job.connected - job.exit_reports.keys())
     who = _list_ranks(unfinished) if unfinished else "a rank"
     return JobResult(
-        code, f"the job ended with exit code {code}; {who} left without finishing the script"
+        code, f"the job ended with exit code {code}; {who} exited without finishing the script"
     )
 
 
@@ -235,7 +241,7 @@ _ABORTING_RANK = re.compile(
     r"(?:MPI_ABORT was invoked on rank |Process name: \[[^\]]*,|process rank (?=\d+ .* calling))"
     r"(\d+)"
 )
-#: What Open MPI 5 says if its files in TMPDIR, which have its process id in their names, exist.
+#: Open MPI 5 prints this if files with its PID in their names already exist in TMPDIR.
 _NO_LISTENER = "listener thread failed to start"
 _NO_SLOTS = re.compile(r"not enough slots|no allocated resources", re.IGNORECASE)
 
@@ -258,7 +264,7 @@ def _find_signal(job: JobObservations) -> tuple[int, int | None] | None:
 
 
 _RULER = re.compile(r"^\s*[-=]{20,}\s*$")
-#: How the paragraphs begin in which Open MPI and Hydra report a failed rank; the launcher's own
+#: The start of the paragraphs in which Open MPI and Hydra report a failed rank. The launcher's own
 #: message says the same in one line.
 _REDUNDANT_PARAGRAPH = re.compile(
     r"(prterun|mpirun|mpiexec|orterun)\s+(detected\s+that|noticed\s+that|has\s+exited\s+due\s+to)"
@@ -266,7 +272,7 @@ _REDUNDANT_PARAGRAPH = re.compile(
     r"|Primary job\s+terminated normally"
     r"|=+\s*BAD TERMINATION OF ONE OF YOUR APPLICATION PROCESSES"
 )
-#: Single lines of that kind: of daemons that lose their connections while a job is being ended.
+#: Redundant single lines, such as those of daemons that lose their connections during shutdown.
 _REDUNDANT_LINE = re.compile(
     r"\[[^\]]*\] PMIX ERROR: |\[warn\] Epoll "
     r"|YOUR APPLICATION TERMINATED WITH THE EXIT (STRING|CODE)"
@@ -276,7 +282,7 @@ _REDUNDANT_LINE = re.compile(
 
 
 def relevant_output(mpirun_output: str) -> str:
-    """Return mpirun's output without what it prints after every failure.
+    """Return mpirun's output without the boilerplate that follows every failure.
 
     >>> relevant_output("-" * 74 + "\\nprterun has exited due to process rank 0\\n" + "-" * 74)
     ''

@@ -1,4 +1,4 @@
-"""Find mpirun, identify its MPI, and build the options and environment to start ranks with."""
+"""Find mpirun, identify its MPI implementation, and build its options and environment."""
 
 import os
 import shutil
@@ -23,8 +23,8 @@ Family = Literal["openmpi", "hydra"]
 MPIRUN_VARIABLE = "HPC_DL_MPIRUN"
 
 REMEDY = (
-    "install one with `pip install 'hpc_dl[mpi]'` (nothing to compile), load the MPI module of "
-    f"your site, or name the program with --mpirun or {MPIRUN_VARIABLE}"
+    "install one with `pip install 'hpc_dl[mpi]'` (nothing to compile), load your site's MPI "
+    f"module, or select the executable with --mpirun or {MPIRUN_VARIABLE}"
 )
 
 #: Variables that describe a running rank; a job that the rank starts must not inherit them.
@@ -33,14 +33,14 @@ _RUNTIME_PREFIXES = (
     *("HPC_DL_LAUNCH_", EXPECTED_SIZE, ROSTER, ELASTIC, RANK, LOCAL_RANK, LOCAL_SIZE),
 )
 _INHERITED_PREFIXES = ("PMIX_MCA_",)
-#: torchrun and deepspeed set one of these; then the address is that of their job, too.
+#: torchrun and DeepSpeed set one of these. The rendezvous address then belongs to their job too.
 _TORCH_LAUNCHERS = {"TORCHELASTIC_RESTART_COUNT", "CROSS_SIZE"}
 _TORCH_PREFIXES = ("TORCHELASTIC_", "CROSS_", "MASTER_")
 
-#: Schedulers that Open MPI would use to start ranks, excluded ("^").
+#: An MCA value that excludes ("^") the schedulers through which Open MPI would start ranks.
 _SCHEDULERS = "^slurm,tm,pbs,lsf,gridengine,alps,pals,flux"
-#: Variables that make mpirun start ranks on this machine, without the scheduler: for Open MPI
-#: before version 5 and since; for MPICH and Intel MPI.
+#: Variables that make mpirun start ranks locally instead of through the scheduler. They cover Open
+#: MPI before and since version 5, MPICH and Intel MPI.
 _LOCAL_START: Mapping[Family, Mapping[str, str]] = {
     "openmpi": {
         "OMPI_MCA_plm": _SCHEDULERS,
@@ -53,23 +53,23 @@ _LOCAL_START: Mapping[Family, Mapping[str, str]] = {
 _OWN_VARIABLES = frozenset(
     pair for variables in _LOCAL_START.values() for pair in variables.items()
 )
-#: Values of these variables that name a scheduler, as modules of sites set them.
+#: Values that select a scheduler, as site modules may set them.
 _SCHEDULER_NAMES = frozenset({*_SCHEDULERS[1:].split(","), "ll", "pbsdsh", "sge"})
 
 
-#: Where Linux keeps files in memory, and the variable that names a folder there to Open MPI.
+#: The shared-memory file system, and the variable that sets Open MPI's directory in it.
 _SHARED_MEMORY, _SHARED_FOLDER = "/dev/shm", "OMPI_MCA_btl_sm_backing_directory"
 
 
 @dataclass(frozen=True)
 class Mpirun:
-    """A program that starts ranks.
+    """An MPI launcher.
 
     Args:
-        path: the program.
-        family: whose options it has: Open MPI's, or Hydra's (MPICH, Intel MPI, MVAPICH).
-        version: the first line of its ``--version``.
-        source: where it was found, for messages.
+        path: The executable.
+        family: Its option syntax: Open MPI's, or Hydra's (MPICH, Intel MPI, MVAPICH).
+        version: The first line of its ``--version`` output.
+        source: Where it was found, for messages.
     """
 
     path: Path
@@ -79,16 +79,16 @@ class Mpirun:
 
     @property
     def bin_directory(self) -> Path:
-        """The folder that also holds the compiler wrappers of this MPI."""
+        """The directory of the executable, which also holds this MPI's compiler wrappers."""
         return self.path.parent
 
 
 def find_mpirun(given: str | None = None, environ: Mapping[str, str] | None = None) -> Mpirun:
-    """Find mpirun: the one given, ``$HPC_DL_MPIRUN``, this environment's, then the PATH's.
+    """Find mpirun in ``given``, ``$HPC_DL_MPIRUN``, this Python environment or ``PATH``, in order.
 
     Raises:
-        MissingComponentError: there is none, or the given one does not exist.
-        LaunchError: its ``--version`` is unknown.
+        MissingComponentError: No mpirun was found, or the given one does not exist.
+        LaunchError: Its ``--version`` output is not recognized.
     """
     environ = os.environ if environ is None else environ
     for path, source in _candidates(given, environ):
@@ -105,7 +105,7 @@ def _candidates(given: str | None, environ: Mapping[str, str]) -> Iterator[tuple
             found = shutil.which(name, path=environ.get("PATH"))
             if found is None:
                 raise MissingComponentError(
-                    f"{source} names {name!r}, which is no program; {REMEDY}"
+                    f"{source} names {name!r}, which is not an executable; {REMEDY}"
                 )
             yield Path(found).absolute(), source
             return
@@ -128,15 +128,15 @@ def _identify(path: Path, source: str) -> Mpirun:
     family = mpi_family(text)
     if family is None:
         raise LaunchError(
-            f"`{path} --version` names neither Open MPI nor MPICH / Hydra "
-            f"(it says: {text.strip()[:200]!r}); {REMEDY}"
+            f"`{path} --version` names neither Open MPI nor MPICH / Hydra (it printed "
+            f"{text.strip()[:200]!r}); {REMEDY}"
         )
     version = next(line.strip() for line in text.splitlines() if line.strip())
     return Mpirun(path, family, _hydra_version(text) or version, source)
 
 
 def mpi_family(version_text: str) -> Family | None:
-    """Return the family of the mpirun that prints this ``--version``; None if unknown.
+    """Identify an MPI family from its ``--version`` output, or return None if it is unknown.
 
     >>> mpi_family("mpirun (Open MPI) 5.0.11")
     'openmpi'
@@ -160,13 +160,13 @@ def _hydra_version(text: str) -> str | None:
 def start_options(
     mpirun: Mpirun, ranks: int, exported: tuple[str, ...], given: Sequence[str] = ()
 ) -> list[str]:
-    """Return the options that start ranks on this machine, also more than it has cores.
+    """Return the mpirun options that start ranks on this machine, allowing oversubscription.
 
     Args:
-        mpirun: the program.
-        ranks: how many ranks.
-        exported: names of the environment variables that every rank needs.
-        given: the user's own options, which follow these; both MPIs refuse an option given twice.
+        mpirun: The launcher.
+        ranks: The number of ranks.
+        exported: The names of environment variables that every rank needs.
+        given: The user's options, which follow these. Both MPI families reject duplicate options.
     """
     given_names = _option_names(given)
     options = ["-n", str(ranks)]
@@ -199,16 +199,17 @@ def _option_names(options: Sequence[str]) -> set[str]:
 def allocation_overrides(
     mpirun: Mpirun, given: Sequence[str], environ: Mapping[str, str]
 ) -> Mapping[str, str]:
-    """Return variables that make mpirun start ranks here, also inside a scheduler's allocation.
+    """Return the variables that make mpirun start ranks locally, even inside an allocation.
 
-    There mpirun would call srun, which waits for the resources that the caller itself holds. If
-    this machine is not part of the allocation, as in a shell of `salloc`, it would start nothing.
+    In an allocation, mpirun would call srun, which waits for resources that the caller already
+    holds. If this machine is not part of the allocation, as in a `salloc` shell, it would start
+    nothing.
 
     Args:
-        mpirun: the program.
-        given: the user's own options; if they name hosts, nothing is returned.
-        environ: the environment of the ranks; a way to start them that it sets is kept, unless it
-            is a scheduler's.
+        mpirun: The launcher.
+        given: The user's options. If they name hosts, no variables are returned.
+        environ: The ranks' environment. A launch method set there is kept, unless it is a
+            scheduler.
     """
     if _option_names(given) & _HOST_OPTIONS:
         return {}
@@ -220,7 +221,7 @@ def allocation_overrides(
 
 
 def start_environment(mpirun: Mpirun | None, environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment to start ranks in: without variables of an outer job, root allowed."""
+    """Return the environment for new ranks, without an outer job's variables; root is allowed."""
     own = _OWN_VARIABLES if SOCKET in environ else frozenset()
     of_rank = RANK_VARIABLES | set(environ.get(LAUNCH_VARIABLES, "").split())
     if SOCKET in environ:
@@ -243,10 +244,10 @@ def start_environment(mpirun: Mpirun | None, environ: Mapping[str, str]) -> dict
 
 @contextmanager
 def own_shared_memory(environ: MutableMapping[str, str]) -> Iterator[None]:
-    """Give the ranks of a job a folder of their own for the memory that they share in Open MPI.
+    """Give a job a private directory for Open MPI's shared-memory files.
 
-    Its files have 16 bits of a hash in their names. Without a folder two jobs that run on a machine
-    at the same time may by chance have the same ones, and hang or crash.
+    Their names contain only a 16-bit hash. In a common directory, two concurrent jobs on one
+    machine can collide, and then hang or crash.
     """
     if _SHARED_FOLDER in environ or not os.access(_SHARED_MEMORY, os.W_OK):
         yield

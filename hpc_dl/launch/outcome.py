@@ -1,6 +1,6 @@
-"""Write for the supervisor of a Slurm job how the training ended.
+"""Report the outcome of training to the supervisor of a Slurm job.
 
-The exit code of mpirun does not show it: it is 0 also after a node was lost.
+mpirun's exit code is not enough, because it can be 0 after a node failure.
 """
 
 import os
@@ -12,14 +12,14 @@ from typing import Literal
 #: Names the file that ``launch/slurm/supervisor.py`` reads when the ranks have ended.
 VARIABLE = "HPC_DL_OUTCOME"
 
-#: The script has finished; it has saved, to continue later; a node is not fit for training.
+#: The script finished, it saved a checkpoint to resume from, or a node failed the preflight.
 Outcome = Literal["finished", "saved", "unfit"]
 
 
 def take_path(environ: MutableMapping[str, str]) -> Path | None:
-    """Return the path of the outcome file; None outside a Slurm job of ``hpc-dl submit``.
+    """Return the path of the outcome file, or None outside a job from ``hpc-dl submit``.
 
-    The variable is removed: processes that this one starts do not decide about the job.
+    The variable is removed, so that child processes cannot set the job's outcome.
     """
     path = environ.pop(VARIABLE, "")
     return Path(path) if path else None
@@ -35,11 +35,12 @@ def write(outcome: Outcome, path: Path | None) -> None:
 
 
 def record_failure(exit_code: int, path: Path | None) -> None:
-    """Record the exit code of the first rank that fails, beside the outcome file.
+    """Record the exit code of the first failing rank next to the outcome file.
 
-    srun returns the highest code of all ranks, and those that it ends after a failure have 143, as
-    in a preemption. The record is a symbolic link to the code: only one rank can make it.
+    srun returns the highest exit code of all ranks, and the ranks that it terminates after a
+    failure exit with 143, which looks like a preemption. The record is a symbolic link to the code,
+    so only one rank can create it.
     """
-    if path is not None and exit_code != os.EX_TEMPFAIL:  # which asks for a requeue
+    if path is not None and exit_code != os.EX_TEMPFAIL:  # That code requests a requeue.
         with suppress(OSError):
             os.symlink(str(exit_code), path.with_name("failure"))

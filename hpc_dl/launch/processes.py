@@ -1,4 +1,4 @@
-"""Find, signal and kill the processes of a job, also those that its ranks started."""
+"""Find, signal and kill the processes of a job, including the children of its ranks."""
 
 import contextlib
 import ctypes
@@ -12,16 +12,16 @@ from hpc_dl.core.resources import cores
 from hpc_dl.launch.protocol import SOCKET
 
 _PR_SET_PDEATHSIG = 1
-#: Loaded here, as `die_with_parent` runs between fork and exec, where loading is not safe.
+#: Loaded at import, because `die_with_parent` runs between fork and exec, where loading is unsafe.
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def die_with_parent(parent: int | None = None, number: int = signal.SIGTERM) -> None:
-    """Let the kernel send this process a signal when its parent dies, however it dies.
+    """Ask the kernel to signal this process when its parent dies, for any reason.
 
     Args:
-        parent: the expected parent; if it has died already, this process ends.
-        number: the signal.
+        parent: The expected parent's PID. If it is already dead, this process exits.
+        number: The signal.
     """
     _LIBC.prctl(_PR_SET_PDEATHSIG, int(number))
     if parent is not None and os.getppid() != parent:
@@ -29,16 +29,16 @@ def die_with_parent(parent: int | None = None, number: int = signal.SIGTERM) -> 
 
 
 def process_environments() -> Iterator[tuple[int, dict[str, str]]]:
-    """Yield each running process of this user, and the environment that it was started with."""
+    """Yield the PID and initial environment of each of this user's processes."""
     for folder in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it has ended, or is another user's
+        with contextlib.suppress(OSError):  # It has exited, or belongs to another user.
             text = (folder / "environ").read_bytes().decode(errors="surrogateescape")
             pairs = (part.partition("=") for part in text.split("\0"))
             yield int(folder.name), {name: value for name, _, value in pairs}
 
 
 def find_ancestor(name: str) -> int:
-    """Return the nearest process above this one whose name begins like this; 0: there is none."""
+    """Return the PID of the nearest ancestor whose name starts with ``name``, or 0."""
     process = os.getppid()
     while process > 1:
         try:
@@ -62,7 +62,7 @@ def find_job_processes(socket_path: str) -> list[int]:
 
 
 def has_handler(process: int, number: int) -> bool:
-    """Return whether a process handles this signal itself."""
+    """Return whether a process has installed a handler for a signal."""
     try:
         status = Path(f"/proc/{process}/status").read_text()
     except OSError:  # it has ended
@@ -72,7 +72,7 @@ def has_handler(process: int, number: int) -> bool:
 
 
 def is_stopped(process: int) -> bool:
-    """Return whether a process exists, and SIGSTOP or a debugger has stopped it."""
+    """Return whether a process is suspended by SIGSTOP or a debugger."""
     with contextlib.suppress(OSError):  # it has ended
         stat = Path(f"/proc/{process}/stat").read_text()
         return stat.rpartition(")")[2].split()[0] in "Tt"
@@ -80,14 +80,14 @@ def is_stopped(process: int) -> bool:
 
 
 def send_signal(processes: list[int], number: int) -> None:
-    """Send a signal to processes; those that have ended are skipped."""
+    """Send a signal to processes, skipping those that have exited."""
     for process in processes:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(process, number)
 
 
 def kill_remaining(socket_path: str, timeout: float = 2.0) -> None:
-    """Kill the processes of a job until none is left, for ``timeout`` seconds at most."""
+    """Kill a job's processes until none is left or ``timeout`` seconds have passed."""
     deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:
         remaining = find_job_processes(socket_path)
@@ -99,7 +99,7 @@ def kill_remaining(socket_path: str, timeout: float = 2.0) -> None:
 
 def core_sharing_variables(ranks: int) -> dict[str, str]:
     """Return environment variables for ``ranks`` ranks that share the cores of this machine."""
-    # By default each rank's math library starts a thread per core, and the ranks compete.
+    # By default, each rank's math library starts one thread per core, which oversubscribes the CPU.
     variables = {"OMP_NUM_THREADS": str(max(1, cores() // ranks))}
     if ranks > cores():
         # A rank that polls for a message would occupy the core that the sender needs.

@@ -1,9 +1,9 @@
-"""Messages from a rank to its launcher, over a Unix socket in a private folder.
+"""The messages that a rank sends to its launcher, over a Unix socket in a private directory.
 
-A rank opens one connection. It begins with a `Handshake`, which carries the read ends of the pipes
-that replace the rank's stdout and stderr. Later it carries at most one `ExitReport`. It stays open
-until the rank's process ends. MPI's own messages go to mpirun's streams, so they never mix with
-the output of the ranks.
+Each rank opens one connection and first sends a `Handshake`, which carries the read ends of the
+pipes that replace its stdout and stderr. It later sends at most one `ExitReport`, and keeps the
+connection open until its process exits. MPI's own messages go to mpirun's streams, so they never
+interleave with the ranks' output.
 """
 
 import json
@@ -17,16 +17,16 @@ SOCKET = "HPC_DL_LAUNCH_SOCKET"
 #: Set for ranks on other hosts: they write their `ExitReport` to stderr, after `REPORT_PREFIX`.
 REMOTE = "HPC_DL_LAUNCH_REMOTE"
 REPORT_PREFIX = b"\x1ehpc-dl "
-#: Begins the lines of the program that starts the ranks which the user is to see at once.
+#: Prefix of the rank starter's lines that are shown to the user immediately.
 MESSAGE_PREFIX = b"hpc-dl launch: "
-#: Begins such a line with the number of a rank whose failure does not end the job.
+#: Prefix of the line with which it names a rank whose failure is not fatal.
 IGNORED_PREFIX = b"\x1ehpc-dl goes on without "
-#: The pseudo terminal that rank 0 writes to, if the user's stdout is a terminal.
+#: The pseudo-terminal that rank 0 writes to, if the user's stdout is a terminal.
 TERMINAL = "HPC_DL_LAUNCH_TERMINAL"
 #: Set if stdout and stderr go to the same file, so that their order is kept.
 MERGED = "HPC_DL_LAUNCH_MERGED"
 
-#: A longer traceback is cut to its last part, where the error is.
+#: Longer tracebacks are truncated to their end, which holds the error.
 TRACEBACK_LIMIT = 64_000
 #: mpirun reads at most this many bytes at once; a longer line could be mixed with other ranks'.
 PIPE_LIMIT = 4000
@@ -34,7 +34,7 @@ PIPE_LIMIT = 4000
 
 @dataclass(frozen=True)
 class Handshake:
-    """The first message of a rank: its number, its process, and the streams that it passes."""
+    """A rank's first message: its rank, its PID, and the streams that it hands over."""
 
     rank: int
     pid: int
@@ -43,10 +43,10 @@ class Handshake:
 
 @dataclass(frozen=True)
 class ExitReport:
-    """How a rank ended: exit code, a one-line reason, and the traceback if there is one.
+    """A rank's exit code, with a one-line reason and a traceback if it failed.
 
-    A rank that was told to stop and has saved is ``resumable``. It reports code 0, as mpirun takes
-    any other for a failure; the launcher then exits with 75.
+    A rank that saved after a stop request is ``resumable``. It reports code 0, because mpirun
+    treats any other code as a failure; the launcher then exits with 75.
     """
 
     code: int
@@ -56,15 +56,15 @@ class ExitReport:
 
 
 class ExitWithMessage(SystemExit):
-    """Ends a script with an error message and no traceback.
+    """Exits a script with an error message and no traceback.
 
     Args:
-        message: what went wrong. The launcher shows it once if several ranks report the same.
-        status: the exit code.
+        message: The error. The launcher shows it once if several ranks report it.
+        status: The exit code.
     """
 
     def __init__(self, message: str, status: int) -> None:
-        # The argument of SystemExit is the text: Python prints it where there is no launcher.
+        # Pass the text to SystemExit, so that Python prints it when there is no launcher.
         super().__init__(message)
         self.status = status
 
@@ -75,7 +75,7 @@ def encode(message: Handshake | ExitReport) -> bytes:
 
 
 def encode_truncated(report: ExitReport) -> bytes:
-    """Return the report as a line of at most `PIPE_LIMIT` bytes; the traceback loses its start."""
+    """Encode a report in at most `PIPE_LIMIT` bytes, by dropping the start of its traceback."""
     report = replace(report, summary=report.summary[:300])
     while len(line := encode(report)) > PIPE_LIMIT:
         report = replace(report, traceback=report.traceback[len(report.traceback) // 4 + 1 :])
@@ -83,10 +83,10 @@ def encode_truncated(report: ExitReport) -> bytes:
 
 
 def decode_handshake(line: bytes) -> Handshake:
-    """Read a `Handshake`.
+    """Parse a `Handshake`.
 
     Raises:
-        ValueError: the line is something else.
+        ValueError: The line is not a handshake.
     """
     try:
         fields = json.loads(line)
@@ -99,10 +99,10 @@ def decode_handshake(line: bytes) -> Handshake:
 
 
 def decode_exit_report(line: bytes) -> ExitReport:
-    """Read an `ExitReport`.
+    """Parse an `ExitReport`.
 
     Raises:
-        ValueError: the line is something else.
+        ValueError: The line is not an exit report.
     """
     try:
         fields = json.loads(line)

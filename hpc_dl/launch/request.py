@@ -1,4 +1,4 @@
-"""Launch a job: what the user asks for, the command that runs it, and restarts after failures."""
+"""Validate a launch request, build the command that runs it, and restart it after failures."""
 
 import os
 import shlex
@@ -31,14 +31,13 @@ from hpc_dl.launch.processes import core_sharing_variables
 from hpc_dl.launch.screen import Screen, open_terminal
 from hpc_dl.launch.slurm.supervisor import free_port
 
-#: Seconds without a reader after which the output of an interrupted job is discarded.
+#: The output of an interrupted job is discarded once its reader has stalled for this many seconds.
 READER_TIMEOUT = 2.0
-#: Exit codes that a restart would repeat: success, an error in the options, and a job that was
-#: told to stop and has saved.
+#: Exit codes that are not restarted: success, invalid options, and a requested stop after a save.
 _FINAL_CODES = (0, 2, os.EX_TEMPFAIL)
-#: What connects ranks of which some may be lost; "" and auto choose one of them.
+#: The communicators that survive rank failures. "" and "auto" select one of them.
 _ELASTIC_COMMUNICATORS = ("", "auto", "tcp", "torch")
-#: The longest pause between two starts, in seconds: a failed host may need minutes to come back.
+#: The maximum backoff between restarts, in seconds. A failed host may need minutes to recover.
 LONGEST_PAUSE = 60.0
 #: A job with at most this many ranks prints every line of every rank.
 MAX_UNMERGED_RANKS = 16
@@ -46,27 +45,29 @@ MAX_UNMERGED_RANKS = 16
 
 @dataclass(frozen=True)
 class Request:
-    """What to launch.
+    """A script to launch, with the options of ``hpc-dl launch``.
 
     Args:
-        script: the Python script, or the module's name if ``module`` is set.
-        arguments: its arguments.
-        ranks: how many ranks run it.
-        module: run it as ``python -m`` does.
-        timeout: seconds after which the job is ended; None for no limit.
-        grace: seconds that ranks have to save after a signal, if they do.
-        prefix: begin each line with its rank.
-        mpirun: the program that starts the ranks; None to find it.
-        mpirun_options: more options for that program.
-        environment: variables to set for the ranks.
-        hosts: other machines to run on, as ``name:ranks``; ``ranks`` is then their sum.
-        servers: parameter servers to start beside the ranks. The job then survives the loss of
-            some of these processes.
-        elastic: the fewest and the most ranks, as ``2:8``, if lost ones are to be replaced while
-            the others go on; ``ranks`` is then the number at the start. "": it is fixed.
-        elastic_timeout: seconds that the job waits with fewer than the least.
-        spares: ranks that are started beside the others, and wait to replace them.
-        discover: a program that prints the present hosts, as ``name:ranks`` lines.
+        script: The Python script, or a module name if ``module`` is set.
+        arguments: The script's arguments.
+        ranks: The number of ranks.
+        module: Whether to run the script as ``python -m`` does.
+        timeout: The time limit in seconds, or None for no limit.
+        grace: Seconds for ranks to save after a stop signal, if they handle it.
+        prefix: Whether to prefix each output line with its rank.
+        mpirun: The mpirun executable, or None to search for it.
+        mpirun_options: Extra options for mpirun.
+        environment: Environment variables for the ranks.
+        hosts: Remote hosts as ``HOST:RANKS``. ``ranks`` is then their total.
+        servers: The number of parameter servers to start in addition to the ranks. The job then
+            survives the failure of some ranks and servers.
+        elastic: ``MIN:MAX`` for an elastic job, which replaces failed ranks while the others keep
+            running; ``ranks`` is then the initial size. Empty for a job of fixed size.
+        elastic_timeout: Seconds that an elastic job waits with fewer than ``MIN`` ranks.
+        spares: The number of hot spares that stand by to replace failed ranks.
+        discover: A program that prints the available hosts as ``HOST:SLOTS`` lines.
+        merge_output: Whether a job with more than 16 ranks merges the lines that several ranks
+            print.
     """
 
     script: str
@@ -89,7 +90,7 @@ class Request:
 
     def __post_init__(self) -> None:
         if self.servers < 0:
-            raise OptionError(f"--servers {self.servers}: give 0 or more")
+            raise OptionError(f"--servers {self.servers}: must be 0 or more")
         if self.servers and (self.mpirun or self.mpirun_options):
             raise OptionError(
                 "--servers does not use mpirun, which would end the job at the first rank "
@@ -98,16 +99,16 @@ class Request:
         if self.elastic:
             self._check_elastic()
         elif self.discover or self.spares:
-            raise OptionError("--discover and --spares are for jobs with --elastic MIN:MAX")
+            raise OptionError("--discover and --spares require --elastic MIN:MAX")
         if self.ranks < 1:
             raise OptionError(f"-n {self.ranks}: the number of ranks must be 1 or more")
         if self.timeout is not None and not self.timeout > 0:
-            raise OptionError(f"--timeout {self.timeout:g}: give a number of seconds above 0")
+            raise OptionError(f"--timeout {self.timeout:g}: expected a number of seconds above 0")
         if not self.grace > 0:
-            raise OptionError(f"--grace {self.grace:g}: give a number of seconds above 0")
+            raise OptionError(f"--grace {self.grace:g}: expected a number of seconds above 0")
         if not self.module and not Path(self.script).is_file():
             raise OptionError(
-                f"there is no script {self.script!r} in {os.getcwd()}; name a file, or a module "
+                f"there is no script {self.script!r} in {os.getcwd()}; pass a file, or a module "
                 "with -m"
             )
 
@@ -117,7 +118,7 @@ class Request:
         return bool(self.hosts or self.discover)
 
     def _check_elastic(self) -> None:
-        """Refuse what an elastic job cannot do, before anything starts."""
+        """Reject options that an elastic job does not support, before anything starts."""
         limits = parse_limits(self.elastic)
         least, most = limits
         slots = sum(read_hosts(self.hosts).values()) if self.hosts else None
@@ -156,18 +157,18 @@ class Request:
 
 
 def launch(request: Request, out: BinaryIO, err: BinaryIO) -> JobResult:
-    """Run the request and show its output.
+    """Run a request and forward its output.
 
     Args:
-        request: what to run.
-        out: the user's stdout.
-        err: the user's stderr.
+        request: The script and its options.
+        out: The destination of the ranks' stdout.
+        err: The destination of their stderr, and of the launcher's messages.
 
     Returns:
-        how it ended; the message on a failure has been shown.
+        The job's result. A failure message has already been written to ``err``.
 
     Raises:
-        MissingComponentError: there is no mpirun, and more than one rank is asked for.
+        MissingComponentError: Several ranks are requested, and there is no mpirun.
     """
     interactive = out.isatty()
     coloured = not os.environ.get("NO_COLOR")
@@ -198,24 +199,24 @@ def _find_mpirun(request: Request, screen: Screen) -> Mpirun | None:
     except MissingComponentError:
         if request.ranks > 1 or request.mpirun or os.environ.get(MPIRUN_VARIABLE):
             raise
-        text = b"hpc-dl launch: no mpirun here; the one rank runs without MPI"
+        text = b"hpc-dl launch: no mpirun found; the single rank runs without MPI"
         screen.write_line(text, error=True)
         return None
 
 
 def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]) -> Job:
-    """Return the command and the environment that run the request.
+    """Build the command and environment that run a request.
 
     Args:
-        request: what to run.
-        mpirun: the program that starts the ranks; None to start a single rank directly.
-        environ: the present environment.
+        request: The script and its options.
+        mpirun: The MPI launcher, or None to start a single rank directly.
+        environ: The launcher's own environment.
     """
     worker = ["-m", "hpc_dl.launch.worker"]
     worker += ["-m", request.script] if request.module else [request.script]
     worker += request.arguments
     environment = start_environment(mpirun, environ)
-    if not request.is_remote:  # ranks on other hosts count the cores there
+    if not request.is_remote:  # Remote ranks count their own host's cores.
         environment = {**core_sharing_variables(request.ranks), **environment}
     environment[LAUNCH_PORT] = str(free_port())
     exported = [LAUNCH_PORT, *request.environment]
@@ -263,25 +264,25 @@ def _show_failure(result: JobResult, screen: Screen) -> None:
 def launch_with_restarts(
     request: Request, restarts: int, out: BinaryIO, err: BinaryIO
 ) -> JobResult:
-    """Run the request like `launch`, and again after a failure.
+    """Run a request like `launch`, and restart it after failures.
 
-    A script with a Checkpointer continues from its last checkpoint.
+    A script with a Checkpointer resumes from its last checkpoint.
 
     Args:
-        request: what to run.
-        restarts: the maximum number of further starts.
-        out: the user's stdout.
-        err: the user's stderr.
+        request: The script and its options.
+        restarts: The maximum number of restarts.
+        out: The destination of the ranks' stdout.
+        err: The destination of their stderr, and of the launcher's messages.
 
     Returns:
-        how the last start ended.
+        The result of the last attempt.
     """
     pause = 1.0
     for start in range(1, restarts + 1):
         result = launch(request, out, err)
         if result.interrupted or (result.code in _FINAL_CODES and not result.lacks_ranks):
             return result
-        err.write(f"hpc-dl launch: starts again ({start} of {restarts})\n".encode())
+        err.write(f"hpc-dl launch: restarting ({start} of {restarts})\n".encode())
         err.flush()
         time.sleep(pause)
         pause = min(LONGEST_PAUSE, 2 * pause)

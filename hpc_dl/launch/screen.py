@@ -1,7 +1,8 @@
-"""The user's screen: the output of all ranks, whole line by whole line.
+"""Multiplex the output of all ranks onto the launcher's stdout and stderr, line by line.
 
-`Screen` writes it, without ever blocking on a slow reader. `open_terminal` gives rank 0 a pseudo
-terminal, so that its progress bar draws itself as if the rank ran alone.
+`Screen` never blocks on a slow reader, and can merge the lines that many ranks repeat.
+`open_terminal` gives rank 0 a pseudo-terminal, so that its progress bar works as in a single
+process.
 """
 
 import contextlib
@@ -22,11 +23,11 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import BinaryIO
 
-#: A rank that writes this many bytes without a line end gets a line end.
+#: A line is broken after this many bytes without a newline.
 LONGEST_LINE = 1 << 20
-#: Bytes that are buffered for a slow reader before the ranks have to wait.
+#: Bytes to buffer for a slow reader before the ranks are blocked.
 BUFFER_LIMIT = 1 << 20
-#: Bytes of an unfinished line that are kept, to draw it again.
+#: Bytes of a partial line that are kept in order to redraw it.
 _LONGEST_BAR = 4096
 #: Seconds after a line's first occurrence in which its repeats by other ranks are collected.
 MERGE_SECONDS = 1.0
@@ -41,16 +42,19 @@ _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 
 
 class Screen:
-    """The only writer to the user's stdout and stderr.
+    """The sole writer to the launcher's stdout and stderr.
 
     Args:
-        out: receives the ranks' stdout.
-        err: receives their stderr and the launcher's own messages.
-        prefix: begin each line with its rank, as in ``[1] text``.
-        colour: colour that prefix, on stdout and on stderr.
-        terminal: rank 0 draws on a terminal (`draw`). Lines of other ranks are held back until
-            rank 0 finishes its line. If it stays unfinished, as a progress bar does, they are
-            written above it and it is drawn again below them.
+        out: Receives the ranks' stdout.
+        err: Receives their stderr and the launcher's own messages.
+        prefix: Whether to prefix each line with its rank, as in ``[1] text``.
+        colour: Whether to color that prefix, on stdout and on stderr.
+        terminal: Whether rank 0 draws on a terminal (see `draw`). Lines from other ranks are
+            delayed
+            until rank 0 finishes its line. If that line stays open, as a progress bar does, they
+            are
+            written above it and it is redrawn.
+        merge_repeats: Whether to merge the lines that several ranks write; see `RepeatedLines`.
     """
 
     def __init__(
@@ -63,7 +67,7 @@ class Screen:
         terminal: bool,
         merge_repeats: bool = False,
     ) -> None:
-        #: Both go to the same file; a single writer then keeps their order.
+        #: Whether both streams go to the same file. A single writer then preserves their order.
         self.merged = _same_file(out, err)
         self._out = NonBlockingWriter(out)
         self._err = self._out if self.merged else NonBlockingWriter(err)
@@ -87,25 +91,24 @@ class Screen:
         return {w.blocked for w in (self._out, self._err) if w.blocked is not None}
 
     def write_buffered(self) -> None:
-        """Write as much as the readers take without blocking.
+        """Write as much buffered output as the readers accept without blocking.
 
         Raises:
-            OSError: a reader has closed its end, or the disk is full.
+            OSError: A reader has closed its end, or the disk is full.
         """
         self._write_repeats(time.monotonic())
         self._out.write_buffered()
         self._err.write_buffered()
 
     def close(self, timeout: float | None = None) -> None:
-        """Wait until everything is written.
+        """Flush all output.
 
         Args:
-            timeout: discard the rest, with a note, when a reader takes nothing for this many
-                seconds.
+            timeout: Discard the rest, with a notice, if a reader stalls for this many seconds.
         """
         self._write_repeats(math.inf)
         self.show_held_lines()
-        self.write_buffered()  # errors first: the rest of the output may take long
+        self.write_buffered()  # Show errors first, because stdout may take long to drain.
         discarded = self._out.close(timeout)
         if discarded:
             note = f"hpc-dl launch: nobody read the last {discarded} bytes of the output\n"
@@ -113,7 +116,7 @@ class Screen:
         self._err.close(timeout)
 
     def write_line(self, text: bytes, rank: int | None = None, *, error: bool = False) -> None:
-        """Write one line of a rank, or (without a rank) of the launcher."""
+        """Write one line from a rank, or from the launcher if ``rank`` is None."""
         if rank is None or not self._prefix:
             self._write(text, error)
         elif self._repeats is None or self._repeats.add(text, rank, error, time.monotonic()):
@@ -131,7 +134,7 @@ class Screen:
             writer.write(text + b"\n")
 
     def draw(self, data: bytes) -> None:
-        """Pass on what rank 0 draws on its terminal, byte for byte."""
+        """Forward rank 0's terminal output unchanged."""
         if not data:
             return
         self._out.write(data)
@@ -141,14 +144,14 @@ class Screen:
             self._write_held_lines()
 
     def show_held_lines(self) -> None:
-        """Write the held lines above rank 0's line, which is still unfinished."""
+        """Write the delayed lines above rank 0's partial line."""
         if self._held_lines:
             self._out.write(_CLEAR_LINE)
             self._write_held_lines()
             self._out.write(self._drawn)
 
     def restore_terminal(self) -> None:
-        """Show the cursor and finish the line, in case rank 0 was ended while it drew."""
+        """Flush delayed lines and restore the cursor, in case rank 0 was killed while drawing."""
         self._write_repeats(math.inf)
         self.show_held_lines()
         if self._terminal:
@@ -238,7 +241,7 @@ def _same_file(out: BinaryIO, err: BinaryIO) -> bool:
 
 
 class LineSplitter:
-    """Split a byte stream into lines; of a redrawn progress bar only the last state is kept."""
+    """Splits a byte stream into lines, keeping only the final state of a redrawn progress bar."""
 
     def __init__(self) -> None:
         self._rest = b""
@@ -258,7 +261,7 @@ class LineSplitter:
 
 
 def visible_part(line: bytes) -> bytes:
-    r"""Return what a terminal still shows of a line that was redrawn with ``\r``.
+    r"""Return the text that remains visible after a line is redrawn with carriage returns.
 
     >>> visible_part(b"10%\r20%\r30%")
     b'30%'
@@ -267,15 +270,15 @@ def visible_part(line: bytes) -> bytes:
 
 
 class NonBlockingWriter:
-    """A buffer before a stream, which is written when its reader is ready.
+    """Buffers output for a stream, and writes it only when the reader is ready.
 
-    A pager that is not scrolled must not keep the launcher from its ranks, signals and time limit.
-    The stream is not made non-blocking, as the shell may share it. Nor does a thread write it: the
-    kernel would report the launcher's death to mpirun once per thread, and at the second SIGTERM
-    mpirun exits without ending its ranks.
+    A stalled pager must not keep the launcher from handling its ranks, signals and time limit. The
+    stream is not set to non-blocking mode, because the shell may share it. A writer thread is not
+    an option either: the kernel would signal the launcher's death to mpirun once per thread, and on
+    a second SIGTERM mpirun exits without terminating its ranks.
 
     Args:
-        stream: where to write; one without a file descriptor is written at once.
+        stream: The destination. A stream without a file descriptor is written immediately.
     """
 
     def __init__(self, stream: BinaryIO) -> None:
@@ -310,13 +313,13 @@ class NonBlockingWriter:
             self._buffer += data
 
     def write_buffered(self, timeout: float = 0.0) -> None:
-        """Write what the reader takes.
+        """Write as much as the reader accepts.
 
         Args:
-            timeout: seconds to wait each time that it takes nothing; below 0: no limit.
+            timeout: Seconds to wait whenever the reader stalls. A negative value waits forever.
 
         Raises:
-            OSError: the reader has closed its end, or the disk is full.
+            OSError: The reader has closed its end, or the disk is full.
         """
         done = 0
         try:
@@ -328,13 +331,13 @@ class NonBlockingWriter:
             del self._buffer[:done]
 
     def close(self, timeout: float | None) -> int:
-        """Wait until everything is written.
+        """Flush the buffer.
 
         Args:
-            timeout: stop when nothing was taken for this many seconds; None: no limit.
+            timeout: Give up once the reader has stalled for this many seconds. None waits forever.
 
         Returns:
-            the number of bytes that were not written.
+            The number of bytes that were not written.
         """
         self.write_buffered(-1.0 if timeout is None else timeout)
         return len(self._buffer)
@@ -342,14 +345,14 @@ class NonBlockingWriter:
 
 @dataclass(frozen=True)
 class Terminal:
-    """A pseudo terminal: rank 0 opens ``path``, the launcher reads ``master``."""
+    """A pseudo-terminal. Rank 0 opens ``path``, and the launcher reads ``master``."""
 
     master: int
     slave: int
     path: str
 
     def read(self) -> bytes:
-        """Return what rank 0 drew since the last call, without blocking."""
+        """Return rank 0's output since the last call, without blocking."""
         with contextlib.suppress(BlockingIOError, OSError):
             return os.read(self.master, 1 << 16)
         return b""
@@ -357,7 +360,7 @@ class Terminal:
 
 @contextlib.contextmanager
 def open_terminal(screen: int) -> Iterator[Terminal]:
-    """Open a pseudo terminal that has the size of the user's, behind the descriptor ``screen``."""
+    """Open a pseudo-terminal that tracks the size of the terminal at descriptor ``screen``."""
     master, slave = pty.openpty()
     try:
         attributes = termios.tcgetattr(slave)

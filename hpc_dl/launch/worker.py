@@ -1,7 +1,8 @@
 """Run a script as one rank: ``python -m hpc_dl.launch.worker [-m] SCRIPT ARGS...``.
 
-The rank reports to its launcher how it ended, and ends the whole job when it fails. It also works
-without a launcher, directly under ``mpirun`` or ``srun``.
+The worker sets the rank's environment variables, resource limits and kernel caches, reports its
+exit status to the launcher, and aborts the job if the script fails. It also runs directly under
+``mpirun`` or ``srun``, without ``hpc-dl launch``.
 """
 
 import contextlib
@@ -58,34 +59,34 @@ KERNEL_CACHES = {
     },
 }
 
-#: Frames of these files run the script; tracebacks leave them out.
+#: The files that run the script. Their frames are omitted from tracebacks.
 _RUNNER_FILES = (__file__, runpy.__file__ or "<frozen runpy>", "<frozen runpy>")
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Run the script that ``arguments`` name, as this rank."""
+    """Run the script in ``arguments`` as this rank."""
     faulthandler.enable()
     # The launcher sends SIGQUIT before it ends a job at its time limit: print all stacks.
     faulthandler.register(signal.SIGQUIT, all_threads=True)
     control: socket.socket | None = None
     process = os.getpid()
     batch = outcome.take_path(os.environ)
-    # A job with a roster may go on without this rank, and its launcher knows each rank's code.
+    # A fault-tolerant job may survive this rank, and its launcher knows each rank's exit code.
     failures = None if ROSTER in os.environ else batch
     assign_rank(os.environ)
     raise_open_file_limit()
-    if protocol.SOCKET in os.environ:  # between nodes the script itself may need UCX
+    if protocol.SOCKET in os.environ:  # In a multi-node job, the script may need UCX.
         # As comm.factory.quieten_mpi does, which comes too late if the script itself starts MPI.
         os.environ.setdefault("OMPI_MCA_osc", "^ucx")
     try:
         if batch is not None:
             defer_signal(signal.SIGUSR1)
         place = find_place()
-        if protocol.REMOTE in os.environ:  # the launcher could not count the cores here
+        if protocol.REMOTE in os.environ:  # The launcher cannot count this host's cores.
             for name, value in core_sharing_variables(place.local_size or 1).items():
                 os.environ.setdefault(name, value)
         control = _connect_to_launcher(place.rank, os.environ)
-        # To a copy of stderr, as scripts such as pytest redirect theirs.
+        # Use a duplicate of stderr, because programs such as pytest redirect theirs.
         faulthandler.register(signal.SIGQUIT, file=os.dup(2), all_threads=True)
         if (place.size or 1) > (place.local_size or 1) or ROSTER in os.environ:
             warning = use_local_kernel_caches(socket.gethostname(), os.environ)
@@ -165,18 +166,18 @@ def use_local_kernel_caches(node: str, environ: MutableMapping[str, str]) -> str
 
 
 def _set_framework_variables(place: RankPlacement, environ: MutableMapping[str, str]) -> None:
-    """Set what frameworks read to find the other ranks, and warn if that cannot work."""
-    for name in environ.pop(LAUNCH_VARIABLES, "").split():  # of a rank that has started this job
+    """Set the rendezvous variables that frameworks read, and warn if the rendezvous cannot work."""
+    for name in environ.pop(LAUNCH_VARIABLES, "").split():  # Inherited from a rank of an outer job.
         environ.pop(name, None)
     start = dict(environ)
-    # Hydra sets the same variables at each start, but has another process on the node.
+    # Hydra's variables are the same in every job, so derive the port from its proxy's PID.
     proxy = find_ancestor("hydra_") if place.local_size == place.size else 0
     if proxy and LAUNCH_PORT not in environ:
         start[LAUNCH_PORT] = str(derive_port(str(proxy)))
     found = framework_variables(place, start)
     other = find_other_node(place, environ) if found else ""
     if other and not environ.get("GLOO_SOCKET_IFNAME") and own_name_is_local():
-        found["GLOO_SOCKET_IFNAME"] = device_towards(other)  # "" is as if it were not set
+        found["GLOO_SOCKET_IFNAME"] = device_towards(other)  # "" counts as unset.
     changed = [name for name, value in found.items() if environ.get(name) != value]
     environ.update(found, **{LAUNCH_VARIABLES: " ".join(changed)})
     has_own_rendezvous = "TORCHELASTIC_USE_AGENT_STORE" in environ or ELASTIC in environ
@@ -194,33 +195,33 @@ def _set_framework_variables(place: RankPlacement, environ: MutableMapping[str, 
 
 
 def _find_obstacle(place: RankPlacement, environ: Mapping[str, str]) -> str:
-    """Return why frameworks will not find rank 0, which this one is; "" if they will."""
+    """On rank 0, return why frameworks will fail to reach it, or an empty string."""
     if place.size is None:
         return (
-            f"{place.launcher} does not tell how many ranks there are: hvd.init() finds them by "
-            "MPI, but torch.distributed, TensorFlow and JAX do not"
+            f"{place.launcher} does not report the world size: hvd.init() gets it from MPI, but "
+            "torch.distributed, TensorFlow and JAX cannot"
         )
     if "MASTER_ADDR" not in environ:
         return (
-            f"{place.launcher} does not tell where rank 0 runs: if the script uses "
+            f"{place.launcher} does not report where rank 0 runs: if the script uses "
             "torch.distributed or JAX, set MASTER_ADDR to the name of that node"
         )
     return check_address(environ["MASTER_ADDR"], environ["MASTER_PORT"])
 
 
 def _exit_child(report: ExitReport) -> NoReturn:
-    """Exit from a process that the script forked, without reporting an exit of the rank."""
+    """Exit a process that the script forked, without reporting it as the rank's exit."""
     try:
         if report.summary:
             print(report.summary, file=sys.stderr)
         sys.stdout.flush()
         sys.stderr.flush()
-    finally:  # also if the streams are closed
+    finally:  # Even if the streams are closed.
         os._exit(report.code)
 
 
 def _run_script(arguments: Sequence[str]) -> ExitReport:
-    """Run the script to its end; return how it ended."""
+    """Run the script as ``__main__``, and return its exit report."""
     try:
         if arguments[0] == "-m":
             sys.argv = list(arguments[1:])
@@ -240,10 +241,10 @@ def _run_script(arguments: Sequence[str]) -> ExitReport:
 
 
 def keep_models(variables: Mapping[str, object]) -> None:
-    """Never free a script's models in torch's DistributedDataParallel, if their group is destroyed.
+    """Leak a script's DistributedDataParallel models if their process group was destroyed.
 
-    The last of them would end the threads of gloo, and have Python's lock meanwhile, for which they
-    may wait: on a busy machine the rank would hang.
+    Freeing the last one would join Gloo's threads while holding the GIL, which those threads may be
+    waiting for. On a busy machine, the rank would deadlock.
     """
     parallel = sys.modules.get("torch.nn.parallel")
     if parallel is not None and not process_group_size():
@@ -253,10 +254,10 @@ def keep_models(variables: Mapping[str, object]) -> None:
 
 
 def has_left_early() -> bool:
-    """Tell whether the others of an elastic job go on without this rank, as it was to leave."""
+    """Return whether this rank was retired from an elastic job that continues without it."""
     module = sys.modules.get("hpc_dl.comm.tcp.member")
     if module is None or not module.local_member.cache_info().currsize:
-        return False  # The script does without the others.
+        return False  # The script never connected to the other ranks.
     member = module.local_member()
     return member.number not in member.view.workers
 
@@ -291,10 +292,10 @@ def _connect_to_launcher(rank: int, environ: Mapping[str, str]) -> socket.socket
         redirected["stdout"] = 1
     if not environ.get(protocol.MERGED):
         redirected["stderr"] = 2
-    # Pipes, as /dev/stdout cannot be opened if it is a socket.
+    # Use pipes, because /dev/stdout cannot be opened if it is a socket.
     pipes = [os.pipe() for _ in redirected]
     handshake = Handshake(rank, os.getpid(), tuple(redirected))
-    # Before any output, so that signals reach every rank whose output the user has seen.
+    # Send this before any output, so that signals reach every rank that the user has seen print.
     socket.send_fds(control, [protocol.encode(handshake)], [reading for reading, _ in pipes])
     for descriptor, (reading, writing) in zip(redirected.values(), pipes, strict=True):
         os.dup2(writing, descriptor)
@@ -315,13 +316,13 @@ def _connect_to_launcher(rank: int, environ: Mapping[str, str]) -> socket.socket
 def _unreachable_launcher(path: str, error: OSError) -> Exception:
     return LaunchError(
         f"this rank runs on {socket.gethostname()} and cannot reach its launcher at {path} "
-        f"({error.strerror}); `hpc-dl launch` serves one machine. On several, start "
-        "`python -m hpc_dl.launch.worker SCRIPT` with your site's mpirun or srun"
+        f"({error.strerror}); use `hpc-dl launch --hosts` for several machines, or start `python "
+        "-m hpc_dl.launch.worker SCRIPT` with your site's mpirun or srun"
     )
 
 
 def check_library_sizes(expected: int) -> None:
-    """Compare the world size of the libraries that the script has used with the expected one."""
+    """Raise a `LaunchError` if MPI, Horovod or torch.distributed saw the wrong world size."""
     if not expected:
         return
     connected = ROSTER in os.environ
@@ -340,18 +341,18 @@ def check_library_sizes(expected: int) -> None:
     size = process_group_size()
     if not connected and size not in (0, expected):
         raise LaunchError(
-            f"{expected} ranks were started, but this one is in a process group of "
-            f"{size}: the script gives init_process_group() another size, or "
-            "changes WORLD_SIZE. Leave both as they are"
+            f"{expected} ranks were started, but this one is in a process group of {size}: the "
+            "script passes a different size to init_process_group(), or changes WORLD_SIZE. "
+            "Leave both at their defaults"
         )
 
 
 def _wrong_size(size: int, expected: int) -> Exception:
     return LaunchError(
         f"{expected} ranks were started, but this one sees a world of {size}: the mpirun that "
-        "started it and the MPI library it loads do not belong together (or srun was given "
-        "another --mpi than this library speaks). Next step: `hpc-dl doctor`; then name the "
-        "mpirun of that library with --mpirun"
+        "started it does not match the MPI library that it loads, or the library does not "
+        "support srun's --mpi plugin. Run `hpc-dl doctor`, then select the library's own mpirun "
+        "with --mpirun"
     )
 
 
@@ -392,14 +393,14 @@ def summarize(error: BaseException) -> str:
 
 
 def _script_part(trace: TracebackType | None) -> TracebackType | None:
-    """Return the traceback without the frames that run the script."""
+    """Return a traceback without the worker's own frames."""
     while trace is not None and trace.tb_frame.f_code.co_filename in _RUNNER_FILES:
         trace = trace.tb_next
     return trace
 
 
 def _exit_job(control: socket.socket | None, report: ExitReport) -> NoReturn:
-    """Report a failure and end all ranks."""
+    """Report a failure and abort all ranks."""
     try:
         with contextlib.suppress(OSError, ValueError):  # the script may have closed them
             sys.stdout.flush()
@@ -408,7 +409,7 @@ def _exit_job(control: socket.socket | None, report: ExitReport) -> NoReturn:
         from hpc_dl.comm.abort import end_job
 
         end_job(report.code)
-    finally:  # also if the script has broken this interpreter
+    finally:  # Even if the script has left the interpreter unusable.
         os._exit(report.code)
 
 
@@ -423,18 +424,17 @@ def _send_report(control: socket.socket | None, report: ExitReport) -> None:
 
 
 class DeferredSignal:
-    """A signal handler that only records that its signal was ``received``.
+    """A signal handler that only records the signal in ``received``.
 
-    Slurm's warning that the time is nearly over may come while a job still loads its libraries, or
-    is about to end; without a handler the signal would kill it. A Checkpointer that takes over the
-    signal looks at ``received``.
+    Slurm's time-limit warning can arrive while a job is still importing libraries or is about to
+    exit, and would kill it without a handler. A Checkpointer checks ``received`` when it takes over
+    the signal.
     """
 
     def __init__(self) -> None:
         self.received = False
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        """Record the signal."""
         self.received = True
 
 

@@ -1,4 +1,4 @@
-"""Metrics, progress and summary of a run, in its folder and on the terminal."""
+"""Record and display the metrics, progress and summary of a training run."""
 
 from hpc_dl.observe.heartbeat import HeartbeatWriter
 from hpc_dl.observe.metrics import MetricsWriter, read_metrics, write_summary

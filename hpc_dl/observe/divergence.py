@@ -1,4 +1,8 @@
-"""The file that marks a run whose parameters are no longer finite."""
+"""Record and detect diverged runs, whose parameters or loss have become NaN or infinite.
+
+Non-finite parameters are marked by a file in the run directory, and non-finite metrics by a key in
+their record.
+"""
 
 import json
 import logging
@@ -17,9 +21,10 @@ log = logging.getLogger("hpc_dl")
 
 DIVERGED = "diverged.json"
 
-#: JSON has no NaN, so such a metric is null. This key of its record tells it from a missing one.
+#: JSON has no NaN, so such a metric is stored as null. This key distinguishes it from a missing
+#: one.
 NON_FINITE = "non_finite"
-#: The end of ``metrics.jsonl`` that is read first.
+#: The number of bytes at the end of ``metrics.jsonl`` that are read first.
 _TAIL_BYTES = 1 << 16
 _TRAINING = {"loss", "train", "training", "total", "step", "batch", "epoch"}
 _EVALUATION = {"val", "valid", "validation", "eval", "test", "dev"}
@@ -29,7 +34,7 @@ Record = Mapping[str, Any]
 
 
 class Divergence(NamedTuple):
-    """When the parameters of a run stopped being finite.
+    """The step at which a run's parameters became non-finite.
 
     >>> print(Divergence(25, 25, "model/weight"))
     the parameters stopped being finite at step 25 (NaN or infinity in model/weight)
@@ -79,7 +84,7 @@ def non_finite(record: Record) -> dict[str, str]:
     marked = record.get(NON_FINITE)
     found = {name: str(text) for name, text in marked.items()} if isinstance(marked, dict) else {}
     for name, value in record.items():
-        # Scalars of NumPy and tensors are not floats.
+        # NumPy scalars and tensors are not floats.
         if isinstance(value, float) or (hasattr(value, "item") and to_json(value, name) is None):
             number = value if isinstance(value, float) else value.item()
             if not math.isfinite(number):
@@ -137,7 +142,9 @@ def _first_of_last_non_finite(records: Sequence[Record]) -> tuple[str, Record, b
     """Find a loss whose last value is not finite.
 
     Returns:
-        Its name, the record from which on it is not finite, and whether a finite value precedes it.
+        Its name, the first record of its final non-finite stretch, and whether a finite value
+        precedes
+        that record.
     """
     for name in main_losses(dict.fromkeys(name for record in records for name in record)):
         first, follows_finite = None, False
@@ -153,7 +160,7 @@ def _first_of_last_non_finite(records: Sequence[Record]) -> tuple[str, Record, b
 
 
 def _tails(path: Path) -> Iterator[tuple[list[Record], bool]]:
-    """Yield the records of ever longer tails of a file, and whether the tail is the whole file."""
+    """Yield the records of increasingly long tails of a file, and whether each is the full file."""
     with suppress(OSError), path.open("rb") as file:
         size, length = file.seek(0, os.SEEK_END), _TAIL_BYTES
         while True:

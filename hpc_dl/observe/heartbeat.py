@@ -1,7 +1,7 @@
-"""Small files in the run folder, in which a running job reports to other processes.
+"""Heartbeat and progress files, through which other processes monitor a running job.
 
-Each rank writes a `Heartbeat`, for ``hpc-dl top``, and rank 0 the `RunPosition`, for
-``hpc-dl status``.
+Each rank writes a `Heartbeat` for ``hpc-dl top``, and rank 0 writes the `RunPosition` for ``hpc-dl
+status``.
 """
 
 import contextlib
@@ -18,39 +18,39 @@ from hpc_dl.core.files import replace_file
 from hpc_dl.observe.metrics import to_json
 from hpc_dl.observe.step_times import record_into
 
-#: Seconds between two heartbeats of a rank, for up to so many ranks; more ranks write less often.
+#: The heartbeat interval in seconds, and the world size above which it grows proportionally.
 INTERVAL, RANKS_PER_SECOND = 1.0, 16
 #: A run has ended once all ranks have missed this many heartbeats.
 ENDED_INTERVALS = 60
-#: The most heartbeat files that are read at a time to follow a run, or to see whether it is alive.
+#: The maximum number of heartbeat files to read per refresh or liveness check.
 MAX_READS = 64
 Details = Callable[[], Mapping[str, Any]]
-#: Name of the file with the position of the run.
+#: The file that holds the `RunPosition`.
 POSITION = "position.json"
-#: Seconds between two updates of that file.
+#: Seconds between updates of that file.
 POSITION_INTERVAL = 5.0
 
 
 class Heartbeat(NamedTuple):
-    """The latest report of a rank."""
+    """The latest status of one rank."""
 
     rank: int
     host: str
     steps: int
     images_per_second: float
-    """Since the previous heartbeat, on this rank."""
+    """This rank's throughput since its previous heartbeat."""
     waiting: float | None
-    """The part of that time in which it waited for other ranks."""
+    """The fraction of that time spent waiting for other ranks."""
     staleness: int | None
-    """Updates of the common model that its last gradient had not seen."""
+    """The number of updates to the shared model that the rank's last gradient had missed."""
     time: float
-    """Seconds since 1970."""
+    """The Unix time of the heartbeat."""
     counted: str = "images"
-    """What ``images_per_second`` counts."""
+    """The unit that ``images_per_second`` counts, such as tokens."""
 
 
 def heartbeat_interval(size: int) -> float:
-    """Return the seconds between two heartbeats of one of ``size`` ranks."""
+    """Return the seconds between a rank's heartbeats in a job of ``size`` ranks."""
     return INTERVAL * max(1.0, size / RANKS_PER_SECOND)
 
 
@@ -74,14 +74,13 @@ class HeartbeatWriter:
     """Writes the heartbeats of one rank, and removes its file at the end."""
 
     def __init__(self, folder: Path, rank: int, size: int, counted: str = "images"):
-        """Prepare to write into the folder of a run, in which ``size`` ranks train.
+        """Set up this rank's heartbeats. Rank 0 removes stale files from a larger, killed job.
 
         Args:
-            folder: that of the run.
-            rank, size: this rank, and the number of ranks.
-            counted: what the speed is given in.
-
-        Files of more ranks are left from an earlier start that was killed, and are removed.
+            folder: The run directory.
+            rank: This rank.
+            size: The world size.
+            counted: The unit of the throughput.
         """
         self._folder, self._host, self._counted = folder, socket.gethostname(), counted
         self._steps = self._images = 0
@@ -90,7 +89,7 @@ class HeartbeatWriter:
         self._previous = (0, time.monotonic(), 0.0)  # images, time, seconds waited
 
     def follow_ranks(self, rank: int, size: int) -> None:
-        """Write as this rank, of so many, from now on."""
+        """Update this rank's number and the world size after a membership change."""
         self._path, self._rank, self._size = self._folder / _file_name(rank), rank, size
         record_into(self._folder, size)
         with contextlib.suppress(OSError):
@@ -99,17 +98,18 @@ class HeartbeatWriter:
                     path.unlink(missing_ok=True)
 
     def step(self, images: int, details: Details, done: int | None = None) -> None:
-        """Count a step, and write a heartbeat if it is time.
+        """Count a step, and write a heartbeat if one is due.
 
         Args:
-            images: in the step, over all ranks.
-            details: returns ``wait_seconds`` so far and ``staleness``, where they are known.
-            done: how many steps are complete; None: one more than before.
+            images: The number of samples in the step, over all ranks.
+            details: Returns the cumulative ``wait_seconds`` and the ``staleness``, if they are
+                known.
+            done: The number of completed steps. Defaults to the previous number plus one.
         """
         self._steps = self._steps + 1 if done is None else done
         self._images += images
         now = time.monotonic()
-        # Rank 0 may have yet to make the folder. `Path.is_dir` raises if the file system fails.
+        # Rank 0 may not have created the directory yet. `Path.is_dir` raises on file system errors.
         if now < self._next or not os.path.isdir(self._folder):
             return
         interval = heartbeat_interval(self._size)
@@ -135,13 +135,13 @@ class HeartbeatWriter:
         _write(self._path, to_json(beat._asdict()))
 
     def close(self) -> None:
-        """Remove the file."""
+        """Remove this rank's heartbeat file."""
         with contextlib.suppress(OSError):
             self._path.unlink()
 
 
 def read_heartbeats(folder: Path) -> list[Heartbeat]:
-    """Return the latest heartbeat of each rank that trains, by rank."""
+    """Return the latest heartbeat of every running rank, in rank order."""
     return sorted(filter(None, map(_read, folder.glob(_file_name("*")))))
 
 
@@ -204,24 +204,24 @@ def _rank_of(path: Path) -> int:
 
 
 def _write(path: Path, values: Mapping[str, Any]) -> None:
-    """Replace a file; training continues if that fails, as on a full disk."""
+    """Replace a file atomically. Errors such as a full disk are ignored, so training continues."""
     with contextlib.suppress(OSError):
         replace_file(path, [json.dumps(values).encode()], durable=False)
 
 
 class RunPosition(NamedTuple):
-    """How far a run was at some time.
+    """A snapshot of a run's progress.
 
     Args:
-        step: steps that are complete, over all epochs.
-        steps: steps of the whole run.
-        rate: steps a second since the run, or its last start, began.
-        time: when this was so, in seconds since 1970.
-        speed: steps a second in the later half of the training time of this start, without
-            evaluations; None: not known yet.
-        samples: those of a step, over all ranks, in the same time; None: not known.
-        waiting: the part of that time in which rank 0 waited for others; None: not known.
-        counted: what ``samples`` counts.
+        step: The number of completed steps, over all epochs.
+        steps: The total number of steps.
+        rate: Steps/s since the latest start.
+        time: The Unix time of the snapshot.
+        speed: Steps/s over the second half of this start's training time, excluding evaluation, if
+            known.
+        samples: The mean global batch size over the same period, if known.
+        waiting: The fraction of that period in which rank 0 waited for other ranks, if known.
+        counted: The unit of ``samples``.
     """
 
     step: int
@@ -234,24 +234,24 @@ class RunPosition(NamedTuple):
     counted: str = "images"
 
     def left(self, now: float) -> float | None:
-        """Return the seconds until training ends; None: the rate is not known yet."""
+        """Return the estimated remaining seconds, or None if the rate is not known yet."""
         if self.rate <= 0:
             return None
         return max(0.0, (self.steps - self.step) / self.rate - (now - self.time))
 
 
 class _Mark(NamedTuple):
-    """What was complete at some time."""
+    """The cumulative counters of a run at one point in time."""
 
     seconds: float
-    """Of training."""
+    """The training time so far."""
     steps: int
     samples: int
     waited: float | None
 
 
 class RunPositionWriter:
-    """Writes the position of a run, every few seconds."""
+    """Writes a run's `RunPosition` every few seconds."""
 
     def __init__(
         self,
@@ -261,11 +261,11 @@ class RunPositionWriter:
         clock: Callable[[], float] = time.perf_counter,
         counted: str = "images",
     ) -> None:
-        """Prepare for a run of ``epochs`` epochs of ``steps`` steps.
+        """Set up for a run of ``epochs`` epochs of ``steps`` steps each.
 
         Args:
-            clock: returns the seconds of training, without those of evaluations.
-            counted: what the samples are.
+            clock: Returns the training time in seconds, excluding evaluation.
+            counted: The unit of the samples.
         """
         self._path, self._epochs, self._steps = folder / POSITION, epochs, steps
         self._clock, self._counted = clock, counted
@@ -274,19 +274,19 @@ class RunPositionWriter:
         self._samples = 0
         self._marks = deque[_Mark]()
         self._begun = 0.0
-        """Seconds of training when the first step was complete, which compiles and allocates."""
+        """The training time at the end of the first step, which compiles and allocates."""
 
     def step(self, epoch: int, step: int, samples: int = 0, details: Details = dict) -> None:
-        """Report that ``epoch`` whole epochs and ``step`` steps are complete.
+        """Record that ``epoch`` full epochs and ``step`` further steps are complete.
 
         Args:
-            samples: in this step, over all ranks.
-            details: as for ``HeartbeatWriter.step``.
+            samples: The number of samples in this step, over all ranks.
+            details: See `HeartbeatWriter.step`.
         """
         self._samples += samples
         done, all_steps = epoch * self._steps + step, self._epochs * self._steps
         now = time.time()
-        if self._first is None:  # the rate leaves out the first step of a start, which compiles
+        if self._first is None:  # Exclude the first step, which compiles, from the rate.
             self._first, self._begun = (done, now), self._clock()
         if now < self._next and done < all_steps:
             return
@@ -299,7 +299,7 @@ class RunPositionWriter:
         _write(self._path, position._asdict())
 
     def _recent(self) -> tuple[float | None, float | None, float | None]:
-        """Return the speed, the samples of a step and the part of waiting of the later half."""
+        """Return the steps/s, batch size and waiting fraction over the second half of the run."""
         end = self._marks[-1]
         while len(self._marks) > 2 and self._marks[1].seconds <= (self._begun + end.seconds) / 2:
             self._marks.popleft()
@@ -314,7 +314,7 @@ class RunPositionWriter:
 
 
 def read_run_position(folder: Path) -> RunPosition | None:
-    """Return the latest position of the run in this folder; None: there is none."""
+    """Return the latest `RunPosition` in a run directory, or None if there is none."""
     try:
         return RunPosition(**json.loads((folder / POSITION).read_text()))
     except (OSError, ValueError, TypeError):

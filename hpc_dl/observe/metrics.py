@@ -1,4 +1,4 @@
-"""Write the metrics of a run as JSON lines, and its summary as one JSON file."""
+"""Read and write a run's metrics as JSON Lines, and its summary as JSON."""
 
 import errno
 import json
@@ -20,49 +20,49 @@ _RECORD_KEYS = {"epoch", "step", "seconds", "steps_per_second", "non_finite"}
 
 
 class MetricsWriter:
-    """Appends one JSON object a line to a file.
+    """Appends records to a JSON Lines file.
 
-    A line reaches the operating system in one write, so it survives the end of the process. If
-    the machine fails in the middle of a line, the rest of that line is removed at the next start.
+    Each line is a single unbuffered write, so it survives a crash of the process. A partial line
+    left by a machine failure is removed when the file is next opened.
 
     >>> with MetricsWriter("metrics.jsonl") as metrics:  # doctest: +SKIP
     ...     metrics.write({"epoch": 1, "loss": 0.25})
     """
 
     def __init__(self, path: str | os.PathLike[str]):
-        """Open ``path`` to append to it.
+        """Open ``path`` for appending.
 
         Raises:
-            DataError: it cannot be opened.
+            DataError: The file cannot be opened.
         """
         self.path = Path(path)
         try:
             self._file = open(self.path, "ab+", buffering=0)  # noqa: SIM115
         except OSError as error:
-            raise DataError(f"{path}: cannot be opened to append ({error.strerror})") from error
+            raise DataError(f"{path}: cannot be opened for appending ({error.strerror})") from error
         self._remove_incomplete_line()
 
     def write(self, values: Mapping[str, Any]) -> None:
-        """Append a line; NaN and infinities become null.
+        """Append a record. NaN and infinities become null.
 
         Raises:
-            OptionError: a value that JSON cannot hold.
-            OSError: it cannot be written, or only a part of it, as on a full disk.
+            OptionError: A value is not JSON-serializable.
+            OSError: The line could not be written completely, for example on a full disk.
         """
         line = json.dumps(to_json(values), allow_nan=False).encode() + b"\n"
         written = self._file.write(line) or 0
-        if written < len(line):  # no part stays, to which the next line would be added
+        if written < len(line):  # Remove the partial line, or it would corrupt the next one.
             self._file.truncate(self._file.tell() - written)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def write_after(self, before: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> None:
-        """Replace the content of the file by the lines of ``before`` and one more.
+        """Make the file hold the records ``before``, followed by ``values``.
 
-        A run that has resumed from a checkpoint thereby drops what it recorded later, and writes
-        again the lines that were lost when the machine failed.
+        A resumed run thereby drops the records made after its checkpoint, and restores lines that a
+        machine failure has lost.
 
         Raises:
-            OptionError: a value that JSON cannot hold.
+            OptionError: A value is not JSON-serializable.
         """
         self.rewind([*before, values], len(before))
 
@@ -82,7 +82,7 @@ class MetricsWriter:
             self.write(record)
 
     def close(self) -> None:
-        """Force all lines to the disk, and close the file; does nothing the second time."""
+        """Sync the file to disk and close it. Closing twice has no effect."""
         if not self._file.closed:
             os.fsync(self._file.fileno())
             self._file.close()
@@ -104,10 +104,10 @@ class MetricsWriter:
 
 
 def read_metrics(path: str | os.PathLike[str]) -> list[dict[str, Any]]:
-    """Read the lines of a `MetricsWriter`; an incomplete last line is left out.
+    """Read the records of a `MetricsWriter`, ignoring an incomplete last line.
 
     Raises:
-        DataError: the file cannot be read, or a line is not a JSON object.
+        DataError: The file cannot be read, or a line is not a JSON object.
     """
     try:
         lines = Path(path).read_bytes().split(b"\n")[:-1]
@@ -174,15 +174,15 @@ def steps_over_epochs(steps: Iterable[int]) -> list[int]:
 
 
 def to_json(value: Any, name: str = "value") -> Any:
-    """Return ``value`` in the types of JSON; NaN and infinities, which it lacks, become None.
+    """Convert a value to JSON types. NaN and infinities, which JSON lacks, become None.
 
     Args:
-        value: a number, string, None or path, an array or tensor of one element, or mappings
-            and lists of those.
-        name: what errors call the value.
+        value: A number, string, path, None, single-element array or tensor, or a mapping or list of
+            these.
+        name: The value's name in error messages.
 
     Raises:
-        OptionError: it is something else.
+        OptionError: The value has another type.
 
     >>> to_json({"loss": float("nan"), "epoch": 3})
     {'loss': None, 'epoch': 3}
@@ -203,27 +203,27 @@ def to_json(value: Any, name: str = "value") -> Any:
 
 
 def _single_number(value: Any, name: str) -> Any:
-    """Return the number in an array or tensor of one element."""
+    """Return the value of a single-element array or tensor."""
     shape = getattr(value, "shape", None)
     if shape is not None and math.prod(shape) == 1:
         return np.asarray(value.detach().cpu() if hasattr(value, "detach") else value).item()
     described = type(value).__name__ if shape is None else f"an array of shape {tuple(shape)}"
     raise OptionError(
-        f"{name} is {described}; give a number, a string, None, an array of one element, or "
-        "mappings and lists of those"
+        f"{name} is {described}; expected a number, a string, None, a single-element array, or a "
+        "mapping or list of these"
     )
 
 
 def write_summary(path: str | os.PathLike[str], values: Mapping[str, Any]) -> None:
-    """Write ``values`` as JSON; readers find the old file or the new one, never a part of it.
+    """Write ``values`` to a JSON file atomically.
 
     Args:
-        path: the file, for example ``summary.json``.
-        values: numbers, strings, None, and mappings and lists of those.
+        path: The file, such as ``summary.json``.
+        values: Numbers, strings, None, and mappings and lists of these.
 
     Raises:
-        OptionError: a value that JSON cannot hold.
-        DataError: the file cannot be written.
+        OptionError: A value is not JSON-serializable.
+        DataError: The file cannot be written.
     """
     path = Path(path)
     text = json.dumps(to_json(values), indent=2, allow_nan=False) + "\n"

@@ -1,4 +1,4 @@
-"""Draw learning curves: those of one run, or one metric of several runs for comparison."""
+"""Plot learning curves, sweep comparisons and scaling results as PNG files, with matplotlib."""
 
 import importlib.util
 import os
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 _TRAIN, _TEST = "#2a6fbb", "#d1495b"
 _INK, _FAINT = "#333333", "#dddddd"
-#: Colours that colour-blind people can distinguish (Okabe and Ito, 2008).
+#: A colorblind-safe palette (Okabe and Ito, 2008).
 _COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000")
 _OTHERS = "#bbbbbb"
 #: Longer labels would push the axes out of the figure.
@@ -25,24 +25,23 @@ _MEASURED, _IDEAL = "#2a6fbb", "#999999"
 
 
 def check_matplotlib() -> None:
-    """Check before training that a curve can be drawn after it.
+    """Check for matplotlib before training, so that plotting does not fail after it.
 
     Raises:
         MissingComponentError: matplotlib is not installed.
     """
     if importlib.util.find_spec("matplotlib") is None:
         raise MissingComponentError(
-            "the curve is drawn by matplotlib, which is not installed; "
-            "run `pip install 'hpc_dl[jobs]'`"
+            "plotting requires matplotlib, which is not installed; run `pip install 'hpc_dl[jobs]'`"
         )
 
 
 def two_panels(width: float, height: float, **options: Any) -> "tuple[Figure, tuple[Axes, Axes]]":
-    """Return a new picture with two panels side by side.
+    """Return a new figure with two panels side by side.
 
     Args:
-        width, height: in inches of 150 pixels.
-        options: for ``Figure.subplots``.
+        width, height: The size in inches, at 150 dpi.
+        options: Passed to ``Figure.subplots``.
 
     Raises:
         MissingComponentError: matplotlib is not installed.
@@ -52,7 +51,7 @@ def two_panels(width: float, height: float, **options: Any) -> "tuple[Figure, tu
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(width, height), dpi=150, layout="constrained")
-    FigureCanvasAgg(figure)  # draws into files alone, whatever the script uses
+    FigureCanvasAgg(figure)  # Render to files only, whichever backend the script uses.
     left, right = figure.subplots(1, 2, **options)
     return figure, (left, right)
 
@@ -70,7 +69,7 @@ def literal(text: str) -> str:
 
 
 def draw_frame(axes: "Axes") -> None:
-    """Draw a faint grid behind the lines, and no frame above them."""
+    """Draw a faint grid behind the lines, and hide the top and right spines."""
     axes.grid(color=_FAINT, linewidth=0.7)
     axes.set_axisbelow(True)
     axes.spines[["top", "right"]].set_visible(False)
@@ -79,13 +78,13 @@ def draw_frame(axes: "Axes") -> None:
 def curve(
     records: Sequence[Mapping[str, Any]], path: str | os.PathLike[str], title: str = ""
 ) -> None:
-    """Draw loss and accuracy against epochs into a PNG of 1500 x 630 pixels.
+    """Plot the loss and accuracy per epoch as a 1500 x 630 PNG.
 
     Args:
-        records: one for each epoch, with ``epoch`` and any of ``loss``, ``test_loss``,
-            ``accuracy``, ``test_accuracy``; values that are None are left out.
-        path: the file.
-        title: a line above it.
+        records: One per epoch, with ``epoch`` and any of ``loss``, ``test_loss``, ``accuracy`` and
+            ``test_accuracy``. None values are skipped.
+        path: The output file.
+        title: The figure's title.
 
     Raises:
         MissingComponentError: matplotlib is not installed.
@@ -119,13 +118,14 @@ def comparison(
     path: str | os.PathLike[str],
     metric: str = "test_accuracy",
 ) -> None:
-    """Draw a metric of several runs against epochs, or steps, and against time, into a PNG.
+    """Plot one metric of several runs, against epochs or steps and against time, as a PNG.
 
     Args:
-        runs: a label and the records of its epochs or steps, the best run first; the first seven
-            are coloured, the others grey.
-        path: the file.
-        metric: which number of the records.
+        runs: The label and records of each run, best first. The first seven are colored, and the
+            rest
+            are gray.
+        path: The output file.
+        metric: The metric to plot.
 
     Raises:
         MissingComponentError: matplotlib is not installed.
@@ -149,7 +149,7 @@ def comparison(
 def _comparison_panel(
     axes: "Axes", runs: Sequence[tuple[str, Records]], across: str, metric: str
 ) -> None:
-    for place, (label, records) in reversed([*enumerate(runs)]):  # the best lies on top
+    for place, (label, records) in reversed([*enumerate(runs)]):  # Draw the best run on top.
         xs: Sequence[Any] = [record.get(across) for record in records]
         if across == "step":
             xs = steps_over_epochs(training_steps(records))
@@ -172,13 +172,14 @@ def _comparison_panel(
 def scaling_chart(
     rows: Sequence[Mapping[str, Any]], path: str | os.PathLike[str], title: str = ""
 ) -> None:
-    """Draw throughput and parallel efficiency against ranks into a PNG.
+    """Plot throughput and parallel efficiency against the number of ranks, as a PNG.
 
     Args:
-        rows: with ``ranks``, ``efficiency`` and one key that ends with ``_per_second``; those
-            whose efficiency is None are left out.
-        path: the file.
-        title: a line above it.
+        rows: Each has ``ranks``, ``efficiency`` and one key that ends in ``_per_second``. Rows
+            whose
+            efficiency is None are skipped.
+        path: The output file.
+        title: The figure's title.
 
     Raises:
         MissingComponentError: matplotlib is not installed.

@@ -1,4 +1,4 @@
-"""Show the progress of training: a bar on a terminal, one line per epoch elsewhere."""
+"""Show training progress: a bar on a terminal, and plain lines in a log."""
 
 import os
 import sys
@@ -13,18 +13,18 @@ from rich.text import Text
 
 from hpc_dl.observe.divergence import main_losses, non_finite
 
-#: Seconds between two updates of the metrics; each may have to wait for a GPU.
+#: Seconds between updates of the bar's metrics. Reading them may synchronize with the GPU.
 UPDATE_SECONDS = 0.1
-#: Metrics that fit beside the bar; a line has room for all.
+#: The metrics that fit beside the bar. A log line shows all of them.
 BAR_METRICS = ("loss", "accuracy", "images_per_second", "tokens_per_second")
 Values = Mapping[str, Any]
 
-#: Seconds between two lines at first, and in a long run: a loop may report thousands of steps.
+#: Seconds between log lines, early and late in a run. A loop may report thousands of steps.
 FIRST_PAUSE, LONGEST_PAUSE = 10.0, 60.0
 
 
 def format_metrics(values: Values) -> str:
-    """Format metrics as one line, without those that are None.
+    """Format metrics on one line, omitting None values.
 
     >>> format_metrics({"loss": 0.25, "accuracy": 0.9, "images_per_second": 12345.6})
     'loss 0.2500  accuracy 0.9000  12,346 images/s'
@@ -174,7 +174,7 @@ class StepProgress(_Display):
 
 
 def make_bar(console: Console) -> rich.progress.Progress:
-    """Return a bar whose tasks have the field ``metrics``; it is off where there is no terminal."""
+    """Return a progress bar with a ``metrics`` field. It is disabled without a terminal."""
     return rich.progress.Progress(
         rich.progress.TextColumn("{task.description}"),
         rich.progress.BarColumn(bar_width=None),
@@ -188,11 +188,11 @@ def make_bar(console: Console) -> rich.progress.Progress:
 
 
 def make_console() -> Console:
-    """Return a console on the standard output.
+    """Return a console for stdout.
 
-    Open MPI's mpirun gives rank 0 a terminal even if its own output goes into a file. That
-    terminal has no size, and a bar would fill the file with escape sequences; so it is treated as
-    a file.
+    Open MPI's mpirun gives rank 0 a pseudo-terminal even if its own output is redirected to a file,
+    which a bar would fill with escape sequences. Such a terminal has no size, and is treated as a
+    file.
     """
     try:
         drawable = os.get_terminal_size(sys.stdout.fileno()).columns > 0

@@ -1,4 +1,4 @@
-"""Identify what a result was made with: versions, git commit, and a digest of the weights."""
+"""Record a run's provenance: library versions, git commit, weight digest and start history."""
 
 import contextlib
 import hashlib
@@ -24,7 +24,7 @@ LIBRARIES = (
 
 
 def versions() -> dict[str, str]:
-    """Return the versions of Python and of those libraries that this process has loaded."""
+    """Return the versions of Python and of the `LIBRARIES` that this process has imported."""
     loaded = {
         name: str(getattr(sys.modules[name], "__version__", "unknown"))
         for name in LIBRARIES
@@ -34,10 +34,9 @@ def versions() -> dict[str, str]:
 
 
 def git_commit(script: str | os.PathLike[str]) -> str | None:
-    """Return the commit of ``script``, or None where git does not track it.
+    """Return the git commit of ``script``, or None if git does not track it.
 
-    Returns:
-        the hash, with ``-dirty`` at its end if a tracked file is changed.
+    The hash ends in ``-dirty`` if any tracked file is modified.
     """
     path = Path(script).resolve()
     if not git(path.parent, "ls-files", "--error-unmatch", "--", path.name, timeout=10):
@@ -47,10 +46,10 @@ def git_commit(script: str | os.PathLike[str]) -> str | None:
 
 
 def weights_digest(named: Iterable[tuple[str, Any]]) -> str:
-    """Return the SHA-256, in hex, of the parameters' bytes, one after the other.
+    """Return the hexadecimal SHA-256 of the parameters' concatenated bytes.
 
     Args:
-        named: (name, array) in the model's order; the names do not count.
+        named: ``(name, array)`` pairs in the model's order. The names are ignored.
 
     >>> weights_digest([("w", np.zeros(2, np.float32))])[:8]
     'af5570f5'
@@ -62,25 +61,25 @@ def weights_digest(named: Iterable[tuple[str, Any]]) -> str:
 
 
 class Start(NamedTuple):
-    """A start of a run."""
+    """One start of a run, as recorded in ``starts.jsonl``."""
 
     time: float
-    """Seconds since 1970."""
+    """The Unix time of the start."""
     ranks: int
     host: str
-    """That of rank 0."""
+    """The host of rank 0."""
     command: Sequence[str] = ()
     """The script and its arguments."""
     versions: Mapping[str, str] = {}
-    """Of Python and the libraries that were loaded."""
+    """The versions of Python and the imported libraries."""
     commit: str | None = None
     """The git commit of the script."""
 
 
 def record_start(folder: Path, ranks: int) -> None:
-    """Add this start; training continues if that fails, as on a full disk.
+    """Append this start to ``starts.jsonl``, ignoring errors such as a full disk.
 
-    Only its owner can read the file: arguments may hold tokens.
+    Only its owner can read the file, because arguments may hold secrets.
     """
     script = sys.argv[0] if sys.argv else ""
     commit = git_commit(script) if os.path.isfile(script) else None
@@ -93,7 +92,7 @@ def record_start(folder: Path, ranks: int) -> None:
 
 
 def read_starts(folder: Path) -> list[Start]:
-    """Return the starts of a run, the last one last; none if it has not recorded them."""
+    """Return a run's recorded starts, oldest first."""
     starts = []
     with contextlib.suppress(OSError):
         for line in (folder / STARTS).read_text(errors="replace").splitlines():

@@ -1,4 +1,4 @@
-"""Record what a script reports of its training by ``hvd.report``."""
+"""Implement ``hvd.report``: turn per-step metrics into records, progress and a summary."""
 
 import logging
 import operator
@@ -22,7 +22,8 @@ from hpc_dl.observe.recorder import Record, RunRecorder, make_summary
 from hpc_dl.observe.run_directory import SUMMARY, make_run_folder
 
 log = logging.getLogger("hpc_dl")
-#: So many reports of the same metrics are all recorded, later ones after a pause in seconds.
+#: The first `ALL_RECORDED` reports of a set of metrics are all recorded; later ones at most once
+#: per `PAUSE` seconds.
 ALL_RECORDED, PAUSE = 1000, 1.0
 #: Keys of a record that the recorder sets. A metric of such a name gets the prefix `RENAMED`.
 _RESERVED = ("seconds", "steps_per_second", NON_FINITE)
@@ -30,33 +31,34 @@ RENAMED = "reported_"
 
 
 class Reporter:
-    """Takes the reports of one rank; rank 0 records them, the others write heartbeats only.
+    """Receives one rank's reports. Rank 0 records them, and every rank writes heartbeats.
 
-    No call waits for another rank.
+    No method waits for another rank.
     """
 
     def __init__(self, folder: Path | None, rank: int, size: int, begin: float | None = None):
-        """Begin to report.
+        """Set up reporting on one rank.
 
         Args:
-            folder: that of the run; None: rank 0 makes one, and the others write nothing.
-            rank, size: this rank, and the number of ranks.
-            begin: when the script began, by ``time.monotonic``.
+            folder: The run directory. If None, rank 0 creates one, and other ranks write nothing.
+            rank: This rank.
+            size: The world size.
+            begin: The ``time.monotonic`` time at which the script started.
         """
         self._begin = time.monotonic() if begin is None else begin
         self._folder, self._step = folder, 0
         self._has_reported = False
         self.recorder: ReportRecorder | None = None
-        """Of rank 0."""
+        """The recorder, on rank 0 only."""
         self._heartbeat: HeartbeatWriter | None = None
         self._rank = self._size = -1
         self.follow_ranks(rank, size)
 
     def follow_ranks(self, rank: int, size: int) -> None:
-        """Report as this rank, of so many, from now on; does nothing if it is the same."""
+        """Update this rank's number and the world size, if they have changed."""
         if (rank, size) == (self._rank, self._size):
             return
-        is_start = self._rank < 0  # Else this rank replaces a lost one.
+        is_start = self._rank < 0  # Otherwise, this rank replaces a failed one.
         self._rank, self._size = rank, size
         if rank == 0 and self.recorder is None:
             self.recorder = ReportRecorder(self._folder, self._begin, is_start)
@@ -79,18 +81,18 @@ class Reporter:
         """Record metrics; see ``hvd.report``.
 
         Args:
-            values: the metrics by name; None: only the position of the run is of interest.
-            step: how many steps are complete.
-            of: how many there will be.
-            epoch: the number of the epoch.
-            show: print the progress, too.
+            values: The metrics by name, or None to record only the run's progress.
+            step: The number of completed steps.
+            of: The total number of steps.
+            epoch: The current epoch.
+            show: Whether to also display the progress.
 
         Raises:
-            OptionError: a value that is no number, or another run in the folder.
-            DataError: the metrics of an earlier start cannot be read.
+            OptionError: A value is not a number, or the directory holds a completed run.
+            DataError: The metrics of an earlier start cannot be read.
         """
         done = self._step + 1 if step is None else _count("step", step)
-        # The first report shows no speed. After a step back, as in a new epoch, this one is new.
+        # The first report has no speed. If the step count drops, as in a new epoch, count one step.
         steps = (done - self._step if done >= self._step else 1) if self._has_reported else 0
         self._step, self._has_reported = done, True
         if self._heartbeat is not None:
@@ -105,7 +107,7 @@ class Reporter:
             )
 
     def close(self, complete: bool) -> None:
-        """End the reports; a run that is complete gets its summary."""
+        """Stop reporting, and write the summary if the run is complete."""
         if self._heartbeat is not None:
             self._heartbeat.close()
         if self.recorder is not None:
@@ -113,21 +115,21 @@ class Reporter:
 
 
 class ReportRecorder:
-    """Writes what rank 0 reports.
+    """Assigns steps and epochs to rank 0's reports, and passes them to a `RunRecorder`.
 
-    What an earlier start has recorded for later steps is dropped when this one comes to them.
+    When a restarted run repeats steps, the earlier start's records from those steps on are dropped.
     """
 
     def __init__(self, folder: Path | None, begin: float, is_start: bool = True):
-        """Make the folder of the run, unless it is there.
+        """Create the run directory if it does not exist.
 
         Args:
-            folder: None: a new one, named after the script.
-            begin: when the script began, by ``time.monotonic``.
-            is_start: False: the run has another rank 0 from now on.
+            folder: The run directory. Defaults to a new one named after the script.
+            begin: The ``time.monotonic`` time at which the script started.
+            is_start: False if this rank takes over from a failed rank 0 in a running job.
 
         Raises:
-            OptionError: nothing can be written there.
+            OptionError: The directory is not writable.
         """
         script = Path(sys.argv[0] if sys.argv else "").stem or "run"
         self.folder = make_run_folder(folder, script, goes_on=True)
@@ -145,18 +147,18 @@ class ReportRecorder:
         self._epoch_begin = 0
         """The first step that was reported in this epoch."""
         self._earlier = 0
-        """The steps of earlier epochs, if the script counts anew in each."""
+        """The steps of earlier epochs, if the script restarts its count in each."""
         self._first = (0, 0.0)
-        """Step and time from which the speed is measured."""
+        """The step and time from which the speed is measured."""
         self._before: tuple[int, float] | None = None
-        """Those of the last record."""
+        """The step and time of the last record."""
         self._written: dict[tuple[str, ...], tuple[int, float]] = {}
-        """By the names of the metrics, how many records there are, and when the next is due."""
+        """For each set of metric names, the number of records and when the next is due."""
         self._last: dict[tuple[str, ...], int] = {}
-        """By the names of the metrics, the last step in this epoch with which they came."""
+        """For each set of metric names, its last step in this epoch."""
         self._latest: dict[str, Any] = {}
         self._unwritten: Record | None = None
-        """The last report, if there are too many to record each."""
+        """The last report, if rate limiting has skipped it."""
 
     def record(
         self,
@@ -166,18 +168,18 @@ class ReportRecorder:
         epoch: int | None,
         show: bool = True,
     ) -> None:
-        """Record metrics after a step; the arguments are those of ``Reporter.report``."""
+        """Record metrics after a step; see `Reporter.report` for the arguments."""
         values = given or {}
-        # Without the graph that has made a tensor, which would hold memory.
+        # Detach tensors, so that their autograd graph can be freed.
         values = {k: v.detach() if hasattr(v, "detach") else v for k, v in values.items()}
         values = _rename(values, _RESERVED)
         names = tuple(values)
         if not self._recorder.is_open:
-            _numbers(values)  # They may be refused.
+            _numbers(values)  # Validate the values before touching any file.
             step = self._resume(names, step, epoch)
         step = self._step + 1 if step is None else step
         if step < self._step and epoch is None and step > self._last.get(names, -1):
-            # Not a step back, but metrics with a count of their own, such as one for each epoch.
+            # This is not a rollback: these metrics have their own count, such as the epoch.
             self._last[names] = step
             self._latest.update(values)
             self._write(names, values, at_once=True, own_step=step)
@@ -209,7 +211,7 @@ class ReportRecorder:
             self._progress.show(title, step, steps, self._left(), lambda: _numbers(values))
 
     def _speed(self) -> float | None:
-        """Return the steps a second, without the first one; None: there is no other yet."""
+        """Return the steps/s, excluding the first step, or None before the second step."""
         first, begin = self._first
         return (self._step - first) / (time.monotonic() - begin) if self._step > first else None
 
@@ -220,10 +222,10 @@ class ReportRecorder:
     def _write(
         self, names: tuple[str, ...], values: Record, at_once: bool, own_step: int | None = None
     ) -> None:
-        """Write a record, unless there are very many of these metrics.
+        """Write a record, subject to the rate limit.
 
         Args:
-            own_step: that of metrics with a count of their own.
+            own_step: The step of metrics that have their own count.
         """
         now = time.monotonic()
         count, due = self._written.get(names, (0, 0.0))
@@ -243,10 +245,10 @@ class ReportRecorder:
         # Weights & Biases ignores steps that go back.
         self._recorder.write(mark_non_finite(record), step=self._earlier + self._step)
 
-    # --- earlier starts, and steps back -----------------------------------------------------
+    # --- Restarts and rollbacks ---
 
     def _resume(self, names: Sequence[str], step: int | None, epoch: int | None) -> int:
-        """Open the metrics, which earlier starts may have written; return the present step."""
+        """Open the metrics file, continuing any earlier start, and return the current step."""
         records = self._recorder.read()
         last = records[-1] if records else {}
         if step is None:
@@ -257,12 +259,12 @@ class ReportRecorder:
         if (self.folder / SUMMARY).exists():
             if not kept:
                 raise OptionError(
-                    f"{self.folder} holds a run that is complete, and this one starts from the "
+                    f"{self.folder} holds a completed run, but this one starts from the "
                     "beginning; pass a different --run-dir"
                 )
             (self.folder / SUMMARY).unlink()
         self._drop(records, kept, step)
-        if kept:  # A rank that replaces a lost one has been there for some of that time.
+        if kept:  # A replacement for rank 0 was already running during part of the recorded time.
             since = self._begin if self._is_start else time.monotonic()
             self._begin = since - kept[-1].get("seconds", 0.0)
         self._epoch_begin = step
@@ -271,14 +273,14 @@ class ReportRecorder:
         return step
 
     def _go_back(self, names: Sequence[str], step: int, epoch: int | None) -> None:
-        """Take a smaller step than before for that of a new epoch, or for one to be repeated."""
+        """Handle a drop in the step count, which is either a new epoch or a rollback."""
         at_end = self._steps is None or self._step + self._stride >= self._steps
         if epoch is None and at_end and step <= self._epoch_begin:
             if self._epoch is None:
                 log.info(
-                    "report(step=%d) after step %d: taken for the next epoch. Count steps over all "
-                    "epochs to see the time that is left of them; one that resumes must do so, "
-                    "or give epoch=",
+                    "report(step=%d) after step %d: assuming a new epoch. Count steps across "
+                    "epochs to get a time estimate for the full run; a script that resumes must "
+                    "do so, or pass epoch=",
                     *(step, self._step),
                 )
             self._epoch, self._epoch_begin, self._before = (self._epoch or 1) + 1, step, None
@@ -290,23 +292,23 @@ class ReportRecorder:
         self._before = None
 
     def _begin_epoch(self, step: int) -> None:
-        """Take the steps so far for those of earlier epochs; ``step`` is the first of this one."""
+        """Start an epoch at ``step``, and add the steps so far to those of earlier epochs."""
         self._earlier = steps_over_epochs([self._earlier + self._step, step])[-1] - step
 
     def _drop(self, records: Sequence[Record], kept: Sequence[Record], step: int) -> None:
-        """Open the metrics with those records only that are kept before ``step``."""
+        """Rewind the metrics file to the ``kept`` records, which precede ``step``."""
         self._earlier = steps_over_epochs([*training_steps(kept), step])[-1] - step
         if len(kept) < len(records):
-            log.info("%d records of steps that are repeated are dropped", len(records) - len(kept))
+            log.info("dropping %d records of repeated steps", len(records) - len(kept))
         unchanged = next(
             (n for n, record in enumerate(kept) if record is not records[n]), len(kept)
         )
         self._recorder.rewind(kept, unchanged)
 
-    # --- the end ----------------------------------------------------------------------------
+    # --- Shutdown ---
 
     def close(self, complete: bool) -> None:
-        """Close the files; write the summary of a run that is complete."""
+        """Close the files, and write the summary if the run is complete."""
         self._progress.close()
         if not self._recorder.is_open:
             return
@@ -347,7 +349,9 @@ def _numbers(values: Mapping[str, Any]) -> dict[str, float | None]:
         if number is None and value is not None:
             number = float(non_finite({name: value}).get(name, "nan"))
         if number is not None and not isinstance(number, int | float):
-            raise OptionError(f"report({name}={value!r}): give a number, or a tensor with one")
+            raise OptionError(
+                f"report({name}={value!r}): expected a number or a single-element tensor"
+            )
         found[name] = number
     return found
 
@@ -355,12 +359,13 @@ def _numbers(values: Mapping[str, Any]) -> dict[str, float | None]:
 def _keep_before(
     records: Sequence[dict[str, Any]], names: Sequence[str], step: int, epoch: int | None
 ) -> list[dict[str, Any]]:
-    """Return the records that are older than a step, or of that step with other metrics.
+    """Return the records that precede a step, plus that step's records of other metrics.
 
     Args:
-        records: the oldest first.
-        names: of the metrics after the step.
-        step, epoch: the new position.
+        records: All records, oldest first.
+        names: The metrics that are being reported.
+        step: The step at which they are reported.
+        epoch: The epoch of that step, if known.
     """
     same_step, steps = [], training_steps(records)
     for number in range(len(records), 0, -1):
@@ -383,5 +388,5 @@ def _count(name: str, value: Any) -> int:
     except TypeError:
         number = -1
     if number < 0:
-        raise OptionError(f"report({name}={value!r}): give a whole number, 0 or more")
+        raise OptionError(f"report({name}={value!r}): expected an integer, 0 or more")
     return number

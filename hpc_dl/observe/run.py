@@ -1,4 +1,4 @@
-"""Record a training run: its metrics, progress, speed, and the summary at its end."""
+"""`Run`: per-epoch metrics, throughput and a final summary for the bundled training loops."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -20,11 +20,11 @@ from hpc_dl.observe.run_directory import CURVE
 
 
 class Run:
-    """Records a run into its folder and shows its progress; on rank 0 only.
+    """Records a run's epochs in its directory and shows its progress, on rank 0.
 
-    The other ranks make the same calls with ``folder=None``, which write no more than heartbeats.
+    The other ranks make the same calls with ``folder=None``, and write only heartbeats.
 
-    >>> with Run(folder, epochs=5, steps=100) as run:  # doctest: +SKIP
+    >>> with Run(directory, epochs=5, steps=100) as run:  # doctest: +SKIP
     ...     for epoch in range(5):
     ...         run.resume()
     ...         for batch in batches:
@@ -43,24 +43,23 @@ class Run:
         pulse: HeartbeatWriter | None = None,
         counted: str = "images",
     ):
-        """Prepare to record ``epochs`` epochs of ``steps`` steps.
+        """Set up a run of ``epochs`` epochs of ``steps`` steps each.
 
         Args:
-            folder: from `make_run_folder`; None: on other ranks than 0.
-            epochs: passes over the data.
-            steps: batches in an epoch, on each rank.
-            console: where to show progress; by default the standard output.
-            pulse: writes the heartbeats of this rank, for ``hpc-dl top``; on every rank.
-            counted: what the speed is given in.
+            folder: The directory from `make_run_folder` on rank 0, and None on other ranks.
+            epochs: The number of epochs.
+            steps: The number of batches per epoch on each rank.
+            console: Where to show progress. Defaults to stdout.
+            pulse: This rank's heartbeat writer, for ``hpc-dl top``. Pass one on every rank.
+            counted: The unit of the throughput.
 
         Raises:
-            MissingComponentError: matplotlib, for the curve at the end, is not installed.
+            MissingComponentError: matplotlib, which plots the learning curve, is not installed.
         """
         self.epoch = 0
         """Epochs recorded so far."""
         self.count_steps: Callable[[], int] | None = None
-        """Returns how many steps of the whole run are complete, where an epoch may have other
-        numbers of them than planned."""
+        """Returns the run's completed steps, for jobs whose epoch length can change."""
         self._folder: Path | None = None
         self._length, self._rate = (epochs, steps), f"{counted}_per_second"
         self._counted = counted
@@ -73,7 +72,7 @@ class Run:
         self._earlier = (0, 0.0)
         self._records: list[dict[str, Any]] = []
         self._facts: Mapping[str, Any] | None = None
-        """Those for a summary that another rank was to write."""
+        """The argument of `finish`, kept in case this rank has to write the summary."""
         self._open = ExitStack()
         self._heartbeat = pulse
         if pulse is not None:
@@ -93,28 +92,28 @@ class Run:
         )
 
     def start_recording(self, folder: Path) -> None:
-        """Record from now on, as the rank that did is lost; does nothing if this rank records."""
+        """Take over recording from a failed rank. This has no effect on the recording rank."""
         if self._folder is None:
             self._record_into(folder)
             self._open.enter_context(self._progress)
             self._progress.resume_after(self.epoch, self._steps)
-            self._write_metrics()  # The other rank may have been lost before it wrote the last.
+            self._write_metrics()  # The failed rank may not have written the last record.
 
-    take_over = start_recording  # its name in the first release
+    take_over = start_recording  # The former name.
 
     def follow_ranks(self, rank: int, size: int, folder: Path) -> None:
-        """Continue as another rank, of other ones; the first records into ``folder``."""
+        """Adopt a new rank and world size. Rank 0 records into ``folder``."""
         if self._heartbeat is not None:
             self._heartbeat.follow_ranks(rank, size)
         if rank == 0:
             self.start_recording(folder)
 
     def resume(self) -> None:
-        """Start the clock, at the begin of an epoch."""
+        """Start the training clock, at the start of an epoch."""
         self._watch.resume()
 
     def pause(self) -> None:
-        """Stop the clock, before an evaluation."""
+        """Stop the training clock, before an evaluation."""
         self._watch.pause()
 
     def step(
@@ -123,10 +122,12 @@ class Run:
         """Count a training step.
 
         Args:
-            images: images in it, over all ranks.
-            values: returns ``loss``, ``accuracy`` or other metrics so far; it is called some times
-                a second, on rank 0 alone, so it must not call a collective.
-            pace: returns the details for `HeartbeatWriter.step`; called once a second at most.
+            images: The number of samples in the step, over all ranks.
+            values: Returns the running metrics, such as ``loss``. It is called a few times per
+                second on
+                rank 0 only, so it must not call a collective.
+            pace: Returns the details for `HeartbeatWriter.step`. It is called at most once per
+                second.
         """
         if self._heartbeat is not None:
             self._heartbeat.step(images, pace)
@@ -145,16 +146,16 @@ class Run:
                 self._steps,
             )
             self._position.step(self.epoch, self._steps, images, pace)
-        if first:  # the speed leaves out the first step, which compiles, allocates and warms up
+        # Exclude the first step, which compiles, allocates and warms up, from the throughput.
+        if first:
             self._begin = self._since = (self._images, self._watch.seconds)
 
     def record(self, values: Values, details: Values | None = None) -> None:
-        """End an epoch: write its metrics and show them.
+        """End an epoch, and write and show its metrics.
 
         Args:
-            values: ``loss``, ``accuracy``, ``test_loss``, ``test_accuracy`` or others, over all
-                ranks.
-            details: more metrics, only for the file.
+            values: Metrics over all ranks, such as ``loss``, ``accuracy`` and ``test_loss``.
+            details: Further metrics that are written but not shown.
         """
         self.epoch += 1
         self._steps = 0
@@ -179,7 +180,7 @@ class Run:
             self._recorder.rewind(self._records, len(self._records) - 1)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position of the run and its records, for a checkpoint."""
+        """Return the run's position and records, for a checkpoint."""
         return {
             "records": [to_json(record) for record in self._records],
             "steps": self._steps,
@@ -188,7 +189,7 @@ class Run:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Resume a run in the same folder; what it recorded later is dropped."""
+        """Resume a run in the same directory. Records made after the checkpoint are dropped."""
         self._records = list(state["records"])
         self.epoch, self._steps = len(self._records), state["steps"]
         self._watch = Stopwatch(state["seconds"])
@@ -203,11 +204,11 @@ class Run:
         """End the run: write summary.json and curve.png, and print a table.
 
         Args:
-            facts: entries of summary.json besides ``seconds``, ``images_per_second`` and
+            facts: The entries of summary.json other than ``seconds``, ``images_per_second`` and
                 ``finished``.
         """
         self._facts = facts
-        if self._folder is not None:  # some may have been lost in a power cut
+        if self._folder is not None:  # A power failure may have lost some records.
             self._write_metrics()
         self.close()
         if self._folder is None:
@@ -220,12 +221,12 @@ class Run:
         self._facts = None
 
     def finish_again(self) -> None:
-        """Do what ``finish`` does if the rank is lost that recorded the run; else nothing."""
+        """Repeat `finish` on a rank that took over recording, if no summary is written yet."""
         if self._facts is not None:
             self.finish(self._facts)
 
     def close(self) -> None:
-        """Remove the progress bar and close the metrics; does nothing the second time."""
+        """Stop the progress bar and close the files. Closing twice has no effect."""
         self._open.close()
 
     def __enter__(self) -> Self:
@@ -237,52 +238,46 @@ class Run:
         self.close()
 
     def _done(self, since: tuple[int, float]) -> tuple[int, float]:
-        """Return the images and the seconds since a measurement."""
+        """Return the samples and seconds elapsed since an earlier measurement."""
         images, seconds = since
         return self._images - images, self._watch.seconds - seconds
 
     def _measured(self) -> tuple[int, float]:
-        """Return the images and the seconds of the whole run, without each first step."""
+        """Return the samples and seconds of the full run, excluding each start's first step."""
         images, seconds = self._done(self._begin)
         return self._earlier[0] + images, self._earlier[1] + seconds
 
 
 def _images_per_second(images: int, seconds: float) -> float | None:
-    """Return the rate; None: nothing was measured."""
+    """Return the throughput, or None if nothing was measured."""
     return images / seconds if images and seconds else None
 
 
 class Stopwatch:
-    """Adds up the seconds between ``resume`` and ``pause``."""
+    """Accumulates the time between ``resume`` and ``pause``, starting from ``seconds``."""
 
     def __init__(self, seconds: float = 0.0) -> None:
-        """Start with the seconds of an earlier stopwatch."""
         self._sum = seconds
         self._since: float | None = None
 
     def resume(self) -> None:
-        """Start, unless it is running."""
+        """Start the stopwatch if it is stopped."""
         if self._since is None:
             self._since = time.perf_counter()
 
     def pause(self) -> None:
-        """Stop, unless it is stopped."""
+        """Stop the stopwatch if it is running."""
         self._sum, self._since = self.seconds, None
 
     @property
     def seconds(self) -> float:
-        """The seconds so far."""
+        """The accumulated time in seconds."""
         running = 0.0 if self._since is None else time.perf_counter() - self._since
         return self._sum + running
 
 
 def result_table(summary: Mapping[str, Any], folder: Path) -> Table:
-    """Return the result of a run as a table.
-
-    Args:
-        summary: the content of summary.json.
-        folder: that of the run.
-    """
+    """Format the contents of summary.json as a table, for the run directory ``folder``."""
     title = escape(str(summary.get("job", "run")))
     table = Table(title=title, show_header=False, title_justify="left")
     table.add_column(style="bold")

@@ -1,4 +1,4 @@
-"""Create the folder of a run, and name the files in it."""
+"""Create run directories, and define the names of the files in them."""
 
 import itertools
 import os
@@ -15,17 +15,18 @@ END = "end.json"
 
 
 def make_run_folder(given: str | os.PathLike[str] | None, job: str, goes_on: bool = False) -> Path:
-    """Create the folder of a run and check that files can be written there.
+    """Create a run directory and check that it is writable.
 
     One rank calls this and broadcasts the result.
 
     Args:
-        given: the folder; None: ``runs/JOB-DATE-TIME`` under the current one.
-        job: the name of the job.
-        goes_on: if the folder holds a run, resume it.
+        given: The directory. Defaults to ``runs/JOB-DATE-TIME``.
+        job: The job's name.
+        goes_on: Whether the directory may hold an earlier run, which is then resumed.
 
     Raises:
-        OptionError: it cannot be created or written, or holds a run that is not to be resumed.
+        OptionError: The directory cannot be created or written, or holds a run and ``goes_on`` is
+            false.
     """
     folder = _make_new(job) if given is None else _make_given(Path(given), goes_on)
     try:
@@ -33,8 +34,8 @@ def make_run_folder(given: str | os.PathLike[str] | None, job: str, goes_on: boo
             return folder
     except OSError as error:
         raise OptionError(
-            f"cannot write into the run folder {folder} ({error.strerror}); give --run-dir a "
-            "folder of yours"
+            f"cannot write to the run directory {folder} ({error.strerror}); pass a writable "
+            "--run-dir"
         ) from error
 
 
@@ -60,14 +61,11 @@ def _make_given(folder: Path, resume: bool) -> Path:
     for name in () if resume else (METRICS, SUMMARY):
         if (folder / name).exists():
             raise OptionError(
-                f"the run folder {folder} holds the {name} of an earlier run; give --run-dir "
-                "another folder, or move this one away"
+                f"the run directory {folder} holds the {name} of an earlier run; pass a different "
+                "--run-dir, or move this directory away"
             )
     return folder
 
 
 def _mkdir_error(folder: Path, error: OSError) -> str:
-    return (
-        f"cannot make the run folder {folder} ({error.strerror}); give --run-dir a folder that "
-        "you may write to"
-    )
+    return f"cannot create the run directory {folder} ({error.strerror}); pass a writable --run-dir"

@@ -1,18 +1,18 @@
-"""Where the time of all ranks goes, in the folder of a run: ``step-times.jsonl``.
+"""Read and write ``step-times.jsonl``, the per-rank breakdown of a run's step time.
 
-Rank 0 adds a line every ten seconds or more, and at once when a rank is found to be slow or is so
-no longer. Each line is a JSON object:
+Rank 0 appends a line at most every ten seconds, and immediately when a straggler is detected or
+recovers. Each line is a JSON object:
 
 ``time``
-    seconds since 1970 at the end of the steps that the line is about
+    The Unix time at the end of the steps that the line covers.
 ``step``, ``steps``
-    steps since this start of the job, and how many of them the line is about
+    The steps since the job's latest start, and how many of them the line covers.
 ``data``, ``compute``, ``reduction``, ``waiting``, ``checkpoint``
-    for each rank, the seconds of a mean step; `hpc_dl.core.step_clock` tells what belongs to which
+    Each rank's mean seconds per step in that phase, as defined in `hpc_dl.core.step_clock`.
 ``hosts``
-    the host of each rank; only in the first line of a start, and when ranks have changed
+    Each rank's host. Present only in a start's first line and after a membership change.
 ``slow``
-    the rank for which all others wait, as the fields of ``SlowRank``; null: none
+    The fields of the straggler's `SlowRank`, or null.
 """
 
 import json
@@ -25,41 +25,42 @@ from hpc_dl.core.step_clock import PARTS, StepTimes
 from hpc_dl.observe.stragglers import SlowRank
 
 FILE = "step-times.jsonl"
-#: The end of the file in which the last line is searched: more than a line of 4,096 ranks has.
+#: Bytes at the end of the file in which to look for the last line: more than one line of 4,096
+#: ranks.
 _TAIL_BYTES = 1 << 20
 
 
 class RunFolder(NamedTuple):
-    """Where a run is recorded, and by how many ranks."""
+    """A run directory and the world size of its job."""
 
     path: Path
     size: int
 
 
-#: Of the run of this process; the writer of heartbeats sets it.
+#: This process's run directory, set by the heartbeat writer.
 run_folder: RunFolder | None = None
 
 
 def record_into(path: Path, size: int) -> None:
-    """Let rank 0 record the times of ``size`` ranks into the folder of a run."""
+    """Set the run directory in which rank 0 records the step times of ``size`` ranks."""
     global run_folder
     run_folder = RunFolder(path, size)
 
 
 class Line(NamedTuple):
-    """A line of the file."""
+    """One line of ``step-times.jsonl``."""
 
     time: float
     step: int
     steps: int
     ranks: tuple[StepTimes, ...]
-    """A mean step of each rank."""
+    """Each rank's mean step."""
     slow: SlowRank | None = None
     hosts: tuple[str, ...] = ()
-    """Empty: as in the line before."""
+    """Each rank's host; empty if unchanged since the previous line."""
 
     def to_json(self) -> str:
-        """Return it as it is written."""
+        """Serialize the line as JSON."""
         columns = {
             part: [float(f"{seconds:.3g}") for seconds in column]
             for part, column in zip(PARTS, list(zip(*self.ranks, strict=True))[1:], strict=True)
@@ -73,10 +74,10 @@ class Line(NamedTuple):
 
 
 def parse(text: str | bytes) -> Line:
-    """Return a line that ``Line.to_json`` has written.
+    """Parse the output of `Line.to_json`.
 
     Raises:
-        ValueError: it is no such line.
+        ValueError: The text is not a valid line.
     """
     try:
         fields = json.loads(text)
@@ -91,19 +92,19 @@ def parse(text: str | bytes) -> Line:
             tuple(fields.get("hosts", ())),
         )
     except (KeyError, TypeError) as error:
-        raise ValueError(f"no line of {FILE}: {error!r}") from error
+        raise ValueError(f"invalid line in {FILE}: {error!r}") from error
 
 
 def append(folder: Path, line: Line) -> None:
-    """Add a line; training continues if that fails, as on a full disk."""
+    """Append a line, ignoring errors such as a full disk."""
     with suppress(OSError), (folder / FILE).open("a") as file:
         file.write(line.to_json() + "\n")
 
 
 def read(folder: Path) -> list[Line]:
-    """Return all lines of a run, with the hosts in each; () if it has none.
+    """Return all of a run's step-time lines, with the hosts filled in.
 
-    Lines that were cut off, as on a full disk, are left out.
+    Truncated lines, as a full disk leaves them, are skipped.
     """
     try:
         texts: Sequence[bytes] = (folder / FILE).read_bytes().splitlines()
@@ -119,7 +120,7 @@ def read(folder: Path) -> list[Line]:
 
 
 def read_last(folder: Path) -> Line | None:
-    """Return the last line of a run, perhaps without hosts; None if there is none."""
+    """Return a run's last step-time line, which may lack hosts, or None if there is none."""
     try:
         with (folder / FILE).open("rb") as file:
             file.seek(max(0, file.seek(0, 2) - _TAIL_BYTES))

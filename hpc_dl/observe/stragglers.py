@@ -1,4 +1,4 @@
-"""Find the rank that slows down all others, and the part of its steps that does."""
+"""Detect stragglers: find the rank that all others wait for, and the phase that makes it slow."""
 
 import time
 from collections.abc import Sequence
@@ -7,15 +7,15 @@ from typing import NamedTuple
 
 from hpc_dl.core.step_clock import StepTimes
 
-#: Steps must take at least so many times as long because of a rank before it is named.
+#: A rank is reported only if it slows steps down by at least this factor.
 MIN_FACTOR = 1.25
-#: How many comparisons in a row must find the same rank.
+#: The number of consecutive comparisons that must find the same rank.
 COMPARISONS = 3
-#: The links are measured if gradients are on their way for at least this part of a step.
+#: Links are probed if communication takes at least this fraction of a step.
 MIN_REDUCTION = 0.2
-#: How many times slower than the others a link must be.
+#: A link is reported only if it is this many times slower than the median.
 MIN_LINK_RATIO = 1.5
-#: Parts of a step that a rank does alone, and what is to blame for a long one.
+#: The local phases of a step, and the cause to report if one of them is slow.
 CAUSES = {"data": "data", "compute": "processor", "checkpoint": "disk"}
 NETWORK = "network"
 _TEXTS = {
@@ -27,21 +27,21 @@ _TEXTS = {
 
 
 class SlowRank(NamedTuple):
-    """A rank for which all others wait."""
+    """A confirmed straggler."""
 
     rank: int
     host: str
     cause: str
     """``data``, ``processor``, ``disk`` or ``network``."""
     factor: float
-    """How many times as long the steps take because of it."""
+    """The factor by which it slows steps down."""
     since: float
-    """Seconds since 1970."""
+    """The Unix time since which it has been slow."""
     whole_host: bool = False
-    """Whether all ranks of the host are alike, so that the host is slow."""
+    """Whether all ranks on its host are slow, which points to the host."""
 
     def describe(self) -> str:
-        """Describe it in one line.
+        """Describe the straggler in one line.
 
         >>> SlowRank(3, "n4", "data", 1.86, time.time()).describe()  # doctest: +ELLIPSIS
         'rank 3 on n4 has been a straggler since ...: slow data loading; steps take 1.9 times ...'
@@ -57,7 +57,7 @@ class SlowRank(NamedTuple):
 
 
 class Suspect(NamedTuple):
-    """What a single comparison of the ranks has found."""
+    """A possible straggler, found by a single comparison of the ranks."""
 
     rank: int
     cause: str
@@ -65,15 +65,15 @@ class Suspect(NamedTuple):
     whole_host: bool = False
 
     def is_like(self, other: "Suspect", hosts: Sequence[str]) -> bool:
-        """Tell whether two comparisons have found the same; the ranks of a host may take turns."""
+        """Return whether two suspects match. The ranks of a slow host may take turns."""
         both = self.whole_host and other.whole_host and hosts[self.rank] == hosts[other.rank]
         return self.cause == other.cause and (self.rank == other.rank or both)
 
 
 def separate_waiting(ranks: Sequence[StepTimes]) -> list[StepTimes]:
-    """Count as waiting what the last rank to come does not spend after backward.
+    """Reclassify reduction time beyond the shortest of any rank as waiting.
 
-    GPUs and Horovod do not tell when the ranks come.
+    GPUs and Horovod do not report when each rank arrives at a collective.
     """
     shortest = min(t.reduction + t.waiting for t in ranks)
     found = []
@@ -85,11 +85,11 @@ def separate_waiting(ranks: Sequence[StepTimes]) -> list[StepTimes]:
 
 
 def find_late(ranks: Sequence[StepTimes], hosts: Sequence[str]) -> Suspect | None:
-    """Return the rank that comes last to the reduction, if others wait long for it.
+    """Return the rank that reaches the reduction last, if it delays the others significantly.
 
     Args:
-        ranks: a mean step of each rank.
-        hosts: the host of each rank.
+        ranks: Each rank's mean step.
+        hosts: Each rank's host.
     """
     own = [t.data + t.compute + t.checkpoint for t in ranks]
     rank = max(range(len(own)), key=own.__getitem__)
@@ -106,7 +106,7 @@ def find_late(ranks: Sequence[StepTimes], hosts: Sequence[str]) -> Suspect | Non
 
 
 def _is_whole_host(own: Sequence[float], rank: int, hosts: Sequence[str]) -> bool:
-    """Tell whether the other ranks of a host, of which there are several, are nearly as late."""
+    """Return whether the rank shares its host with other ranks that are all nearly as late."""
     here = [seconds for seconds, host in zip(own, hosts, strict=True) if host == hosts[rank]]
     elsewhere = [seconds for seconds, host in zip(own, hosts, strict=True) if host != hosts[rank]]
     if len(here) == 1 or not elsewhere:
@@ -115,22 +115,22 @@ def _is_whole_host(own: Sequence[float], rank: int, hosts: Sequence[str]) -> boo
 
 
 def is_bound_by_links(ranks: Sequence[StepTimes]) -> bool:
-    """Tell whether a slow link could slow down these steps."""
+    """Return whether communication takes enough of a step for a slow link to matter."""
     return seconds_on_links(ranks) > MIN_REDUCTION * fmean(t.total for t in ranks)
 
 
 def seconds_on_links(ranks: Sequence[StepTimes]) -> float:
-    """Return the seconds of messages: also what the last rank to come waits for those of others."""
+    """Return the communication time per step, including the last rank's wait for messages."""
     return fmean(t.reduction for t in ranks) + min(t.waiting for t in ranks)
 
 
 def find_slow_link(ranks: Sequence[StepTimes], links: Sequence[float]) -> Suspect | None:
-    """Return the rank whose link is slower than the others, if that makes steps longer.
+    """Return the rank whose link is much slower than the others, if that slows steps down.
 
     Args:
-        ranks: a mean step of each rank.
-        links: seconds that the same message takes over the link of each rank; 0: not measured. Of
-            two links nobody can tell which is the slow one.
+        ranks: Each rank's mean step.
+        links: The seconds that the same message takes over each rank's link, or 0 if not measured.
+            With only two links, it is impossible to know which is slow.
     """
     measured = [rank for rank, seconds in enumerate(links) if seconds > 0]
     if len(measured) < 3:
@@ -148,22 +148,21 @@ def _others(values: Sequence[float], rank: int) -> float:
 
 
 def _factor(ranks: Sequence[StepTimes], excess: float) -> float:
-    """Return how many times as long a step takes because of ``excess`` seconds."""
+    """Return the slowdown factor that ``excess`` seconds per step cause."""
     step = fmean(t.total for t in ranks)
     return step / max(step - excess, 1e-3 * step) if step > 0 else 1.0
 
 
 class SlowRankWatch:
-    """Names a rank when several comparisons in a row have found it."""
+    """Confirms a straggler after consecutive comparisons agree; ``hosts`` has each rank's host."""
 
     def __init__(self, hosts: Sequence[str]):
-        """Begin without a suspect; ``hosts``: that of each rank."""
         self._hosts = hosts
         self._found: list[Suspect] = []
         self._since, self._others = 0.0, 0
-        """When the steps began in which the suspect was found first; comparisons since it was."""
+        """When the suspect first appeared, and the comparisons since it was last confirmed."""
         self.slow: SlowRank | None = None
-        """The rank that is slow now."""
+        """The current straggler, if any."""
 
     @property
     def is_in_doubt(self) -> bool:
@@ -171,10 +170,10 @@ class SlowRankWatch:
         return self._others > 0
 
     def update(self, suspect: Suspect | None, since: float) -> bool:
-        """Take the result of a comparison; return whether ``slow`` has changed.
+        """Add the result of a comparison, and return whether ``slow`` has changed.
 
         Args:
-            since: when the steps began that were compared, in seconds since 1970.
+            since: The Unix time at which the compared steps began.
         """
         found = self._found
         if suspect is not None and found and suspect.is_like(found[-1], self._hosts):

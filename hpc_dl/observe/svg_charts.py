@@ -1,4 +1,7 @@
-"""Choose and draw the charts of a run's metrics."""
+"""Choose and draw the SVG charts of the HTML report, without matplotlib.
+
+The page's style sheet supplies the colors for light and dark mode.
+"""
 
 import itertools
 import math
@@ -12,11 +15,10 @@ from markupsafe import Markup, escape
 from hpc_dl.observe.divergence import NON_FINITE, non_finite
 from hpc_dl.observe.metrics import is_number, training_steps
 
-#: Size in pixels, at which texts are readable on a narrow screen, too.
+#: The chart size in pixels, chosen so that text stays readable on narrow screens.
 WIDTH, HEIGHT = 380, 210
 _LEFT, _RIGHT, _TOP, _BOTTOM = 48, 20, 8, 34
-#: A line with more points is drawn by the means of so many parts, over a band from the least to the
-#: greatest of each.
+#: A longer line is downsampled to this many means, drawn over a band from minimum to maximum.
 _MOST_POINTS = 150
 Point = tuple[float, float]
 
@@ -35,23 +37,23 @@ Records = Sequence[Mapping[str, Any]]
 
 
 class Line(NamedTuple):
-    """A line of a chart."""
+    """One labeled series of a chart."""
 
     label: str
     points: Sequence[Point]
-    """In the order of x."""
+    """The points, sorted by x."""
 
 
 def line_chart(
     lines: Sequence[Line], across: str, from_zero: bool = False, log: bool = False
 ) -> Markup:
-    """Return a chart of lines; the n-th has the class ``line-n``.
+    """Draw a line chart. The n-th line has the CSS class ``line-n``.
 
     Args:
-        lines: each with one point at least, of finite numbers.
-        across: what x is.
-        from_zero: show 0 on the y-axis, also if it is far from the values.
-        log: use a logarithmic y-axis; all values must be positive.
+        lines: The series. Each needs at least one point, and all values must be finite.
+        across: The label of the x-axis.
+        from_zero: Whether the y-axis includes 0 even if the values are far from it.
+        log: Whether to use a logarithmic y-axis. All values must then be positive.
     """
     points = [point for line in lines for point in line.points]
     xs = _scale([x for x, _ in points], whole=all(x == int(x) for x, _ in points))
@@ -106,11 +108,11 @@ def _path(points: Sequence[Point]) -> str:
 
 
 def stacked_bar(parts: Mapping[str, float], longest: float) -> Markup:
-    """Return a bar of parts, each of which has its name as class.
+    """Draw a stacked bar. Each segment has its name as its CSS class.
 
     Args:
-        parts: their lengths by name.
-        longest: the length that has the full width.
+        parts: The length of each segment, by name.
+        longest: The total length that fills the bar's width.
     """
     drawn, begin = [], 0.0
     for name, value in parts.items():
@@ -124,7 +126,7 @@ def stacked_bar(parts: Mapping[str, float], longest: float) -> Markup:
 
 
 def shorten(value: float) -> str:
-    """Format a number with four digits.
+    """Format a number with four significant digits, or as an integer if it is large.
 
     >>> shorten(0.123456), shorten(1234567.0), shorten(12.0)
     ('0.1235', '1,234,567', '12')
@@ -137,7 +139,7 @@ def shorten(value: float) -> str:
 
 
 class _Scale(NamedTuple):
-    """An axis."""
+    """A linear axis."""
 
     low: float
     high: float
@@ -151,7 +153,7 @@ class _Scale(NamedTuple):
         return [number * self.step for number in range(first, last + 1)]
 
     def part(self, value: float) -> float:
-        """Return where a value lies, from 0 to 1."""
+        """Return the position of a value, from 0 to 1."""
         return (value - self.low) / (self.high - self.low)
 
     def text(self, value: float) -> str:
@@ -198,7 +200,7 @@ def _scale(values: Sequence[float], whole: bool = False) -> _Scale:
     """Return a linear axis that covers the values.
 
     Args:
-        whole: label whole numbers only, as of epochs.
+        whole: Whether to label only integers, such as epochs.
     """
     low, high = min(values), max(values)
     if high - low <= max(1e-300, 1e-12 * max(abs(low), abs(high))):
@@ -215,11 +217,12 @@ def _scale(values: Sequence[float], whole: bool = False) -> _Scale:
 
 
 def _sections(points: Sequence[Point]) -> list[Sequence[Point]]:
-    """Divide the points of a line into the sections of which it shows the means."""
+    """Split a line's points into the bins that are averaged for drawing."""
     first, last = points[0][0], points[-1][0]
     if len(points) <= _MOST_POINTS:
         return [[point] for point in points]
-    # They are equally wide: records of a long run become rarer, and its begin would look rough.
+    # Use bins of equal width. Records become sparser in a long run, so bins of equal count would
+    # make its start look noisy.
     width = (last - first) / _MOST_POINTS or 1.0
     sections = itertools.groupby(points, lambda p: min((p[0] - first) // width, _MOST_POINTS - 1))
     return [[*section] for _, section in sections]

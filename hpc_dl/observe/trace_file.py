@@ -1,7 +1,7 @@
-"""Write time lines in the Trace Event format, which Chrome's and Perfetto's viewers read.
+"""Write timelines in the Trace Event Format, for Perfetto and chrome://tracing.
 
-Google, "Trace Event Format" (2016). The file is an array of events, as that of Horovod. Each rank
-is a process of it, and has its threads.
+See Google, "Trace Event Format" (2016). Like Horovod's timeline, the file is a JSON array of
+events. Each rank appears as a process with its own threads.
 """
 
 import json
@@ -13,7 +13,7 @@ from typing import Any
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.step_clock import TRAINING, EventLog
 
-#: Processes of Horovod's own events begin with this number; those before are ranks.
+#: The first process ID of Horovod's own events. Lower IDs are ranks.
 HOROVOD_PROCESS = 1_000_000
 Event = dict[str, Any]
 
@@ -24,7 +24,7 @@ def rank_events(
     """Yield the events of a rank, in the order in which they ended.
 
     Args:
-        to_microseconds: turns a time of this rank's clock into one of the file's.
+        to_microseconds: Converts this rank's clock to the file's timestamps.
     """
     yield from _process(rank, f"rank {rank} on {host}")
     threads = {TRAINING: 0}
@@ -33,7 +33,8 @@ def rank_events(
         if thread not in threads:
             threads[thread] = len(threads)
             yield from _thread(rank, threads[thread], thread)
-        # Whole microseconds: Chrome's viewer rounds to them, each end by itself, to nest the bars.
+        # Use integer microseconds. Chrome's viewer rounds each end separately, which can break
+        # nesting.
         start = max(0, round(to_microseconds(begin)))  # A step may have begun before.
         place = {"name": name, "pid": rank, "tid": threads[thread], "ts": start}
         if begin == end:
@@ -43,11 +44,11 @@ def rank_events(
 
 
 def horovod_events(path: Path, began: float) -> Iterator[Event]:
-    """Yield the events that Horovod has written, of all ranks together.
+    """Yield the events of Horovod's own timeline, which covers all ranks.
 
     Args:
-        path: the file, whose end may be missing.
-        began: when the times of the new file begin, in seconds since 1970.
+        path: Horovod's file, which may be truncated.
+        began: The Unix time of the new file's time origin.
     """
     shift = 0.0
     for event in _parse(path.read_text(errors="replace")):
@@ -67,7 +68,7 @@ def horovod_events(path: Path, began: float) -> Iterator[Event]:
 
 
 def _parse(text: str) -> list[Event]:
-    """Parse an array of events; of one that was cut off, those that are complete."""
+    """Parse a JSON array of events. If it is truncated, return the complete ones."""
     if not text.strip():
         return []
     try:
@@ -78,23 +79,23 @@ def _parse(text: str) -> list[Event]:
 
 
 def started(time: float) -> Event:
-    """Return the event that tells when the file's times begin, in seconds since 1970."""
-    # Viewers know only some kinds of metadata; they show this one beside the name of rank 0.
+    """Return the metadata event that records the timeline's origin, given as a Unix time."""
+    # Viewers support only a few metadata types. They show this one next to rank 0's name.
     label = f"from {datetime.fromtimestamp(time).astimezone():%Y-%m-%d %H:%M:%S}"
     arguments = {"labels": label, "start_time_since_epoch_in_micros": round(time * 1e6)}
     return {**_metadata("process_labels", 0, arguments), "ts": 0}
 
 
 def encode(events: Iterable[Event]) -> bytes:
-    """Return events as they stand in the file, each with a comma after it."""
+    """Serialize events for `write`, each followed by a comma."""
     return "".join(json.dumps(event) + ",\n" for event in events).encode()
 
 
 def write(path: Path, parts: Iterable[bytes]) -> None:
-    """Write a file from the encoded events of several ranks.
+    """Write a timeline from the encoded events of several ranks.
 
     Raises:
-        OSError: it cannot be written.
+        OSError: The file cannot be written.
     """
 
     def content() -> Iterator[bytes]:

@@ -1,7 +1,7 @@
-"""Write the metrics of a run for TensorBoard, MLflow or Weights & Biases, too.
+"""Log a run's metrics to the experiment trackers TensorBoard, MLflow and Weights & Biases.
 
-They are written into the folder of the run by rank 0, and nothing is sent over the network unless
-the variables of these programs say so.
+Rank 0 writes into the run directory. Nothing is sent over the network unless a tracker's own
+environment variables request it.
 """
 
 import importlib.util
@@ -20,27 +20,27 @@ from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.observe.metrics import is_number
 
 log = logging.getLogger("hpc_dl")
-#: Names of trackers, separated by commas.
+#: The variable that lists the enabled trackers, separated by commas.
 VARIABLE = "HPC_DL_TRACKERS"
-#: Entries of a record that say where it belongs.
+#: Keys that give a record's position and are not metrics.
 _POSITION = ("epoch", "step", "seconds")
 
 
 class Tracker(Protocol):
-    """Writes records in the form of one program."""
+    """The interface of an experiment tracker."""
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
         """Write the metrics of a step."""
 
     def close(self) -> None:
-        """Complete what is written."""
+        """Flush and close the tracker."""
 
 
 class TensorBoard:
-    """Event files in ``tensorboard`` below the folder of the run."""
+    """Writes TensorBoard event files to ``tensorboard`` in the run directory."""
 
     def __init__(self, folder: Path, step: int):
-        """Begin at a step: what an earlier start has written from there on is not shown."""
+        """Start at ``step``, which hides an earlier start's events from that step on."""
         from tensorboard.compat.proto.event_pb2 import Event, SessionLog
         from tensorboard.compat.proto.summary_pb2 import Summary
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
@@ -60,7 +60,7 @@ class TensorBoard:
 
 
 class MLflow:
-    """A run in ``mlflow.db`` in the folder, or where ``MLFLOW_TRACKING_URI`` says."""
+    """Logs to ``mlflow.db`` in the run directory, or to ``MLFLOW_TRACKING_URI`` if it is set."""
 
     def __init__(self, folder: Path, step: int):
         from mlflow.entities import Metric
@@ -69,7 +69,7 @@ class MLflow:
         self._metric = Metric
         uri = os.environ.get("MLFLOW_TRACKING_URI") or f"sqlite:///{folder.absolute()}/mlflow.db"
         self._client = MlflowClient(tracking_uri=uri)
-        known = folder / "mlflow.run"  # a later start continues the same run
+        known = folder / "mlflow.run"  # A restart continues the same MLflow run.
         if known.exists():
             self._run = known.read_text()
             return
@@ -84,7 +84,7 @@ class MLflow:
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
         now = int(1000 * time.time())
-        # It refuses other characters.
+        # MLflow rejects other characters.
         names = {re.sub(r"[^\w\-./ ]", "_", name): value for name, value in values.items()}
         metrics = [self._metric(name, value, now, step) for name, value in names.items()]
         self._client.log_batch(self._run, metrics=metrics)
@@ -94,7 +94,7 @@ class MLflow:
 
 
 class WeightsAndBiases:
-    """A run in ``wandb`` below the folder; ``wandb sync`` uploads it later."""
+    """Logs to ``wandb`` in the run directory, for a later upload with ``wandb sync``."""
 
     def __init__(self, folder: Path, step: int):
         import wandb
@@ -122,7 +122,7 @@ class WeightsAndBiases:
 
 
 class _Program(NamedTuple):
-    """A tracker, the module that it needs, and the extra of this package that installs that."""
+    """A tracker's factory, the module that it needs, and the extra that installs that module."""
 
     make: Callable[[Path, int], Tracker]
     module: str
@@ -137,11 +137,11 @@ _PROGRAMS = {
 
 
 def check_trackers(names: str) -> tuple[str, ...]:
-    """Return the names in a text, if all can be used; called before the first step.
+    """Parse and validate a comma-separated list of trackers, before training starts.
 
     Raises:
-        OptionError: an unknown one.
-        MissingComponentError: its package is not installed.
+        OptionError: A name is unknown.
+        MissingComponentError: A tracker's package is not installed.
     """
     found = tuple(dict.fromkeys(name.strip() for name in names.split(",") if name.strip()))
     for name in found:
@@ -151,35 +151,32 @@ def check_trackers(names: str) -> tuple[str, ...]:
         if importlib.util.find_spec(program.module) is None:
             raise MissingComponentError(
                 f"the tracker {name} needs the package {program.module}, which is not installed "
-                f"for {sys.executable}; run `pip install 'hpc_dl[{program.extra}]'`, or leave it "
-                "out"
+                f"for {sys.executable}; run `pip install 'hpc_dl[{program.extra}]'`, or remove "
+                "the tracker"
             )
     return found
 
 
 class Trackers:
-    """All trackers of a run; if one of them fails, training continues without it."""
+    """The enabled trackers of a run. One that fails is disabled, and training continues."""
 
     def __init__(self, folder: Path, names: str | None = None):
-        """Prepare for a run.
+        """Select the trackers. Each is opened at the first record.
 
         Args:
-            folder: that of the run.
-            names: separated by commas; None: those in ``HPC_DL_TRACKERS``.
+            folder: The run directory.
+            names: Comma-separated tracker names. Defaults to ``HPC_DL_TRACKERS``.
         """
         given = os.environ.get(VARIABLE, "") if names is None else names
         self._folder, self.names = folder, check_trackers(given)
-        """The names of those that work."""
+        """The names of the trackers that have not failed."""
         self._open: dict[str, Tracker] = {}
 
     def _begin(self, name: str, step: int) -> None:
         self._open[name] = _PROGRAMS[name].make(self._folder, step)
 
     def write(self, record: Mapping[str, Any]) -> None:
-        """Write the metrics of a record of ``metrics.jsonl``.
-
-        What is None or not a number is left out.
-        """
+        """Log the numeric metrics of a ``metrics.jsonl`` record."""
         step = record.get("step", record.get("epoch", 0))
         for name in self.names:
             if name not in self._open:
@@ -193,7 +190,7 @@ class Trackers:
             self._try(name, partial(tracker.write, step, values))
 
     def close(self) -> None:
-        """Complete what is written."""
+        """Flush and close all trackers."""
         for name, tracker in list(self._open.items()):
             self._try(name, tracker.close)
         self._open.clear()
@@ -201,7 +198,7 @@ class Trackers:
     def _try(self, name: str, call: Callable[[], object]) -> None:
         try:
             call()
-        except Exception as error:  # whatever these programs raise is no reason to stop training
-            log.warning("the tracker %s is left out from now on: %s", name, error)
+        except Exception as error:  # No tracker error is a reason to stop training.
+            log.warning("the tracker %s failed and is disabled: %s", name, error)
             self._open.pop(name, None)
             self.names = tuple(other for other in self.names if other != name)

@@ -1,1 +1,1 @@
-"""Networks for jobs, examples and benchmarks; each module needs one framework."""
+"""Models for the jobs, examples and benchmarks. Each module imports only one framework."""

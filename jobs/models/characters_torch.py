@@ -1,11 +1,11 @@
-"""A small transformer that predicts the next character of a text."""
+"""A small character-level transformer language model."""
 
 import torch
 from torch import Tensor, nn
 
 
 class CharacterTransformer(nn.Module):
-    """A decoder with causal attention, normalised before each layer.
+    """A pre-norm, decoder-only transformer.
 
     Radford et al., "Language models are unsupervised multitask learners", 2019, at a
     thousandth of the size.
@@ -19,14 +19,14 @@ class CharacterTransformer(nn.Module):
         layers: int = 2,
         heads: int = 4,
     ):
-        """Build the network with random weights.
+        """Build the model with random weights.
 
         Args:
-            characters: the number of different characters.
-            context: how many previous characters a prediction depends on.
-            width: length of the vector for each character.
-            layers: number of attention layers.
-            heads: attention heads in each layer.
+            characters: The vocabulary size.
+            context: The maximum sequence length.
+            width: The embedding dimension.
+            layers: The number of transformer layers.
+            heads: The number of attention heads per layer.
         """
         super().__init__()
         self.context = context
@@ -45,7 +45,7 @@ class CharacterTransformer(nn.Module):
         """Return logits of the next character at each position.
 
         Args:
-            x: numbers of characters, shape (batch, length); length is at most ``context``.
+            x: Character IDs of shape (batch, length), where length is at most ``context``.
 
         Returns:
             Shape (batch, length, characters).

@@ -1,14 +1,13 @@
-"""A small convolutional network for digits of 8 x 8 pixels, in Keras 3."""
+"""A small convolutional network for 8 x 8 digit images, in Keras 3."""
 
 import keras
 
 
 def digits_cnn(classes: int = 10) -> keras.Model:
-    """Build the network: (batch, 8, 8, 1) to (batch, classes) logits.
+    """Build a network that maps (batch, 8, 8, 1) images to (batch, classes) logits.
 
-    Where Keras is set to channels_first, the images are (batch, 1, 8, 8).
-
-    The same layers and sizes as the network of ``hpc_dl.jobs.models.digits_torch``.
+    With Keras set to channels_first, the images are (batch, 1, 8, 8). The layers match those of
+    ``hpc_dl.jobs.models.digits_torch``.
     """
     last = keras.config.image_data_format() == "channels_last"
     return keras.Sequential(

@@ -1,13 +1,13 @@
-"""A small convolutional network for digits of 8 x 8 pixels, in PyTorch."""
+"""A small convolutional network for 8 x 8 digit images, in PyTorch."""
 
 from torch import nn
 
 
 def digits_cnn(classes: int = 10) -> nn.Module:
-    """Build the network: (batch, 1, 8, 8) to (batch, classes) logits; 151,306 parameters for 10.
+    """Build a network that maps (batch, 1, 8, 8) images to (batch, classes) logits.
 
-    Without batch normalisation and dropout, n ranks with batches of b images train exactly as one
-    rank with batches of n b images.
+    It has 151,306 parameters for 10 classes. There is no batch normalization or dropout, so n ranks
+    with batch size b train exactly like one rank with batch size n * b.
     """
     return nn.Sequential(
         nn.Conv2d(1, 32, 3, padding=1),

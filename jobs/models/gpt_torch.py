@@ -1,7 +1,7 @@
-"""A transformer that predicts the next token of a text, with the weights and names of GPT-2.
+"""A GPT language model with the architecture and parameter names of GPT-2.
 
-Radford et al., "Language models are unsupervised multitask learners", 2019. A file of its weights
-is one of GPT-2, which other libraries open, too.
+Radford et al., "Language models are unsupervised multitask learners", 2019. Its weight files are
+valid GPT-2 checkpoints, which other libraries can load.
 """
 
 import math
@@ -12,52 +12,51 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-#: Deviation of the initial weights, and the number that keeps the normalisation finite.
+#: The standard deviation of the initial weights, and the epsilon of layer normalization.
 DEVIATION, EPSILON = 0.02, 1e-5
 
 
 class Sizes(NamedTuple):
-    """The sizes of a model."""
+    """The hyperparameters that define a GPT's architecture."""
 
     vocabulary: int
-    """The number of different tokens."""
+    """The vocabulary size."""
     context: int
-    """How many tokens a prediction depends on."""
+    """The maximum sequence length."""
     layers: int
     width: int
-    """Length of the vector for each token; divisible by ``heads``."""
+    """The embedding dimension, which must be divisible by ``heads``."""
     heads: int
-    """Attention heads in each layer."""
+    """The number of attention heads per layer."""
     tied: bool = True
-    """Whether one matrix embeds tokens and predicts them; else there are two."""
+    """Whether the input and output embeddings share their weights."""
 
 
-#: Keys and values of the tokens so far, of one layer.
+#: One layer's cached keys and values.
 Past = tuple[Tensor, Tensor]
 
 
 class Cache(NamedTuple):
-    """What the next token needs of those before it."""
+    """The key-value cache for incremental decoding."""
 
     length: int
-    """The number of these."""
+    """The number of cached tokens."""
     layers: list[Past]
 
 
 class Extendable(Protocol):
-    """A model that continues texts: a `GPT`, or one whose layers lie on several ranks."""
+    """A model that supports incremental decoding: a `GPT`, or a pipeline-parallel one."""
 
     sizes: Sizes
 
     def extend(self, tokens: Tensor, cache: Cache | None) -> tuple[Tensor, Cache]:
-        """See `GPT.extend`."""
+        """Decode further tokens; see `GPT.extend`."""
 
 
 class Projection(nn.Module):
-    """A dense layer, whose matrix GPT-2 stores as (inputs, outputs)."""
+    """A linear layer whose weight is stored as (inputs, outputs), as in GPT-2."""
 
     def __init__(self, inputs: int, outputs: int, deviation: float = DEVIATION):
-        """Draw the weights from a normal distribution."""
         super().__init__()
         self.weight = nn.Parameter(torch.empty(inputs, outputs).normal_(0, deviation))
         self.bias = nn.Parameter(torch.zeros(outputs))
@@ -68,17 +67,16 @@ class Projection(nn.Module):
 
 
 class Attention(nn.Module):
-    """Causal attention with several heads."""
+    """Causal multi-head self-attention; ``deviation`` initializes the output projection."""
 
     def __init__(self, sizes: Sizes, dropout: float, deviation: float):
-        """Build the layer; ``deviation`` is that of its last weights."""
         super().__init__()
         self.heads, self.dropout = sizes.heads, dropout
         self.c_attn = Projection(sizes.width, 3 * sizes.width)
         self.c_proj = Projection(sizes.width, sizes.width, deviation)
 
     def forward(self, x: Tensor, past: Past | None = None) -> tuple[Tensor, Past]:
-        """Map (batch, length, width) to the same shape; ``past``: that of the tokens before."""
+        """Attend over (batch, length, width) inputs and the cached keys and values ``past``."""
         batch, length, width = x.shape
         parts = self.c_attn(x).view(batch, length, 3, self.heads, width // self.heads)
         query, key, value = parts.permute(2, 0, 3, 1, 4)
@@ -89,17 +87,16 @@ class Attention(nn.Module):
             key,
             value,
             dropout_p=self.dropout if self.training else 0.0,
-            is_causal=past is None,  # else there is one new token, which may attend to all
+            is_causal=past is None,  # With a cache, the single new token attends to everything.
         )
         merged = mixed.transpose(1, 2).reshape(batch, length, width)
         return self.c_proj(merged), (key, value)
 
 
 class Perceptron(nn.Module):
-    """Two dense layers, applied to each token for itself."""
+    """The position-wise feed-forward network; ``deviation`` initializes its output layer."""
 
     def __init__(self, width: int, deviation: float):
-        """Build the layers; ``deviation`` is that of the last weights."""
         super().__init__()
         self.c_fc = Projection(width, 4 * width)
         self.c_proj = Projection(4 * width, width, deviation)
@@ -111,10 +108,9 @@ class Perceptron(nn.Module):
 
 
 class Block(nn.Module):
-    """Attention and perceptron, each normalised before and added to its input."""
+    """A pre-norm transformer block. Its residual branches start smaller in deeper models."""
 
     def __init__(self, sizes: Sizes, dropout: float):
-        """Build the block; the more layers there are, the less each adds at first."""
         super().__init__()
         deviation = DEVIATION / math.sqrt(2 * sizes.layers)
         self.ln_1 = nn.LayerNorm(sizes.width, EPSILON)
@@ -128,22 +124,17 @@ class Block(nn.Module):
         return self.extend(x, None)[0]
 
     def extend(self, x: Tensor, past: Past | None) -> tuple[Tensor, Past]:
-        """Do the same for the tokens after ``past``; return also what the next ones need."""
+        """Run the block on the tokens after ``past``, and also return the updated cache."""
         attended, past = self.attn(self.ln_1(x), past)
         x = x + self.drop(attended)
         return x + self.drop(self.mlp(self.ln_2(x))), past
 
 
 class GPT(nn.Module):
-    """The model: (batch, length) tokens to (batch, length, vocabulary) logits."""
+    """A GPT-2 model that maps (batch, length) tokens to (batch, length, vocabulary) logits."""
 
     def __init__(self, sizes: Sizes, dropout: float = 0.0):
-        """Build the model with random weights.
-
-        Args:
-            sizes: see there.
-            dropout: the part of all activations that is dropped in training.
-        """
+        """Build the model with random weights and the given dropout probability."""
         super().__init__()
         self.sizes = sizes
         self.wte = nn.Embedding(sizes.vocabulary, sizes.width)
@@ -164,17 +155,17 @@ class GPT(nn.Module):
         return self.predict(hidden)
 
     def embed(self, tokens: Tensor, before: int = 0) -> Tensor:
-        """Return the vectors of tokens, of which there are others ``before``."""
+        """Return the embeddings of tokens that start at position ``before``."""
         places = torch.arange(before, before + tokens.shape[1], device=tokens.device)
         vectors: Tensor = self.wte(tokens) + self.wpe(places)
         return vectors
 
     def extend(self, tokens: Tensor, cache: Cache | None) -> tuple[Tensor, Cache]:
-        """Return the logits after the last of some tokens, without repeating earlier work.
+        """Return the next-token logits and the updated key-value cache.
 
         Args:
-            tokens: (batch, length), on any device; only one if there are others before it.
-            cache: what the call for those has returned; None for the first.
+            tokens: Shape (batch, length), on any device. With a cache, length must be 1.
+            cache: The cache from the previous call, or None for the first.
         """
         before, past = cache or (0, [])
         hidden, present = self.embed(tokens.to(self.wte.weight.device), before), []
@@ -184,7 +175,7 @@ class GPT(nn.Module):
         return self.predict(hidden[:, -1]), Cache(before + tokens.shape[1], present)
 
     def predict(self, hidden: Tensor) -> Tensor:
-        """Return the logits for what the last block has computed."""
+        """Compute logits from the output of the last block."""
         head = self.wte.weight if self.lm_head is None else self.lm_head.weight
         return functional.linear(self.ln_f(hidden), head)
 
@@ -199,19 +190,19 @@ def continue_text(
     choices: int = 40,
     seed: int = 0,
 ) -> list[int]:
-    """Let a model continue a text.
+    """Generate tokens by top-k sampling.
 
     Args:
-        model: in evaluation mode.
-        tokens: the begin of the text, at least one.
-        length: how many tokens to add at most.
-        end: the token at which to stop; None: none.
-        temperature: below 1, likely tokens become more likely; 0: always the likeliest.
-        choices: draw from so many of the likeliest tokens.
-        seed: of the draws.
+        model: A model in evaluation mode.
+        tokens: The prompt, with at least one token.
+        length: The maximum number of tokens to generate.
+        end: The token at which to stop, if any.
+        temperature: The softmax temperature; 0 decodes greedily.
+        choices: The k of top-k sampling.
+        seed: The random seed.
 
     Returns:
-        The new tokens.
+        The generated tokens.
     """
     generator = torch.Generator().manual_seed(seed)
     text, context, cache = list(tokens), model.sizes.context, None
@@ -227,6 +218,6 @@ def continue_text(
         if text[-1] == end:
             break
         fresh = text[-1:]
-        if cache.length == context:  # full: begin again with its second half
+        if cache.length == context:  # The context is full, so restart from its second half.
             cache, fresh = None, text[-max(1, context // 2) :]
     return text[len(tokens) :]

@@ -1,4 +1,4 @@
-"""ResNet-50 in Keras 3: the network of ``keras.applications``, initialised for large batches."""
+"""ResNet-50 from ``keras.applications``, initialized for large-batch training."""
 
 import keras
 
@@ -8,16 +8,16 @@ def resnet50(
     classes: int = 1000,
     norm: type[keras.layers.BatchNormalization] = keras.layers.BatchNormalization,
 ) -> keras.Model:
-    """Build the network: images of ``size`` x ``size`` pixels to (batch, classes) logits.
+    """Build a ResNet-50 that maps ``size`` x ``size`` images to (batch, classes) logits.
 
-    It has the stride in the 1 x 1 convolutions, and biases, so for 1000 classes there are
-    25,583,592 parameters to train. The last scale of each block starts at zero (Goyal et al.,
-    "Accurate, large minibatch SGD", 2017).
+    This variant has biases and strides in its 1 x 1 convolutions, so it has 25,583,592 trainable
+    parameters for 1000 classes. The last batch-norm scale of each block starts at zero (Goyal et
+    al., "Accurate, large minibatch SGD", 2017).
 
     Args:
-        size: height and width, 32 or more.
-        classes: the number of logits.
-        norm: the class of the normalisation, for example ``hvd.SyncBatchNormalization``.
+        size: The image height and width, at least 32.
+        classes: The number of classes.
+        norm: The normalization layer, such as ``hvd.SyncBatchNormalization``.
     """
     last = keras.config.image_data_format() == "channels_last"
     model = keras.applications.ResNet50(

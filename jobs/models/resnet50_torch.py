@@ -45,11 +45,13 @@ class Bottleneck(nn.Module):
 
 
 def resnet50(classes: int = 1000, norm: Norm = nn.BatchNorm2d) -> nn.Module:
-    """Build the network: (n, 3, h, w) to (n, classes) logits; 25,557,032 parameters for 1000.
+    """Build a ResNet-50 that maps (n, 3, h, w) images to (n, classes) logits.
+
+    It has 25,557,032 parameters for 1000 classes.
 
     Args:
-        classes: the number of logits.
-        norm: returns the normalisation for a number of channels, for example ``hvd.SyncBatchNorm``.
+        classes: The number of classes.
+        norm: Builds a normalization layer from a channel count, such as ``hvd.SyncBatchNorm``.
     """
     blocks: list[nn.Module] = []
     channels = 64

@@ -1,4 +1,4 @@
-"""Train and test classifiers of images: the loops that jobs share, one for each framework."""
+"""The training loops, options, checkpointing and bookkeeping that the bundled jobs share."""
 
 from hpc_dl.jobs.training.plan import Outcome, TrainingPlan, facts
 from hpc_dl.jobs.training.session import Session, session

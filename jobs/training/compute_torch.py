@@ -48,14 +48,14 @@ def _has_native_bf16(module: Any) -> bool:
 
 
 class MixedPrecision:
-    """Runs the parts of a training step in a precision; weights and gradients stay float32."""
+    """Applies autocast and loss scaling to a training step. Weights and gradients stay float32."""
 
     def __init__(self, precision: str, device: torch.device):
         """Select a precision; ``"tf32"`` applies to the whole process.
 
         Args:
-            precision: one of `precisions`.
-            device: the device of the model.
+            precision: One of `precisions`.
+            device: The device of the model.
         """
         self._device, self._dtype = device, _AUTOCAST_TYPES.get(precision)
         self._scaler = torch.amp.GradScaler(device.type) if precision == "fp16" else None
@@ -99,7 +99,7 @@ class MixedPrecision:
             self._scaler.update()
 
     def scaler_state(self) -> list[float]:
-        """Return the loss scale and the steps since it last changed; nothing without a scaler."""
+        """Return the loss scale and the steps since it last changed; empty without a scaler."""
         if self._scaler is None:
             return []
         state = self._scaler.state_dict()
@@ -119,7 +119,7 @@ def fused_options(kind: type[torch.optim.Optimizer], steps_locally: bool) -> dic
     synchronization.
 
     Args:
-        kind: the class of the optimizer.
+        kind: The class of the optimizer.
         steps_locally: False if parameter servers take the steps, which they do on the host.
     """
     fuses = steps_locally and has_accelerator() and "fused" in inspect.signature(kind).parameters
@@ -130,9 +130,9 @@ def place_convnet(model: nn.Module, device: torch.device, autotune: bool) -> nn.
     """Move a convolutional network to a device; on an accelerator it becomes channels-last.
 
     Args:
-        model: the network, which is changed in place.
-        device: this rank's device.
-        autotune: let cuDNN time its algorithms for each new input shape. This pays off only if
+        model: The network, which is changed in place.
+        device: This rank's device.
+        autotune: Let cuDNN time its algorithms for each new input shape. This pays off only if
             shapes repeat, and results may then differ in their last bits from run to run.
     """
     if device.type == "cpu":
@@ -150,8 +150,8 @@ def compile_blocks(blocks: Iterable[nn.Module], static_shapes: bool = True) -> N
     their compiled code, and the names of parameters do not change.
 
     Args:
-        blocks: the repeated layers of the model.
-        static_shapes: specialize on each input shape; False if the batch size keeps changing.
+        blocks: The repeated layers of the model.
+        static_shapes: Specialize on each input shape; False if the batch size keeps changing.
 
     Raises:
         UnsupportedError: torch is older than 2.2.

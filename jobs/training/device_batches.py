@@ -1,4 +1,4 @@
-"""Bring batches to a rank's device ahead of the steps that use them."""
+"""Prefetch batches to a rank's device, overlapping the copies with earlier steps."""
 
 from collections.abc import Iterable, Iterator
 from functools import partial
@@ -61,7 +61,7 @@ class DeviceReader:
     def _upload(
         self, source: Any, raw: bool, epoch: int, indices: Indices
     ) -> tuple[TensorBatch, Any]:
-        """Start to copy a batch, in the background thread; return it and the event of its end."""
+        """Start copying a batch in the background, and return it with its completion event."""
         arrays = source.raw_batch(indices, epoch) if raw else source.batch(indices, epoch)
         self._module.set_device(self._device)  # A new thread would open a context on GPU 0.
         with self._module.stream(self._stream):

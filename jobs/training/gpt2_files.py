@@ -1,7 +1,6 @@
-"""Load and save GPT-2 models as folders that other libraries can open, too.
+"""Load and save GPT-2 models in the Hugging Face format, including pipeline-parallel ones.
 
-A folder has ``config.json``, ``model.safetensors`` and ``tokenizer.json``, as models on the
-Hugging Face Hub do.
+A model directory holds ``config.json``, ``model.safetensors`` and ``tokenizer.json``.
 """
 
 import json
@@ -28,7 +27,7 @@ Array = NDArray[Any]
 
 
 class Request(NamedTuple):
-    """Asks a rank for a box of one of its tensors."""
+    """A request for a slice of a tensor on another rank."""
 
     owner: int
     name: str
@@ -36,22 +35,21 @@ class Request(NamedTuple):
     shape: Sequence[int]
 
 
-#: Sends a request, and returns the box.
+#: Sends a request and returns the slice.
 Ask: TypeAlias = Callable[[Request], Array]
 
 
 class TensorOfRank:
-    """A `StoredTensor` in the memory of a rank."""
+    """A `StoredTensor` that reads slices of the tensor ``name`` from the rank ``owner``."""
 
     def __init__(self, owner: int, name: str, shape: tuple[int, ...], dtype: Any, ask: Ask):
-        """Refer to the tensor ``name`` of rank ``owner``."""
         self.shape, self.dtype = shape, dtype
         self._owner, self._name, self._ask = owner, name, ask
 
     def read(
         self, offsets: Sequence[int] | None = None, shape: Sequence[int] | None = None
     ) -> Array:
-        """Return a new array: the box that begins at ``offsets``; without arguments the whole."""
+        """Fetch the slice at ``offsets`` as a new array; by default, the full tensor."""
         begin = (0,) * len(self.shape) if offsets is None else offsets
         return self._ask(Request(self._owner, self._name, begin, shape or self.shape))
 
@@ -61,11 +59,13 @@ def use_tensors(
     ranks: ProcessSet,
     use: Callable[[Mapping[str, StoredTensor]], object],
 ) -> None:
-    """Let the first of some ranks use the tensors of all; all of these ranks call this.
+    """Give the first rank of a process set lazy access to the tensors of all its ranks.
+
+    Collective: every rank of ``ranks`` must call it.
 
     Args:
-        own: those of this rank, by names that no other has.
-        use: is called on the first rank alone, which gets from the others what it reads.
+        own: This rank's tensors, under names that no other rank uses.
+        use: Called on the first rank only. The slices that it reads are fetched on demand.
     """
     first = ranks.ranks[0]
 
@@ -101,7 +101,7 @@ def use_tensors(
 
 
 CONFIG, WEIGHTS, TOKENIZER = "config.json", "model.safetensors", "tokenizer.json"
-#: In ``config.json``, what `GPT` does; files that lack an entry mean the same.
+#: The ``config.json`` values that `GPT` implements. They are also the defaults for missing keys.
 FIXED = {
     "model_type": "gpt2",
     "activation_function": "gelu_new",
@@ -113,7 +113,7 @@ FIXED = {
 
 
 class Pretrained(NamedTuple):
-    """A model in a folder."""
+    """The directory, architecture and tokenizer of a pretrained model."""
 
     folder: Path
     sizes: Sizes
@@ -121,14 +121,14 @@ class Pretrained(NamedTuple):
 
 
 def open_pretrained(name: str) -> Pretrained:
-    """Find a model, and download it if necessary.
+    """Open a pretrained model, downloading it if necessary.
 
     Args:
-        name: a folder; or a model on the Hugging Face Hub, such as ``distilbert/distilgpt2``.
+        name: A directory, or a model on the Hugging Face Hub such as ``distilbert/distilgpt2``.
 
     Raises:
-        MissingComponentError: a package is not installed.
-        OptionError: there is no such model, or it is no GPT-2.
+        MissingComponentError: A required package is not installed.
+        OptionError: The model does not exist, or is not a GPT-2.
     """
     folder = Path(name) if Path(name).is_dir() else _download(name)
     try:
@@ -137,8 +137,8 @@ def open_pretrained(name: str) -> Pretrained:
         if differing:
             raise OptionError(
                 f"{name} has {', '.join(f'{key}={value!r}' for key, value in differing.items())}; "
-                "give a model of the kind GPT-2, such as distilbert/distilgpt2, "
-                "openai-community/gpt2 or a folder `model` that this job has written"
+                "pass a GPT-2 model, such as distilbert/distilgpt2, "
+                "openai-community/gpt2 or the `model` directory of an earlier run"
             )
         sizes = Sizes(
             config["vocab_size"],
@@ -157,10 +157,10 @@ def open_pretrained(name: str) -> Pretrained:
 
 
 def load_model(pretrained: Pretrained) -> GPT:
-    """Return the model in a folder, in evaluation mode.
+    """Load a pretrained model in evaluation mode.
 
     Raises:
-        OptionError: its weights are missing, or do not fit.
+        OptionError: Its weights are missing or have the wrong shapes.
     """
     model = GPT(pretrained.sizes).eval()
     load_weights(model, pretrained.folder)
@@ -168,17 +168,17 @@ def load_model(pretrained: Pretrained) -> GPT:
 
 
 def load_weights(model: GPT, folder: Path) -> None:
-    """Load the weights that a model has, all or those of some layers.
+    """Load the weights of a full model or of one pipeline stage.
 
     Raises:
-        OptionError: they are missing, or do not fit.
+        OptionError: Weights are missing or have the wrong shapes.
     """
     path = folder / WEIGHTS
     if not path.exists():
         raise OptionError(f"{folder} has no {WEIGHTS}; convert the weights with Transformers")
     wanted = model.state_dict()
     with TensorFile(path) as file, torch.no_grad():
-        # Some files name the whole model, others the part without the last layer.
+        # Names have this prefix if the file was saved from the model with its head.
         names = {name.removeprefix("transformer."): name for name in file.locations}
         if model.lm_head is not None and "lm_head.weight" not in names:
             names["lm_head.weight"] = names.get("wte.weight", "")
@@ -195,17 +195,17 @@ def load_weights(model: GPT, folder: Path) -> None:
 def save_pretrained(
     folder: Path, model: GPT, tokenizer: Tokenizer, mesh: Mesh | None = None
 ) -> None:
-    """Write a folder that `open_pretrained` and Transformers open.
+    """Save a model so that `open_pretrained` and Transformers can load it.
 
     Args:
-        folder: is made if there is none.
-        model: the whole model, or this rank's layers.
-        tokenizer: that of the model.
-        mesh: that of a pipeline, all ranks of which call this. The first one writes the weights of
-            all, and never holds more than a part of those of others.
+        folder: The output directory, which is created if necessary.
+        model: The full model, or this rank's pipeline stage.
+        tokenizer: The model's tokenizer.
+        mesh: The mesh of a pipeline, all of whose ranks must call this. The first stage writes all
+            weights, and fetches those of the other stages one slice at a time.
 
     Raises:
-        DataError: it cannot be written.
+        DataError: The files cannot be written.
     """
     sizes = model.sizes
     config = {

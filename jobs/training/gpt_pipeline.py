@@ -1,4 +1,4 @@
-"""A GPT whose layers lie on several ranks; none ever holds the whole model."""
+"""Build a pipeline-parallel GPT and generate text with it. No rank ever holds the full model."""
 
 from collections.abc import Iterable
 from typing import Any, cast
@@ -19,17 +19,17 @@ def divide(
     mesh: Mesh,
     device: torch.device,
 ) -> Any:
-    """Return a pipeline whose module has this rank's layers of a new model.
+    """Build a new GPT as a pipeline, whose ``module`` holds this rank's stage.
 
     Args:
-        sizes: those of the whole model.
-        dropout: see `GPT`.
-        shape: that of a batch: texts, and tokens in each.
-        microbatches: into how many parts it is divided.
-        mesh: that of the pipeline.
-        device: of this rank.
+        sizes: The architecture of the full model.
+        dropout: The dropout probability.
+        shape: The batch size and sequence length.
+        microbatches: The number of micro-batches per batch.
+        mesh: The pipeline's mesh.
+        device: This rank's device.
     """
-    make: Any = hvd.pipeline  # mypy may take it for the module of this name
+    make: Any = hvd.pipeline  # mypy may confuse it with the module of the same name.
     batch = torch.zeros(shape, dtype=torch.int64, device=device)
     return make(
         lambda: GPT(sizes, dropout), microbatches=microbatches, example_inputs=batch, mesh=mesh
@@ -37,22 +37,18 @@ def divide(
 
 
 class GPTOnRanks:
-    """Continues texts; all ranks of the pipeline call it alike, and get the same logits."""
+    """Decodes across pipeline stages. Every stage calls it and gets the same logits."""
 
     def __init__(self, model: GPT, mesh: Mesh):
-        """Divide the work as the layers are divided.
-
-        Args:
-            model: has the weights of this rank's layers alone.
-            mesh: that of the pipeline.
-        """
+        """Wrap this rank's stage ``model`` of the pipeline with the given mesh."""
         self.sizes, self._model, self._ranks = model.sizes, model.eval(), mesh.pipeline
         self._own = {name for name, _ in model.named_parameters()}
 
     def extend(self, tokens: Tensor, cache: Cache | None) -> tuple[Tensor, Cache]:
-        """Return the logits after the last of some tokens; see `GPT.extend`."""
+        """Return the next-token logits and this stage's cache; see `GPT.extend`."""
         model, (before, past) = self._model, cache or (0, [])
-        tokens = tokens.to(model.wte.weight.device)  # which a rank without its values has, too
+        # Stages without the embedding have a placeholder on the same device.
+        tokens = tokens.to(model.wte.weight.device)
         hidden = torch.empty(*tokens.shape, self.sizes.width, device=tokens.device)
         present = list[Past]()
         for rank in self._ranks.ranks:

@@ -1,4 +1,4 @@
-"""Train and test a classifier in Keras 3."""
+"""The Keras 3 training loop of the jobs, for image classifiers."""
 
 import os
 from collections.abc import Iterator
@@ -67,9 +67,9 @@ def with_loss_scaling(optimizer: keras.optimizers.Optimizer) -> keras.optimizers
 
 
 def own_device() -> None:
-    """Limit this rank to its share of the cores; ``hvd.init()`` has given it its GPU.
+    """Limit this rank to its share of the cores; ``hvd.init()`` has already selected its GPU.
 
-    Call it before Keras computes anything, as TensorFlow cannot change this later.
+    Call this before Keras computes anything, because TensorFlow cannot change it later.
     """
     if keras.backend.backend() == "torch":
         from hpc_dl.jobs.training import torch_loop
@@ -84,15 +84,15 @@ def own_device() -> None:
 
 
 def fit(model: keras.Model, plan: TrainingPlan, session: Session, schedule: Schedule) -> Outcome:
-    """Train as planned, from where the session resumes, and test after each epoch.
+    """Train from the session's latest checkpoint, and evaluate after each epoch.
 
-    All ranks call this.
+    Collective: every rank must call it.
 
     Args:
-        model: compiled with a wrapped optimizer and the metric ``"accuracy"``.
-        plan: this rank's batches.
-        session: records metrics, and saves.
-        schedule: a factor on the learning rate that the optimizer was made with.
+        model: A model compiled with a distributed optimizer and the metric ``"accuracy"``.
+        plan: This rank's batches.
+        session: Records metrics and saves checkpoints.
+        schedule: A factor on the optimizer's initial learning rate.
     """
     counter, sent = _StepCounter(plan.sampler, plan.balance is not None), SentBytes(model.optimizer)
     rates = _LearningRate(plan, schedule, float(model.optimizer.learning_rate))
@@ -101,20 +101,21 @@ def fit(model: keras.Model, plan: TrainingPlan, session: Session, schedule: Sche
     sums = RankSums(recorder.sums, recorder.resume)
     session.begin(plan, model=model, sums=sums, sent=sent)
     model.optimizer.learning_rate = rates.next()
-    if not session.resumed and not plan.done:  # after it ranks may differ, as in moving means
+    # Later on, ranks may legitimately differ, as in their batch-norm statistics.
+    if not session.resumed and not plan.done:
         model.optimizer.build(model.trainable_variables)
         hvd.broadcast_global_variables(0, model)
     every = [
-        counter,  # first, so that the others see the position after the step
+        counter,  # First, so that the other callbacks see the position after the step.
         rates,
         ReportLoss(),
         recorder,
     ]
-    if session.run.epoch < plan.sampler.epoch:  # the last epoch has ended, but is not recorded yet
+    if session.run.epoch < plan.sampler.epoch:  # The last epoch has ended, but is not recorded yet.
         session.complete_epoch(plan, model.optimizer.finish)
         recorder.record()
     while plan.sampler.epoch < plan.epochs:
-        # All epochs of one fit have equally many steps, so the rest of an epoch needs its own.
+        # All epochs of one fit() have the same length, so a partial epoch needs its own call.
         end = plan.sampler.epoch + 1 if plan.sampler.step else plan.epochs
         model.fit(
             _in_backend_layout(plan.all_training_batches()),
@@ -127,7 +128,7 @@ def fit(model: keras.Model, plan: TrainingPlan, session: Session, schedule: Sche
         )
         rates.base *= session.reshard(plan)
         model.optimizer.learning_rate = rates.next()
-        if session.run.epoch < plan.sampler.epoch:  # lost ranks had no samples left
+        if session.run.epoch < plan.sampler.epoch:  # The failed ranks had no samples left.
             recorder.record()
     session.end(plan)
     if not recorder.tested:
@@ -143,14 +144,14 @@ def fit(model: keras.Model, plan: TrainingPlan, session: Session, schedule: Sche
 
 
 class _StepCounter(keras.callbacks.Callback):
-    """Counts samples and complete steps; the threads of Keras read ahead of them."""
+    """Counts consumed samples and completed steps, because Keras prefetches batches."""
 
     def __init__(self, sampler: ShardedSampler, weighted: bool):
         super().__init__()
         self.images = 0
-        """Images of the last step, over all ranks."""
+        """The number of images in the last step, over all ranks."""
         self.own_images = 0.0
-        """Those of this rank."""
+        """This rank's share of them."""
         self._sampler, self._weighted = sampler, weighted
 
     def on_train_batch_begin(self, batch: int, logs: Logs | None = None) -> None:
@@ -163,7 +164,7 @@ class _StepCounter(keras.callbacks.Callback):
 
 
 class _EpochRecorder(keras.callbacks.Callback):
-    """Tests after each epoch and records it."""
+    """Reports each step to the session, and evaluates and records each epoch."""
 
     def __init__(
         self,
@@ -177,16 +178,16 @@ class _EpochRecorder(keras.callbacks.Callback):
         self.tested: Logs = {}
         self._plan, self._session, self._run = plan, session, session.run
         self._counter = counter
-        #: [sum of losses, right answers, images] of this rank: before the run resumed in the middle
-        #: of an epoch, and since then.
+        #: This rank's [sum of losses, correct predictions, images], before and since resuming
+        #: mid-epoch.
         self._before, self._since = np.zeros(3), np.zeros(3)
 
     def sums(self) -> NDArray[np.float64]:
-        """Return the sums of this rank in the epoch."""
+        """Return this rank's metric sums for the current epoch."""
         return self._before + self._since
 
     def resume(self, sums: NDArray[np.float64]) -> None:
-        """Start in the middle of an epoch."""
+        """Resume mid-epoch from saved metric sums."""
         self._before, self._since = sums, np.zeros(3)
 
     def on_epoch_begin(self, epoch: int, logs: Logs | None = None) -> None:
@@ -204,11 +205,12 @@ class _EpochRecorder(keras.callbacks.Callback):
         images = self._since[2] + self._counter.own_images
         self._since[:] = values["loss"] * images, values["accuracy"] * images, images
         if self._session.step(self._plan, self.model.optimizer.finish):
-            self.model.stop_training = True  # `fit` goes on with what is left for the new ranks
+            # `fit` continues with the samples of the new membership.
+            self.model.stop_training = True
 
     def on_epoch_end(self, epoch: int, logs: Logs | None = None) -> None:
         self._run.pause()
-        if self._session.lost:  # the epoch may continue with the samples that they had left
+        if self._session.lost:  # The epoch may continue with the failed ranks' remaining samples.
             self.model.stop_training = True
         if self.model.stop_training:
             self.resume(self.sums())
@@ -216,7 +218,7 @@ class _EpochRecorder(keras.callbacks.Callback):
             self.record()
 
     def record(self) -> None:
-        """Test, and record the epoch that has ended."""
+        """Evaluate the model, and record the epoch that has just ended."""
         self._session.check_parameters(self._plan)
         loss, right, images = hvd.allreduce(self.sums(), op=hvd.Sum, name="training")
         self._before, self._since = np.zeros(3), np.zeros(3)
@@ -255,12 +257,12 @@ class SgdWithL2(keras.optimizers.SGD):
     """
 
     def __init__(self, *args: Any, l2: float = 0.0, **options: Any):
-        """Add ``l2`` times the weight to the gradient of each matrix, not of vectors."""
+        """Add ``l2`` times the weight to the gradient of every variable that is not a vector."""
         super().__init__(*args, **options)
         self.l2 = l2
 
     def update_step(self, gradient: Any, variable: Any, learning_rate: Any) -> None:
-        """Change a variable by one step."""
+        """Apply one SGD update to a variable."""
         if self.l2 and len(variable.shape) > 1:
             gradient = gradient + self.l2 * keras.ops.convert_to_tensor(variable)
         super().update_step(gradient, variable, learning_rate)
@@ -276,7 +278,7 @@ class SmoothedCrossentropy(keras.losses.Loss):
     """
 
     def __init__(self, smoothing: float = 0.0):
-        """Give ``smoothing``, from 0 to below 1, of each label to all classes alike."""
+        """Spread the probability mass ``smoothing``, in [0, 1), evenly over all classes."""
         super().__init__(name="cross_entropy")
         self.smoothing = smoothing
 
@@ -292,7 +294,7 @@ class SmoothedCrossentropy(keras.losses.Loss):
 def _test(model: keras.Model, plan: TrainingPlan) -> Logs:
     if plan.test is None:
         return {}
-    # Moving means differ between ranks; the model of rank 0 is the one that is kept.
+    # Batch-norm statistics differ between ranks, and rank 0's model is the one that is saved.
     moving = [v for v in model.non_trainable_variables if v.name.startswith("moving_")]
     if moving:
         hvd.broadcast_variables(moving, root_rank=0)
@@ -310,7 +312,7 @@ def _test(model: keras.Model, plan: TrainingPlan) -> Logs:
 
 
 def _in_backend_layout(batches: Iterator[Batch]) -> Iterator[tuple[Any, Any]]:
-    """Yield batches in the layout that Keras is set to."""
+    """Yield batches in Keras' configured image data format."""
     last = keras.config.image_data_format() == "channels_last"
     for images, labels in batches:
         yield images.transpose(0, 2, 3, 1) if last else images, labels

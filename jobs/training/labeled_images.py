@@ -1,4 +1,4 @@
-"""Open the images of a job on all ranks: a folder with one for each class, or a packed data set."""
+"""Open a job's labeled images on all ranks, from class directories or a packed dataset."""
 
 import logging
 from pathlib import Path
@@ -14,14 +14,14 @@ log = logging.getLogger("hpc_dl")
 
 
 class LabelledImages(NamedTuple):
-    """What a classifier learns from."""
+    """The training and test images of a classifier."""
 
     train: Images
     test: Images | None = None
     names: tuple[str, ...] = ()
-    """Of the classes."""
+    """The class names."""
     blocks: Blocks | None = None
-    """Of the training images, if they are packed."""
+    """The shard layout of the training images, if they are packed."""
 
 
 def default_workers(has_accelerator: bool) -> int:
@@ -34,22 +34,22 @@ def default_workers(has_accelerator: bool) -> int:
 
 
 def open_images(folder: str, size: int, seed: int, workers: int) -> LabelledImages:
-    """Return augmented images for training, and others for the test; all ranks call this.
+    """Open the augmented training images and the test images. Collective: every rank must call it.
 
-    Rank 0 logs what there is.
+    Rank 0 logs the splits of a packed dataset.
 
     Args:
-        folder: may be another copy of the data on each node.
-        size: height and width, in pixels.
-        seed: the number that the augmentation derives from.
-        workers: threads that decode.
+        folder: The dataset. Each node may have its own copy.
+        size: The image height and width, in pixels.
+        seed: The random seed for augmentation.
+        workers: The number of decoding threads.
 
     Raises:
-        DataError: it has no images with classes, or a shard is missing.
+        DataError: The dataset has no labeled images, or a shard is missing.
     """
     if is_packed(folder):
         return _open_packed(folder, size, seed, workers)
-    # One rank lists the files, which may be millions, and all use its numbers for them.
+    # There may be millions of files, so one rank lists them and all ranks use its order.
     found = None
     if world.rank() == 0:
         train, test = find_splits(folder)
@@ -74,21 +74,21 @@ def _open_packed(folder: str, size: int, seed: int, workers: int) -> LabelledIma
     test = None
     if manifest.test_split is not None:
         test = packed_images(folder, manifest.test_split, size, workers=workers)
-        test = test if test.is_labelled() else None  # that of a competition is not
+        test = test if test.is_labelled() else None  # A competition's test split has no labels.
     if world.rank() == 0:
         for images in filter(None, (train, test)):
-            images.data.reader.check()  # now, rather than after hours
+            images.data.reader.check()  # Fail now rather than hours into training.
             log.info("%s: %s", folder, _described(images))
         unused = [name for name in others if test is None or name != test.data.split]
         if unused:
             log.info("%s: not used: %s", folder, ", ".join(unused))
         if test is None:
-            log.info("%s: no split with classes for a test", folder)
+            log.info("%s: no labeled test split", folder)
         if skipped := manifest.details.get("skipped"):
             first = "".join(
                 f", such as {r}" for r in manifest.details.get("skipped_reasons", ())[:1]
             )
-            log.info("%s: samples left out when it was packed: %s%s", folder, skipped, first)
+            log.info("%s: samples skipped during packing: %s%s", folder, skipped, first)
     return LabelledImages(train, test, train.names, train.data.job_blocks())
 
 

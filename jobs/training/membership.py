@@ -1,4 +1,4 @@
-"""The ranks of an elastic job, as its training loops see them."""
+"""Query the membership of an elastic job from a training loop."""
 
 from hpc_dl import world
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
@@ -7,23 +7,23 @@ from hpc_dl.world.group import as_elastic
 
 
 def communicator() -> ElasticCommunicator | None:
-    """Return the communicator of this job if ranks may leave and join it."""
+    """Return the job's communicator if it is elastic, and None otherwise."""
     return as_elastic(world.current().comm) if world.is_initialized() else None
 
 
 def planned_size(size: int) -> int:
-    """Return the number of ranks that a training is planned for; ``size``: the present one.
+    """Return the world size for which a run is planned, given the current ``size``.
 
-    In an elastic job it is that at the start, so that ranks which join later plan alike.
+    For an elastic job this is the initial size, so that new ranks compute the same plan.
     """
     launcher = find_launcher() if communicator() is not None else None
     return size if launcher is None else launcher.size or size
 
 
 def members() -> tuple[int, ...]:
-    """Return the ranks of an elastic job, by numbers that they keep; () in others.
+    """Return the stable member IDs of an elastic job, or an empty tuple for other jobs.
 
-    They are the same on all ranks after the same calls.
+    All ranks get the same result after the same sequence of collectives.
     """
     comm = communicator()
     if comm is None:
@@ -33,10 +33,9 @@ def members() -> tuple[int, ...]:
 
 
 def present(rank: int, size: int) -> tuple[int, int]:
-    """Return the number of this rank and of all, as they are after the last collective.
+    """Return this rank and the world size as of the last collective.
 
-    Args:
-        rank, size: what a job has whose ranks do not change, and a rank that has yet to join.
+    A job of fixed size, and a rank that is not admitted yet, get the arguments back unchanged.
     """
     comm, found = communicator(), members()
     if comm is None or comm.is_joining:

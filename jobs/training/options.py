@@ -1,4 +1,4 @@
-"""Options and errors of training jobs, for scripts such as ``jobs/digits.py``."""
+"""The command-line options and error handling that training jobs such as ``digits.py`` share."""
 
 import importlib
 import math
@@ -32,19 +32,19 @@ from hpc_dl.strategies.allreduce import AllReduce
 
 PRECISIONS = ("fp32", "tf32", "bf16", "fp16")
 
-#: Framework -> (module that it needs, extra of this package that installs it).
+#: The module that each framework needs, and the extra that installs it.
 FRAMEWORKS = {
     "torch": ("torch", "torch"),
     "keras": ("keras", "tensorflow"),
 }
 
-#: Errors that need no traceback, as their message explains them.
+#: Errors whose message is enough, and that are printed without a traceback.
 _USER_ERRORS = (
     *(OptionError, MissingComponentError, UnsupportedError),
     *(DataError, CheckpointError, LaunchError, TrainingDivergedError),
 )
 
-#: What ``--lr`` means where a step learns in proportion to its batch.
+#: The help text of ``--lr`` for jobs that scale it linearly with the global batch size.
 SCALED_RATE = (
     "Base learning rate for one rank. It is multiplied by the number of ranks whose gradients are "
     "averaged in a step."
@@ -52,27 +52,27 @@ SCALED_RATE = (
 
 
 class JobCommand(click.Command):
-    """The command of a job: a user's error is printed as one message, and ends all ranks."""
+    """A click command that prints a user error as one message and then aborts all ranks."""
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the job."""
+        """Run the job, and handle user errors."""
         try:
             return super().invoke(ctx)
         except _USER_ERRORS as error:
             code = 2 if isinstance(error, OptionError | DataError) else 1
             launcher = find_launcher()
             if launcher is not None and launcher.name == "hpc-dl launch":
-                # The launcher shows the message once, also if all ranks report it.
+                # The launcher shows the message once, even if every rank reports it.
                 raise ExitWithMessage(f"Error: {error}", code) from error
             click.secho(f"Error: {error}", fg="red", err=True)
             if launcher is not None:
-                # The other ranks would wait for ever, if this one alone has failed.
+                # If only this rank has failed, the others would wait forever.
                 end_job(code)
             ctx.exit(code)
 
 
 class JobOptions(NamedTuple):
-    """The options that every job has."""
+    """The options that all jobs share."""
 
     framework: str
     epochs: int
@@ -92,10 +92,10 @@ class JobOptions(NamedTuple):
 
     @property
     def saving(self) -> Saving:
-        """When to save, and from which checkpoint to continue.
+        """The job's checkpoint and resume policy.
 
-        A scheduler that restarts a job repeats its options. ``--resume`` then applied to the first
-        start, and the job continues from its newest checkpoint.
+        A scheduler restarts a job with the same options. ``--resume`` therefore applies only to the
+        first start, and later starts resume from the newest checkpoint.
         """
         resume = "auto" if was_started_before() else self.resume
         return Saving(
@@ -108,48 +108,48 @@ class JobOptions(NamedTuple):
 
     @property
     def shares_gradients(self) -> bool:
-        """Whether a step uses the batches of all ranks, and not only this one's."""
+        """Whether each step averages the gradients of all ranks."""
         return make(self.strategy).travels is Travels.GRADIENT
 
     @property
     def keeps_batch(self) -> bool:
-        """Whether a step has the same images when ranks are lost or join.
+        """Whether the global batch size stays constant when the world size changes.
 
         Raises:
-            OptionError: ranks do not share a step.
+            OptionError: The strategy is not allreduce.
         """
         if self.keep_batch and make(self.strategy).name != "allreduce":
             raise OptionError(
-                f"--keep-batch and --strategy {self.strategy}: only with allreduce do all ranks "
-                "share the batch of a step; leave one of them out"
+                f"--keep-batch and --strategy {self.strategy}: only allreduce has a global batch; "
+                "remove one of the options"
             )
         return self.keep_batch
 
     @property
     def shares(self) -> str | None:
-        """How the ranks share a step, as ``balance`` of ``TrainingPlan``.
+        """The load-balancing spec for `TrainingPlan`.
 
         Raises:
-            OptionError: the strategy cannot weight gradients by samples.
+            OptionError: The strategy cannot weight gradients by sample count.
         """
         if self.balance is not None and make(self.strategy).name != "allreduce":
             raise OptionError(
                 f"--balance {self.balance} and --strategy {self.strategy}: only allreduce weights "
-                "gradients by samples, so that a step is that of equal shares; leave one of them "
-                "out"
+                "gradients by sample count, which unequal batches require; remove one of the "
+                "options"
             )
         return self.balance
 
     @property
     def counting_strategy(self) -> Strategy:
-        """The strategy for Keras, which weights gradients by counted samples if shares differ."""
+        """The strategy for Keras, weighted by sample count if ranks have unequal batches."""
         strategy = make(self.strategy)
         if self.shares is not None and isinstance(strategy, AllReduce):
             return replace(strategy, weighted=True)
         return strategy
 
     def facts(self) -> dict[str, Any]:
-        """Return the options that the results depend on, as data for JSON."""
+        """Return the options that affect the results, in JSON-serializable form."""
         excluded = ("run_dir", "resume", "keep_batch", "balance")
         return {
             name: value
@@ -167,15 +167,15 @@ def job_options(
     frameworks: Sequence[str] = tuple(FRAMEWORKS),
     lr_help: str = SCALED_RATE,
 ) -> Callable[[Any], Any]:
-    """Return a decorator that adds the options of `JobOptions` to a click command.
+    """Return a decorator that adds the `JobOptions` to a click command.
 
     Args:
-        epochs: the default of ``--epochs``.
-        batch_size: likewise.
-        lr: likewise.
-        samples: what the job trains on, in the plural.
-        frameworks: those that the job is written for; the first is the default.
-        lr_help: what ``--lr`` means.
+        epochs: The default of ``--epochs``.
+        batch_size: The default of ``--batch-size``.
+        lr: The default of ``--lr``.
+        samples: The plural noun for the job's samples, for help texts.
+        frameworks: The supported frameworks. The first is the default.
+        lr_help: The help text of ``--lr``.
     """
     options = (
         click.option(
@@ -298,10 +298,10 @@ def job_options(
 
 
 class ComputeOptions(NamedTuple):
-    """The values of `compute_options`, and the options of the job that they interact with.
+    """The values of `compute_options`, and the job options that they interact with.
 
-    These are separate from `JobOptions` because a job has to apply them itself: a copy of a job that
-    predates them must not accept them and then ignore them.
+    These are separate from `JobOptions` because a job has to apply them itself: an older copy of a
+    job must not accept them and then ignore them.
     """
 
     framework: str
@@ -314,7 +314,7 @@ class ComputeOptions(NamedTuple):
 
     @classmethod
     def of(cls, given: Mapping[str, Any]) -> Self:
-        """Pick these options from all those of a command."""
+        """Extract the compute options from all options of a command."""
         return cls(*(given[name] for name in cls._fields))
 
     @property
@@ -328,7 +328,7 @@ class ComputeOptions(NamedTuple):
         return bool(self._backend.has_accelerator())
 
     def facts(self) -> dict[str, Any]:
-        """Return the options to record in the run directory; None: left to `defaults`."""
+        """Return the options to record in the run directory. `defaults` fills in None values."""
         precision = None if self.precision == "auto" else self.precision
         return {"precision": precision, "accumulate": self.accumulate, "compile": self.compile}
 
@@ -336,12 +336,12 @@ class ComputeOptions(NamedTuple):
         """Check the options, and return the defaults for a new run on this rank's device.
 
         Raises:
-            OptionError: the device does not support the precision, or the framework an option.
+            OptionError: The device does not support the precision, or the framework an option.
         """
         if self.framework == "keras" and (self.accumulate > 1 or self.compile):
             option = "--compile" if self.compile else f"--accumulate {self.accumulate}"
             raise OptionError(
-                f"{option} is supported only with --framework torch; leave it out for Keras"
+                f"{option} is supported only with --framework torch; remove it for Keras"
             )
         if self.precision != "auto":
             self._check(f"--precision {self.precision}")
@@ -351,7 +351,7 @@ class ComputeOptions(NamedTuple):
         """Return the options with the run's precision: a resumed run keeps the one it began with.
 
         Raises:
-            OptionError: this rank's device or the strategy does not support that precision.
+            OptionError: This rank's device or the strategy does not support that precision.
         """
         chosen = self._replace(precision=session.options["precision"])
         chosen._check(f"this run trains in {chosen.precision}")
@@ -422,16 +422,16 @@ def compute_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def as_submitted(path: str) -> str:
-    """Return the ``PATH`` of ``--stage-data`` for a node's copy of it, and other paths as they are.
+    """Map a node's staged copy back to the path given to ``--stage-data``; keep other paths.
 
-    The copy has another path in each job, and the options of a run must not change when it resumes.
+    The copy's path differs in each Slurm job, but a run's options must not change when it resumes.
     """
     staged, run = os.environ.get("HPC_DL_DATA"), os.environ.get(RUN_DIR)
     if not staged or not run or os.path.realpath(path) != os.path.realpath(staged):
         return path
     from hpc_dl.launch.slurm import record
 
-    for folder in (Path(run), Path(run).parent):  # The tasks of a sweep have folders in it.
+    for folder in (Path(run), Path(run).parent):  # A sweep's tasks run in subdirectories.
         if (folder / record.SUBMIT).exists():
             given = record.read(folder).settings.get("stage_data")
             return os.path.normpath(given) if given else path
@@ -442,9 +442,9 @@ def adapter(framework: str) -> ModuleType:
     """Import ``hpc_dl.torch`` or ``hpc_dl.keras``.
 
     Raises:
-        MissingComponentError: the framework is not installed, or cannot be imported.
+        MissingComponentError: The framework is not installed, or cannot be imported.
     """
-    # Else TensorFlow logs at each start how it was compiled, on each rank.
+    # Otherwise, TensorFlow logs its build options on every rank.
     os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "1")
     needed, extra = FRAMEWORKS[framework]
     try:
@@ -465,14 +465,14 @@ def optimizer_momentum(compression: str, momentum: float) -> float:
 def learning_rate(options: JobOptions, size: int) -> float:
     """Return the learning rate for ``size`` ranks, proportional to the batch of a step.
 
-    If ranks exchange gradients, a step uses the batches of all ranks; else that of one.
+    A step covers the batches of all ranks if they average gradients, and otherwise only one batch.
     """
     return options.lr * (size if options.shares_gradients else 1)
 
 
 def _check_resume(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
     if value not in ("auto", "never") and not value.isdigit():
-        raise click.BadParameter(f"{value!r} is not 'auto', 'never' or the number of a step.")
+        raise click.BadParameter(f"{value!r} is not 'auto', 'never' or a step number.")
     return value
 
 

@@ -1,4 +1,4 @@
-"""The plan of a training, which gives each rank its batches, and the facts about its outcome."""
+"""Plan a training run: the batches of each rank, and the summary of its outcome."""
 
 import logging
 import os
@@ -25,45 +25,47 @@ Reader = Callable[[Images, Iterable[Indices], int, int], Iterator[Any]]
 
 
 class Outcome(NamedTuple):
-    """The result of a training."""
+    """The final metrics of a training run."""
 
     test_loss: float | None
-    """The mean over all test images; None: there were none."""
+    """The mean loss on the test set, or None without one."""
     test_accuracy: float | None
     bytes_sent: int
-    """Bytes of gradients that this rank sent."""
+    """The gradient bytes that this rank sent."""
     bytes_dense: int
-    """Bytes that it would have sent without compression."""
+    """The bytes that it would have sent without compression."""
     weights_digest: str
-    """See `hpc_dl.observe.weights_digest`."""
+    """The digest of the final weights, from `hpc_dl.observe.weights_digest`."""
 
 
 @dataclass(eq=False)
 class TrainingPlan:
-    """The batches of one rank; all ranks have equally many, of equal sizes.
+    """The batches of one rank. All ranks take the same number of steps.
 
     Args:
-        train: the images for training.
-        test: others for a test after each epoch, or None.
-        rank: this rank.
-        size: the number of ranks.
-        epochs: passes over ``train``.
-        batch_size: images in a batch, on each rank; the last of an epoch may have fewer.
-        seed: the number that the order of the images derives from.
-        most_steps: end each epoch after so many batches; None: at its end.
-        ahead: batches to prepare on another thread.
-        smallest_batch: leave out the last batch of an epoch if it has fewer images: 2 where
-            batches are normalised, as one image alone has no variance.
-        shares_gradients: a step uses the batches of all ranks, so that the learning rate follows
-            their number in an elastic job.
-        counted: what the speed of the training is given in.
-        keeps_batch: in an elastic job the ranks that there are share the images of a step that was
-            planned, so that the learning rate stays; else each has ``batch_size``.
-        parts: leave out the last samples if a batch could not be divided into so many equal parts.
-        balance: how the ranks share a step; see ``ShardedSampler``.
-        blocks: of ``train``, if it is packed: each node then reads its own shards.
-        accumulate: the number of batches of ``batch_size`` in an optimizer step. They are yielded
-            as one batch, which the training loop splits into `passes` micro-batches.
+        train: The training samples.
+        test: The samples to evaluate after each epoch, or None.
+        rank: This rank.
+        size: The world size.
+        epochs: The number of epochs.
+        batch_size: The per-rank batch size. The last batch of an epoch may be smaller.
+        seed: The random seed for shuffling.
+        most_steps: The maximum number of steps per epoch, or None for no limit.
+        ahead: The number of batches to prefetch on a background thread.
+        smallest_batch: Drop an epoch's last batch if it is smaller than this. Use 2 with batch
+            normalization, because a single sample has no variance.
+        shares_gradients: Whether a step averages the gradients of all ranks, so that the learning
+            rate
+            follows the size of an elastic job.
+        counted: The unit of the throughput.
+        keeps_batch: Whether an elastic job keeps its planned global batch size and learning rate,
+            instead of ``batch_size`` per rank.
+        parts: Drop trailing samples so that every batch splits into this many equal micro-batches.
+        balance: The load-balancing spec; see ``ShardedSampler``.
+        blocks: The shard layout of ``train`` if it is packed. Each node then reads its own shards.
+        accumulate: The number of batches of ``batch_size`` per optimizer step. They are yielded as
+            one
+            batch, which the training loop splits into `passes` micro-batches.
     """
 
     train: Images
@@ -87,20 +89,21 @@ class TrainingPlan:
     def __post_init__(self) -> None:
         if len(self.train) < self.size:
             raise OptionError(
-                f"{len(self.train)} images cannot be shared by {self.size} ranks; use fewer "
-                "ranks, or more images"
+                f"{len(self.train)} images are too few for {self.size} ranks; use fewer ranks or "
+                "more images"
             )
         self.planned_size = membership.planned_size(self.size)
-        """The number of ranks for which steps and learning rates are planned. In an elastic job it
-        is the same on all ranks, also on those that join later."""
+        """The world size for which steps and learning rates are planned. In an elastic job, it is
+        the same on all ranks, including new ones.
+        """
         self.planned_steps = -(-(self._draws // self.planned_size) // self.step_size)
-        """The number of batches in an epoch on so many ranks."""
+        """The number of steps per epoch at the planned world size."""
         self.whole = self.epochs * self.planned_steps
-        """Steps of the whole training, as it was planned."""
+        """The planned total number of steps."""
         self.rate_factor = 1.0
-        """The learning rate for the present ranks, divided by that for the planned ones."""
+        """The ratio of the learning rate at the current world size to the planned one."""
         self.members: tuple[int, ...] = ()
-        """The ranks of an elastic job, by numbers that they keep."""
+        """The stable member IDs of an elastic job."""
 
     @property
     def step_size(self) -> int:
@@ -119,14 +122,14 @@ class TrainingPlan:
         the same number, because forward and backward passes may contain collectives.
 
         Args:
-            samples: the size of this rank's batch.
+            samples: The size of this rank's batch.
         """
         mean = round(samples * self.size / self.sampler.weight) // self.size
         return max(1, min(self.accumulate, mean // self.smallest_batch))
 
     @cached_property
     def _draws(self) -> int:
-        """The images of an epoch, over all ranks."""
+        """The number of samples per epoch, over all ranks."""
         draws, size = len(self.train), self.planned_size
         if self.most_steps is not None:
             draws = min(draws, self.most_steps * self.step_size * size)
@@ -141,7 +144,7 @@ class TrainingPlan:
 
     @cached_property
     def sampler(self) -> ShardedSampler:
-        """The position of the training, from which loops begin, and in which they count steps."""
+        """The sampler, which holds the position that training loops resume from and advance."""
         return ShardedSampler(
             len(self.train),
             self.rank,
@@ -161,7 +164,8 @@ class TrainingPlan:
             return self.blocks
         if self.rank == 0 and any(self.blocks.nodes_of(range(self.size))):
             log.warning("with --balance all nodes read all shards, a sample at a time")
-        # As if on one node: without blocks it could not resume an epoch that has begun with them.
+        # Keep the blocks, as if on one node. Without them, an epoch that began with blocks could
+        # not resume.
         return replace(self.blocks, nodes=lambda member: 0)
 
     @property
@@ -169,25 +173,25 @@ class TrainingPlan:
         balance = parse_balance(self.balance)
         if balance is not None and self.parts > 1:
             raise OptionError(
-                f"balance={balance} does not go with a pipeline, whose ranks share each batch in "
-                "equal parts; leave one of them out"
+                f"balance={balance} is not supported with a pipeline, which needs micro-batches "
+                "of equal size; remove one of the options"
             )
         least = self.smallest_batch * self.accumulate
         return balance and replace(balance, smallest=max(balance.smallest, least))
 
     @property
     def steps(self) -> int:
-        """The number of batches that each rank has in a whole epoch."""
+        """The number of steps in a full epoch."""
         return self.sampler.steps
 
     @property
     def done(self) -> int:
-        """How many steps of all epochs are complete."""
+        """The number of completed steps, over all epochs."""
         return self.sampler.epoch * self.steps + self.sampler.step
 
     @property
     def scheduled(self) -> int:
-        """Complete steps, scaled to those in ``whole``, as fewer ranks take more steps."""
+        """The completed steps rescaled to ``whole``, because fewer ranks take more steps."""
         return self.done * self.whole // (self.epochs * self.steps)
 
     def reshard(self, rank: int, size: int, lost: Mapping[int, int]) -> None:
@@ -195,12 +199,12 @@ class TrainingPlan:
         self.sampler.reshard(rank, size, lost)
         self.rank, self.size = rank, size
 
-    share_anew = reshard  # its name in the first release
+    share_anew = reshard  # The former name.
 
     def follow_members(
         self, members: Sequence[int], own: int, trained: Collection[int] | None = None
     ) -> None:
-        """Continue with other ranks; see ``ShardedSampler.follow_members``."""
+        """Adapt to a membership change; see ``ShardedSampler.follow_members``."""
         self.sampler.follow_members(members, own, trained)
         self.members = tuple(members)
         self.rank, self.size = members.index(own), len(members)
@@ -208,40 +212,41 @@ class TrainingPlan:
             self.rate_factor = self.size / self.planned_size
 
     def training_batches(self, epoch: int, read: Reader = read_batches) -> Iterator[Any]:
-        """Yield this rank's batches of an epoch (from 0), without those that are done."""
+        """Yield this rank's remaining batches of an epoch, which is numbered from 0."""
         return read(self.train, self.sampler.batches.of(epoch), epoch, self.ahead)
 
     def counted_batches(self, read: Reader = read_batches) -> Iterator[Any]:
-        """Yield the batches that are left of the epoch, and count each as trained on."""
+        """Yield the remaining batches of the epoch, and mark each as consumed."""
         for batch in self.sampler.count(_RestOfEpoch(self, read)):
-            # Ranks that were lost or have joined may have left such a last one, to all alike.
+            # A membership change can leave a final batch that is too small. All ranks skip it.
             if membership.communicator() is None or len(batch.labels) >= self.smallest_batch:
                 yield batch
 
     def all_training_batches(self) -> Iterator[Batch]:
-        """Yield this rank's batches of all epochs that are left, one after the other."""
+        """Yield this rank's batches of all remaining epochs."""
         for epoch in range(self.sampler.epoch, self.epochs):
             yield from timed(self.training_batches(epoch))
 
     def test_batches(self, read: Reader = read_batches) -> Iterator[Any]:
-        """Yield this rank's part of the test images; over all ranks each comes exactly once."""
+        """Yield this rank's share of the test set. Each sample goes to exactly one rank."""
         if self.test is None:
             return iter(())
         count, (rank, size) = len(self.test), membership.present(self.rank, self.size)
         if self.blocks is None:
             own = shard_indices(count, rank, size, shuffle=False)
-        else:  # consecutive ones, which lie in few shards
+        else:  # Use a contiguous range, which spans few shards.
             own = np.arange(count * rank // size, count * (rank + 1) // size)
         own = own[: len(own) // self.parts * self.parts]
         return read(self.test, split_indices(own, self.batch_size), 0, self.ahead)
 
     def test_all(self, test: Callable[[Iterator[Any]], Any], read: Reader = read_batches) -> Any:
-        """Sum over all ranks what each finds on its part of the test images.
+        """Evaluate the test set across all ranks, and return the metric sums.
 
         Args:
-            test: returns sums over its batches, the number of images last, and adds up those of all
-                ranks. It is called again if a rank is lost meanwhile.
-            read: reads the batches.
+            test: Returns the all-reduced sums over its batches, with the sample count last. It is
+                called
+                again if a rank fails during the evaluation.
+            read: Reads the batches.
         """
         while True:
             sums = test(self.test_batches(read))
@@ -250,7 +255,7 @@ class TrainingPlan:
 
 
 class _RestOfEpoch:
-    """This rank's batches that are left of the present epoch, whenever it is iterated."""
+    """A re-iterable view of this rank's remaining batches in the current epoch."""
 
     def __init__(self, plan: TrainingPlan, read: Reader):
         self._plan, self._read = plan, read
@@ -262,23 +267,24 @@ class _RestOfEpoch:
 def facts(
     job: str, options: Mapping[str, Any], outcome: Outcome, script: str | os.PathLike[str]
 ) -> dict[str, Any]:
-    """Return the content of summary.json; all ranks call this at the end of a run.
+    """Return the contents of summary.json. Collective: every rank must call it.
 
     Args:
-        job: the name of the job.
-        options: those of the run; ``comm`` is replaced by the communicator that was used.
-        outcome: its result.
-        script: the file of the job, whose git commit rank 0 finds.
+        job: The job's name.
+        options: The run's options. ``comm`` is replaced by the communicator that was used.
+        outcome: The run's final metrics.
+        script: The job's script, whose git commit rank 0 looks up.
 
     Raises:
-        ReplicaDivergenceError: the ranks end with different weights.
+        ReplicaDivergenceError: The ranks ended with different weights.
     """
     digests = world.allgather_object(outcome.weights_digest)
     if len(set(digests)) > 1:
         listed = ", ".join(f"rank {rank}: {digest[:16]}" for rank, digest in enumerate(digests))
         raise ReplicaDivergenceError(
-            f"the ranks end with different weights ({listed}), so what they learned is not one "
-            "model. Check that the optimizer is wrapped and that the weights were broadcast"
+            f"the ranks end with different weights ({listed}), so they did not train a single "
+            "model. Check that the optimizer is wrapped and that the initial weights were "
+            "broadcast"
         )
     return {
         "job": job,
@@ -287,7 +293,7 @@ def facts(
         **options,
         "comm": world.current().comm.name,
         "versions": versions(),
-        # In an elastic job each rank may have to write this in the end.
+        # In an elastic job, any rank may end up writing the summary.
         "git_commit": git_commit(script)
         if world.rank() == 0 or membership.communicator()
         else None,

@@ -1,4 +1,4 @@
-"""What each rank counts during training; checkpoints save it for each rank.
+"""Per-rank counters of a training loop, which checkpoints save separately for each rank.
 
 The exception is `StepStatistics`, which is written to the metrics after each epoch.
 """
@@ -17,19 +17,19 @@ Array = NDArray[np.float64]
 
 
 class SamplerPositions:
-    """The positions of the ranks' samplers, which differ where ranks do not wait for each other.
+    """Checkpoints each rank's sampler position, which differs under asynchronous strategies.
 
-    On as many ranks each continues with the batches that it had left. On another number all
-    continue from the lowest position: samples that other ranks have seen since come again.
+    At the same world size, each rank resumes from its own position. At a different one, all resume
+    from the lowest position, so some samples are repeated.
     """
 
     def __init__(
         self, sampler: ShardedSampler, follow_members: Callable[..., object] | None = None
     ):
-        """Save the position of a sampler.
+        """Track a sampler's position.
 
         Args:
-            follow_members: is called instead of the sampler's where ranks may be lost and join.
+            follow_members: Replaces the sampler's method of this name in an elastic job.
         """
         self._sampler = sampler
         self._follow_members = follow_members or sampler.follow_members
@@ -37,14 +37,14 @@ class SamplerPositions:
     def follow_members(
         self, members: Sequence[int], own: int, trained: Collection[int] | None = None
     ) -> None:
-        """See ``ShardedSampler``."""
+        """Adapt to a membership change; see ``ShardedSampler.follow_members``."""
         self._follow_members(members, own, trained)
 
     def state(self) -> None:
-        """Return nothing: each rank has a position of its own."""
+        """Return None, because the position is per-rank state."""
 
     def load(self, state: Any) -> None:
-        """Load the position from checkpoints of earlier versions, where the ranks shared it."""
+        """Load the position from an older checkpoint, in which all ranks shared it."""
         if state:
             self._resume(state)
 
@@ -55,8 +55,8 @@ class SamplerPositions:
         places = [(int(state["epoch"]), int(state["consumed"])) for state in states]
         if rank == 0 and len(set(places)) > 1:
             log.warning(
-                "the ranks that saved were at different batches, and are %d now: some samples of "
-                "the epoch come again",
+                "the checkpoint's ranks were at different batches, and the world size is now %d; "
+                "some samples of this epoch will be repeated",
                 size,
             )
         if places:
@@ -70,14 +70,14 @@ class SamplerPositions:
 
 
 class StepStatistics:
-    """Sums the receipts of an epoch's steps, if the strategy of the optimizer gives them."""
+    """Aggregates the step receipts of an epoch, if the optimizer's strategy provides them."""
 
     def __init__(self, optimizer: Any):
         self._optimizer = optimizer
         self._steps = self._accepted = self._staleness = 0
 
     def step(self) -> None:
-        """Add the receipt of a step."""
+        """Add the receipt of the last step."""
         receipt = self._optimizer.receipt()
         if receipt is not None:
             self._steps += 1
@@ -91,10 +91,10 @@ class StepStatistics:
         return waited if receipt is None else {**waited, "staleness": receipt.staleness}
 
     def end_epoch(self) -> dict[str, Any]:
-        """Return the metrics of an epoch, and begin the next one.
+        """Return the epoch's metrics, and reset for the next one.
 
-        Seconds waited, bytes sent and the version of the model count from the start of the run; the
-        part of accepted steps and the mean staleness are those of the epoch.
+        The wait time, bytes sent and model version are cumulative over the run. The fraction of
+        accepted steps and the mean staleness cover only this epoch.
         """
         traffic, receipt = self._optimizer.traffic(), self._optimizer.receipt()
         found = {"wait_seconds": traffic.wait_seconds, "bytes_sent": traffic.bytes_sent}
@@ -107,16 +107,16 @@ class StepStatistics:
 
 
 class RankSums:
-    """Sums of this rank in a checkpoint; only their total over all ranks has a meaning."""
+    """Checkpoints per-rank partial sums, of which only the total over all ranks is meaningful."""
 
     def __init__(self, read: Callable[[], Array], write: Callable[[Array], object]):
         self._read, self._write = read, write
 
     def state(self) -> None:
-        """Return nothing: each rank has sums of its own."""
+        """Return None, because the sums are per-rank state."""
 
     def load(self, state: Any) -> None:
-        """Do nothing."""
+        """Ignore the replicated state, which is empty."""
 
     def rank_state(self) -> Array:
         return self._read()
@@ -128,7 +128,7 @@ class RankSums:
 
 
 class SentBytes(RankSums):
-    """The bytes that an optimizer has sent since the run began, also before it was resumed."""
+    """Counts the bytes that an optimizer has sent during a run, across restarts."""
 
     def __init__(self, optimizer: Any):
         self._optimizer, self._before = optimizer, np.zeros(2)
@@ -136,12 +136,12 @@ class SentBytes(RankSums):
 
     @property
     def bytes_sent(self) -> int:
-        """Bytes of gradients that this rank sent."""
+        """The gradient bytes that this rank has sent."""
         return int(self._total()[0])
 
     @property
     def bytes_dense(self) -> int:
-        """Bytes that it would have sent without compression."""
+        """The bytes that this rank would have sent without compression."""
         return int(self._total()[1])
 
     def _total(self) -> Array:

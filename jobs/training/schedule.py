@@ -1,7 +1,7 @@
-"""Schedules: factors on the learning rate, as functions of the number of complete steps.
+"""Learning-rate schedules, as functions from the number of completed steps to a factor.
 
-They have no state, so a run that resumes with another number of steps, as its ranks or epochs have
-changed, continues with the rate for its position.
+They are stateless, so a run that resumes with a different world size or number of epochs gets the
+right rate for its position.
 """
 
 import math
@@ -11,23 +11,23 @@ from fractions import Fraction
 
 from hpc_dl.errors import OptionError
 
-#: After each of these parts of all steps the rate falls to a tenth: epochs 30, 60 and 80 of 90.
+#: The fractions of the run at which the rate drops tenfold: epochs 30, 60 and 80 of 90.
 FALLS = (Fraction(1, 3), Fraction(2, 3), Fraction(8, 9))
 
-#: From the number of complete steps to a factor on the learning rate of the next one.
+#: Maps the number of completed steps to the learning-rate factor of the next step.
 Schedule = Callable[[int], float]
 
 
 @dataclass(frozen=True)
 class Cosine:
-    """A factor that falls from 1 along half a cosine, after a linear rise if so wished.
+    """Cosine decay from 1, after an optional linear warm-up.
 
     Loshchilov and Hutter, "SGDR: stochastic gradient descent with warm restarts", 2017.
 
     Args:
-        steps: all steps of the training.
-        warmup: steps of the rise.
-        end: the factor at the end.
+        steps: The total number of steps.
+        warmup: The number of warm-up steps.
+        end: The final factor.
 
     >>> [round(Cosine(steps=90)(step), 3) for step in (0, 30, 45, 90)]
     [1.0, 0.75, 0.5, 0.0]
@@ -42,12 +42,12 @@ class Cosine:
     def __post_init__(self) -> None:
         if not 0 <= self.warmup < max(1, self.steps):
             raise OptionError(
-                f"a warm-up of {self.warmup} steps of {self.steps}: it must end before the "
-                "training does. Warm up for fewer epochs, or train for more"
+                f"a warm-up of {self.warmup} steps of {self.steps} must end before training does; "
+                "warm up for fewer epochs, or train for more"
             )
 
     def __call__(self, step: int) -> float:
-        """Return the factor in a step, from 0."""
+        """Return the learning-rate factor of a step, which is numbered from 0."""
         if step < self.warmup:
             return (step + 1) / self.warmup
         done = (step - self.warmup) / (self.steps - self.warmup)
@@ -56,14 +56,14 @@ class Cosine:
 
 @dataclass(frozen=True)
 class WarmupSteps:
-    """A factor on the learning rate: a linear rise, then three falls to a tenth.
+    """A linear warm-up, followed by three tenfold drops of the learning rate.
 
     Goyal et al., "Accurate, large minibatch SGD: training ImageNet in 1 hour", 2017.
 
     Args:
-        steps: all steps of the training.
-        warmup: steps of the rise.
-        start: the factor at its begin, for example 1 / ranks.
+        steps: The total number of steps.
+        warmup: The number of warm-up steps.
+        start: The initial factor, such as 1 / world size.
 
     >>> schedule = WarmupSteps(steps=90, warmup=4, start=0.5)
     >>> [schedule(step) for step in (0, 2, 4, 30, 60, 89)]
@@ -77,13 +77,13 @@ class WarmupSteps:
     def __post_init__(self) -> None:
         if not 0 <= self.warmup <= self.steps * FALLS[0] or not 0 < self.start <= 1:
             raise OptionError(
-                f"a warm-up of {self.warmup} steps of {self.steps} that begins at {self.start:g}: "
-                "it must end before a third of all steps, and begin above 0 and not above 1. Warm "
-                "up for fewer epochs, or train for more"
+                f"a warm-up of {self.warmup} steps of {self.steps} from a factor of "
+                f"{self.start:g} is invalid: it must end within the first third of the run, and "
+                "start in (0, 1]. Warm up for fewer epochs, or train for more"
             )
 
     def __call__(self, step: int) -> float:
-        """Return the factor in a step, from 0."""
+        """Return the learning-rate factor of a step, which is numbered from 0."""
         if step < self.warmup:
             return self.start + (1 - self.start) * step / self.warmup
         fallen = sum(step >= part * self.steps for part in FALLS)

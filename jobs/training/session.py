@@ -1,4 +1,4 @@
-"""Run a training job: find its folder, record its progress, save, and resume."""
+"""Manage a training job's run: find its directory, record its progress, checkpoint and resume."""
 
 import json
 import logging
@@ -31,31 +31,32 @@ from hpc_dl.world.membership import name_run_folder
 
 log = logging.getLogger("hpc_dl")
 
-#: Names in the run folder: the options of the run, and the folder of its checkpoints.
+#: The run's options file and its checkpoint directory.
 OPTIONS, CHECKPOINTS = "options.json", "checkpoints"
-#: How runs have trained that began before these options existed.
+#: The values to assume for runs that predate these options.
 FORMER_VALUES = {"precision": "fp32", "accumulate": 1, "compile": False}
-#: Options that affect only the speed: a run is the same run with other values of them.
+#: Options that affect only speed, and are ignored when matching runs.
 SPEED_ONLY = frozenset({"workers"})
 NO_OPTIONS: Mapping[str, Any] = MappingProxyType({})
-#: The type of an optimizer's ``finish``: the lost ranks, and the steps that each took.
+#: An optimizer's ``finish`` method. It returns the failed ranks and the steps that each took.
 Finish = Callable[[], Mapping[int, int]]
 
 
 class Saving(NamedTuple):
-    """When a job saves, and from where it resumes."""
+    """A job's checkpoint and resume policy."""
 
     every: int | None = None
-    """Save after so many steps; None: as often as it costs little; 0: never."""
+    """The checkpoint interval in steps. None chooses one with low overhead; 0 disables saving."""
     resume: str = "auto"
-    """``auto``: from the newest checkpoint; ``never``: start again; or the number of a step."""
+    """``auto`` for the newest checkpoint, ``never`` to start from scratch, or a step number."""
     local: Path | None = None
-    """A folder on each node's own disk, to which checkpoints are written first."""
+    """A node-local directory to which checkpoints are written first."""
     redundancy: str | None = None
-    """How nodes repair what is lost with some of them; see ``Checkpointer``."""
+    """The redundancy scheme for node-local checkpoints; see ``Checkpointer``."""
     within_epochs: bool = True
-    """Save also between the steps of an epoch. False: only at its end, and before stopping, as
-    ranks that do not wait for each other must first do so."""
+    """Whether to save mid-epoch. If false, saves happen only at the end of an epoch and before
+    stopping, because asynchronous ranks must synchronize first.
+    """
 
 
 @contextmanager
@@ -69,33 +70,34 @@ def session(
     classes: Sequence[str] = (),
     defaults: Mapping[str, Any] = NO_OPTIONS,
 ) -> Iterator["Session"]:
-    """Open a run; all ranks call this.
+    """Open a run as a context manager. Collective: every rank must call it.
 
     Args:
-        job: the name of the job.
-        options: the options that determine the result, as JSON.
-        plan: the length of the run.
-        folder: where to write; see `find_run_folder`.
-        saving: when to save, and from where to resume.
-        when_complete: is called by one rank with the folder of a run that is complete already.
-        classes: their names, for the folder of the run.
-        defaults: values for options that are None, in a new run; a resumed run keeps its own.
-            ``Session.options`` has the result.
+        job: The job's name.
+        options: The JSON-serializable options that determine the result.
+        plan: The run's batches and length.
+        folder: The run directory; see `find_run_folder`.
+        saving: The checkpoint and resume policy.
+        when_complete: Called on one rank with the run directory if the run is already complete.
+        classes: The class names, which are written to the run directory.
+        defaults: Values for options that are None in a new run; a resumed run keeps its own. The
+            result
+            is ``Session.options``.
 
     Raises:
-        SystemExit: with code 0: the same run is complete already.
-        OptionError: the folder cannot be written, or holds another run.
-        TrainingDivergedError: the parameters have stopped being finite.
+        SystemExit: With code 0, if this run is already complete.
+        OptionError: The directory is not writable, or holds a different run.
+        TrainingDivergedError: The parameters are no longer finite.
     """
     comm, never = membership.communicator(), saving.every == 0
     if never and saving.resume.isdigit():
         raise OptionError(
             f"--checkpoint-every 0 and --resume {saving.resume}: a run without checkpoints cannot "
-            "resume from one; leave one of them out"
+            "resume from one; remove one of the options"
         )
     resume = "never" if never else saving.resume
     found = None
-    while found is None:  # again if the first rank is lost before the others know the folder
+    while found is None:  # Retry if rank 0 fails before the broadcast.
         first = membership.present(world.rank(), world.size())[0] == 0
         found = find_run_folder(job, options, folder, resume, defaults) if first else None
         (found,) = world.broadcast_object((found,))
@@ -103,11 +105,13 @@ def session(
         if first and when_complete is not None:
             when_complete(found.folder)
         elif first:
-            print(f"the run in {found.folder} is complete; for a new one give another --run-dir")
+            print(
+                f"the run in {found.folder} is complete; pass a different --run-dir for a new run"
+            )
         raise SystemExit(0)
     heartbeat = HeartbeatWriter(found.folder, world.rank(), world.size(), plan.counted)
     name_run_folder(world.current().comm, found.folder)
-    # Where ranks may be lost, they synchronise as seldom as possible.
+    # Fault-tolerant ranks synchronize as rarely as possible.
     within = saving.within_epochs and not isinstance(world.current().comm, FaultTolerant)
     recorder = found.folder if first else None
     if first:
@@ -122,7 +126,7 @@ def session(
             return
         with Checkpointer(
             found.folder / CHECKPOINTS,
-            # In an elastic job it also gives the state to ranks that join.
+            # In an elastic job, the Checkpointer also transfers the state to new ranks.
             every_steps=sys.maxsize if never else saving.every,
             node_local=saving.local,
             redundancy=saving.redundancy,
@@ -135,7 +139,7 @@ def session(
 
 
 class Session:
-    """Records and saves the steps that a training loop reports."""
+    """Records and checkpoints the steps that a training loop reports."""
 
     def __init__(
         self,
@@ -147,40 +151,40 @@ class Session:
         saves: bool = True,
         options: Mapping[str, Any] = NO_OPTIONS,
     ):
-        """Begin a session.
+        """Combine a run's recorder and checkpointer.
 
         Args:
-            run: records metrics and progress.
-            checkpoint: saves; None: never.
-            resume: see ``Saving``.
-            within_epochs: see ``Saving``.
-            folder: that of the run, for a rank that must record it after the first one is lost.
-            saves: save the result.
-            options: the options of the run.
+            run: Records metrics and progress.
+            checkpoint: Saves checkpoints, or None to never save.
+            resume: See `Saving`.
+            within_epochs: See `Saving`.
+            folder: The run directory, for a rank that takes over recording from a failed rank 0.
+            saves: Whether to save the final result.
+            options: The run's options.
         """
         self.options = options
         """The options of the run, with the defaults filled in."""
         self.folder, self._saves = folder, saves
         self._elastic = membership.communicator()
         self._members: tuple[int, ...] = ()
-        """The ranks of an elastic job, as far as ``run`` knows."""
+        """The members of an elastic job, as last reported to ``run``."""
         self.steps = 0
-        """Steps that are complete, in an elastic job: an epoch has others on other ranks."""
+        """The completed steps of an elastic job, whose epoch length depends on its size."""
         self.resumed = False
-        """Whether the training continues from a state, of a checkpoint or of other ranks."""
+        """Whether training continues from a checkpoint or from the state of other ranks."""
         self.run = run
         self._checkpoint, self._resume = checkpoint, resume
         self._within_epochs = within_epochs
         self._monitor: DivergenceMonitor | None = None
         self.lost: Mapping[int, int] = {}
-        """Ranks that were lost in the last epoch, and the steps that each took in it."""
+        """The ranks that failed in the last epoch, and the steps that each took in it."""
 
     def begin(self, plan: TrainingPlan, **things: object) -> None:
-        """Resume the run if it has a checkpoint; all ranks call this before the first step.
+        """Resume from a checkpoint if there is one. Collective: call it before the first step.
 
         Args:
-            plan: its sampler has the position of this rank afterwards.
-            things: other objects to save, as in ``Checkpointer.track``.
+            plan: Its sampler is moved to this rank's restored position.
+            things: Other objects to save, as in ``Checkpointer.track``.
         """
         if self._checkpoint is None:
             tracked = TrackedObjects()
@@ -197,7 +201,7 @@ class Session:
             self._checkpoint.track(sampler=positions, run=self.run, **things)
             if self._elastic is not None:
                 self.run.count_steps = lambda: plan.scheduled
-                self._follow_ranks(plan)  # The first one may be lost already.
+                self._follow_ranks(plan)  # Rank 0 may have failed already.
             if self._resume == "never" and not is_new:
                 return
             wanted = int(self._resume) if self._resume.isdigit() and not is_new else None
@@ -205,30 +209,30 @@ class Session:
             self.steps, self.resumed = done or 0, done is not None
             self._follow_ranks(plan)
             if isinstance(world.current().comm, FaultTolerant):
-                # They may have to divide the samples of lost ranks, so all begin at one position.
+                # Ranks may have to take over the samples of failed ones, so align their positions.
                 states = world.allgather_object(plan.sampler.state_dict())
                 plan.sampler.load_state_dict(min(states, key=lambda s: (s["epoch"], s["consumed"])))
             if done is not None and wanted is not None:
-                self._checkpoint.save(done)  # now it is the newest, also for the next start
+                self._checkpoint.save(done)  # Make it the newest checkpoint, for later starts.
 
     def step(self, plan: TrainingPlan, finish: Finish) -> bool:
-        """Report that a step is complete; this may save, and end the program.
+        """Report a completed step. This may save a checkpoint and exit the program.
 
-        If a save fails, for example on a disk that is full for a while, training continues.
-
-        In an elastic job, ranks that were lost are left out from here on, and others join: the
-        rest of the epoch is distributed anew.
+        Training continues if a save fails, for example on a temporarily full disk. In an elastic
+        job, this is where failed ranks are dropped, new ranks are admitted, and the rest of the
+        epoch is redistributed.
 
         Args:
-            plan: that of this run.
-            finish: the method of the optimizer. It synchronises the ranks at the end of an epoch
-                and, where they do not wait for each other, as soon as this one is to stop.
+            plan: The run's plan.
+            finish: The optimizer's method that synchronizes the ranks. It is called at the end of
+                an epoch
+                and, under asynchronous strategies, as soon as a stop is requested.
 
         Returns:
-            Whether there are other ranks from now on, in an elastic job.
+            Whether the membership of an elastic job has changed.
 
         Raises:
-            TrainingDivergedError: on all ranks, soon after the parameters stop being finite.
+            TrainingDivergedError: On all ranks, soon after the parameters become non-finite.
         """
         checkpoint, synchronised = self._checkpoint, not self._within_epochs
         ends = plan.sampler.step == 0 or (
@@ -262,7 +266,7 @@ class Session:
         It waits for the device, so it is meant for the end of an epoch.
 
         Raises:
-            TrainingDivergedError: on all ranks.
+            TrainingDivergedError: On all ranks.
         """
         if self._monitor is not None:
             self._end_if_diverged(self._monitor.agree(self._done(plan)))
@@ -284,7 +288,7 @@ class Session:
         )
 
     def _follow_ranks(self, plan: TrainingPlan) -> bool:
-        """Let the first of the ranks record; return whether there are others than before."""
+        """Hand recording to the current rank 0, and return whether the membership has changed."""
         before, self._members = self._members, plan.members
         if self.folder is None or before == self._members:
             return False
@@ -292,27 +296,27 @@ class Session:
         return True
 
     def reshard(self, plan: TrainingPlan) -> float:
-        """Continue without the ranks that were lost, if there are any; all ranks call this.
+        """Continue without any failed ranks. Collective: every rank must call it.
 
-        The other ranks get the samples that these had left, which continues the epoch.
+        The survivors take over the failed ranks' remaining samples, which extends the epoch.
 
         Returns:
-            The new number of ranks divided by the old one, by which the batch of a step shrinks.
+            The ratio of the new world size to the old one, by which the global batch shrinks.
         """
         if not self.lost:
             return 1.0
         before, lost, self.lost = plan.size, self.lost, {}
         plan.reshard(world.rank(), world.size(), lost)
         if plan.rank == 0:
-            log.warning("%d of %d ranks are lost; the others go on", len(lost), before)
+            log.warning("%d of %d ranks are lost; the others continue", len(lost), before)
             if self.folder is not None:
                 self.run.start_recording(self.folder)
         return plan.size / before
 
     def complete_epoch(self, plan: TrainingPlan, finish: Finish) -> None:
-        """Synchronise at the end of an epoch that had ended for this rank when it was saved.
+        """Synchronize at the end of an epoch that this rank had finished before the checkpoint.
 
-        Where ranks do not wait for each other, others may have stopped in the middle of it.
+        Under asynchronous strategies, other ranks may have stopped in the middle of that epoch.
         """
         if not self._within_epochs:
             self.step(plan, finish)
@@ -321,11 +325,11 @@ class Session:
     share_anew, rejoin = reshard, complete_epoch
 
     def end(self, plan: TrainingPlan) -> None:
-        """Save the result of the training.
+        """Save the final checkpoint.
 
         Raises:
-            CheckpointError: on all ranks; the next start resumes from the checkpoint before.
-            TrainingDivergedError: on all ranks, if the parameters are not finite.
+            CheckpointError: On all ranks. The next start resumes from the previous checkpoint.
+            TrainingDivergedError: On all ranks, if the parameters are not finite.
         """
         self.check_parameters(plan)
         if self._checkpoint is None or not self._saves:
@@ -338,7 +342,7 @@ class Session:
         self._checkpoint.wait()
 
     def complete_summary(self) -> None:
-        """Return when the summary is written, also if the rank that writes it is lost."""
+        """Wait until the summary is written, even if the rank that writes it fails."""
         while self.folder is not None and (comm := membership.communicator()) is not None:
             comm.barrier()
             before, self._members = self._members, membership.members()
@@ -353,11 +357,11 @@ class Session:
 
 
 class RunFolder(NamedTuple):
-    """The folder of a run."""
+    """A run directory, with the state and options of its run."""
 
     folder: Path
     complete: bool
-    """It holds the same run, from its begin to its end."""
+    """Whether the directory already holds this run, completed."""
     options: Mapping[str, Any] = NO_OPTIONS
     """The options of the run, with the defaults filled in."""
 
@@ -369,22 +373,24 @@ def find_run_folder(
     resume: str = "auto",
     defaults: Mapping[str, Any] = NO_OPTIONS,
 ) -> RunFolder:
-    """Find the folder of the run to resume, or create a new one.
+    """Find the directory of the run to resume, or create a new one.
 
     One rank calls this and broadcasts the result.
 
     Args:
-        job: the name of the job.
-        options: the options that determine the result, as JSON.
-        given: the folder; None: that of the newest run under ``runs`` with the same options that
-            has not ended, else a new one.
-        resume: see ``Saving``. ``never`` refuses a folder that holds a run, the number of a step
+        job: The job's name.
+        options: The JSON-serializable options that determine the result.
+        given: The directory. Defaults to the newest unfinished run in ``runs`` with the same
+            options,
+            or else a new one.
+        resume: See `Saving`. ``never`` rejects a directory that holds a run, and a step number
+            rejects
             one without that checkpoint.
-        defaults: values for options that are None, in a new run. An existing run keeps its own.
+        defaults: Values for options that are None in a new run. An existing run keeps its own.
 
     Raises:
-        OptionError: it cannot be written, holds another run, or has no such checkpoint.
-        CheckpointError: another job uses it.
+        OptionError: The directory is not writable, holds a different run, or lacks the checkpoint.
+        CheckpointError: Another job is using it.
     """
     existing = given or (None if resume == "never" else _find_unfinished(job, options, defaults))
     if resume.isdigit():
@@ -397,9 +403,9 @@ def find_run_folder(
     if complete and resume == "auto":
         if changed:
             raise OptionError(
-                f"the run folder {folder} holds a complete run, and this one has "
-                f"{changed}; give --run-dir another folder, or resume from one of "
-                "its checkpoints with --resume STEP"
+                f"the run directory {folder} holds a complete run, and this one has {changed}; "
+                "pass a different --run-dir, or resume from one of its checkpoints with --resume "
+                "STEP"
             )
         return RunFolder(folder, complete=True, options=options)
     if complete or options != before:
@@ -412,13 +418,13 @@ def find_run_folder(
 def _with_defaults(
     options: Mapping[str, Any], defaults: Mapping[str, Any], before: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Fill in options that were left open: from the run that is resumed, else from the defaults."""
+    """Fill in unset options from the resumed run, or else from the defaults."""
     unset = {name: before.get(name, x) for name, x in defaults.items() if options.get(name) is None}
     return {**options, **unset}
 
 
 def _write_options(folder: Path, options: Mapping[str, Any]) -> None:
-    """Write the options of the run that uses a folder from now on, unless another job uses it."""
+    """Record the options of the run that takes over a directory, unless another job is using it."""
     checkpoints = folder / CHECKPOINTS
     with ExitStack() as held:
         if checkpoints.exists():
@@ -430,7 +436,7 @@ def _write_options(folder: Path, options: Mapping[str, Any]) -> None:
 def _find_unfinished(
     job: str, options: Mapping[str, Any], defaults: Mapping[str, Any]
 ) -> Path | None:
-    """Return the newest run with the same options and a checkpoint that no job uses.
+    """Return the newest unfinished, unlocked run that has the same options and a checkpoint.
 
     If a job on another host has used it, this may wait for the lease of its lock.
     """
@@ -457,7 +463,7 @@ def _check_step(folder: Path | None, step: int) -> None:
     if step not in steps:
         where = folder or "an unfinished run under runs/ with the same options"
         raise OptionError(
-            f"--resume {step}: there is no such checkpoint in {where}; there are: "
+            f"--resume {step}: there is no such checkpoint in {where}; available: "
             f"{', '.join(map(str, sorted(steps))) or 'none'}"
         )
 

@@ -31,22 +31,22 @@ from hpc_dl.jobs.models.gpt_torch import Extendable, continue_text
 log = logging.getLogger("hpc_dl")
 T = TypeVar("T")
 
-#: The file in the folder of a run with the last text that its model has generated.
+#: The file in the run directory that holds the latest generated text.
 GENERATED = "generated.txt"
-#: Tokens of the text for the test that the model continues, unless it is given another text.
+#: The length of the default prompt, which is taken from the test set.
 PROMPT = 32
 
 
 def one_first(load: Callable[[], T]) -> T:
-    """Load something on one rank, then on one of each node, then on all others.
+    """Call ``load`` on rank 0, then on one rank per node, and then on all other ranks.
 
-    So it is downloaded or made once, and the others find it on their disk.
+    A download or conversion thus happens once, and later ranks find the result on disk.
     """
     found: list[T] = []
     for turn in (world.rank(), world.local_rank(), 0):
         if turn == 0 and not found:
             found.append(load())
-        world.broadcast_object(None)  # the next ones wait here
+        world.broadcast_object(None)  # Acts as a barrier.
     return found[0]
 
 
@@ -110,8 +110,8 @@ def load_corpus(
         text = f"a text of {len(tokens):,} tokens"
     if len(corpus.train) < world.size():
         raise DataError(
-            f"{text} has {len(corpus.train)} pieces of {context} for {world.size()} ranks; give "
-            "more text, or a shorter --context"
+            f"{text} has {len(corpus.train)} sequences of {context} tokens for {world.size()} "
+            "ranks; use more text or a shorter --context"
         )
     return corpus
 
@@ -137,7 +137,7 @@ def _tokens(given: Sequence[Path], encoding: str, tokenizer: Tokenizer) -> Token
 
 
 def unseen_text(corpus: Corpus) -> Tokens:
-    """Return the begin of a text that no model was trained on, if there is one."""
+    """Return a prompt from the test set, or from the training set if there is no test set."""
     source = corpus.test if len(corpus.test) else corpus.train
     tokens: Tokens = source.batch(np.zeros(1, np.int64)).images[0, :PROMPT]
     return tokens
@@ -146,14 +146,14 @@ def unseen_text(corpus: Corpus) -> Tokens:
 def write_sample(
     folder: Path, model: Extendable, tokenizer: Tokenizer, prompt: str | Tokens, length: int
 ) -> None:
-    """Let a model continue a text; rank 0 prints both, and writes them into the folder of its run.
+    """Generate text from a prompt. Rank 0 prints it and writes it to the run directory.
 
     Args:
-        folder: that of the run.
-        model: in evaluation mode. All ranks that have a part of it call this.
-        tokenizer: that of the model.
-        prompt: what to continue.
-        length: how many to add at most.
+        folder: The run directory.
+        model: A model in evaluation mode. Every stage of a pipeline must call this.
+        tokenizer: The model's tokenizer.
+        prompt: The text or tokens to continue.
+        length: The maximum number of tokens to generate.
     """
     given = tokenizer.encode(prompt) if isinstance(prompt, str) else prompt
     tokens = [int(token) for token in given] or [tokenizer.end]
@@ -169,6 +169,6 @@ def write_sample(
 
 
 def _printable(text: str) -> str:
-    """Replace what this terminal has no characters for; printing it would be an error."""
+    """Replace the characters that stdout cannot encode, which would raise an error."""
     encoding = sys.stdout.encoding or "utf-8"
     return text.encode(encoding, "replace").decode(encoding)

@@ -61,9 +61,9 @@ def fit(learner: Learner, plan: TrainingPlan, session: Session) -> Outcome:
     Collective: every rank must call it.
 
     Args:
-        learner: the model on its device, with the same weights on all ranks.
-        plan: this rank's batches.
-        session: records metrics and saves checkpoints.
+        learner: The model on its device, with the same weights on all ranks.
+        plan: This rank's batches.
+        session: Records metrics and saves checkpoints.
     """
     model, run, tested = learner.model, session.run, dict[str, float]()
     loop, sent = _Loop(learner, plan), SentBytes(learner.optimizer)
@@ -77,14 +77,14 @@ def fit(learner: Learner, plan: TrainingPlan, session: Session) -> Outcome:
         sent=sent,
     )
     for group, given in zip(learner.optimizer.param_groups, options, strict=True):
-        group.update(given)  # the options of this start, not those in the checkpoint
+        group.update(given)  # Use this start's options, not the checkpoint's.
     loop.precision.prepare(learner.optimizer)
     _set_learning_rates(learner, plan)
     while run.epoch < plan.epochs:
         run.resume()
-        if plan.sampler.epoch != run.epoch:  # it has ended, but is not recorded yet
+        if plan.sampler.epoch != run.epoch:  # The epoch has ended, but is not recorded yet.
             session.complete_epoch(plan, learner.optimizer.finish)
-        while plan.sampler.epoch == run.epoch:  # again for samples that lost ranks had left
+        while plan.sampler.epoch == run.epoch:  # Repeat for the remaining samples of failed ranks.
             loop.train(session, statistics)
             part = session.reshard(plan)
             for group in learner.optimizer.param_groups:
@@ -162,7 +162,7 @@ class _Loop:
         """Add the gradients of a micro-batch; return its mean loss and correct predictions.
 
         Args:
-            share: its fraction of this rank's samples in the step.
+            share: Its fraction of this rank's samples in the step.
         """
         pipeline = self._learner.pipeline
         if pipeline is not None:
@@ -186,7 +186,7 @@ class _Loop:
     def _through(
         self, compute: Callable[..., Tensor], images: Tensor, labels: Tensor, share: float = 1.0
     ) -> tuple[Tensor, Tensor]:
-        """Call a method of the pipeline; only its last rank has predictions to count."""
+        """Run a pipeline method, and count the correct predictions on its last stage."""
         right = torch.zeros((), dtype=torch.float64, device=images.device)
 
         def weighted_loss(logits: Tensor, labels: Tensor) -> Tensor:

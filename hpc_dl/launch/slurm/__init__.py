@@ -1,1 +1,1 @@
-"""Jobs on Slurm: settings, scripts, submission, and what became of them."""
+"""Slurm jobs: their settings, script rendering, submission, supervision and status."""

@@ -1,4 +1,4 @@
-"""Find and cancel Slurm jobs, and read what Slurm shows of them: states, reasons, times."""
+"""Query and cancel Slurm jobs, and parse their states, reason codes and times."""
 
 import contextlib
 import re
@@ -8,80 +8,83 @@ from dataclasses import dataclass
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 from hpc_dl.launch.slurm.programs import call
 
-#: States of jobs that have ended for good.
+#: Terminal job states.
 ENDED = (
     *("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL", "OUT_OF_MEMORY"),
     *("BOOT_FAIL", "DEADLINE", "PREEMPTED", "REVOKED"),
 )
 _FIELDS = re.compile(r"(?:^| )([A-Za-z/:]+)=")
 _CLOCK = re.compile(r"(?:(\d+)-)?(\d+)(?::(\d+))?(?::(\d+))?")
-#: Slurm's job reason codes, in words.
+#: Explanations of Slurm's job reason codes.
 _REASONS = {
-    "Resources": "waits for nodes to become free",
-    "Priority": "others in the queue come first",
-    "BeginTime": "its time to begin has not come; after a restart Slurm waits some minutes",
-    "Dependency": "waits for another job",
-    "DependencyNeverSatisfied": "waits for a job that failed, and will never start: cancel it",
-    "JobHeldUser": "held by you: `scontrol release JOBID`",
-    "JobHeldAdmin": "held by an administrator; ask them",
-    "launch failed requeued held": "a node could not start it: `scontrol release JOBID`",
-    "JobLaunchFailure": "a node could not start it, as where its folder is missing there: "
-    "`scontrol release JOBID` tries again",
-    "JobHoldMaxRequeue": "held, as it was requeued as often as the site allows: "
-    "`scontrol release JOBID`",
-    "JobArrayTaskLimit": "as many tasks of its array run as --max-parallel allows",
-    "Licenses": "waits for a licence",
-    "Reservation": "waits for its reservation to begin",
-    "ReservationDeleted": "its reservation is gone: cancel it and submit it without",
-    "ReqNodeNotAvail": "a node that it requests is down, drained or reserved",
+    "Resources": "waiting for free nodes",
+    "Priority": "jobs with a higher priority are ahead in the queue",
+    "BeginTime": "its start time has not come; Slurm holds a requeued job for a few minutes",
+    "Dependency": "waiting for another job",
+    "DependencyNeverSatisfied": "it depends on a job that failed and will never start; cancel it",
+    "JobHeldUser": "held by you; run `scontrol release JOBID`",
+    "JobHeldAdmin": "held by an administrator; contact them",
+    "launch failed requeued held": "a node could not start it; run `scontrol release JOBID`",
+    "JobLaunchFailure": (
+        "a node could not start it, for example because its directory is missing there; run "
+        "`scontrol release JOBID` to retry"
+    ),
+    "JobHoldMaxRequeue": "held at the site's requeue limit; run `scontrol release JOBID`",
+    "JobArrayTaskLimit": "its array has reached the --max-parallel limit",
+    "Licenses": "waiting for a license",
+    "Reservation": "waiting for its reservation to begin",
+    "ReservationDeleted": "its reservation was deleted; cancel it and resubmit it without one",
+    "ReqNodeNotAvail": "a requested node is down, drained or reserved",
     "PartitionDown": "its partition is closed",
     "PartitionInactive": "its partition is closed",
-    "PartitionNodeLimit": "requests more nodes than its partition allows: fewer --nodes",
-    "PartitionTimeLimit": "requests more time than its partition allows: a shorter --time",
-    "PartitionConfig": "requests more nodes than its partition has: fewer --nodes",
+    "PartitionNodeLimit": "it requests more nodes than its partition allows; use fewer --nodes",
+    "PartitionTimeLimit": "it requests more time than its partition allows; use a shorter --time",
+    "PartitionConfig": "it requests more nodes than its partition has; use fewer --nodes",
     "Constraints": "no node with the requested features is free",
-    "DeadLine": "it cannot end before its deadline: cancel it and give a later one",
-    "BadConstraints": "no node can ever satisfy it: cancel it and request less",
-    "InvalidAccount": "its account is not valid: cancel it and give another --account",
-    "AccountNotAllowed": "its account may not use its partition: cancel it and give another "
-    "--account or --partition",
-    "InvalidQOS": "its quality of service is not valid: cancel it and give another",
-    "QOSNotAllowed": "its account or partition does not allow its quality of service: cancel it "
-    "and give another, --set qos=NAME",
+    "DeadLine": "it cannot finish before its deadline; cancel it and set a later one",
+    "BadConstraints": "no node can satisfy its constraints; cancel it and request less",
+    "InvalidAccount": "its account is invalid; cancel it and pass a different --account",
+    "AccountNotAllowed": (
+        "its account may not use its partition; cancel it and pass a different --account or "
+        "--partition"
+    ),
+    "InvalidQOS": "its QOS is invalid; cancel it and pass --set qos=NAME",
+    "QOSNotAllowed": "its account or partition does not allow its QOS; cancel it and pass "
+    "--set qos=NAME",
     "NodeDown": "a node that it needs is down",
-    "NonZeroExitCode": "its script failed: `hpc-dl logs`",
+    "NonZeroExitCode": "its script failed; see `hpc-dl logs`",
     "TimeLimit": "it reached its time limit",
-    "OutOfMemory": "memory ran out: a smaller batch, or more --mem",
-    "SystemFailure": "Slurm, a file system or the network failed: `scontrol release JOBID`",
-    "Prolog": "the site's prolog runs",
-    "Cleaning": "Slurm clears up after its last start",
+    "OutOfMemory": "it ran out of memory; use a smaller batch or more --mem",
+    "SystemFailure": "Slurm, a file system or the network failed; run `scontrol release JOBID`",
+    "Prolog": "the site's prolog is running",
+    "Cleaning": "Slurm is cleaning up after its previous start",
 }
-#: How the reason codes for limits begin.
+#: Prefixes of the reason codes for account and QOS limits.
 _LIMITS = (
     *("AssocGrp", "AssocMax", "Association", "AccountingPolicy", "Max"),
     *("QOSGrp", "QOSMax", "QOSJobLimit", "QOSResourceLimit", "QOSTimeLimit", "QOSUsage"),
 )
-#: States of jobs that Slurm has killed before they could requeue themselves -> why.
+#: Explanations of the states of jobs that Slurm killed before they could requeue themselves.
 KILLED_STATES = {
-    "BOOT_FAIL": "a node did not start",
+    "BOOT_FAIL": "a node failed to boot",
     "NODE_FAIL": "a node failed, and Slurm did not requeue it",
-    "PREEMPTED": "another job took its nodes, and Slurm did not requeue it",
+    "PREEMPTED": "it was preempted, and Slurm did not requeue it",
 }
 
 
 @dataclass(frozen=True)
 class Job:
-    """A job, or one task of an array, as Slurm shows it.
+    """A job or array task, as Slurm reports it.
 
     Args:
-        number: the job's id, as ``12`` or ``12_3``.
-        state: as Slurm writes it: ``RUNNING``.
-        reason: Slurm's code for why it waits or failed.
-        restarts: how often it was requeued.
-        nodes: where it runs, or ran.
-        ran: seconds since its last start.
-        limit: seconds that one start may take.
-        code: the exit code of its script, or 128 + signal.
+        number: The job ID, such as ``12`` or ``12_3``.
+        state: Slurm's state, such as ``RUNNING``.
+        reason: Slurm's reason code for a pending or failed job.
+        restarts: The number of times that it was requeued.
+        nodes: Its node list.
+        ran: Seconds since its last start.
+        limit: The time limit of each start, in seconds.
+        code: The exit code of its script, or 128 + signal.
     """
 
     number: str
@@ -95,12 +98,12 @@ class Job:
 
     @property
     def ended(self) -> bool:
-        """Whether it has ended for good."""
+        """Whether the job is in a terminal state."""
         return self.state in ENDED
 
 
 def split_cluster(job: str) -> tuple[str, tuple[str, ...]]:
-    """Split a job as sbatch names it into its id and the option that selects its cluster.
+    """Split sbatch's ``ID;CLUSTER`` into the job ID and the option that selects the cluster.
 
     >>> split_cluster("12;alpha")
     ('12', ('--clusters=alpha',))
@@ -110,12 +113,12 @@ def split_cluster(job: str) -> tuple[str, tuple[str, ...]]:
 
 
 def ids(several: Iterable[str]) -> str:
-    """Return the ids of jobs as text."""
+    """Format job IDs as a comma-separated list, without their clusters."""
     return ", ".join(split_cluster(job)[0] for job in several)
 
 
 def cancel(several: Iterable[str]) -> None:
-    """End jobs, each on its own cluster: another one may have a job of the same id."""
+    """Cancel jobs, each on its own cluster, because IDs are unique only within a cluster."""
     clusters: dict[tuple[str, ...], list[str]] = {}
     for job in several:
         number, where = split_cluster(job)
@@ -125,13 +128,13 @@ def cancel(several: Iterable[str]) -> None:
 
 
 def find(job: str) -> list[Job]:
-    """Return a job, or the tasks of an array; an empty list if Slurm has forgotten it.
+    """Return a job or the tasks of an array, or an empty list if Slurm has purged it.
 
     Args:
-        job: as sbatch names it.
+        job: The job, as sbatch printed it.
 
     Raises:
-        LaunchError: Slurm does not answer.
+        LaunchError: Slurm does not respond.
     """
     number, where = split_cluster(job)
     try:
@@ -149,7 +152,7 @@ def parse(line: str) -> Job:
     ends = [key.start() for key in keys[1:]] + [len(line)]
     fields: dict[str, str] = {}
     for key, end in zip(keys, ends, strict=True):
-        # The first of a name counts: the command at the end may hold anything.
+        # The first occurrence of a key wins, because the command at the end can contain anything.
         fields.setdefault(key[1], line[key.end() : end].strip())
     code, _, number = fields.get("ExitCode", "0:0").partition(":")
     name = fields["JobId"]
@@ -175,7 +178,7 @@ def _seconds(text: str) -> float:
 
 
 def _from_accounts(number: str, where: tuple[str, ...]) -> list[Job]:
-    """Look up a job in the accounting database after the controller has forgotten it."""
+    """Look up a job in the accounting database after the controller has purged it."""
     wanted = "--format=JobID,State,ExitCode,ElapsedRaw,NodeList"
     try:
         shown = call("sacct", *where, "-X", "--noheader", "--parsable2", f"--jobs={number}", wanted)
@@ -194,10 +197,10 @@ def seconds(text: str) -> float:
     """Read a time limit: ``30`` (minutes), ``MM:SS``, ``HH:MM:SS``, ``D-HH``, ``D-HH:MM[:SS]``.
 
     Returns:
-        seconds; infinite for ``UNLIMITED`` and ``INFINITE``.
+        The limit in seconds, which is infinite for ``UNLIMITED`` and ``INFINITE``.
 
     Raises:
-        OptionError: it is none of these, or 0.
+        OptionError: The text has none of these formats, or is zero.
 
     >>> seconds("1-02:00")
     93600.0
@@ -214,11 +217,11 @@ def seconds(text: str) -> float:
             total = first * 60 + second
         if total > 0:
             return float(total)
-    raise OptionError(f"time {text!r}: write it as HH:MM:SS, or D-HH:MM:SS from a day on")
+    raise OptionError(f"time {text!r}: expected HH:MM:SS or D-HH:MM:SS")
 
 
 def duration(total: float) -> str:
-    """Format seconds: ``2 d 3 h``, ``4 min``, ``12 s``.
+    """Format a duration in seconds as, for example, ``2 d 3 h``, ``4 min`` or ``12 s``.
 
     >>> duration(3720)
     '1 h 2 min'
@@ -234,10 +237,10 @@ def duration(total: float) -> str:
 
 
 def explain_reason(reason: str) -> str:
-    """Return what a reason code of Slurm means; an unknown code is returned unchanged.
+    """Explain a Slurm reason code. An unknown code is returned unchanged.
 
     >>> explain_reason("Resources")
-    'waits for nodes to become free'
+    'waiting for free nodes'
     """
     reason = reason.strip("()")
     if reason in ("", "None"):
@@ -245,8 +248,8 @@ def explain_reason(reason: str) -> str:
     # Details may follow, as in "ReqNodeNotAvail,_UnavailableNodes:n7".
     code, comma, details = reason.replace("_", " ").partition(",")
     if code.startswith(_LIMITS):
-        return f"a limit of your account or quality of service is reached ({code})"
+        return f"a limit of your account or QOS has been reached ({code})"
     if code.startswith("QOSMin"):
-        return f"requests less than its quality of service demands ({code})"
+        return f"it requests less than the minimum of its QOS ({code})"
     words = _REASONS.get(code, code)
     return words + (f" ({details.strip()})" if comma else "")

@@ -1,4 +1,4 @@
-"""Call Slurm's programs with a timeout, and explain their errors."""
+"""Run Slurm commands with a timeout, and explain their errors."""
 
 import os
 import re
@@ -10,14 +10,15 @@ from hpc_dl.core.programs import run_program
 from hpc_dl.errors import HpcDlError, LaunchError, MissingComponentError, NoAnswerError, OptionError
 from hpc_dl.launch.slurm.settings import Settings
 
-#: Seconds for one call; a busy controller is slow.
+#: The default timeout of a command, in seconds. A busy controller is slow.
 TIMEOUT = 60.0
 #: Overrides `TIMEOUT`, here and in the supervisor.
 TIMEOUT_VARIABLE = "HPC_DL_SLURM_TIMEOUT"
 _CONTROLLER_DOWN = (
-    "Slurm's controller does not answer; `scontrol ping` shows when it is back; jobs continue"
+    "Slurm's controller does not answer; check it with `scontrol ping`. Running jobs are not "
+    "affected"
 )
-#: (text of an error of Slurm, our class of error, what to do about it)
+#: The text of a Slurm error, the exception to raise for it, and the remedy.
 _EXPLANATIONS: Sequence[tuple[str, type[HpcDlError], str]] = (
     ("Unable to contact slurm controller", LaunchError, _CONTROLLER_DOWN),
     ("Socket timed out", NoAnswerError, _CONTROLLER_DOWN),
@@ -25,46 +26,63 @@ _EXPLANATIONS: Sequence[tuple[str, type[HpcDlError], str]] = (
     (
         "Invalid account or account/partition",
         OptionError,
-        "this account may not use this partition; "
-        "`sacctmgr show association user=$USER format=account,partition` lists yours: --account",
+        (
+            "this account may not use this partition; pass an --account from `sacctmgr show "
+            "association user=$USER format=account,partition`"
+        ),
     ),
     (
         "Invalid partition name",
         OptionError,
-        "`sinfo --summarize` lists the partitions: --partition",
+        "pass a --partition from `sinfo --summarize`",
     ),
-    ("Invalid qos", OptionError, "`sacctmgr show qos format=name,maxwall` lists them: --set qos="),
+    (
+        "Invalid qos",
+        OptionError,
+        "pass --set qos=NAME with a name from `sacctmgr show qos format=name,maxwall`",
+    ),
     (
         "Requested time limit is invalid",
         OptionError,
-        "the partition allows less; `sinfo --format='%P %l'` shows how much: --time",
+        "pass a --time within the partition's limit, which `sinfo --format='%P %l'` shows",
     ),
     (
         "node configuration is not available",
         OptionError,
-        "no node of the partition has so many cores, GPUs or so much memory; "
-        "`sinfo --format='%P %D %c %m %G'` shows what there is",
+        (
+            "no node in the partition has the requested cores, GPUs or memory; `sinfo --format='%P "
+            "%D %c %m %G'` shows what is available"
+        ),
     ),
     (
         "Invalid generic resource",
         OptionError,
-        "these nodes have no GPUs that Slurm knows of; `sinfo --format='%P %G'` shows them",
+        (
+            "Slurm has no GPUs configured on these nodes; `sinfo --format='%P %G'` shows where it "
+            "does"
+        ),
     ),
     (
         "violates accounting/QOS policy",
         OptionError,
-        "your account or quality of service allows fewer jobs or nodes, or less time; "
-        "`sacctmgr show association user=$USER` shows the limits",
+        (
+            "the request exceeds a job, node or time limit of your account or QOS; `sacctmgr show "
+            "association user=$USER` shows the limits"
+        ),
     ),
     (
         "Invalid feature specification",
         OptionError,
-        "`sinfo --format='%P %f'` lists the features of nodes: --set constraint=",
+        "pass --set constraint=NAME with a feature from `sinfo --format='%P %f'`",
     ),
-    ("Access/permission denied", OptionError, "the job is another user's"),
-    ("accounting storage is disabled", LaunchError, "this cluster keeps no accounts of old jobs"),
+    ("Access/permission denied", OptionError, "the job belongs to another user"),
+    (
+        "accounting storage is disabled",
+        LaunchError,
+        "this cluster keeps no accounting records of past jobs",
+    ),
 )
-#: A line of ``srun --mpi=list`` with a plugin, or the versions of one that it lists in the end.
+#: A plugin in the output of ``srun --mpi=list``, or one of the PMIx versions at its end.
 _NAME = re.compile(r"^\s+(\S+)$|\b(pmix_v\d+)\b", re.MULTILINE)
 
 
@@ -88,19 +106,19 @@ def call(
     timeout: float | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> str:
-    """Run one of Slurm's programs and return what it prints.
+    """Run a Slurm command and return its stdout.
 
     Args:
-        program: its name.
-        arguments: its arguments.
-        timeout: in seconds.
-        environment: its environment; None: this one.
+        program: The command.
+        arguments: Its arguments.
+        timeout: The timeout in seconds. Defaults to `default_timeout`.
+        environment: Its environment. Defaults to this process's.
 
     Raises:
-        MissingComponentError: Slurm is not installed here.
+        MissingComponentError: Slurm is not installed on this machine.
         OptionError: Slurm rejects an argument.
-        NoAnswerError: the timeout is over.
-        LaunchError: it fails for another reason.
+        NoAnswerError: The command timed out.
+        LaunchError: The command failed for another reason.
     """
     hint = f" (raise {TIMEOUT_VARIABLE} to wait longer)" if timeout is None else ""
     timeout = default_timeout() if timeout is None else timeout
@@ -108,8 +126,9 @@ def call(
         done = run_program([program, *arguments], timeout, environment)
     except FileNotFoundError:
         raise MissingComponentError(
-            f"there is no {program} here: run this on a login node of a cluster with Slurm. "
-            "`--dry-run` prints the script anywhere, `hpc-dl launch` runs without Slurm"
+            f"{program} was not found; run this on a login node of a Slurm cluster. Without "
+            "Slurm, `--dry-run` prints the job script, and `hpc-dl launch` runs the script "
+            "directly"
         ) from None
     except subprocess.TimeoutExpired:
         raise NoAnswerError(
@@ -125,23 +144,24 @@ def call(
 
 
 def missing_mpi_plugin(settings: Settings) -> str:
-    """Return a warning if srun lacks the MPI plugin of a job, else an empty text.
+    """Return a warning if srun lacks the job's MPI plugin, or an empty string.
 
-    Without it the ranks do not start, but the nodes may have plugins that this machine lacks.
+    The ranks cannot start without it. This is not an error, because compute nodes may have plugins
+    that this machine lacks.
     """
     elsewhere = any(option.startswith(("--clusters", "-M")) for option in settings.sbatch_args)
     if settings.launcher != "srun" or elsewhere:
         return ""
     try:
         plugins = call("srun", "--mpi=list", timeout=20)
-    except HpcDlError:  # the job's own log shows it
+    except HpcDlError:  # The job's log will show any problem.
         return ""
     known = [name or version for name, version in _NAME.findall(plugins)]
     if not known or settings.mpi in known:
         return ""
     others = ", ".join(map(repr, known))
     return (
-        f"srun has no MPI plugin {settings.mpi!r} here, but {others}. If the nodes lack it, too, "
-        'the job ends with "Invalid MPI type": name the plugin of your MPI library with '
-        "--set mpi=NAME, or let its own mpirun start the ranks with --set launcher=mpirun"
+        f"srun has no MPI plugin {settings.mpi!r} on this machine, only {others}. If the compute "
+        'nodes lack it too, the job fails with "Invalid MPI type"; select your MPI library\'s '
+        "plugin with --set mpi=NAME, or use its own mpirun with --set launcher=mpirun"
     )

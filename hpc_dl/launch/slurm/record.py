@@ -1,6 +1,6 @@
-"""Read and write the files of a run directory that describe its Slurm jobs.
+"""Read and write the files that describe the Slurm jobs of a run directory.
 
-These are the submission, the environment it was made in, and what `supervisor` notes of each start.
+These are the submission, its software environment, and the history that `supervisor` keeps.
 """
 
 import importlib.metadata
@@ -24,16 +24,16 @@ SUBMIT, SCRIPT, LOG, ENVIRONMENT = "submit.json", "job.sbatch", "job.log", "envi
 
 @dataclass(frozen=True)
 class Record:
-    """A submission, as ``submit.json`` keeps it.
+    """A submission, as stored in ``submit.json``.
 
     Args:
-        jobs: its jobs as sbatch names them, ``12`` or ``12;alpha``, the last one last.
-        command: what runs, with its arguments.
-        site: the site profile.
-        template: the template of the script.
-        settings: all settings of the script.
-        tasks: for a sweep, the options of each task.
-        submitted: when.
+        jobs: Its jobs as sbatch printed them, such as ``12`` or ``12;alpha``, oldest first.
+        command: The script and its arguments.
+        site: The site profile.
+        template: The template of the job script.
+        settings: All settings of the job script.
+        tasks: The options of each task of a sweep.
+        submitted: The submission time, in ISO 8601 format.
     """
 
     jobs: tuple[str, ...]
@@ -54,10 +54,10 @@ class Record:
 
 
 def write_private(path: Path, text: str) -> None:
-    """Write a file that only its owner can read: settings and arguments may hold tokens."""
+    """Write a file that only its owner can read, because its settings may hold secrets."""
     try:
-        content = os.fsencode(text)  # names of files keep the bytes that they have
-    except UnicodeEncodeError:  # a setting that the locale cannot write
+        content = os.fsencode(text)  # Preserve the bytes of file names.
+    except UnicodeEncodeError:  # The locale cannot encode a setting.
         content = text.encode("utf-8", "surrogateescape")
     replace_file(path, [content], mode=0o600, several_writers=True)
 
@@ -66,8 +66,8 @@ def read(run: Path) -> Record:
     """Read the submission of a run directory.
 
     Raises:
-        OptionError: nothing was submitted from it.
-        DataError: its ``submit.json`` is damaged.
+        OptionError: The run was never submitted.
+        DataError: Its ``submit.json`` is corrupt.
     """
     path = run / SUBMIT
     try:
@@ -76,14 +76,14 @@ def read(run: Path) -> Record:
         return Record(**values | {"tasks": tuple(values["tasks"])})
     except FileNotFoundError:
         raise OptionError(
-            f"{run} holds no {SUBMIT}: give a run directory of `hpc-dl submit`, or a job id"
+            f"{run} holds no {SUBMIT}; pass a run directory from `hpc-dl submit`, or a job ID"
         ) from None
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise DataError(f"{path} cannot be read: {error}") from error
 
 
 class Event(NamedTuple):
-    """A line of a run's history: the time, the job, the number of its start, and what happened."""
+    """An entry in a run's history: the time, job ID, restart count and description."""
 
     time: float
     job: str
@@ -92,7 +92,7 @@ class Event(NamedTuple):
 
 
 def history(run: Path) -> list[Event]:
-    """Return the events that the supervisor has noted, oldest first."""
+    """Return the events that the supervisor has logged, oldest first."""
     return list(_events(run / "slurm" / "history"))
 
 
@@ -108,15 +108,15 @@ def _events(path: Path) -> Iterator[Event]:
 
 
 def runs(folder: Path) -> list[Path]:
-    """Return the run directories below a folder that were submitted, the newest first."""
+    """Return the submitted runs in a directory, newest first."""
     found = [path.parent for path in folder.glob(f"*/{SUBMIT}")]
     return sorted(found, key=lambda run: (run / SUBMIT).stat().st_mtime, reverse=True)
 
 
 def outcome(run: Path) -> str:
-    """Return the last outcome of a run: ``finished``, ``saved``, ``unfit``, or nothing.
+    """Return a run's last outcome: ``finished``, ``saved``, ``unfit``, or an empty string.
 
-    During a start there is none: rank 0 may have finished before others.
+    A running job has no outcome, because rank 0 may finish before the other ranks.
     """
     if (run / "slurm" / "nodes").exists():
         return ""
@@ -127,7 +127,7 @@ def outcome(run: Path) -> str:
 
 
 def excluded_nodes(run: Path) -> list[str]:
-    """Return the nodes that failed under this run, or were so slow that it is to avoid them."""
+    """Return the nodes that this run avoids because they failed or were stragglers."""
     nodes = set[str]()
     for name in ("excluded", "slow"):
         with suppress(OSError):
@@ -136,11 +136,11 @@ def excluded_nodes(run: Path) -> list[str]:
 
 
 def describe_environment(folder: Path, environ: Mapping[str, str] = os.environ) -> str:
-    """Return the versions of Python and all packages, the loaded modules, and git's state.
+    """Describe the Python and package versions, the loaded modules and the git state.
 
     Args:
-        folder: the folder that the job runs in.
-        environ: the present environment.
+        folder: The job's working directory.
+        environ: The submitting environment.
     """
     packages = {
         f"{item.name}=={item.version}" for item in importlib.metadata.distributions() if item.name

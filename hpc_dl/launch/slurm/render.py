@@ -1,4 +1,4 @@
-"""Render job scripts from the templates in ``slurm/``."""
+"""Render job scripts from the Jinja2 templates in ``slurm/``, with quoting for bash and sbatch."""
 
 import os
 import re
@@ -24,12 +24,12 @@ from hpc_dl.launch.slurm import supervisor
 from hpc_dl.launch.slurm.jobs import duration, seconds
 from hpc_dl.launch.slurm.settings import Settings
 
-#: What has a meaning in double quotes, except variables.
+#: Characters that are special inside double quotes, except the ``$`` of a variable.
 _SPECIAL = re.compile(r'[\\"`]|\$(?![A-Za-z_{])')
 #: A word with a comma that needs no quotes.
 _COMMAS = re.compile(r"[\w@%+=:./-]*,[\w@%+=:./,-]*")
 _CONTROL = re.compile(r"([\x01-\x1f\x7f]+)")
-#: What sbatch reads as one word, without its quotes and backslashes.
+#: Text that sbatch parses as a single word.
 _ONE_WORD = re.compile(r"""([^\s#'"\\]|\\\S|'[^'\\]*'|"[^"\\]*")+""")
 
 #: A command that activates a Python environment.
@@ -38,9 +38,10 @@ _ACTIVATES = re.compile(
     r"(?:(conda|mamba|micromamba)\s+"
     r"""|(?:source|\.)\s+(?:"[^"]*/|'[^']*/|(?:\\.|[^\s\\])*/)?)activate(?![\w.-])"""
 )
-#: What may stand at the end of a line, and must not stand before `||`.
+#: A trailing semicolon or comment, which must be removed before appending `||`.
 _END = re.compile(r"[;\s]*(?:\s#.*)?$")
-#: Defines the shell function `conda` or `mamba`: a job's shell does not read ~/.bashrc.
+#: Commands that define the `conda` or `mamba` shell function. A job's shell does not read
+#: ~/.bashrc.
 _HOOKS = {
     "conda": 'eval "$("${CONDA_EXE:-conda}" shell.bash hook)"',
     "mamba": 'eval "$("${MAMBA_EXE:-mamba}" shell hook --shell bash)"',
@@ -48,11 +49,11 @@ _HOOKS = {
 }
 
 _ENDING = ".sbatch.j2"
-#: Seconds from the start of a job to its first step: modules, preflight, imports, a checkpoint.
+#: The assumed time to a job's first step, in seconds: modules, preflight, imports and restore.
 STARTUP_SECONDS = 120
 #: Reads the supervisor from the comments at the end of the script.
 _EMBEDDED = """<(sed -n 's/^#|//p' "$0")"""
-#: An option of sbatch without a value: the site's default holds.
+#: An sbatch option without a value. It is removed, so that the site's default applies.
 _UNSET = re.compile(r"^#SBATCH --[a-z-]+=\n", re.MULTILINE)
 #: The number of GPUs in an option of sbatch.
 _GPUS = re.compile(r"--gres=gpu:(?:[\w.-]+:)?(\d+)")
@@ -60,18 +61,18 @@ _GPUS = re.compile(r"--gres=gpu:(?:[\w.-]+:)?(\d+)")
 
 @dataclass(frozen=True)
 class JobSpec:
-    """What a job runs, and where.
+    """The command and paths of a job.
 
     Args:
-        name: the job's name.
-        title: what it is, in a few words.
-        command: the Python script and its arguments; ``-m`` and a module also do.
-        folder: where it is run.
-        run: the run directory.
-        log: where its output goes; Slurm's patterns, as ``%j``, are replaced.
-        python: the folder of the Python that runs it.
-        supervisor: the copy of ``supervisor.py`` that runs the script; None: the script holds it.
-        tasks: for an array: the arguments of each task.
+        name: The job name.
+        title: A short description for the script's header.
+        command: The Python script, or ``-m`` and a module, followed by its arguments.
+        folder: The working directory.
+        run: The run directory.
+        log: The log file, which may contain Slurm patterns such as ``%j``.
+        python: The directory of the Python interpreter.
+        supervisor: The copy of ``supervisor.py`` to run, or None to embed it in the script.
+        tasks: The arguments of each task of a job array.
     """
 
     name: str
@@ -93,18 +94,18 @@ def templates() -> list[str]:
 
 
 def render(template: str, settings: Settings, work: JobSpec, given: Iterable[str] = ()) -> str:
-    """Return the job script.
+    """Render a job script.
 
     Args:
-        template: the name of one of `templates`, or a file of the user's, which may include
-            the parts of those.
-        settings: of the site and the user.
-        work: what to run.
-        given: names of the settings that the user gave for this job.
+        template: One of `templates`, or the path of a custom template, which may include the
+            built-in fragments.
+        settings: The merged site and user settings.
+        work: The job's command and paths.
+        given: The names of the settings that the user gave explicitly.
 
     Raises:
-        OptionError: there is no such template, it refers to something unknown, lacks a setting,
-            or does not use one that the user gave.
+        OptionError: The template does not exist, refers to an unknown name, needs a setting that is
+            missing, or ignores one in ``given``.
     """
     environment = _environment(template)
     name = _name(template)
@@ -141,7 +142,7 @@ def _name(template: str) -> str:
 
 
 def home() -> Path:
-    """Return the folder of the installed templates."""
+    """Return the directory of the installed templates."""
     return Path(str(files("hpc_dl.slurm")))
 
 
@@ -150,7 +151,7 @@ def _is_file(template: str) -> bool:
 
 
 def _environment(template: str) -> Environment:
-    # Editors may put a byte-order mark before the first line.
+    # Some editors write a byte order mark.
     own = FileSystemLoader(home(), "utf-8-sig")
     if not _is_file(template):
         if template not in templates():
@@ -159,7 +160,7 @@ def _environment(template: str) -> Environment:
     else:
         if not Path(template).is_file():
             raise OptionError(
-                f"there is no template {template!r}; name a file or one of {', '.join(templates())}"
+                f"there is no template {template!r}; pass a file or one of {', '.join(templates())}"
             )
         loader = ChoiceLoader([FileSystemLoader(Path(template).parent, "utf-8-sig"), own])
     environment = Environment(
@@ -168,7 +169,7 @@ def _environment(template: str) -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
         keep_trailing_newline=True,
-        comment_start_string="<#",  # bash counts an array by ${#name[@]}
+        comment_start_string="<#",  # bash uses ${#name[@]} for array lengths.
         comment_end_string="#>",
     )
     environment.filters |= {
@@ -185,14 +186,14 @@ def _environment(template: str) -> Environment:
 
 
 def warn_short_time(settings: Settings) -> str:
-    """Return a warning if a start of the job leaves hardly any time for training, else nothing."""
-    # Slurm may give the warning up to a minute earlier.
+    """Return a warning if the time limit leaves little time for training, or an empty string."""
+    # Slurm may send the signal up to a minute early.
     left = seconds(settings.time) - _warn_seconds(settings) - 60
     if not settings.warn_seconds or left >= STARTUP_SECONDS:
         return ""
     return (
-        f"--time {settings.time} is short: the job may get the signal to save {duration(left)} "
-        "after its start, before it has trained much. Give more --time, or a smaller --set "
+        f"--time {settings.time} is short: the job may be signaled to save {duration(left)} after "
+        "it starts, before it has trained much. Request more --time, or a smaller --set "
         "warn_seconds=N"
     )
 
@@ -215,7 +216,7 @@ def _values(settings: Settings, work: JobSpec) -> dict[str, Any]:
 
 
 def _used_settings(environment: Environment, name: str) -> set[str]:
-    """Return the values that a template and its parts refer to."""
+    """Return the variables that a template and its included fragments refer to."""
     assert environment.loader is not None
     tree = environment.parse(environment.loader.get_source(environment, name)[0])
     used = set(meta.find_undeclared_variables(tree))
@@ -229,11 +230,7 @@ def _used_settings(environment: Environment, name: str) -> set[str]:
 
 
 def refuse(reason: str) -> NoReturn:
-    """End the rendering of a template that cannot do what its settings request.
-
-    Raises:
-        OptionError: always.
-    """
+    """Raise an `OptionError` from a template that does not support its settings."""
     raise OptionError(reason)
 
 
@@ -257,7 +254,7 @@ def words(value: object) -> str:
 
 
 def _quote(word: str) -> str:
-    # shellcheck takes a comma between the words of an array for a mistake, unless it is quoted.
+    # shellcheck reports an unquoted comma in an array as a mistake.
     if _COMMAS.fullmatch(word):
         return f"'{word}'"
     # sbatch, the supervisor and the renderer all process the script by lines, so a literal line
@@ -272,15 +269,15 @@ def _quote(word: str) -> str:
 
 
 def option(value: object) -> str:
-    r"""Write a value as sbatch reads it in a script.
+    r"""Quote a value for an ``#SBATCH`` line.
 
-    Users may quote parts of their options themselves; in a path every character stands for itself.
+    The user's own quotes in an option are kept, whereas every character of a path is literal.
 
     >>> print(option("--comment='two words'"), option(Path("/it's")))
     --comment='two words' "/it's"
 
     Raises:
-        OptionError: sbatch cannot read it.
+        OptionError: The value contains control characters.
     """
     text = str(value)
     if not text.isprintable():
@@ -294,14 +291,15 @@ def option(value: object) -> str:
 
 
 def log_name(folder: Path, pattern: str) -> Path:
-    """Return the ``--output`` of a job: Slurm replaces ``%j`` and the like in the pattern only.
+    """Return a job's ``--output`` path, in which Slurm expands ``%j`` and so on only in
+    ``pattern``.
 
     Raises:
-        OptionError: Slurm cannot write into this folder.
+        OptionError: The directory's name contains a backslash.
     """
     if "\\" in str(folder):
         raise OptionError(
-            f"Slurm cannot write a log below {folder}, whose name has a backslash; give a "
+            f"Slurm cannot write a log in {folder}, because its name contains a backslash; pass a "
             "--run-dir without one"
         )
     return Path(str(folder).replace("%", "%%"), pattern)
@@ -311,19 +309,19 @@ def activation(given: str) -> str:
     """Return the command that activates a Python environment.
 
     Args:
-        given: a file to source, the folder of an environment, or a whole command.
+        given: A file to source, the directory of an environment, or a complete command.
     """
     if activates([given]):
         return prepared(given)
     inside = Path(os.path.expandvars(os.path.expanduser(given)), "bin", "activate")
-    for file in (inside, Path(given)):  # whose name may have spaces
+    for file in (inside, Path(given)):  # The name may contain spaces.
         if file.is_file():
             return f"source {shlex.quote(str(file))}"
     return f"source {given}"
 
 
 def activates(setup: Sequence[str]) -> bool:
-    """Tell whether lines of shell activate a Python environment.
+    """Return whether any of these shell commands activates a Python environment.
 
     >>> activates(["module purge", "conda activate dl"])
     True
@@ -332,11 +330,11 @@ def activates(setup: Sequence[str]) -> bool:
 
 
 def prepared(line: str) -> str:
-    """Return a line that activates an environment, with the functions it needs; `||` may follow."""
+    """Add the shell hook that an activation command needs, and make it safe to append `||`."""
     line = _END.sub("", line.strip())
     found = _ACTIVATES.search(line)
     if found is None or found[1] is None:
         return line
-    # Define the function at the last moment: the line may load conda's module first.
+    # Run the hook as late as possible, because the line may load conda's module first.
     before, command = line[: found.start(1)], line[found.start(1) :]
     return before + _HOOKS[found[1]] + (" && " if before else "\n") + command

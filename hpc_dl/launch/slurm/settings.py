@@ -1,4 +1,4 @@
-"""The settings of job scripts, from site profiles and the command line, with their types."""
+"""Parse, validate and merge job settings from site profiles and the command line."""
 
 import datetime
 import inspect
@@ -11,7 +11,7 @@ from hpc_dl.errors import OptionError
 
 Launcher = Literal["srun", "mpirun"]
 Runtime = Literal["apptainer", "podman-hpc", "pyxis", "shifter", "singularity"]
-#: The smallest values; 0 for other settings.
+#: Minimum values. The minimum of every other integer setting is 0.
 _MINIMUM = {"nodes": 1, "tasks_per_node": 1, "cpus_per_task": 1, "links": 1, "server_nodes": 1}
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
@@ -133,15 +133,14 @@ def describe_settings() -> dict[str, str]:
 
 
 def check(given: Mapping[str, object], source: str) -> dict[str, Any]:
-    """Return settings with the types that they must have.
+    """Validate settings and convert them to their types.
 
     Args:
-        given: settings as a profile holds them; ``gpus-per-node`` is ``gpus_per_node``.
-        source: where they come from, for messages.
+        given: Settings as written in a profile. ``gpus-per-node`` means ``gpus_per_node``.
+        source: Their origin, for error messages.
 
     Raises:
-        OptionError: an unknown key, one that is given twice, or a value of another type; the
-            message lists what is valid.
+        OptionError: A key is unknown or duplicated, or a value has the wrong type.
     """
     found: dict[str, Any] = {}
     for written, value in given.items():
@@ -153,7 +152,7 @@ def check(given: Mapping[str, object], source: str) -> dict[str, Any]:
 
 
 def setting_name(written: str) -> str:
-    """Return the setting that a key means, also with dashes or in capitals; else the key itself.
+    """Normalize the dashes and case of a setting's name. Unknown names are returned unchanged.
 
     >>> setting_name("gpus-per-node")
     'gpus_per_node'
@@ -163,10 +162,10 @@ def setting_name(written: str) -> str:
 
 
 def read(pairs: Sequence[str], source: str = "--set") -> dict[str, Any]:
-    """Read settings written as ``key=value``; lists take commas, ``environment.NAME=value`` a part.
+    """Parse ``KEY=VALUE`` settings, including comma-separated lists and ``environment.NAME=VALUE``.
 
     Raises:
-        OptionError: not of that form, an unknown key or a value that it cannot have.
+        OptionError: A pair is malformed, or has an unknown key or an invalid value.
 
     >>> read(["nodes=4", "modules=gcc,cuda/12", "environment.NCCL_DEBUG=INFO"])
     {'nodes': 4, 'modules': ('gcc', 'cuda/12'), 'environment': {'NCCL_DEBUG': 'INFO'}}
@@ -175,7 +174,7 @@ def read(pairs: Sequence[str], source: str = "--set") -> dict[str, Any]:
     for pair in pairs:
         written, equals, text = pair.partition("=")
         if not equals:
-            raise OptionError(f"{source} {pair!r}: write it as key=value")
+            raise OptionError(f"{source} {pair!r}: expected key=value")
         name, dot, variable = written.partition(".")
         if dot and name == "environment":
             found[name] = {**found.get(name, {}), **_checked(name, {variable: text}, source)}
@@ -200,13 +199,13 @@ def _checked(key: str, value: object, source: str) -> Any:
         raise OptionError(f"{where}: it must be {_MINIMUM.get(key, 0)} or more")
     if key == "gpus_per_node":
         if not re.fullmatch(r"([\w.-]+:)?\d+|", value):
-            raise OptionError(f"{where}: write a number, or a kind and a number as a100:4")
+            raise OptionError(f"{where}: expected a number, or a type and a number such as a100:4")
         return "" if value == "0" else value
     return value
 
 
 def merge(*layers: Mapping[str, Any]) -> Settings:
-    """Merge settings: later layers win, variables one by one; options of sbatch accumulate."""
+    """Merge settings. Later values win, per variable too, and sbatch options accumulate."""
     merged: dict[str, Any] = {}
     for layer in layers:
         variables = {**merged.get("environment", {}), **layer.get("environment", {})}
@@ -219,12 +218,12 @@ def convert(value: object, kind: Any, where: str) -> Any:
     """Convert a value to the type of its setting.
 
     Args:
-        value: as a profile or the command line holds it.
-        kind: str, int, bool, a Literal, a tuple of strings or a mapping of variables.
-        where: what was given, for messages.
+        value: The value from a profile or the command line.
+        kind: Str, int, bool, a Literal, a tuple of strings, or a mapping of variables.
+        where: The setting and its origin, for error messages.
 
     Raises:
-        OptionError: it cannot be converted; the message lists what is valid.
+        OptionError: The value cannot be converted.
     """
     for text in _texts(value):
         if not text.isprintable():
@@ -237,19 +236,19 @@ def convert(value: object, kind: Any, where: str) -> Any:
         return value
     if get_origin(kind) is tuple:
         if not isinstance(value, list | tuple) or not all(isinstance(part, str) for part in value):
-            raise OptionError(f"{where}: give a list of strings")
+            raise OptionError(f"{where}: expected a list of strings")
         return tuple(value)
     if get_origin(kind) is Mapping:
         return _variables(value, where)
     value = _converted(kind, value)
     if type(value) is not kind:
-        wanted = {int: "a whole number", bool: "true or false", str: "a string"}[kind]
-        raise OptionError(f"{where}: give {wanted}")
+        wanted = {int: "an integer", bool: "true or false", str: "a string"}[kind]
+        raise OptionError(f"{where}: expected {wanted}")
     return value
 
 
 def _converted(kind: type, value: object) -> object:
-    """Convert between the types of TOML, of the command line and of the settings."""
+    """Coerce a TOML or command-line value to ``kind`` where that is unambiguous."""
     if kind is str and isinstance(value, int | datetime.time) and not isinstance(value, bool):
         return str(value)  # time = 02:00:00 and account = 1234 need no quotes
     if kind is int and isinstance(value, str) and re.fullmatch(r"-?\d+", value.strip()):
@@ -267,20 +266,20 @@ def _texts(value: object) -> list[str]:
 
 def _variables(value: object, where: str) -> dict[str, str]:
     if not isinstance(value, Mapping):
-        raise OptionError(f"{where}: give a table of variables")
+        raise OptionError(f"{where}: expected a table of variables")
     found = {}
     for name, given in value.items():
         if not _VARIABLE.fullmatch(str(name)):
-            raise OptionError(f"{where}: {name!r} cannot be the name of a variable")
+            raise OptionError(f"{where}: {name!r} is not a valid variable name")
         if not isinstance(given, str | int | float | datetime.date | datetime.time):
             raise OptionError(f"{where}: {name} must be text, a number, or true or false")
-        # As TOML, JSON and the shell write it, not as Python does.
+        # Spell booleans in lowercase, like TOML, JSON and the shell.
         found[str(name)] = str(given).lower() if isinstance(given, bool) else str(given)
     return found
 
 
 def split_list(text: str) -> list[str]:
-    """Split a list at its commas, but not at those in the value of an option.
+    """Split a list at commas, except those inside the value of an option.
 
     >>> split_list("--cpu-bind=mask_cpu:fe,fe00,--label")
     ['--cpu-bind=mask_cpu:fe,fe00', '--label']

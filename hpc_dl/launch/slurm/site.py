@@ -1,4 +1,4 @@
-"""Site profiles: the settings of a cluster, in TOML."""
+"""Load site profiles, the TOML files that hold the job settings of a cluster."""
 
 import codecs
 import os
@@ -22,9 +22,9 @@ class Site:
     """A site profile.
 
     Args:
-        name: of the profile.
-        about: one line on the cluster.
-        settings: what it sets.
+        name: The profile's name.
+        about: A one-line description of the cluster.
+        settings: The settings that it defines.
     """
 
     name: str
@@ -33,25 +33,25 @@ class Site:
 
 
 def own_folder(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return the folder of the user's own profiles, by the XDG specification."""
+    """Return the XDG directory of the user's profiles."""
     home = environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
     return Path(home) / "hpc_dl" / "sites"
 
 
 def sites() -> dict[str, Path]:
-    """Return the profiles by name; the user's own come before those of the package."""
+    """Return the profiles by name. The user's profiles override the built-in ones."""
     folders = (Path(str(files("hpc_dl.slurm"))) / "sites", own_folder())
     return {path.stem: path for folder in folders for path in sorted(folder.glob("*.toml"))}
 
 
 def load(name: str) -> Site:
-    """Read a profile.
+    """Load a site profile.
 
     Args:
-        name: one of `sites`, or a file.
+        name: One of `sites`, or the path of a file.
 
     Raises:
-        OptionError: there is none of this name, it is no TOML, or it holds an unknown key.
+        OptionError: The profile does not exist, is not valid TOML, or has an invalid setting.
     """
     known = sites()
     path = Path(name) if "/" in name or name.endswith(".toml") else known.get(name)
@@ -65,13 +65,13 @@ def load(name: str) -> Site:
     except OSError as error:
         raise OptionError(f"{source}: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise OptionError(f"{source} is no UTF-8 text ({error}); save it as UTF-8") from error
+        raise OptionError(f"{source} is not UTF-8 text ({error}); save it as UTF-8") from error
     except ValueError as error:
         place = re.search(r"at line (\d+)", str(error))
         line = text.split("\n")[int(place[1]) - 1].rstrip("\r") if place else ""
         raise OptionError(
-            f"{source} is no TOML: {error}: {line!r}; text stands in quotes, as in "
-            'partition = "main"'
+            f"{source} is not valid TOML: {error}: {line!r}; strings need quotes, as in partition "
+            '= "main"'
         ) from error
     about = str(values.pop("about", ""))
     _refuse_settings(values.get("environment"), source)
@@ -79,18 +79,18 @@ def load(name: str) -> Site:
 
 
 def _text(content: bytes) -> str:
-    """Decode a file as editors save it: with or without a byte-order mark."""
+    """Decode a UTF-8 or UTF-16 file, honoring its byte order mark."""
     marked = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return content.decode("utf-16" if marked else "utf-8-sig")
 
 
 def _refuse_settings(variables: object, source: str) -> None:
-    """Reject settings below ``[environment]``: TOML reads them as variables."""
+    """Reject settings below ``[environment]``, where TOML would treat them as variables."""
     known = {setting.name for setting in fields(Settings)}
     given = variables if isinstance(variables, Mapping) else {}
     if misplaced := [name for name in given if name.replace("-", "_") in known]:
         raise OptionError(
-            f"{source}: {', '.join(misplaced)} is below the line [environment], where only "
-            "variables stand; move it above that line. To set a variable of this name, write "
+            f"{source}: {', '.join(misplaced)} is below the line [environment], which holds only "
+            "variables; move it above that line. To set a variable of this name, write "
             f'setup = ["export {misplaced[0]}=..."]'
         )

@@ -1,4 +1,4 @@
-"""Make the run directory of a job, and submit its script to Slurm."""
+"""Create a job's run directory and submit its script with sbatch."""
 
 import os
 import re
@@ -25,11 +25,11 @@ from hpc_dl.launch.slurm.stage_options import check_staging
 
 #: The copy of ``supervisor.py`` in a run directory.
 SUPERVISOR = Path("slurm", "supervisor.py")
-#: The script of a job that adds nodes to an elastic one, and its id, for the supervisor.
+#: The script of the job that adds nodes to an elastic job, and the file with its ID.
 GROW_SCRIPT, GROW_JOBS = Path("slurm", "grow.sbatch"), Path("slurm", "grow")
-#: Characters that do not stand in the name of a job.
+#: Characters that are not allowed in a job name.
 _ODD = re.compile(r"[^A-Za-z0-9_.-]+")
-#: What sbatch prints: the job's id, and the cluster's name where there are several.
+#: sbatch's output: the job ID, followed by the cluster name on multi-cluster sites.
 _ID = re.compile(r"^\d+(?:;\S+)?$", re.MULTILINE)
 _OPTION_VARIABLE = re.compile(r"""^#SBATCH ["']?(?:--([a-z-]+)|-([A-Za-z]))""", re.MULTILINE)
 #: One-letter options of sbatch that also have an environment variable.
@@ -43,7 +43,7 @@ _SHORT_OPTIONS = {
     "q": "qos",
     "t": "time",
 }
-#: Options whose variable has another name, or contradicts them.
+#: Options whose environment variable has a different name, or the opposite meaning.
 _VARIABLES = {
     "array": "ARRAY_INX",
     "mem": "MEM_PER_NODE",
@@ -51,10 +51,10 @@ _VARIABLES = {
     "requeue": "NO_REQUEUE",
     "time": "TIMELIMIT",
 }
-_MAYBE_QUEUED = "the job may be queued all the same: `squeue --me` before you try again"
-#: Variables of a job that are also needed to find Slurm.
+_MAYBE_QUEUED = "the job may be queued anyway; check `squeue --me` before you retry"
+#: Variables that must be kept, because Slurm commands need them to find the cluster.
 _KEPT_VARIABLES = ("SLURM_CONF", "SLURM_CLUSTERS")
-#: Option of sbatch -> the setting that it changes.
+#: The setting that each sbatch option overrides.
 _SETTINGS = {
     "--nodes": "nodes",
     "-N": "nodes",
@@ -71,13 +71,13 @@ _OPTION = re.compile(r"(--[a-z-]+)(?:=|\s+)(.*)|(-[A-Za-z])\s*(.*)")
 
 @dataclass(frozen=True)
 class Submission:
-    """A job that is ready to be submitted.
+    """A rendered job that is ready to be submitted.
 
     Args:
-        script: its script.
-        work: what it runs, and where.
-        record: what to write into the run directory.
-        grow_script: that of a job that adds nodes while this one runs; "": there is none.
+        script: The job script.
+        work: The job's command and paths.
+        record: The contents of its ``submit.json``.
+        grow_script: The script of the job that adds nodes to this one, or an empty string.
     """
 
     script: str
@@ -95,25 +95,25 @@ def prepare(
     tasks: Sequence[Mapping[str, str]] = (),
     submitted: bool = True,
 ) -> Submission:
-    """Render the script of a job, without writing any file.
+    """Render a job script without writing any files.
 
     Args:
-        command: the Python script, or ``-m`` and a module, and its arguments.
-        site: the cluster's profile.
-        given: settings that the user gave for this job.
-        template: the template of the script.
-        run: the run directory; None for the name of a new one in ``runs``, which another job may
-            take before this one makes it.
-        tasks: for a sweep, the options of each task of its array.
-        submitted: false for a script that is only shown: there is no run directory yet, so that
-            its log goes into the current folder, and the script holds its supervisor.
+        command: The Python script, or ``-m`` and a module, followed by its arguments.
+        site: The site profile.
+        given: The settings that the user gave explicitly.
+        template: The template of the job script.
+        run: The run directory. Defaults to a new name in ``runs``, which is not reserved yet.
+        tasks: The options of each task of a sweep.
+        submitted: False for a dry run. There is no run directory then, so the log goes to the
+            working
+            directory and the supervisor is embedded in the script.
 
     Raises:
-        OptionError: a setting or an argument is not valid.
+        OptionError: A setting or argument is invalid.
     """
     if command[0] != "-m" and not Path(command[0]).is_file():
         raise OptionError(
-            f"there is no script {command[0]!r} in {os.getcwd()}; name a file, or a module with -m"
+            f"there is no script {command[0]!r} in {os.getcwd()}; pass a file, or a module with -m"
         )
     if run is None:
         run = Path("runs", f"{label(command)}-{datetime.now():%Y%m%d-%H%M%S}")
@@ -124,7 +124,7 @@ def prepare(
         folder, name = str(Path.cwd()), "%x-%j.log"
         log = log_name(Path(folder), name) if "%" in folder else Path(name)
     options = [[f"--{key}={value}" for key, value in task.items()] for task in tasks]
-    # Slurm runs one job of a chain at a time, by its name: no other run may have the same.
+    # Slurm serializes a chain by job name, so the name must be unique to this run.
     unique = f"-{zlib.crc32(os.fsencode(run)):08x}" if template == "chain" else ""
     work = JobSpec(
         name=_ODD.sub("-", settings.job_name or run.name) + unique,
@@ -145,7 +145,7 @@ def prepare(
 
 
 def label(command: Sequence[str]) -> str:
-    """Return the name for runs of a command.
+    """Return the name of a command's script or module, for naming its runs.
 
     >>> label(["-m", "hpc_dl.jobs.digits", "--epochs=2"])
     'digits'
@@ -155,22 +155,23 @@ def label(command: Sequence[str]) -> str:
 
 
 def new_run_name(script: str) -> Path:
-    """Return a name for the run directory of a script that this process starts.
+    """Return a run directory name for a script that this process launches.
 
-    It has the number of the process, as several may start in a second, and make theirs later.
+    It includes the PID, because several launchers may start within a second and create their
+    directories only later.
     """
     return Path("runs", f"{script}-{datetime.now():%Y%m%d-%H%M%S}-{os.getpid()}")
 
 
 def submit(submission: Submission) -> Record:
-    """Make the run directory and submit the job.
+    """Create the run directory and submit the job.
 
     Returns:
-        what was written into the run directory.
+        The record that was written to the run directory.
 
     Raises:
-        OptionError: the directory is in use or cannot be made, or Slurm refuses the job.
-        LaunchError: Slurm does not answer.
+        OptionError: The directory is in use or cannot be created, or Slurm rejects the job.
+        LaunchError: Slurm does not respond.
     """
     run = submission.work.run
     _refuse_used_directory(run)
@@ -187,16 +188,16 @@ def submit(submission: Submission) -> Record:
         (run / record.ENVIRONMENT).write_text(environment, "utf-8", "replace")
     except OSError as error:
         raise OptionError(
-            f"cannot write the run directory {run} ({error.strerror}); give another --run-dir"
+            f"cannot write the run directory {run} ({error.strerror}); pass a different --run-dir"
         ) from error
     return _queue(submission.record, run)
 
 
 def resume(run: Path) -> Record:
-    """Submit the script of a run again, without the nodes that failed under it.
+    """Resubmit a run's job script, excluding the nodes that have failed during the run.
 
     Raises:
-        OptionError: the run is in use, has finished, or was never submitted.
+        OptionError: The run is in use, has finished, or was never submitted.
         LaunchError: Slurm does not answer.
     """
     saved = record.read(run)
@@ -206,7 +207,7 @@ def resume(run: Path) -> Record:
 
 
 def _queue(saved: Record, run: Path, *options: str) -> Record:
-    """Submit a job, or all jobs of a chain to one cluster; record each at once."""
+    """Submit a job, or all jobs of a chain to one cluster, and record each one immediately."""
     links = saved.settings["links"] if saved.template == "chain" else 1
     for link in range(links):
         try:
@@ -230,7 +231,7 @@ def _queue(saved: Record, run: Path, *options: str) -> Record:
             adding = sbatch(run / GROW_SCRIPT, f"--dependency=after:{number}", *where)
         except HpcDlError as error:
             raise LaunchError(
-                f"job {number} is queued, but not the one that adds nodes to it: {error}"
+                f"job {number} is queued, but the job that adds nodes to it is not: {error}"
             ) from error
         (run / GROW_JOBS).write_text(jobs.split_cluster(adding)[0])
     return saved
@@ -248,21 +249,21 @@ def _refuse_used_directory(run: Path) -> None:
         for job in jobs.find(one):
             if not job.ended:
                 raise OptionError(
-                    f"job {job.number} ({job.state.lower()}) uses {run}; wait for it, "
-                    f"`hpc-dl cancel {shlex.quote(str(run))}`, or give another --run-dir"
+                    f"job {job.number} ({job.state.lower()}) uses {run}; wait for it, run `hpc-dl "
+                    f"cancel {shlex.quote(str(run))}`, or pass a different --run-dir"
                 )
 
 
 def sbatch(script: Path, *options: str) -> str:
-    """Submit a script; return the job as sbatch prints it: ``12``, or ``12;alpha`` on a cluster.
+    """Submit a script, and return the job as sbatch prints it, such as ``12`` or ``12;alpha``.
 
     Args:
-        script: the script.
-        options: options of sbatch; they override those in the script.
+        script: The job script.
+        options: sbatch options, which override those in the script.
 
     Raises:
-        OptionError: Slurm refuses the job.
-        LaunchError: sbatch fails for another reason, or does not answer: the job may be queued.
+        OptionError: Slurm rejects the job.
+        LaunchError: sbatch failed for another reason, or timed out and may have queued the job.
     """
     environment = submit_environment(script.read_text("utf-8", "replace"), os.environ)
     words = ("--parsable", *options, os.fspath(script))
@@ -273,7 +274,7 @@ def sbatch(script: Path, *options: str) -> str:
     found = _ID.findall(output)  # a site's wrapper of sbatch may print more
     if not found:
         raise NoAnswerError(
-            f"sbatch did not print the job's id, but: {output.strip()[:200]!r}\n{_MAYBE_QUEUED}"
+            f"sbatch printed {output.strip()[:200]!r} instead of a job ID\n{_MAYBE_QUEUED}"
         )
     return str(found[-1])
 
@@ -281,9 +282,9 @@ def sbatch(script: Path, *options: str) -> str:
 def submit_environment(script: str, environ: Mapping[str, str]) -> dict[str, str]:
     """Return the environment for sbatch, without variables that would change the job.
 
-    Variables of sbatch override the options in a script: those for options that the script sets
-    are removed. So are the variables that Slurm and MPI have set for a surrounding job, as of a
-    notebook on a compute node: the new job would inherit its cores and memory.
+    ``SBATCH_*`` variables override ``#SBATCH`` lines, so those that conflict with the script are
+    removed. So are the Slurm and MPI variables of an enclosing job, such as a notebook on a compute
+    node, because the new job would inherit its cores and memory.
 
     >>> submit_environment("#SBATCH --time=5", {"SBATCH_TIMELIMIT": "9", "SBATCH_ACCOUNT": "a"})
     {'SBATCH_ACCOUNT': 'a'}
@@ -305,10 +306,10 @@ def submit_environment(script: str, environ: Mapping[str, str]) -> dict[str, str
 
 
 def apply_sbatch_arguments(settings: Settings) -> Settings:
-    """Return the settings with the changes by ``sbatch_args``, which override them in Slurm.
+    """Update the settings with the ``sbatch_args`` that override them.
 
     Raises:
-        OptionError: a number of ranks that does not spread evenly over the nodes.
+        OptionError: ``--ntasks`` is not divisible by the number of nodes.
     """
     found: dict[str, Any] = {}
     total = 0
@@ -326,8 +327,8 @@ def apply_sbatch_arguments(settings: Settings) -> Settings:
     if total:
         if total % settings.nodes:
             raise OptionError(
-                f"--ntasks={total} ranks do not spread evenly over {settings.nodes} nodes; give "
-                "--nodes and --tasks-per-node"
+                f"--ntasks={total} ranks do not spread evenly over {settings.nodes} nodes; use "
+                "--nodes and --tasks-per-node instead"
             )
         settings = replace(settings, tasks_per_node=total // settings.nodes)
     return settings

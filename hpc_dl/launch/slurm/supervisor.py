@@ -1,11 +1,11 @@
-"""Requeue a Slurm job after a preemption, a lost node or the end of its time.
+"""Requeue a Slurm job after a preemption, a node failure or its time limit.
 
-``job.sbatch`` runs as a child of this program, on the first node of the job. On the signal that its
-time is nearly over, or that another job needs its nodes, the ranks save and end. `decide` then
-chooses whether the job ends, is requeued, or runs its script again.
+This program runs on the job's first node, with ``job.sbatch`` as its child. When Slurm signals the
+time limit or a preemption, the ranks save and exit. `decide` then chooses whether to end the job,
+requeue it, or rerun its script.
 
-This file also runs alone, outside the job's Python environment: Python 3.6 and the standard library
-have to suffice.
+This file runs outside the job's Python environment, so it may use only Python 3.6 and the standard
+library.
 """
 
 import argparse
@@ -22,10 +22,10 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import List, MutableMapping, NamedTuple, Optional, Sequence
 
-#: What `decide` returns: end the job, requeue it, restart its script in the same job, or find out
-#: which nodes are lost and decide again.
+#: The actions of `decide`: end the job, requeue it, rerun its script in the same allocation, or
+#: look for failed nodes and decide again.
 END, REQUEUE, RESTART, CHECK_NODES = "end", "requeue", "restart", "check nodes"
-#: A job ends after this many starts in a row without a save, as it makes no progress.
+#: A job that starts this many times in a row without saving makes no progress, and is ended.
 MAX_UNSAVED_STARTS = 5
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGCHLD)
 #: New files that do not count as a save: logs, figures, and files that a `Checkpointer` writes
@@ -37,14 +37,14 @@ _NO_SAVE = re.compile(
 
 
 class Restarts(NamedTuple):
-    """The limits and options for starting a job again.
+    """A job's restart counts and policy.
 
     Args:
-        used: how often it was requeued.
-        allowed: how often it may be.
-        unsaved: starts in a row without a save; 0 if this one has saved.
-        after_errors: also requeue after an error of the script, if this start has saved.
-        in_place: an elastic job runs its script again without the lost nodes, and is not requeued.
+        used: The number of requeues so far.
+        allowed: The maximum number of requeues.
+        unsaved: The number of consecutive starts without a save; 0 if this start has saved.
+        after_errors: Whether to also requeue after a script error, if this start has saved.
+        in_place: Whether to rerun the script without failed nodes instead of requeueing.
     """
 
     used: int = 0
@@ -55,7 +55,7 @@ class Restarts(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """What to do with a job: one of the actions, the reason, and the exit code."""
+    """The action to take for a job, with its reason and exit code."""
 
     action: str
     reason: str = ""
@@ -69,15 +69,16 @@ def decide(
     signalled: bool,
     restarts: Restarts,
 ) -> Decision:
-    """Decide what to do with a job whose script has ended.
+    """Decide what to do with a job whose script has exited.
 
     Args:
-        exit_code: the script's; mpirun returns 0 also after it has lost a node.
-        outcome: what the ranks have written: ``finished``, ``saved``, ``unfit`` (a node is not fit
-            for training) or nothing. The script may write ``end REASON`` or ``requeue REASON``.
-        lost_nodes: the nodes that do not answer; None if that is not known yet.
-        signalled: whether the job got a signal to stop.
-        restarts: the limits and options for starting it again.
+        exit_code: The script's exit code. mpirun may return 0 even after a node failure.
+        outcome: ``finished``, ``saved`` or ``unfit`` (a node failed the preflight) as written by
+            the
+            ranks, ``end REASON`` or ``requeue REASON`` as written by the script, or empty.
+        lost_nodes: The unresponsive nodes, or None if they have not been checked yet.
+        signalled: Whether the job received a stop signal.
+        restarts: The job's restart counts and policy.
     """
     request, _, reason = outcome.partition(" ")
     if request == "end":
@@ -89,15 +90,15 @@ def decide(
     elif exit_code == os.EX_TEMPFAIL or request == "saved":
         reason = "saved"
     elif signalled or exit_code == 128 + signal.SIGTERM:
-        # Slurm may end the ranks of a preempted job without a signal to this program.
+        # Slurm may terminate a preempted job's ranks without signaling the supervisor.
         reason = "stopped before it had saved"
     elif lost_nodes is None:
         return Decision(CHECK_NODES)
     elif lost_nodes or request == "unfit":
         lost = "lost " + ", ".join(lost_nodes)
-        reason = lost if lost_nodes else "not every node is fit for training"
+        reason = lost if lost_nodes else "a node failed the preflight check"
         if restarts.in_place:
-            return Decision(RESTART, f"{reason}; continues on the others")
+            return Decision(RESTART, f"{reason}; continuing on the other nodes")
     elif exit_code == 0:
         reason = "the launcher reports success, but rank 0 did not finish the script"
         return Decision(END, reason, 1)
@@ -106,14 +107,16 @@ def decide(
     else:
         return Decision(END, f"failed with exit code {exit_code}", exit_code)
     if restarts.unsaved >= MAX_UNSAVED_STARTS:
-        return Decision(END, f"{reason}; five starts in a row have saved nothing")
+        return Decision(END, f"{reason}; giving up after five starts in a row without a checkpoint")
     if restarts.used >= restarts.allowed:
-        return Decision(END, f"{reason}; not started again, after {restarts.allowed} times")
+        return Decision(
+            END, f"{reason}; not requeued, because the limit is {restarts.allowed} restarts"
+        )
     return Decision(REQUEUE, reason)
 
 
 class Supervisor:
-    """Runs the job script, and carries out what `decide` returns."""
+    """Runs the job script, and carries out the result of `decide`."""
 
     def __init__(self, options: argparse.Namespace, environ: MutableMapping[str, str]) -> None:
         self.options, self.environ = options, environ
@@ -129,14 +132,16 @@ class Supervisor:
     def main(self) -> int:
         """Run the job; return its exit code."""
         self.claim_run_directory()
-        if os.path.exists(self.path("nodes")):  # the last start was cut off
+        if os.path.exists(self.path("nodes")):  # The previous start was killed.
             nodes = "--nodes=" + self.read("nodes").strip()
             states = ("--states=down,fail,no_respond", "--format=%N")
             down = call("sinfo", "--noheader", "--Node", nodes, *states) or ""
             self.append("excluded", *sorted(set(down.split())))
             self.remove("nodes")
         elif self.read("outcome").strip() == "finished":
-            text = "nothing to do: the run has finished; for another one take another folder"
+            text = (
+                "nothing to do: the run has finished; use a different run directory for a new one"
+            )
             return self.end(0, text)
         started_before = os.path.exists(self.path("history"))
         self.append("nodes", self.nodes)
@@ -156,9 +161,9 @@ class Supervisor:
             started_before = True
 
     def claim_run_directory(self) -> None:
-        """End this program if another job uses the run directory.
+        """Lock the run directory for this job, or exit if another job holds it.
 
-        The claim is a symbolic link to the id of the job: only one job can make it.
+        The lock is a symbolic link to the job ID, which only one job can create.
         """
         claim, moved = self.path("owner"), self.path(f"owner.{self.id}")
         while True:
@@ -169,7 +174,7 @@ class Supervisor:
             except FileExistsError:
                 pass
             except OSError as error:
-                write(f"cannot write in {self.options.run}: {error.strerror}")
+                write(f"cannot write to {self.options.run}: {error.strerror}")
                 sys.exit(1)
             try:
                 owner = os.readlink(claim)
@@ -177,24 +182,26 @@ class Supervisor:
                     return
                 jobs = call("squeue", "--noheader", "--format=%A %t")
                 if jobs is None:
-                    write("squeue fails")
+                    write(
+                        "squeue failed, so it is unknown whether another job uses the run directory"
+                    )
                     sys.exit(1)
                 states = re.findall(rf"^{owner} (\w+)", jobs, re.MULTILINE)
-                if "CG" in states:  # it is about to end
+                if "CG" in states:  # The owner is completing.
                     time.sleep(5)
                 elif states:
                     write(f"job {owner} uses {self.options.run}; wait for it or cancel it")
                     sys.exit(2)
                 else:  # that job is gone
                     os.rename(claim, moved)
-                    if os.readlink(moved) != owner:  # another job was faster: the claim is its own
+                    if os.readlink(moved) != owner:  # Another job took the lock first; restore it.
                         os.symlink(os.readlink(moved), claim)
             except (FileExistsError, FileNotFoundError):  # another job has changed the claim
                 pass
             self.remove(f"owner.{self.id}")
 
     def run_script(self) -> Optional[int]:
-        """Run the job script; return its exit code, or None if the job's time is over before."""
+        """Run the job script, and return its exit code, or None if the time limit comes first."""
         self.remove("outcome", "failure")
         own = {"HPC_DL_SUPERVISOR": str(os.getpid()), "HPC_DL_LAUNCH_PORT": str(free_port())}
         script = subprocess.Popen(
@@ -215,8 +222,8 @@ class Supervisor:
                 if state.timed_out:
                     return None
                 if state.ending and state.preempted and self.start < self.options.restarts:
-                    # Without a grace time Slurm may kill the ranks, and this program with them,
-                    # before they have saved.
+                    # Without a grace time, Slurm may kill the ranks and the supervisor before the
+                    # save completes.
                     self.requeued = call("scontrol", "requeue", self.job) is not None
 
     def judge(self, exit_code: Optional[int]) -> Decision:
@@ -241,7 +248,7 @@ class Supervisor:
         )
         decision = decide(exit_code, outcome, None, self.signalled, restarts)
         if decision.action == CHECK_NODES:
-            # An elastic job keeps the nodes that it has lost before, and does not use them.
+            # An elastic job's allocation still includes the nodes that failed earlier.
             known = self.read("excluded").split() if options.elastic else []
             lost = find_lost_nodes(self.nodes, known)
             self.append("excluded", *lost)
@@ -253,19 +260,19 @@ class Supervisor:
         return decision
 
     def first_failure(self) -> int:
-        """Return the exit code of a rank for whose failure the others were ended; else 0."""
+        """Return the exit code of the rank whose failure aborted the job, or 0."""
         try:
             exit_code = int(os.readlink(self.path("failure")))
         except (OSError, ValueError):
             return 0
-        # Where Slurm ends ranks, others may fail because they have lost them.
+        # When Slurm terminates ranks, others may fail merely because their peers are gone.
         state = job_state(self.job)
         return 0 if state.ending or state.preempted else exit_code
 
     def has_saved(self) -> bool:
-        """Return whether this start has saved: by a `Checkpointer`, or by code of the script.
+        """Return whether this start has saved, through a `Checkpointer` or the script's own code.
 
-        The latter, as ``torch.save``, leaves new files in the run directory or the current folder.
+        Calls such as ``torch.save`` are detected by new files in the run or working directory.
         """
         started = modified(self.path("nodes"))
         end = time.monotonic() + 5.0
@@ -280,7 +287,7 @@ class Supervisor:
                 if any(modified(path) > started for path in saves):
                     return True
                 if time.monotonic() > end:
-                    return True  # too many files to tell
+                    return True  # Too many files to check; assume that it has.
         return False
 
     def requeue(self, reason: str) -> int:
@@ -289,7 +296,7 @@ class Supervisor:
         if self.options.chain:
             links = call("squeue", "--noheader", "--format=%A", "--states=PENDING", *self.chain())
             if not links:
-                reason += "; no job of the chain is left: hpc-dl resume"
+                reason += "; no job of the chain is left, so run `hpc-dl resume`"
                 return self.end(os.EX_TEMPFAIL, reason)
             self.exclude_failed_nodes(",".join(links.split()))
             return self.end(0, f"{reason}; the next job of the chain continues")
@@ -301,7 +308,9 @@ class Supervisor:
             self.log(f"{reason}; requeued")
             by_slurm = state.preempted and slurm_requeues(self.environ)
             if not (self.requeued or by_slurm or call("scontrol", "requeue", self.job) is not None):
-                reason = "Slurm does not requeue it: hpc-dl resume, or --template chain"
+                reason = (
+                    "Slurm refused to requeue the job; run `hpc-dl resume`, or use --template chain"
+                )
                 return self.end(os.EX_TEMPFAIL, reason)
         self.exclude_failed_nodes(self.job)
         self.end_staging(keep=True)
@@ -322,7 +331,7 @@ class Supervisor:
         return exit_code
 
     def end_staging(self, keep: bool) -> None:
-        """Let the process that has staged files end; it removes them unless they are kept."""
+        """Stop the staging process, which removes the staged files unless ``keep`` is set."""
         name = self.read("staging/socket")
         if name:
             with socket.socket(socket.AF_UNIX) as link, suppress(OSError):  # it may be gone
@@ -333,14 +342,14 @@ class Supervisor:
             self.remove("staging/socket")
 
     def add_nodes(self) -> None:
-        """Queue the job again that adds nodes to this one; it has ended with the last start."""
+        """Resubmit the job that adds nodes to this one, which ended with the previous start."""
         before = self.read("grow").split()
         if before:
             try_call("scancel", *before)
         self.remove("grow")
         added = try_call("sbatch", "--parsable", self.path("grow.sbatch"))
         if added is None:
-            self.log("no nodes will be added, as sbatch fails on this one")
+            self.log("no nodes will be added, because sbatch failed on this node")
         else:
             self.append("grow", added.strip().split(";")[0])
 
@@ -349,23 +358,23 @@ class Supervisor:
         return ["--name=" + self.environ["SLURM_JOB_NAME"], f"--user={os.getuid()}"]
 
     def exclude_failed_nodes(self, jobs: str) -> None:
-        """Keep jobs off the nodes that have failed under this run, or were too slow."""
+        """Add this run's failed and straggling nodes to the exclude list of ``jobs``."""
         nodes = sorted(set(self.read("excluded").split() + self.read("slow").split()))
         if nodes:
             listed = ",".join([*filter(None, [self.options.exclude]), *nodes])
             try_call("scontrol", "update", f"JobId={jobs}", f"ExcNodeList={listed}")
 
     def log(self, text: str) -> None:
-        """Write into the job's log, and into the history that ``hpc-dl status`` shows."""
+        """Write a line to the job's log and to the history that ``hpc-dl status`` shows."""
         write(text)
         self.append("history", f"{time.time():.0f} {self.id} {self.start} {text}")
 
     def path(self, name: str) -> str:
-        """Return the path of a file that is kept from one start to the next."""
+        """Return the path of a state file, which persists across requeues."""
         return os.path.join(self.options.run, "slurm", name)
 
     def read(self, name: str) -> str:
-        """Return the content of a file; nothing if it cannot be read."""
+        """Return the contents of a state file, or an empty string if it cannot be read."""
         try:
             return Path(self.path(name)).read_text("utf-8", "surrogateescape")
         except OSError:
@@ -375,7 +384,7 @@ class Supervisor:
         try:
             with open(self.path(name), "a", encoding="utf-8", errors="surrogateescape") as file:
                 file.writelines(f"{line}\n" for line in lines)
-        except OSError as error:  # a full disk does not keep the job from being requeued
+        except OSError as error:  # A full disk must not prevent a requeue.
             write(f"cannot write {self.path(name)}: {error.strerror}")
 
     def remove(self, *names: str) -> None:
@@ -385,12 +394,13 @@ class Supervisor:
 
 
 def free_port() -> int:
-    """Return a port of this machine that is free, as are some after it.
+    """Return the first of 16 consecutive free ports on this machine.
 
-    Systems give later ones to connections, also between this call and the use of the port.
+    They are below the ephemeral range, where an outgoing connection could take one before it is
+    used.
     """
     port = 0
-    # Not from the numbers that the caller has seeded.
+    # Independent of the caller's random seed.
     for port in random.SystemRandom().sample(range(20000, 29000), 100):
         with ExitStack() as probes, suppress(OSError):
             for number in range(port, port + 16):
@@ -400,7 +410,7 @@ def free_port() -> int:
 
 
 class JobState(NamedTuple):
-    """Whether Slurm ends a job, for its time limit, or for another job that needs its nodes."""
+    """Whether Slurm is ending a job, and whether the cause is its time limit or a preemption."""
 
     ending: bool
     timed_out: bool
@@ -409,7 +419,7 @@ class JobState(NamedTuple):
 
 
 def job_state(job: str) -> JobState:
-    """Return the state of a job."""
+    """Query a job's state with scontrol."""
     shown = call("scontrol", "--oneliner", "show", "job", job) or ""
     signs = (r"JobState=\S*COMPLETING", "Reason=TimeLimit", r"PreemptTime=\d")
     ending, timed_out, preempted = (re.search(sign, shown) is not None for sign in signs)
@@ -419,10 +429,10 @@ def job_state(job: str) -> JobState:
 
 
 def slurm_requeues(environ: MutableMapping[str, str]) -> bool:
-    """Return whether Slurm requeues a preempted job that ends within its grace time.
+    """Return whether Slurm itself requeues a preempted job that exits within its grace time.
 
-    It does so from 24.05 on where the ``PreemptMode`` is REQUEUE. A job that requeues itself then
-    is requeued once more at its next end, also at a good one.
+    Slurm 24.05 and later do so if ``PreemptMode`` is REQUEUE. A job that also requeues itself is
+    then requeued once more when it next exits, even on success.
     """
     config = call("scontrol", "show", "config") or ""
     version = re.search(r"SLURM_VERSION *= *(\d+)\.(\d+)", config)
@@ -438,9 +448,9 @@ def slurm_requeues(environ: MutableMapping[str, str]) -> bool:
 
 
 def find_lost_nodes(nodes: str, known: Sequence[str] = ()) -> List[str]:
-    """Return the nodes whose Slurm daemon does not answer, without those that are known.
+    """Return the nodes, other than ``known``, whose slurmd does not respond.
 
-    If most of them do not answer, the network has failed, and none counts as lost.
+    If most nodes are unreachable, the network is at fault, and no node is reported.
     """
     config = call("scontrol", "show", "config") or ""
     port = int(re.findall(r"SlurmdPort *= *(\d+)|$", config)[0] or 6818)
@@ -466,9 +476,9 @@ def answers_at(address: str, port: int, timeout: float = 15.0) -> bool:
 
 
 def call(*command: str) -> Optional[str]:
-    """Return what one of Slurm's programs prints; None if Slurm refuses three times.
+    """Return a Slurm command's stdout, or None if Slurm rejects the command three times.
 
-    This waits for a controller that is away.
+    While the controller is down, this keeps retrying.
     """
     refusals = 0
     while True:
@@ -482,7 +492,7 @@ def call(*command: str) -> Optional[str]:
 
 
 def try_call(*command: str) -> Optional[str]:
-    """Return what a program prints; None if it fails or does not answer."""
+    """Run a command once, and return its stdout, or None if it fails or times out."""
     pipe = subprocess.PIPE
     # `hpc-dl submit` rejects invalid values. Here, one must not prevent a requeue.
     given = os.environ.get("HPC_DL_SLURM_TIMEOUT", "")
@@ -498,7 +508,7 @@ def try_call(*command: str) -> Optional[str]:
 
 
 def modified(path: str) -> int:
-    """Return when a file was written last, in nanoseconds; 0 if it is not there."""
+    """Return a file's modification time in nanoseconds, or 0 if it does not exist."""
     try:
         return os.lstat(path).st_mtime_ns
     except OSError:
@@ -506,15 +516,15 @@ def modified(path: str) -> int:
 
 
 def write(text: str) -> None:
-    """Write a line into the job's log at once, whatever the locale."""
-    with suppress(OSError):  # a job is also requeued if the disk is full
+    """Write an unbuffered line to the job's log, in UTF-8 regardless of the locale."""
+    with suppress(OSError):  # A full disk must not prevent a requeue.
         os.write(1, f"hpc-dl: {text}\n".encode("utf-8", "surrogateescape"))
 
 
 def main() -> int:
-    """Run a job script under supervision; the template ``_supervisor.j2`` gives the options."""
+    """Run a job script under supervision, with the options that ``_supervisor.j2`` passes."""
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-    for number in SIGNALS:  # what starts with a signal ignored, as this program, cannot handle it
+    for number in SIGNALS:  # bash cannot trap a signal that it inherits as ignored.
         signal.signal(number, signal.SIG_DFL)
     parser = argparse.ArgumentParser()
     parser.add_argument("--restarts", type=int, default=100)
