@@ -133,7 +133,7 @@ def test_ranks_that_only_torch_can_connect(setup: Setup, monkeypatch: pytest.Mon
 @pytest.mark.parametrize(("rank", "size"), [("2", "2"), ("x", "2"), ("0", "two")])
 def test_numbers_that_cannot_be_a_rank(setup: Setup, rank: str, size: str) -> None:
     setup(Machine({"RANK": rank, "WORLD_SIZE": size}))
-    with pytest.raises(OptionError, match=f"RANK='{rank}' WORLD_SIZE='{size}': give the number"):
+    with pytest.raises(OptionError, match=f"RANK='{rank}' WORLD_SIZE='{size}': RANK must be"):
         choose("torch")
 
 
