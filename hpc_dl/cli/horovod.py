@@ -113,7 +113,7 @@ def build(
         _check_loads(chosen)
         console.print("[green]installed; it loads[/green]")
     else:
-        console.print("[green]this very build is installed already[/green]")
+        console.print("[green]this build is already installed[/green]")
 
 
 def _describe_plan(chosen: BuildPlan) -> str:
@@ -147,7 +147,7 @@ def _progress_bar(console: Console, jobs: int) -> Iterator[Report]:
 
 
 def _log_progress(console: Console) -> Report:
-    """Print a line after each tenth of the build, where the output is a log."""
+    """Return a callback that prints a line every 10%, for output that is not a terminal."""
     start = time.monotonic()
     printed = 0
 
@@ -206,7 +206,7 @@ def _print_status(console: Console, state: installed.Status) -> None:
 
 
 def _print_build_key(console: Console, state: installed.Status) -> None:
-    """Print the key of the installed wheel, and how that of a new build would differ."""
+    """Print the installed wheel's cache key, and how a new build's key would differ."""
     if state.origin is None:
         console.print("built with: not known, no wheel here is the installed one", soft_wrap=True)
         return
@@ -217,7 +217,7 @@ def _print_build_key(console: Console, state: installed.Status) -> None:
     for difference in state.differences:
         console.print(f"[yellow]{escape(difference)}[/yellow]", soft_wrap=True)
     if state.differences:
-        console.print("for a build that fits: [bold]hpc-dl horovod build[/bold]")
+        console.print("to rebuild for this environment: [bold]hpc-dl horovod build[/bold]")
 
 
 def _table_row(framework: installed.FrameworkState) -> tuple[Any, ...]:

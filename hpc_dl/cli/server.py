@@ -11,12 +11,12 @@ from hpc_dl.errors import OptionError
 from hpc_dl.launch.elastic.starters import SERVER_MODULE
 from hpc_dl.launch.processes import process_environments
 
-#: Seconds that a server has to hand over its shards.
+#: Seconds for a server to hand over its shards.
 HANDOVER_TIMEOUT = 600.0
 
 
 def _jobs() -> dict[str, str]:
-    """Return address -> secret of the jobs of this user with a process on this machine."""
+    """Return the secret by roster address for this user's jobs with a process on this machine."""
     return {
         variables[ROSTER]: variables[ROSTER_SECRET]
         for _, variables in process_environments()
@@ -28,13 +28,13 @@ def _choose(job: str | None) -> tuple[str, str]:
     """Return the address of a job and its secret.
 
     Raises:
-        OptionError: there is no job, or several and none is named.
+        OptionError: There is no job, or there are several and none was named.
     """
     jobs = _jobs()
     if not jobs:
         raise OptionError(
-            "no job with servers runs here for this user; call this where one of its ranks is, "
-            "after hpc-dl launch --servers 1 ..."
+            "no job with servers runs here for this user; start one with `hpc-dl launch "
+            "--servers 1 ...`, and run this command on a machine with one of its ranks"
         )
     if job is None and len(jobs) > 1:
         raise OptionError(f"there are {len(jobs)} jobs: name one with --job {' | '.join(jobs)}")
@@ -82,7 +82,7 @@ def remove(number: int, job: str | None) -> None:
     if number not in servers:
         raise OptionError.unknown("server", number, servers)
     if len(servers) == 1:
-        raise OptionError(f"server {number} is the only one left; add another one before")
+        raise OptionError(f"server {number} is the only one left; add another one first")
     member.drain(number)
     has_left = member.wait(
         lambda: number not in (*member.view.servers, *member.view.leaving), HANDOVER_TIMEOUT
@@ -90,7 +90,7 @@ def remove(number: int, job: str | None) -> None:
     member.leave()
     if not has_left:
         raise OptionError(
-            f"server {number} still hands over its shards, after {HANDOVER_TIMEOUT:g} s"
+            f"server {number} is still handing over its shards after {HANDOVER_TIMEOUT:g} s"
         )
     click.echo(f"server {number} has left")
 

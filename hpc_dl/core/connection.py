@@ -272,7 +272,7 @@ class Channel:
         selector.register(self._link, selectors.EVENT_READ, self)
 
     def send(self, encoded: bytes) -> None:
-        """Send a result of ``encode_json``; a slow receiver never blocks the caller."""
+        """Send a result of ``encode_json``. A slow receiver never blocks the caller."""
         if self.closed:
             return
         self._unsent.append(memoryview(encoded))

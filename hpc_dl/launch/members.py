@@ -1,7 +1,7 @@
-"""Start workers and parameter servers, of which some may be lost while the others continue.
+"""The launcher of fault-tolerant jobs: elastic jobs, and jobs with parameter servers.
 
-``python -m hpc_dl.launch.members`` takes the place of mpirun for such jobs. This process keeps the
-membership of the job (`Roster`). Its exit code is 0 if a worker finished and none failed.
+``python -m hpc_dl.launch.members`` replaces mpirun for such jobs, and runs their membership service
+(`Roster`). Its exit code is 0 if a worker finished and none failed.
 """
 
 import os
@@ -43,34 +43,36 @@ WORKER_MODULE = ("-m", "hpc_dl.launch.worker")
 #: Signals that ask a job to end, or to save and end. The workers handle them.
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 _POLL_INTERVAL = 0.05
-#: Seconds that servers have to end by themselves after the last worker.
+#: Seconds for servers to exit on their own after the last worker.
 _SERVER_TIMEOUT = 10.0
 #: Open files that this process needs besides those for each member.
 _OTHER_FILES = 128
 
 
 @click.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
-@click.option("--workers", type=int, required=True, help="How many run the script.")
-@click.option("--servers", type=int, required=True, help="How many serve them.")
-@click.option("--hosts", default="", help="Other machines, as name:ranks,name:ranks.")
-@click.option("--export", "exported", multiple=True, help="A variable for ranks there.")
+@click.option("--workers", type=int, required=True, help="Number of workers.")
+@click.option("--servers", type=int, required=True, help="Number of parameter servers.")
+@click.option("--hosts", default="", help="Remote hosts, as name:ranks,name:ranks.")
+@click.option("--export", "exported", multiple=True, help="Variable to pass on to remote ranks.")
 @click.option(
-    "--srun", is_flag=True, help="In both parts of a heterogeneous Slurm job, or in an elastic one."
+    "--srun",
+    is_flag=True,
+    help="Start the processes with srun, in a heterogeneous or elastic Slurm job.",
 )
-@click.option("--node-ranks", type=int, default=1, help="Slots of each node of an elastic one.")
-@click.option("--worker-cpus", type=int, default=0, help="Cores of each, for srun.")
-@click.option("--server-cpus", type=int, default=0, help="Likewise.")
-@click.option("--srun-arg", "srun_args", multiple=True, help="One more argument for srun.")
-@click.option("--output", help="Ignored; Open MPI has it. Output of other hosts is always tagged.")
-@click.option("--elastic", metavar="MIN:MAX", help="How many workers there may be.")
+@click.option("--node-ranks", type=int, default=1, help="Slots per node of an elastic Slurm job.")
+@click.option("--worker-cpus", type=int, default=0, help="Cores per worker, for srun.")
+@click.option("--server-cpus", type=int, default=0, help="Cores per server, for srun.")
+@click.option("--srun-arg", "srun_args", multiple=True, help="Additional argument for srun.")
+@click.option("--output", help="Ignored, for mpirun compatibility. Remote output is always tagged.")
+@click.option("--elastic", metavar="MIN:MAX", help="Range of the number of workers.")
 @click.option(
     "--elastic-timeout",
     type=float,
     default=DEFAULT_ELASTIC_TIMEOUT,
-    help="Seconds to wait with fewer.",
+    help="Seconds to wait with fewer than MIN workers.",
 )
-@click.option("--spares", type=int, default=0, help="Workers that wait for the loss of others.")
-@click.option("--discover", help="Prints the present hosts.")
+@click.option("--spares", type=int, default=0, help="Number of standby workers.")
+@click.option("--discover", help="Script that prints the available hosts.")
 @click.argument("script", nargs=-1, type=click.UNPROCESSED)
 def main(
     workers: int,
@@ -89,8 +91,8 @@ def main(
     discover: str | None,
     script: tuple[str, ...],
 ) -> None:
-    """Run a job to its end; the rest are arguments of ``hpc_dl.launch.worker``."""
-    # Servers, too: the worker module gives each process its number under Slurm.
+    """Run a fault-tolerant job. SCRIPT is passed to ``hpc_dl.launch.worker``."""
+    # Servers also start through the worker module, which assigns their numbers under Slurm.
     python = [sys.executable, *WORKER_MODULE]
     exported = (*exported, IGNORE_SIZE_LIMITS)
     supervisor: JobSupervisor | ElasticSupervisor
@@ -139,10 +141,10 @@ def main(
 
 
 def raise_file_limit(members: int, files_each: int) -> None:
-    """Raise the soft limit on open files to the hard limit; members inherit it, also from srun.
+    """Raise the soft limit on open files, which members inherit even through srun.
 
     Raises:
-        LaunchError: The limit is too low for so many members.
+        LaunchError: The hard limit is too low for this many members.
     """
     needed = members * files_each + _OTHER_FILES
     if (limit := raise_open_file_limit(needed)) < needed:
@@ -160,7 +162,7 @@ class JobSupervisor:
         self._workers = job.workers
         self._signals: deque[int] = deque()
         self._started: list[StartedProcess] = []
-        #: Members whose exit the roster knows.
+        #: Members whose exit has been reported to the roster.
         self._reported: set[int] = set()
         self._roster = Roster(
             job.workers,
@@ -177,7 +179,7 @@ class JobSupervisor:
         self._signals.append(number)
 
     def wait(self) -> int:
-        """Return the exit code of the job, once all processes have ended that are not lost."""
+        """Wait until every process has exited or is lost, and return the job's exit code."""
         deadline, workers = float("inf"), set(range(self._workers))
         while running := self._running():
             while self._signals:
@@ -209,7 +211,7 @@ class JobSupervisor:
         return running
 
     def _report_exit(self, number: int, code: int) -> None:
-        """Tell the roster whether a member that has ended is lost, or has failed."""
+        """Report an exited member to the roster as either lost or failed."""
         roster = self._roster
         known = number in roster.finished or number in roster.lost
         if 0 < code < SIGNAL_CODES and code != os.EX_UNAVAILABLE and not known:
@@ -233,7 +235,7 @@ class JobSupervisor:
         return min(failed - {os.EX_UNAVAILABLE}, default=1)
 
     def _forward_signal(self, number: int) -> None:
-        """Send a signal to the workers. A Checkpointer takes it and the launcher's copy as one."""
+        """Forward a signal to the workers. A Checkpointer counts it and a duplicate as one."""
         if len(self._connected_workers) == self._workers:
             self._roster.signal(number)  # reaches other machines too: ssh forwards no signals
             return
@@ -243,7 +245,7 @@ class JobSupervisor:
 
     @property
     def _connected_workers(self) -> set[int]:
-        """The workers that have ever joined the job."""
+        """The workers that have ever connected to the roster."""
         return self._roster.connected & set(range(self._workers))
 
     def _process_of(self, number: int) -> Process | None:
@@ -251,7 +253,7 @@ class JobSupervisor:
         return next((s.process for s in self._started if list(s.members) == [number]), None)
 
     def _kill_member(self, number: int) -> None:
-        """End the process of an evicted member."""
+        """Kill the process of an evicted member."""
         if (process := self._process_of(number)) is not None:
             process.kill()
 

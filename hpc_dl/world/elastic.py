@@ -1,7 +1,7 @@
-"""Horovod's elastic interface: a training function that goes on when ranks are lost or join.
+"""``hvd.elastic``: Horovod's API for a training function that survives membership changes.
 
-``run`` calls the function again after each change. What it has to know then lies in a ``State``:
-after a loss that of the last commit, which all ranks get from the first one.
+``run`` calls the function again after each change. The function keeps its progress in a ``State``,
+which is rolled back to the last commit after a failure and then broadcast from rank 0.
 """
 
 import copy
@@ -31,14 +31,14 @@ T = TypeVar("T")
 
 
 class HostsUpdatedInterrupt(RuntimeError):  # noqa: N818  (Horovod's name)
-    """Raised on all ranks when ranks are about to join or leave; ``run`` restarts the function.
+    """Raised on all ranks before ranks are added or removed; ``run`` restarts the function.
 
     Args:
         skip_sync: Ignored; accepted for Horovod compatibility. The state is always synchronized.
     """
 
     def __init__(self, skip_sync: bool = False):
-        super().__init__("ranks join or leave the job")
+        super().__init__("ranks are being added to or removed from the job")
         self.skip_sync = skip_sync
 
 
@@ -108,7 +108,7 @@ class State:
         self.check_host_updates()
 
     def check_host_updates(self) -> None:
-        """Interrupt training if ranks are waiting to join or leave. Every rank must call it.
+        """Interrupt training if ranks are to be added or removed. Every rank must call it.
 
         Raises:
             HostsUpdatedInterrupt: Raised on all ranks in the same call, and caught by ``run``.
@@ -197,18 +197,18 @@ class ObjectState(State):
 
 S = TypeVar("S", bound=State)
 _functions: list[str] = []
-"""Those under ``run``."""
-#: What ends a training function that a rank calls before it has joined the others.
+"""The functions decorated with ``run``."""
+#: The errors that end a new rank's warm-up call of the training function.
 _NEEDS_OTHERS = (HostsUpdatedInterrupt, UnsupportedError, CheckpointError)
 
 
 def has_elastic_functions() -> bool:
-    """Tell whether the script has defined functions under ``run``, in which ranks join."""
+    """Return whether the script has decorated any function with ``run``."""
     return bool(_functions)
 
 
 def run(function: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[S, P], T]:
-    """Decorate a training function so that it survives ranks failing, leaving or joining.
+    """Decorate a training function so that it survives rank failures and changes of size.
 
     The function's first argument is a ``State``, which is synchronized before each call. After a
     rank failure, the survivors roll back to their last commit and call the function again. After a
@@ -234,19 +234,19 @@ def run(function: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[S, P],
 
 
 class _ElasticRun:
-    """One call of a function under ``run``, in a job whose ranks may change.
+    """One call of a function decorated with ``run`` in an elastic job.
 
-    Calls are not made again after a loss meanwhile: each raises an error, and all ranks that are
-    left meet where the function begins, whatever they were doing.
+    Collectives are not retried during the call. They raise an error after a loss, and the survivors
+    meet again at the start of the function, wherever they were.
     """
 
     def __init__(self, world: World, comm: ElasticCommunicator, state: State):
         self._world, self._comm, self._state = world, comm, state
         world.elastic_calls += 1
         self._has_state = not comm.is_new
-        """Whether this rank has a state of the job's training, or only one to begin with."""
+        """Whether this rank has the job's training state, rather than only an initial one."""
         self._waits_since: float | None = None
-        """When the wait for more ranks began; a loss meanwhile does not prolong it."""
+        """When the wait for more ranks began. A loss during the wait does not extend it."""
 
     def call(self, train: Callable[[], T]) -> T:
         """Call the function until all ranks have finished it."""
@@ -263,10 +263,10 @@ class _ElasticRun:
             comm.repeats, world.in_elastic_call = True, False
 
     def _prepare(self, train: Callable[[], object]) -> None:
-        """Call the function alone; it ends with an error at its first step or commit.
+        """Warm up by calling the function alone, until it raises at its first step or commit.
 
-        Any other error ends this rank, such as data that are missing on its host. After it has
-        joined, that would end the job.
+        Any other error, such as data missing on this host, ends only this rank. After admission, it
+        would end the job.
         """
         self._world.group.steps_alone = 0
         try:
@@ -274,7 +274,7 @@ class _ElasticRun:
         except Exception as error:
             if not _needs_others(error):
                 raise
-            log.debug("this rank has prepared its training, and joins the others: %s", error)
+            log.debug("this rank has warmed up and is requesting admission: %s", error)
 
     def _call(self, train: Callable[[], T]) -> T:
         comm = self._comm
@@ -295,11 +295,11 @@ class _ElasticRun:
                 pass
             except Exception as error:
                 if isinstance(error, TooFewRanksError) and not self._has_state:
-                    comm.member.withdraw(str(error))  # so that the others save, without it
+                    comm.member.withdraw(str(error))  # so that the others can save without it
                     raise
                 if not comm.is_broken and not isinstance(original_error(error), PeerFailedError):
                     raise
-                has_ended = comm.regroup()  # the last vote, as another rank knows, and has gone on
+                has_ended = comm.regroup()  # whether the last vote succeeded on another rank
                 if has_ended and has_finished:
                     return result
                 self._discard_step()
@@ -309,12 +309,12 @@ class _ElasticRun:
                 self._state.restore()
                 if comm.rank == 0:
                     log.warning(
-                        "%d rank(s) go back to the last commit, as others are lost", comm.size
+                        "%d rank(s) roll back to the last commit after a rank failure", comm.size
                     )
             has_changed = True
 
     def _meet_others(self) -> None:
-        """Let ranks join and leave; no rank knows here what others have done before."""
+        """Admit and retire ranks. Here, no rank knows how far the others got."""
         comm = self._comm
         if comm.is_new:
             enter_job(comm)
@@ -328,7 +328,7 @@ class _ElasticRun:
 
     def _update_members(self) -> None:
         if self._world.elastic_calls > 1 and not has_too_few(self._comm):
-            return  # Ranks that join begin with their first call.
+            return  # New ranks start at their first call.
         saver = self._world.state_saver
         if self._waits_since is None:
             self._waits_since = time.monotonic()
@@ -342,7 +342,7 @@ class _ElasticRun:
             saver.end_with_too_few_ranks()
 
     def _discard_step(self) -> None:
-        """Forget what ranks have counted, as they may have made different calls, and the step."""
+        """Discard the current step and reset call counters, which may differ between ranks."""
         world, comm = self._world, self._comm
         comm.admission = comm.met_view
         if comm.met_view != world.sets_view:
@@ -352,28 +352,28 @@ class _ElasticRun:
             optimizer.discard_step()
 
     def _synchronize(self) -> None:
-        """Give all ranks the state of the first one."""
+        """Broadcast the state from rank 0."""
         world = self._world
         world.group.agree(CallSignature("sync", "hvd.elastic.run"))
         row = np.array([world.elastic_calls, self._has_state], np.int64)
         calls, have_state = self._comm.allgather_into_array(row).T.tolist()
         if len(set(calls)) > 1:
             raise UnsupportedError(
-                "a rank that was needed has joined the job, and makes its first call of a function "
-                f"under hvd.elastic.run, while the others are in call number {max(calls)}. Let one "
-                "function hold the whole training, or start the job again from a checkpoint"
+                "a new rank was admitted and is making its first call of a function under "
+                f"hvd.elastic.run, while the others are in call number {max(calls)}. Put all of "
+                "the training in one function, or restart the job from a checkpoint"
             )
         if not have_state[0]:
             raise UnsupportedError(
-                "all ranks that had the state of the training are lost, and those that are left "
-                "have just joined; start the job again from a checkpoint"
+                "all ranks that had the training state are lost, and only new ranks remain; "
+                "restart the job from a checkpoint"
             )
         self._state.sync()
         self._has_state = True
 
 
 def _needs_others(error: BaseException | None) -> bool:
-    """Tell whether a function has ended as this rank has yet to join the others."""
+    """Return whether an error was raised only because this rank has not been admitted yet."""
     while error is not None:
         if isinstance(original_error(error), _NEEDS_OTHERS):
             return True

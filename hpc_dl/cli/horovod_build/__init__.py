@@ -1,1 +1,1 @@
-"""Build Horovod for the frameworks at hand, and keep its wheels."""
+"""Build Horovod for the installed frameworks, and cache its wheels."""

@@ -1,4 +1,7 @@
-"""Build Horovod's wheel, once for each combination of frameworks, MPI and GPU libraries."""
+"""Compile and check Horovod's wheel, once per combination of frameworks, MPI and GPU libraries.
+
+After a failed build, the error names the first compiler error in the log and a likely remedy.
+"""
 
 import contextlib
 import functools
@@ -34,17 +37,17 @@ Progress = Callable[[int], None]
 def build(
     request: BuildRequest, plan: BuildPlan, environ: Mapping[str, str], progress: Progress
 ) -> CachedWheel:
-    """Return the wheel of this plan from the cache, or build it.
+    """Return the cached wheel for a plan, building it if necessary.
 
     Args:
-        request: what the user asked for.
-        plan: what `plan_build` made of it.
-        environ: the present environment.
-        progress: called with the percentage that is done.
+        request: The user's options.
+        plan: The result of `plan_build`.
+        environ: The environment variables.
+        progress: Called with the percentage completed.
 
     Raises:
-        MissingComponentError: tools for the build are missing; all are listed.
-        BuildError: the build failed; the message has the first error and the likely remedy.
+        MissingComponentError: Build tools are missing. The message lists all of them.
+        BuildError: The build failed. The message has the first error and a likely remedy.
     """
     folder, key = request.wheel_folder, plan.key
     # Without the lock, which needs write access: a shared cache may be read-only.
@@ -98,8 +101,8 @@ def build_environment(
         **{
             name: value
             for name, value in environ.items()
-            # Of Horovod's own variables the user sets only those that the plan leaves open, such as
-            # compute capabilities.
+            # Pass on only the Horovod variables that the plan leaves open, such as compute
+            # capabilities.
             if not name.startswith("HOROVOD_")
             or name.startswith("HOROVOD_BUILD_")
             or name == "HOROVOD_CMAKE"
@@ -129,7 +132,7 @@ def build_environment(
 
 
 def _linkable_nccl(home: Path, cache: Path) -> Path:
-    """Return a folder with ``libnccl.so``, which NVIDIA's wheel has only as ``libnccl.so.2``."""
+    """Return a directory with ``libnccl.so``; NVIDIA's wheel has only ``libnccl.so.2``."""
     libraries = [home / name / "libnccl.so" for name in ("lib", "lib64")]
     versioned = home / "lib" / "libnccl.so.2"
     if any(library.exists() for library in libraries) or not versioned.exists():
@@ -156,11 +159,11 @@ _WRAPPED_PROGRAMS = {"mpicc": "opal_wrapper", "mpicxx": "opal_wrapper", "mpiexec
 
 @dataclass(frozen=True)
 class BuildPaths:
-    """Paths for a build, none of which holds a space.
+    """Paths for a build, none of which contains a space.
 
     Args:
-        python: the interpreter of this environment.
-        path: folders to put first on the PATH.
+        python: This environment's interpreter.
+        path: Directories to prepend to PATH.
     """
 
     python: Path
@@ -169,15 +172,15 @@ class BuildPaths:
 
 @contextlib.contextmanager
 def build_paths(mpi: Mpi, cache: Path) -> Iterator[BuildPaths]:
-    """Yield paths of Python and of the MPI's compiler wrapper that hold no space.
+    """Yield paths without spaces for Python and the MPI compiler wrapper.
 
-    TensorFlow's flags, Horovod's cmake files and Open MPI's compiler wrapper all split paths at
-    spaces. A symbolic link gives this environment another path: Python finds its packages, and
-    cmake its headers, relative to the path by which they were called.
+    TensorFlow's flags, Horovod's CMake files and Open MPI's compiler wrapper all split paths at
+    spaces. A symbolic link provides another path to this environment: Python finds its packages,
+    and CMake its headers, relative to the path by which they were invoked.
 
     Args:
-        mpi: the MPI to build with.
-        cache: the wheel cache. The link is made there, as linked libraries may contain its path.
+        mpi: The MPI library to build with.
+        cache: The wheel cache. The link is created there, as linked libraries may embed its path.
     """
     own = Path(sys.executable).parent
     if " " not in sys.prefix and " " not in os.fspath(mpi.mpicxx):
@@ -193,9 +196,9 @@ def build_paths(mpi: Mpi, cache: Path) -> Iterator[BuildPaths]:
         folder = Path(name)
         if " " in name:
             raise BuildError(
-                f"this environment ({sys.prefix}), the wheel cache and the folder for temporary "
-                "files all have spaces in their paths, which TensorFlow's build flags cannot "
-                "handle: set TMPDIR to a path without"
+                f"this environment ({sys.prefix}), the wheel cache and the temporary directory "
+                "all have spaces in their paths, which TensorFlow's build flags cannot handle: "
+                "set TMPDIR to a path without spaces"
             )
         alias = folder / "env"
         alias.symlink_to(sys.prefix, target_is_directory=True)
@@ -228,18 +231,18 @@ def compile_wheel(
     timeout: float,
     progress: Progress,
 ) -> Path:
-    """Compile a wheel.
+    """Compile a wheel with pip, and return its path.
 
     Args:
-        source: the folder of Horovod's source.
-        python: the interpreter whose pip runs the build, in a process group of its own.
-        settings: the environment variables of the build.
-        log: the file for its output.
-        timeout: seconds after which it is stopped.
-        progress: called with the percentage that is done.
+        source: Horovod's source directory.
+        python: The interpreter whose pip runs the build, in its own process group.
+        settings: The environment variables of the build.
+        log: The file for the build's output.
+        timeout: Seconds after which the build is stopped.
+        progress: Called with the percentage completed.
 
     Raises:
-        BuildError: the build failed; the message has the first error and the likely remedy.
+        BuildError: The build failed. The message has the first error and a likely remedy.
     """
     output = source.parent / "wheel"
     command = [os.fspath(python), "-m", "pip", "--disable-pip-version-check", "wheel"]
@@ -353,7 +356,10 @@ _REMEDIES = (
     ),
     (
         r"Could NOT find NCCL|nccl\.h: No such file|cannot find -lnccl",
-        "NCCL was not found: set NCCL_HOME to the folder with include/nccl.h, or pass --gpu mpi",
+        (
+            "NCCL was not found: set NCCL_HOME to the directory with include/nccl.h, or pass --gpu "
+            "mpi"
+        ),
     ),
     (
         r"Could NOT find CUDA|CUDAToolkit|cuda_runtime(?:_api)?\.h: No such file|nvcc: not found"
@@ -363,12 +369,14 @@ _REMEDIES = (
     ),
     (
         r"Unsupported gpu architecture|unsupported GNU version|host_config\.h",
-        "this CUDA and this compiler do not fit together: load a GCC that this CUDA supports, and "
-        "set HOROVOD_BUILD_CUDA_CC_LIST to your GPUs' compute capabilities (for example 80,90)",
+        (
+            "this CUDA version does not support this compiler: load a supported GCC, and set "
+            "HOROVOD_BUILD_CUDA_CC_LIST to your GPUs' compute capabilities (for example 80,90)"
+        ),
     ),
     (
         r"CMake \d\S* or higher is required|compatibility with CMake <|Policy CMP",
-        "this cmake does not fit: `pip install 'cmake>=3.18'`",
+        "this cmake version is not supported: `pip install 'cmake>=3.18'`",
     ),
     (
         r"CMAKE_CXX_COMPILER|CMAKE_C_COMPILER|No CMAKE_\w+ could be found|g\+\+: not found"
@@ -377,12 +385,14 @@ _REMEDIES = (
     ),
     (
         r"C\+\+17|c\+\+17|std::optional|std::string_view|is not a member of .std.",
-        f"the compiler does not know enough C++17: GCC {MIN_GCC} or newer (`module load gcc`, or "
-        "set CXX)",
+        (
+            f"the compiler lacks C++17 support: use GCC {MIN_GCC} or newer (`module load gcc`, "
+            "or set CXX)"
+        ),
     ),
     (
         r"pkg_resources|distutils|setuptools",
-        "this setuptools does not fit: `pip install 'setuptools<81' wheel`",
+        "this setuptools version is not supported: `pip install 'setuptools<81' wheel`",
     ),
     (
         r"GLIBCXX|undefined reference to .*(?:cxx11|c10|tensorflow|tsl)",
@@ -464,10 +474,10 @@ _STRINGS_TAG, _RPATH_TAG, _RUNPATH_TAG = 5, 15, 29
 
 
 def site_paths(plan: BuildPlan) -> list[str]:
-    """Return the folders of the site's libraries, outside this environment and the system's.
+    """Return the directories of site libraries that are outside this environment and /usr.
 
     They are part of the wheel's key. All other libraries are found relative to the installed wheel,
-    or by the loader.
+    or by the dynamic loader.
     """
     own = Path(sys.prefix).resolve()
     searched = [] if plan.mpi.place == "environment" else [(Path(plan.mpi.place), "libmpi")]
@@ -483,16 +493,16 @@ def site_paths(plan: BuildPlan) -> list[str]:
 
 
 def check_contents(wheel: Path, plan: BuildPlan, environ: Mapping[str, str], log: Path) -> None:
-    """Refuse a wheel that lacks a framework, or whose libraries have foreign run paths.
+    """Reject a wheel that lacks a framework, or whose libraries have unexpected run paths.
 
     Args:
-        wheel: the file.
-        plan: what was built.
-        environ: the environment of the build.
-        log: the log of the build, for messages.
+        wheel: The wheel file.
+        plan: The build plan.
+        environ: The environment variables of the build.
+        log: The build log, which error messages refer to.
 
     Raises:
-        BuildError: the wheel is refused.
+        BuildError: The wheel is rejected.
     """
     with zipfile.ZipFile(wheel) as content:
         libraries = {n: content.read(n) for n in content.namelist() if n.endswith(".so")}
@@ -511,13 +521,13 @@ def check_contents(wheel: Path, plan: BuildPlan, environ: Mapping[str, str], log
 
 
 def run_paths(library: bytes) -> list[str]:
-    """Return the folders in the RPATH and RUNPATH of a shared library, in their order.
+    """Return the directories in the RPATH and RUNPATH of a shared library, in order.
 
     Args:
-        library: the content of the file.
+        library: The contents of the file.
 
     Raises:
-        BuildError: it is no 64-bit ELF file.
+        BuildError: It is not a 64-bit ELF file.
     """
     try:
         return _run_paths(library)

@@ -1,4 +1,4 @@
-"""The installed Horovod: install a wheel, and report whether it works with what is installed."""
+"""Install a Horovod wheel, and check that the installed Horovod works with the frameworks."""
 
 import json
 import os
@@ -19,8 +19,8 @@ from hpc_dl.errors import BuildError, HpcDlError
 _FRAMEWORK_MODULES = {"torch": "horovod.torch", "tensorflow": "horovod.tensorflow"}
 _PROBE_TIMEOUT = 180
 _INSTALL_TIMEOUT = 300
-#: Prints what one framework's Horovod was built with. It runs in a process of its own, as a library
-#: that does not fit crashes, and as the caller should not have to load a framework.
+#: Prints Horovod's build options for one framework. It runs in a subprocess, because an
+#: incompatible library crashes and the caller should not have to load a framework.
 _PROBE = """
 import importlib, json, sys
 hvd = importlib.import_module(sys.argv[1])
@@ -31,10 +31,10 @@ _REBUILD = "`hpc-dl horovod build`"
 
 
 def install_wheel(wheel: Path) -> bool:
-    """Install a wheel into this environment, unless these very files are installed already.
+    """Install a wheel into this environment, unless identical files are installed already.
 
     Returns:
-        whether anything was installed.
+        Whether anything was installed.
 
     Raises:
         BuildError: pip failed.
@@ -68,11 +68,11 @@ def is_installed(wheel: Path) -> bool:
 
 @dataclass(frozen=True)
 class Probe:
-    """Whether Horovod loads with one framework, and what it was built with.
+    """The result of loading Horovod with one framework.
 
     Args:
-        error: the last line of the error; empty if it loads.
-        built: whether ``mpi``, ``gloo``, ``nccl``, ``cuda`` and ``rocm`` are built in.
+        error: The last line of the error, or "" if it loads.
+        built: Whether ``mpi``, ``gloo``, ``nccl``, ``cuda`` and ``rocm`` are built in.
     """
 
     error: str = ""
@@ -80,7 +80,7 @@ class Probe:
 
 
 def probe(framework: str) -> Probe:
-    """Load Horovod with one framework in a process of its own."""
+    """Load Horovod with one framework in a subprocess."""
     command = [sys.executable, "-c", _PROBE, _FRAMEWORK_MODULES[framework]]
     environ = {**os.environ, "TF_CPP_MIN_LOG_LEVEL": "3"}
     try:
@@ -107,13 +107,13 @@ def compiled_versions() -> dict[str, str]:
 
 @dataclass(frozen=True)
 class FrameworkState:
-    """Horovod's state for one framework.
+    """Horovod's status for one framework.
 
     Args:
-        installed: the framework's version here, or None.
-        built_for: the version that the installed Horovod was compiled against, or None.
-        probe: the result of loading the two together; None if not tried.
-        problem: what is wrong, with the remedy; empty if there is no fault, or nothing is built.
+        installed: The installed version of the framework, or None.
+        built_for: The version that the installed Horovod was compiled against, or None.
+        probe: The result of loading both together, or None if that was not tried.
+        problem: The problem and its remedy, or "" if there is none or nothing is built.
     """
 
     installed: str | None
@@ -129,15 +129,15 @@ class FrameworkState:
 
 @dataclass(frozen=True)
 class Status:
-    """The installed Horovod and the cache of wheels.
+    """The status of the installed Horovod and of the wheel cache.
 
     Args:
-        version: the installed Horovod's, or None.
-        frameworks: its state for each framework.
-        wheels: the wheels in the cache.
-        folder: the cache.
-        origin: the wheel that is installed, if it is in the cache; its key says how it was built.
-        differences: how the key of a build made now would differ.
+        version: The installed Horovod version, or None.
+        frameworks: Its status for each framework.
+        wheels: The cached wheels.
+        folder: The cache directory.
+        origin: The installed wheel, if it is in the cache. Its key records how it was built.
+        differences: The ways in which the key of a new build would differ.
     """
 
     version: str | None
@@ -149,17 +149,17 @@ class Status:
 
     @property
     def problems(self) -> list[str]:
-        """The faults of the installed Horovod."""
+        """The problems of the installed Horovod."""
         return [state.problem for state in self.frameworks.values() if state.problem]
 
 
 def find_status(folder: Path, environ: Mapping[str, str], *, load: bool = True) -> Status:
-    """Return the state of Horovod in this environment.
+    """Return the status of Horovod in this environment.
 
     Args:
-        folder: the cache of wheels.
-        environ: the present environment.
-        load: also load it with each framework, which takes seconds; else only read its files.
+        folder: The wheel cache.
+        environ: The environment variables.
+        load: Also load Horovod with each framework, which takes seconds.
     """
     present = {f.name: f for f in (toolchain.find_torch(), toolchain.find_tensorflow()) if f}
     is_installed_here = toolchain.module_folder("horovod") is not None
@@ -195,7 +195,7 @@ def _framework_state(
 
 
 def _key_differences(then: Key, folder: Path, environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Compare a key with that of the same build made now."""
+    """Compare a key with the key that the same build would have now."""
     frameworks: Frameworks = "both"
     if then.torch is None or then.tensorflow is None:
         frameworks = "torch" if then.torch else "tensorflow"
@@ -213,7 +213,7 @@ def _key_differences(then: Key, folder: Path, environ: Mapping[str, str]) -> tup
 
 
 def status_json(state: Status) -> dict[str, object]:
-    """Return the status as data for JSON."""
+    """Return the status as JSON-serializable data."""
     return {
         "horovod": state.version,
         "source": f"{source.VERSION} + patches {source.patches_digest()}",

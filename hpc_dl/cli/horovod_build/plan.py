@@ -1,4 +1,4 @@
-"""Plan a build of Horovod: for which frameworks, with which tools, under which cache key."""
+"""Plan a Horovod build: choose the frameworks and tools, and compute the cache key."""
 
 import shlex
 import sys
@@ -18,16 +18,17 @@ Frameworks = Literal["auto", "torch", "tensorflow", "both"]
 
 @dataclass(frozen=True)
 class BuildRequest:
-    """What to build.
+    """The user's options for a build.
 
     Args:
-        frameworks: ``auto`` takes those that are installed.
-        gpu: how GPUs communicate; None: ``nccl`` if a framework is built for CUDA, else ``none``.
-        jobs: files compiled at once; None: as many as cores and memory allow.
-        wheel_folder: the cache of wheels.
+        frameworks: The frameworks to build for. ``auto`` selects the installed ones.
+        gpu: The backend for GPU collectives. None selects ``nccl`` if a framework is built for
+            CUDA, and otherwise ``none``.
+        jobs: The number of parallel compile jobs, or None to choose by cores and memory.
+        wheel_folder: The wheel cache.
         sdist: Horovod's source archive, if the user has it already.
-        force: build even if the wheel is in the cache.
-        timeout: seconds for the build.
+        force: Build even if the wheel is cached.
+        timeout: The time limit of the build, in seconds.
     """
 
     wheel_folder: Path
@@ -41,7 +42,7 @@ class BuildRequest:
     def __post_init__(self) -> None:
         if self.jobs is not None and self.jobs < 1:
             raise OptionError(f"--jobs {self.jobs}: the number of jobs must be 1 or more")
-        if not self.timeout > 0:  # nor is nan
+        if not self.timeout > 0:  # also rejects NaN
             raise OptionError(f"--timeout {self.timeout:g}: give a number of seconds above 0")
 
 
@@ -60,7 +61,7 @@ def select_frameworks(wanted: Frameworks, installed: list[Framework]) -> tuple[F
     """Return the frameworks to build for.
 
     Raises:
-        MissingComponentError: a wanted framework is not installed, or none is.
+        MissingComponentError: A requested framework is not installed, or none is.
     """
     names = {"auto": [f.name for f in installed], "both": ["torch", "tensorflow"]}
     chosen = []
@@ -81,10 +82,10 @@ def select_frameworks(wanted: Frameworks, installed: list[Framework]) -> tuple[F
 
 
 def plan_build(request: BuildRequest, environ: Mapping[str, str]) -> BuildPlan:
-    """Decide what to build. Tools that the build itself lacks are listed in ``tools.problems``.
+    """Plan a build. Tools needed only for compiling are listed in ``tools.problems`` if missing.
 
     Raises:
-        MissingComponentError: a framework is missing, or a tool whose version the key needs.
+        MissingComponentError: A framework is missing, or a tool whose version is part of the key.
     """
     installed = [f for f in (toolchain.find_torch(), toolchain.find_tensorflow()) if f]
     frameworks = select_frameworks(request.frameworks, installed)

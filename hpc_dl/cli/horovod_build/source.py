@@ -59,11 +59,11 @@ def fetch(cache: Path, given: Path | None = None) -> Path:
     """Return the path of the source archive: the given one, the cached one, or a download.
 
     Args:
-        cache: the folder where the archive is kept, so that the next build needs no network.
-        given: an archive that the user has already.
+        cache: The directory in which the archive is kept, so that later builds need no network.
+        given: An archive that the user has already.
 
     Raises:
-        BuildError: it cannot be fetched, or its hash is not `SHA256`.
+        BuildError: The archive cannot be fetched, or its hash is not `SHA256`.
     """
     if given is not None:
         _check_hash(given)
@@ -151,14 +151,16 @@ def _check_paths(tar: tarfile.TarFile, folder: Path) -> None:
         if not inside or not (
             member.isfile() or member.isdir() or member.issym() or member.islnk()
         ):
-            raise tarfile.TarError(f"{member.name!r} is no file of this folder")
+            raise tarfile.TarError(
+                f"{member.name!r} is not a regular entry inside the target directory"
+            )
 
 
 def apply_patches(source: Path) -> None:
     """Apply all patches of this package, each exactly, without fuzz.
 
     Raises:
-        BuildError: a patch does not fit.
+        BuildError: A patch does not apply.
     """
     for patch in patches():
         apply_patch(patch, source)
@@ -168,7 +170,7 @@ def apply_patch(patch: Patch, source: Path) -> None:
     """Apply one patch exactly.
 
     Raises:
-        BuildError: it does not fit.
+        BuildError: The patch does not apply.
         MissingComponentError: patch-ng is not installed.
     """
     try:

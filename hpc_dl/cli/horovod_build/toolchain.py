@@ -1,4 +1,4 @@
-"""Find the tools that a build of Horovod needs, and name the packages of missing ones."""
+"""Detect the frameworks and tools that a Horovod build needs, without importing any framework."""
 
 import importlib.metadata
 import importlib.util
@@ -28,9 +28,9 @@ class Framework:
 
     Args:
         name: ``torch`` or ``tensorflow``.
-        version: with the local part, as in ``2.13.0+cpu``.
-        cuda: the CUDA version that it was built for, or None.
-        rocm: the ROCm version that it was built for, or None.
+        version: The version with its local part, as in ``2.13.0+cpu``.
+        cuda: The CUDA version that it was built for, or None.
+        rocm: The ROCm version that it was built for, or None.
     """
 
     name: str
@@ -48,7 +48,7 @@ class Framework:
 
 
 def module_folder(module: str) -> Path | None:
-    """Return the folder of a top-level package, without importing it."""
+    """Return the directory of a top-level package, without importing it."""
     found = importlib.util.find_spec(module)
     if found is None or not found.submodule_search_locations:
         return None
@@ -118,7 +118,7 @@ def python_tag() -> str:
 
 
 def machine() -> str:
-    """Return the processor's architecture and its extensions that Horovod is compiled for."""
+    """Return the CPU architecture and the instruction set extensions that Horovod would use."""
     extensions = "+".join(name for name in ("avx", "f16c", "fma") if name in _cpu_flags())
     return f"{platform.machine()}{'-' + extensions if extensions else ''}"
 
@@ -130,12 +130,12 @@ def _cpu_flags() -> frozenset[str]:
 
 
 def python_headers() -> Path:
-    """Return the folder where Python.h should be."""
+    """Return the directory that should contain Python.h."""
     return Path(sysconfig.get_path("include"))
 
 
 def nccl_home(given: str | None) -> Path | None:
-    """Return the folder of NCCL: the given one, that of NVIDIA's wheel, or one of the system's."""
+    """Return NCCL's prefix: the given one, NVIDIA's wheel, or a system installation."""
     candidates = [Path(given)] if given else []
     nvidia = importlib.util.find_spec("nvidia")
     for folder in (nvidia.submodule_search_locations or ()) if nvidia else ():
@@ -163,7 +163,7 @@ Gpu = Literal["nccl", "mpi", "none"]
 #: From version 81 on, setuptools removes modules that older builds import (pkg_resources).
 SETUPTOOLS_LIMIT = 81
 MIN_CMAKE = (3, 18)
-#: Current frameworks require it.
+#: The oldest GCC that current frameworks support.
 MIN_GCC = 9
 DEFAULT_NVCC = Path("/usr/local/cuda/bin/nvcc")
 #: GB of memory that compiling the largest source file takes.
@@ -174,12 +174,12 @@ DISK_SPACE = 1.0
 
 @dataclass(frozen=True)
 class Mpi:
-    """The MPI that Horovod is compiled against.
+    """The MPI library that Horovod is compiled against.
 
     Args:
-        mpicxx: its compiler wrapper; the path where it should be, if it is missing.
-        version: as its mpirun reports it.
-        place: its folder; ``environment`` if it is part of this Python environment.
+        mpicxx: The path of its compiler wrapper, or the expected path if that is missing.
+        version: The version reported by its mpirun.
+        place: Its prefix, or ``environment`` if it is part of this Python environment.
     """
 
     mpicxx: Path
@@ -198,10 +198,10 @@ class Toolchain:
     problems: tuple[str, ...]
 
     def require(self) -> None:
-        """Check that nothing is missing.
+        """Check that no tool is missing.
 
         Raises:
-            MissingComponentError: something is; all of it is listed.
+            MissingComponentError: Tools are missing. The message lists all of them.
         """
         if self.problems:
             listed = "\n".join(f"  - {problem}" for problem in self.problems)
@@ -212,9 +212,9 @@ def find_toolchain(gpu: Gpu, environ: Mapping[str, str], build_folder: Path) -> 
     """Find all tools that the build needs.
 
     Args:
-        gpu: how GPUs will communicate.
-        environ: the present environment.
-        build_folder: where the build will write.
+        gpu: The backend for GPU collectives.
+        environ: The environment variables.
+        build_folder: The directory in which the build will write.
     """
     problems = [
         problem
@@ -275,7 +275,7 @@ def nvcc_version(nvcc: Path) -> str | None:
 
 
 def _run_output(command: list[str]) -> str:
-    """Return all that a program prints, as some print their version to stderr."""
+    """Return a program's stdout and stderr, since some print their version to stderr."""
     try:
         answer = run_program(command, timeout=60)
     except (OSError, subprocess.TimeoutExpired):
@@ -289,7 +289,7 @@ def _compiler_problem(environ: Mapping[str, str]) -> str | None:
         try:
             program, *more = shlex.split(name)  # "ccache g++", for example
         except ValueError as error:
-            return f"CXX={name} is no command: {error}"
+            return f"CXX={name} is not a valid command: {error}"
         path = shutil.which(program, path=environ.get("PATH"))
         if path is not None:
             version = _run_output([path, *more, "-dumpversion"])

@@ -1,7 +1,7 @@
-"""A cache of built wheels; the key of a wheel holds everything that the wheel depends on.
+"""The cache of built Horovod wheels, keyed by everything that a wheel depends on.
 
-A wheel's folder holds the wheel and ``wheel.json``: the parts of the key, the wheel's name and its
-hash. That file is written last, so that an interrupted build leaves no wheel that looks complete.
+Each entry is a directory with the wheel and ``wheel.json``, which records the key and the wheel's
+name and hash. That file is written last, so an interrupted build never looks complete.
 """
 
 import contextlib
@@ -31,19 +31,19 @@ _CACHE_HINT = "choose another cache with --wheel-dir or XDG_CACHE_HOME"
 
 @dataclass(frozen=True)
 class Key:
-    """Everything that a compiled Horovod depends on; any change needs another wheel.
+    """Everything that a compiled Horovod depends on. Any change requires another wheel.
 
     Args:
-        horovod: its version.
-        patches: a hash of the patches applied to it.
-        python: Python's version and ABI.
-        machine: the architecture and the extensions of the processor that are used.
-        torch: PyTorch's version with its local part; None if it is left out.
-        tensorflow: TensorFlow's version; None if it is left out.
-        mpi: name, version and place of the MPI.
+        horovod: Horovod's version.
+        patches: A hash of the applied patches.
+        python: The Python version and ABI.
+        machine: The CPU architecture and the instruction set extensions used.
+        torch: PyTorch's version with its local part, or None if it is excluded.
+        tensorflow: TensorFlow's version, or None if it is excluded.
+        mpi: The name, version and location of the MPI library.
         gpu: ``nccl``, ``mpi`` or ``none``.
-        cuda: CUDA's release and NCCL's version, or None.
-        settings: the compiler and flags that the user sets, or None.
+        cuda: The CUDA and NCCL versions, or None.
+        settings: The compiler and flags set by the user, or None.
     """
 
     horovod: str
@@ -59,7 +59,7 @@ class Key:
 
     @property
     def digest(self) -> str:
-        """Return a hash of all parts."""
+        """A hash of all fields."""
         parts = asdict(self)
         if self.settings is None:  # older wheels have no such part
             del parts["settings"]
@@ -67,7 +67,7 @@ class Key:
 
     @property
     def name(self) -> str:
-        """Return a readable folder name that is unique to this key."""
+        """A readable directory name that is unique to this key."""
         parts = [f"horovod-{self.horovod}", self.python]
         parts += [f"torch{self.torch}"] if self.torch else []
         parts += [f"tf{self.tensorflow}"] if self.tensorflow else []
@@ -89,7 +89,7 @@ def default_folder(environ: Mapping[str, str]) -> Path:
     """Return ``$XDG_CACHE_HOME/hpc_dl/wheels``, by default below ``~/.cache``.
 
     Raises:
-        BuildError: there is no home folder, and the temporary folder used instead is not private.
+        BuildError: There is no home directory, and the temporary fallback is not private.
     """
     base = environ.get("XDG_CACHE_HOME")
     try:
@@ -107,15 +107,15 @@ def _private_folder() -> Path:
         found = folder.lstat()
     except OSError as error:
         raise BuildError(
-            f"no home folder, and {folder} cannot be made: {error}; {_CACHE_HINT}"
+            f"no home directory, and {folder} cannot be created: {error}; {_CACHE_HINT}"
         ) from None
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != user or found.st_mode & 0o077:
-        raise BuildError(f"no home folder, and others can write to {folder}; {_CACHE_HINT}")
+        raise BuildError(f"no home directory, and others can write to {folder}; {_CACHE_HINT}")
     return folder
 
 
 def find_wheel(folder: Path, key: Key) -> CachedWheel | None:
-    """Return the wheel of this key, if it is there, complete and unchanged."""
+    """Return the cached wheel for a key, if it is complete and unmodified."""
     wheel = _read_wheel(folder / key.name)
     return wheel if wheel is not None and wheel.key == key else None
 
@@ -146,13 +146,13 @@ def store_wheel(folder: Path, key: Key, built: Path, seconds: float) -> CachedWh
     """Copy a new wheel into the cache.
 
     Args:
-        folder: the cache.
-        key: what the wheel depends on.
-        built: the path of the wheel.
-        seconds: how long the build took.
+        folder: The cache directory.
+        key: The wheel's cache key.
+        built: The path of the wheel.
+        seconds: The duration of the build.
 
     Raises:
-        BuildError: the cache cannot be written to.
+        BuildError: The cache is not writable.
     """
     try:
         return _store_wheel(folder / key.name, key, built, seconds)
@@ -183,15 +183,15 @@ def _write(path: Path, content: Iterable[bytes]) -> None:
 
 @contextlib.contextmanager
 def lock_key(folder: Path, key: Key, waiting: str) -> Iterator[None]:
-    """Hold the lock of a key, so that no wheel is built twice at the same time.
+    """Hold a key's lock, so that the same wheel is not built twice concurrently.
 
     Args:
-        folder: the cache.
-        key: the key of the wheel.
-        waiting: a message that is printed if another process holds the lock.
+        folder: The cache directory.
+        key: The wheel's cache key.
+        waiting: A message to print if another process holds the lock.
 
     Raises:
-        BuildError: the cache cannot be written to.
+        BuildError: The cache is not writable.
     """
     home = folder / key.name
     try:
@@ -209,7 +209,7 @@ def lock_key(folder: Path, key: Key, waiting: str) -> Iterator[None]:
             if error.errno not in _NO_LOCKS:
                 raise _write_error(folder, error) from error
             # Two builds at once waste time but are correct: files are replaced atomically.
-            print(f"going on without a lock in {folder}: {error}", file=sys.stderr, flush=True)
+            print(f"continuing without a lock in {folder}: {error}", file=sys.stderr, flush=True)
         yield
 
 

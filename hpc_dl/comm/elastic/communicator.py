@@ -1,11 +1,11 @@
-"""The ranks of a job that goes on when some of them are lost, and takes in new ones.
+"""Fault-tolerant collectives for elastic jobs, which survive rank failures and admit new ranks.
 
-Each collective is complete on all ranks, or on none: the ranks vote when they have its result. If
-one is lost before all have voted, the others connect anew, and make the call again without it. A
-vote that some ranks have seen the end of, and others not, counts for all, as a vote ends for nobody
-before every rank has its result.
+Each collective completes on all ranks or on none, because the ranks vote once they have its result.
+If a rank is lost before all have voted, the survivors regroup and retry the call. A vote that has
+completed on only some ranks counts for all, since no vote completes before every rank has its
+result.
 
-Several calls may have one vote together: those of the fusion buckets of a training step.
+Several calls may share one vote, as the gradient buckets of a training step do.
 """
 
 from collections.abc import Callable, Sequence
@@ -28,44 +28,52 @@ from hpc_dl.core.launcher_env import process_group_size
 from hpc_dl.errors import OptionError, UnsupportedError
 
 T = TypeVar("T")
-#: Connects some members: their numbers by rank, and a label that no other group has.
+#: Creates a group from its member numbers in rank order, and a label that no other group uses.
 Connect = Callable[[Sequence[int], str], MailboxCommunicator]
 
 
 def stays_alone(comm: Communicator) -> bool:
-    """Tell whether a communicator has one rank, and no others can join it."""
+    """Return whether a communicator has a single rank and cannot admit others."""
     return comm.size == 1 and not isinstance(comm, ElasticCommunicator)
 
 
 def members_of(comm: Communicator) -> tuple[int, ...]:
-    """Return the ranks' numbers as members of the job, which never change; see there."""
+    """Return each rank's member number, which unlike its rank never changes."""
     return comm.members if isinstance(comm, ElasticCommunicator) else tuple(range(comm.size))
 
 
 def agreed_size(comm: Communicator) -> int:
-    """Return the number of ranks, the same on all: some learn of a loss sooner than others."""
+    """Return the world size that all ranks agree on, although some learn of a loss earlier."""
     voters = comm.voters if isinstance(comm, ElasticCommunicator) else ()
     return len(voters) or comm.size
 
 
 def with_one_size(comm: Communicator, call: Callable[[], T]) -> T:
-    """Make a repeatable ``call`` that chooses its collective by ``comm.size``.
+    """Run a retryable ``call`` that chooses its collective by ``comm.size``.
 
-    Some ranks learn of a loss sooner than others. If a rank is lost, the choice is therefore made
-    again, and not only the collective.
+    Some ranks learn of a loss earlier than others, so after a loss the choice is repeated along
+    with the collective.
     """
     return comm.complete(call) if isinstance(comm, ElasticCommunicator) else call()
 
 
 def last_admission(comm: Communicator) -> int:
-    """Return a number that changes when ranks have joined a communicator."""
+    """Return a number that changes whenever a communicator admits new ranks."""
     return comm.admission if isinstance(comm, ElasticCommunicator) else 0
 
 
 class ElasticCommunicator(MailboxCommunicator):
-    """Collectives that are made again without the ranks that are lost meanwhile.
+    """Communicator whose collectives are retried without the ranks that fail during them.
 
-    It passes them to a group of the present members, and replaces the group when these change.
+    It delegates to a group of the current members, and replaces that group when the membership
+    changes. Callers keep the same object, whose rank and size follow the current group. A rank that
+    starts later runs alone until ``wait_for_admission``.
+
+    Args:
+        member: This process's membership.
+        connect: Creates a group of members.
+        make_joining: Creates a new rank's warm-up communicator from its rank and size.
+        queue: The queue for asynchronous calls.
     """
 
     _group: BaseCommunicator
@@ -77,12 +85,6 @@ class ElasticCommunicator(MailboxCommunicator):
         make_joining: Callable[[int, int], WarmupCommunicator] = WarmupCommunicator,
         queue: CommQueue | None = None,
     ):
-        """Connect the workers of the job; one that was started later begins alone, see ``join``.
-
-        Args:
-            make_joining: returns what that one computes with, from its rank and size.
-            queue: for asynchronous calls.
-        """
         super().__init__(0, 1)
         compile_sums_in_background()
         if queue is not None:
@@ -90,28 +92,31 @@ class ElasticCommunicator(MailboxCommunicator):
         self._member, self._connect = member, connect
         member.last_value = None
         self.members: tuple[int, ...] = ()
-        """The numbers of the ranks as members of the job: unlike ranks they never change. One that
-        is lost is missing here on some ranks sooner than on others."""
+        """The member number of each rank, which unlike the rank never changes. A lost member
+        disappears from this tuple earlier on some ranks than on others.
+        """
         self.voters: tuple[int, ...] = ()
-        """Those that took part in the last vote whose answer was yes: the same on all ranks."""
+        """The members in the last successful vote. Identical on all ranks."""
         self.contributors: tuple[int, ...] = ()
-        """Those whose gradients are in the last training step."""
+        """The members whose gradients are part of the last training step."""
         self.confirmed_steps = 0
         """The number of training steps that all ranks have confirmed, the same on all."""
         self.admission = 0
-        """The membership view in which ranks have joined last, or have begun again. What ranks
-        count for each other, such as names, begins again in it."""
+        """The number of the last view in which ranks were admitted or restarted. Counters that
+        ranks must keep in step, such as those in generated names, restart when it changes.
+        """
         self.is_change_due = False
-        """Whether members wait to join, or are to leave; the same on all ranks after a vote."""
+        """Whether members are waiting to be admitted or retired. Identical after a vote."""
         self.repeats = True
-        """Whether calls are made again after a loss; if not, they and votes raise
-        ``PeerFailedError``, and the ranks that are left call ``regroup`` after each such error."""
+        """Whether calls are retried after a loss. If False, calls and votes raise
+        ``PeerFailedError``, and the survivors must call ``regroup`` after each such error.
+        """
         self._votes, self._answer = 0, True
         self.met_view = 0
-        """The membership view of the last meeting."""
+        """The view number of the last rendezvous."""
         self._in_attempt = self._broken = self._has_met = False
         self._kept = np.empty(0, np.uint8)
-        """Memory for copies of what a call changes."""
+        """Reusable memory for backups of the arrays that a call modifies."""
         workers = member.view.workers
         self._history = BroadcastHistory(member)
         warmup = make_joining(len(workers), len(workers) + 1)
@@ -120,33 +125,34 @@ class ElasticCommunicator(MailboxCommunicator):
         if member.number in workers:
             self._history.serve()
             self.members = workers
-            # One may be lost before the others are here, and they would begin with other views.
+            # A rank may be lost during start-up, and the others would then start from different
+            # views.
             self._meet(member.meet(self._position()))
         member.add_listener(self)
 
     def remove_members(self, members: set[int]) -> None:
-        """End the job if the script has connected its ranks by torch, too: they would hang."""
+        """Abort the job if the script has its own torch process group, which would hang."""
         if self.repeats and process_group_size() > 1 and not members.isdisjoint(self.members):
             self._member.fail(
-                "a rank is lost, and the process group that the script has made with "
-                "torch.distributed cannot go on without it. Start the job again from its "
-                "checkpoint (--max-restarts), or let the script use the collectives of hpc_dl alone"
+                "a rank is lost, and the process group that the script created with "
+                "torch.distributed cannot continue without it. Restart the job from its "
+                "checkpoint (--max-restarts), or use only the collectives of hpc_dl"
             )
 
     def view(self) -> MembershipView:
-        """Return the present members of the job, as far as this rank knows."""
+        """Return the latest membership view that this rank has received."""
         return self._member.view
 
     # --- the group ------------------------------------------------------------------
 
     @property
     def member(self) -> Member:
-        """This process in the job, which reaches the others directly."""
+        """This process's membership, which can reach the other members directly."""
         return self._member
 
     @property
     def steps(self) -> int:
-        """Complete training steps of the job, for its log: whoever knows them better sets them."""
+        """Completed training steps, for the job's log. Callers may set a better value."""
         return self._member.steps
 
     @steps.setter
@@ -154,14 +160,14 @@ class ElasticCommunicator(MailboxCommunicator):
         self._member.steps = int(steps)  # The launcher gets it as JSON.
 
     def confirm_step(self) -> None:
-        """Note that all ranks have the result of a training step, after their vote."""
+        """Record that all ranks have voted for the result of a training step."""
         self.contributors = self.voters
         self.confirmed_steps += 1
         self.steps += 1
         self._history.close()
 
     def name_run_folder(self, folder: str) -> None:
-        """Tell the launcher where it is to record how many ranks there are."""
+        """Send the launcher the directory in which to record changes of the world size."""
         self._member.name_run_folder(folder)
 
     @property
@@ -171,28 +177,28 @@ class ElasticCommunicator(MailboxCommunicator):
 
     @property
     def is_new(self) -> bool:
-        """Whether this rank was started later, and the others have not taken it in yet."""
+        """Whether this rank was started after the job began and has not been admitted yet."""
         return not self.members
 
     @property
     def is_broken(self) -> bool:
-        """Whether a rank is lost, so that calls fail until the others have met."""
+        """Whether a rank was lost, so that calls fail until the survivors have regrouped."""
         return self._broken
 
     @property
     def rank_is_retired(self) -> bool:
-        """Whether the others go on without this rank, as it was told to leave."""
+        """Whether this rank was asked to leave, and the job continues without it."""
         return not self.is_new and self._member.number not in self.members
 
     def wait_for_admission(self) -> None:
-        """Wait until the others call ``change_members``, and take part in the job from then on."""
+        """Wait until the other ranks call ``change_members``, then take part in the job."""
         self._queue.run(self._wait_for_admission)
 
     # Released names.
     is_joining, join = is_new, wait_for_admission
 
     def _wait_for_admission(self) -> None:
-        self._votes = -1  # Its own ones until now do not count.
+        self._votes = -1  # Votes during the warm-up do not count.
         met = self._meet(self._member.request_admission())
         *_, self.confirmed_steps = max(met.values.values())
         self._history.close()
@@ -205,29 +211,29 @@ class ElasticCommunicator(MailboxCommunicator):
             pass
 
     def change_members(self) -> None:
-        """Take in the members that wait, and let those leave that are to.
+        """Admit the waiting members and remove the retiring ones.
 
-        All ranks call this between two steps, if ``is_change_due``. A rank that is to leave is not
-        among ``members`` afterwards, and ends.
+        Collective: every rank must call it between two steps if ``is_change_due``. A retiring rank
+        is no longer in ``members`` afterward, and must exit.
         """
         self._queue.run(self._change_members)
 
     def _change_members(self) -> None:
         while not self._meet(self._member.meet(self._position(), may_change=True)).changed:
-            # Others had to go on without a lost rank first.
+            # Other ranks had to recover from a loss first.
             if not self.repeats:
                 self._has_met = True
-                raise PeerFailedError("a rank was lost before others could join")
+                raise PeerFailedError("a rank was lost before new ranks could be admitted")
         self.is_change_due = False
         if not self.rank_is_retired:
             self._settle()
 
     def regroup(self) -> bool:
-        """Go on without lost ranks, where ``repeats`` is off; all ranks that are left call this.
+        """Continue without the lost ranks when ``repeats`` is off. Every survivor must call it.
 
         Returns:
-            whether a vote that has failed here had ended for another rank, with the answer yes.
-            So it had for one that has come to the end of the script meanwhile.
+            Whether a vote that failed on this rank succeeded on another one. That includes a rank
+            that has since reached the end of the script.
         """
         has_ended: bool = self._queue.run(self._regroup)
         return has_ended
@@ -241,13 +247,13 @@ class ElasticCommunicator(MailboxCommunicator):
         return bool(has_left) or (self._votes > votes and self._answer)
 
     def follow_losses(self) -> None:
-        """Go on without lost ranks, for a rank that waits for others outside of collectives.
+        """Regroup after a loss, on a rank that is waiting for others outside of a collective.
 
-        These may wait for it in the collective that the loss has interrupted, which is complete
-        here. Between losses this costs nothing.
+        The others may be waiting for this rank in an interrupted collective that has completed
+        here. Without a loss, this call does not communicate.
 
         Raises:
-            PeerFailedError: a rank is lost, and ``repeats`` is off.
+            PeerFailedError: A rank was lost and ``repeats`` is off.
         """
         if not set(self._member.view.lost).isdisjoint(self.members):
             self._queue.run(self._follow_losses)
@@ -255,15 +261,15 @@ class ElasticCommunicator(MailboxCommunicator):
     def _follow_losses(self) -> None:
         while not set(self._member.view.lost).isdisjoint(self.members):
             if not self.repeats:
-                raise PeerFailedError("a rank was lost, for which this one has waited")
+                raise PeerFailedError("a rank was lost while this one was waiting for it")
             self._meet(self._member.meet(self._position()))
 
     def _position(self) -> list[int]:
-        """Return what others need to know of the votes and steps that have ended for this rank."""
+        """Return this rank's progress in votes and steps, for a rendezvous."""
         return [self._votes, self._answer, self.is_change_due, self.confirmed_steps]
 
     def _use(self, group: BaseCommunicator) -> None:
-        """Pass calls to this group from now on."""
+        """Delegate calls to this group from now on."""
         self._group, self.name = group, group.name
         for attribute in ("rank", "size", "local_rank", "local_size", "cross_rank", "cross_size"):
             setattr(self, attribute, getattr(group, attribute))
@@ -273,7 +279,7 @@ class ElasticCommunicator(MailboxCommunicator):
         self.watchdog.rank, self.watchdog.size = self.rank, self.size
 
     def _meet(self, met: Rendezvous) -> Rendezvous:
-        """Go on with the members of a rendezvous, and with the last vote that any has seen."""
+        """Adopt the members of a rendezvous, and the latest vote that any of them has seen."""
         votes, answer, is_change_due, _ = max(met.values.values())
         if votes > self._votes:
             self._votes, self._answer, self.is_change_due = votes, answer, is_change_due
@@ -283,7 +289,7 @@ class ElasticCommunicator(MailboxCommunicator):
         self._group.abandon()
         self._broken, self.members = True, met.workers
         if self._member.number in met.workers:
-            with suppress(PeerFailedError):  # one more is lost; the next call notices
+            with suppress(PeerFailedError):  # Another loss; the next call detects it.
                 self._use(self._connect(met.workers, f"view{met.view}.{met.number}"))
                 self._broken = False
         return met
@@ -291,17 +297,17 @@ class ElasticCommunicator(MailboxCommunicator):
     # --- calls and votes ------------------------------------------------------------
 
     def complete(self, call: Callable[[], T], changed: Sequence[Any] = ()) -> T:
-        """Make a call that uses this communicator until it is complete on all ranks.
+        """Run a call that uses this communicator, retrying until it completes on all ranks.
 
         Args:
-            call: is made again if a rank is lost meanwhile.
-            changed: arrays and tensors that it changes; they get their values back before.
+            call: The call, which is repeated if a rank is lost during it.
+            changed: Arrays and tensors that it modifies, which are restored before a retry.
         """
         result: T = self._queue.run(lambda: self._complete(call, changed))
         return result
 
     def _complete(self, call: Callable[[], T], changed: Sequence[Any]) -> T:
-        if self._in_attempt:  # a part of another call
+        if self._in_attempt:  # nested in another call
             return call()
         if not self.repeats:
             self._history.close()
@@ -317,8 +323,8 @@ class ElasticCommunicator(MailboxCommunicator):
                     raise
                 raise UnsupportedError(
                     f"a rank was lost in a call that was meant for {size} ranks, and {self.size} "
-                    f"cannot make it again ({error}). Start the job again from its last checkpoint "
-                    "(--max-restarts), or let hvd.elastic.run call the training function"
+                    f"cannot repeat it ({error}). Restart the job from its last checkpoint "
+                    "(--max-restarts), or decorate the training function with hvd.elastic.run"
                 ) from error
             else:
                 if self.vote(True):
@@ -329,11 +335,11 @@ class ElasticCommunicator(MailboxCommunicator):
 
     def _make_once(self, call: Callable[[], T]) -> T:
         result = call()
-        self._group.wait_for_devices()  # which finds a loss
+        self._group.wait_for_devices()  # This detects a loss.
         return result
 
     def _copy(self, arrays: Sequence[Any]) -> list[Any]:
-        """Copy arrays for the time of a call; the memory is used again by the next."""
+        """Back up arrays for the duration of a call, in memory that the next call reuses."""
         sizes = [0 if is_device_tensor(x) else -(-x.nbytes // 64) * 64 for x in arrays]
         if sum(sizes) > len(self._kept):
             self._kept = np.empty(sum(sizes), np.uint8)
@@ -349,10 +355,10 @@ class ElasticCommunicator(MailboxCommunicator):
         return copies
 
     def attempt(self, call: Callable[[], T]) -> T:
-        """Make a call once, as a part of what the ranks vote on later.
+        """Run a call once, as part of the work that the ranks will vote on.
 
         Raises:
-            PeerFailedError: a rank is lost; ``vote`` then connects the others.
+            PeerFailedError: A rank was lost. The next ``vote`` regroups the survivors.
         """
         if self._broken:
             raise PeerFailedError("a rank was lost in an earlier call")
@@ -366,9 +372,10 @@ class ElasticCommunicator(MailboxCommunicator):
             self._in_attempt = outer
 
     def vote(self, succeeded: bool) -> bool:
-        """Tell whether all ranks have succeeded; the answer is the same on all.
+        """Return whether all ranks have succeeded. The result is identical on all ranks.
 
-        After a loss it is no, unless all had voted yes before, and the others are connected anew.
+        After a loss, the survivors regroup, and the result is False unless all ranks had already
+        voted True.
         """
         answer: bool = self._queue.run(lambda: self._vote(succeeded))
         return answer
@@ -393,16 +400,16 @@ class ElasticCommunicator(MailboxCommunicator):
         return True
 
     def _exchange_votes(self, row: Array) -> Array:
-        self._group.wait_for_devices()  # Who votes has the results.
+        self._group.wait_for_devices()  # A rank may vote only once it has the results.
         if self._group.size <= FEW_RANKS:  # An all-gather has the lower latency.
             return self._group._allgather_into_array(row)
-        # One row that stands for all: whether all have succeeded, and any knows of a change.
+        # Reduce to one row: whether all ranks succeeded, and whether any knows of a change.
         worst = np.array([not row[0], row[1]], np.int64)
         self._group._allreduce(worst, Op.MAX, 1.0)
         return np.array([[not worst[0], worst[1]]], np.int64)
 
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
-        """See ``BaseCommunicator``. In the new group a call raises an error after a loss."""
+        """See ``BaseCommunicator.split``. The new group raises errors after a loss."""
         return self.complete(lambda: self._group.split(color, key))
 
     def allocate(self, nbytes: int) -> NDArray[np.uint8]:
@@ -412,7 +419,7 @@ class ElasticCommunicator(MailboxCommunicator):
     def quiesce(self) -> None:
         self._history.stop()
         super().quiesce()
-        # The others may have seen no end of the last vote.
+        # The last vote may not have completed on the other ranks.
         if not self.is_new and self._member.last_value is None:
             self._member.last_value = self._position()
         self._group.quiesce()
@@ -469,8 +476,8 @@ class ElasticCommunicator(MailboxCommunicator):
         run, size = super()._run_into, self.size
 
         def attempt() -> None:
-            if self.size != size:  # Only a caller that divides the tensors again can repeat it.
-                raise OptionError(f"the tensors of {name} are divided into {size} parts")
+            if self.size != size:  # Only the caller can reshard the tensors.
+                raise OptionError(f"the tensors of {name} are split into {size} shards")
             run(name, call, out, x, *rest)
 
         self.complete(attempt)
@@ -544,5 +551,7 @@ class ElasticCommunicator(MailboxCommunicator):
 
     def _with_messages(self) -> MailboxCommunicator:
         if not isinstance(self._group, MailboxCommunicator):
-            raise UnsupportedError("this rank has not joined the others yet, and has no messages")
+            raise UnsupportedError(
+                "this rank has not been admitted to the job yet, so it cannot exchange messages"
+            )
         return self._group

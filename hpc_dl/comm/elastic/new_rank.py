@@ -1,4 +1,9 @@
-"""The communicator of a rank that was started later, until the running job takes it in."""
+"""Warm-up of a new rank, which runs the start of the script alone before it is admitted.
+
+Its collectives are simulated locally, except for broadcasts. Scripts often let rank 0 choose a
+directory or list files and broadcast the result, so the running ranks record the broadcasts before
+their first training step and replay them to each new rank.
+"""
 
 import threading
 import time
@@ -15,30 +20,27 @@ from hpc_dl.comm.tcp.member import Member
 from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.core.launcher_env import find_place
 
-#: Up to so many ranks, sums are really formed, which also compiles them for the job.
+#: Up to this many ranks, sums are really computed, which also compiles their kernels for the job.
 _SUMMED_RANKS = 64
 
 
 class WarmupCommunicator(BaseCommunicator):
-    """Lets a script prepare its training alone, as if all other ranks did the same as this one.
+    """Communicator of a new rank, which behaves as if all other ranks made the same calls.
 
-    So a model is built, and checks that ranks agree succeed, without the others, which are in the
-    middle of their training. Small broadcasts have the values that the others had at their start:
-    scripts let rank 0 choose a folder, or list files.
+    The script can build its model and pass consistency checks while the other ranks keep training.
+    Small broadcasts return the values that those ranks received at their start.
+
+    Args:
+        rank: The rank that this process would have if it were admitted now.
+        size: The world size including this process.
     """
 
     name = "joining"
 
     def __init__(self, rank: int, size: int):
-        """Begin.
-
-        Args:
-            rank: the number that this rank would have now.
-            size: the number of ranks with this one.
-        """
         super().__init__(rank, size)
         self.repeat_broadcast: Callable[[Any], object] = lambda x: None
-        """Overwrites what this rank broadcasts with what the others have broadcast there."""
+        """Overwrites a broadcast buffer with the value that the running ranks received."""
         place = find_place()
         if place.local_rank is not None:  # the GPU with this number is free
             self.local_rank, self.local_size = place.local_rank, place.local_size or 1
@@ -75,7 +77,7 @@ class WarmupCommunicator(BaseCommunicator):
         return row.reshape(1, -1).repeat(self.size, axis=0)
 
     def split(self, color: int | None, key: int = 0) -> "WarmupCommunicator | None":
-        """Return another such communicator, or None without a color."""
+        """Return another warm-up communicator, or None if ``color`` is None."""
         self._check_color(color)
         return None if color is None else type(self)(self.rank, self.size)
 
@@ -84,10 +86,10 @@ def _copy(x: Any) -> Any:
     return x.clone() if is_device_tensor(x) else x.copy()
 
 
-#: Longer values are weights, which ranks that join get later, with the rest of the state. Bytes may
-#: be longer: they are objects, such as a list of files.
+#: Larger arrays are weights, which a new rank receives later with the rest of the state. Byte
+#: arrays may be larger, because they hold objects such as file lists.
 MAX_BYTES = 1 << 20
-#: Of all values together.
+#: The limit for all recorded values together.
 MAX_TOTAL_BYTES = 64 << 20
 _REQUESTS, _ANSWERS = "broadcast history: requests", "broadcast history: answers"
 _NOTHING = np.empty(0, np.uint8)
@@ -95,7 +97,7 @@ _POLL_INTERVAL = 1e-3
 
 
 class BroadcastHistory:
-    """The values in the order of the calls, on each rank of the start."""
+    """The results of the broadcasts before the first training step, in call order."""
 
     def __init__(self, member: Member):
         self._member = member
@@ -108,7 +110,7 @@ class BroadcastHistory:
         return len(self._values)
 
     def add(self, flat: Array | None) -> None:
-        """Add the result of a broadcast; None: one that others do not need."""
+        """Record the result of a broadcast, or None for one that new ranks do not need."""
         if self._closed:
             return
         value = flat.tobytes() if flat is not None and _is_kept(flat) else None
@@ -119,21 +121,21 @@ class BroadcastHistory:
             self._change.notify_all()
 
     def forget_after(self, count: int) -> None:
-        """Keep the first values only: the calls after them are made again."""
+        """Keep only the first ``count`` values, because the later calls will be retried."""
         with self._change:
             del self._values[count:]
 
     def close(self) -> None:
-        """Add no more: the training has begun."""
+        """Stop recording, because training has started."""
         if not self._closed:
             with self._change:
                 self._closed = True
                 self._change.notify_all()
 
-    # --- on ranks that work ---------------------------------------------------------------
+    # --- on running ranks -----------------------------------------------------------------
 
     def serve(self) -> None:
-        """Answer, from now on, ranks that join."""
+        """Start answering the requests of new ranks."""
         threading.Thread(target=self._answer, name="hpc_dl.history", daemon=True).start()
 
     def _answer(self) -> None:
@@ -155,14 +157,14 @@ class BroadcastHistory:
             return self._values[number] if number < len(self._values) else None
 
     def stop(self) -> None:
-        """Answer no more."""
+        """Stop recording and answering."""
         self.close()
         self._member.connections.mailbox(_REQUESTS).abort("this rank ends")
 
-    # --- on a rank that joins -------------------------------------------------------------
+    # --- on a new rank --------------------------------------------------------------------
 
     def read(self, flat: Array) -> None:
-        """Overwrite the 1-D ``flat`` with the next value, if the others have one of its length."""
+        """Overwrite the 1-D ``flat`` with the next recorded value, if it has the same size."""
         number, value = self._read, None
         self._read += 1
         if _is_kept(flat):
@@ -171,7 +173,7 @@ class BroadcastHistory:
             flat.view(np.uint8)[:] = value
 
     def _ask(self, number: int) -> Array | None:
-        """Return a value of the first worker, or of the next one if that is lost."""
+        """Fetch a value from the first worker, or from the next one if that is lost."""
         connections = self._member.connections
         answers = connections.mailbox(_ANSWERS)
         while workers := self._member.view.workers:

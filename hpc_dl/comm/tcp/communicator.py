@@ -1,4 +1,4 @@
-"""Collectives in shared memory and over sockets, and messages."""
+"""The ``tcp`` communicator: shared-memory collectives within a node, and sockets between nodes."""
 
 import atexit
 import itertools
@@ -46,23 +46,24 @@ from hpc_dl.core.size_limits import MAX_TCP_NODES, check_tcp
 from hpc_dl.errors import HpcDlError, MismatchError
 
 log = logging.getLogger("hpc_dl.comm")
-#: Bytes up to which each node sums the whole arrays of all others: one message instead of two.
+#: Up to this many bytes, each node sums the full arrays of all others: one message instead of two.
 SMALL_BYTES = 16 * 1024
-#: Bytes from which a broadcast between nodes is the sum of one array and zeros.
+#: Above this many bytes, a broadcast between nodes is an all-reduce of the root's array and zeros.
 LARGE_BYTES = 64 * 1024
-#: The most bytes of a piece between nodes, and turns that are under way.
+#: Maximum bytes of a chunk sent between nodes, and maximum number of chunks in flight.
 PIECE_BYTES, UNDER_WAY = 256 * 1024, 12
-#: Bytes of each rank's staging area where there are other nodes: each piece has a latency.
+#: Bytes of each rank's staging area in a multi-node job, where each chunk pays a network latency.
 STAGE_BYTES_BETWEEN_NODES = 4 << 20
-#: Up to so many nodes, small all-reduces and all-gathers are faster in one hop between the nodes.
+#: Up to this many nodes, small all-reduces and all-gathers are faster in one hop than over the
+#: tree.
 DIRECT_NODES = 8
-#: Bytes of the largest part up to which an all-to-all is forwarded over log n peers.
+#: An all-to-all whose largest part has at most this many bytes is forwarded over log n peers.
 FORWARDED_BYTES = 1024
 _worlds = itertools.count()
 
 
 def make_world() -> MailboxCommunicator:
-    """Connect all workers of the job."""
+    """Connect all workers of the job and return the world communicator."""
     member = local_member()
     initial = member.first_view.workers
     if member.number in initial:  # A job may grow beyond the limit, and slow down.
@@ -75,7 +76,7 @@ def make_world() -> MailboxCommunicator:
         atexit.register(elastic.quiesce)
         return elastic
     number = next(_worlds)
-    view = member.view if number else member.first_view  # A rank may have come to its end by now.
+    view = member.view if number else member.first_view  # A rank may have exited by now.
     world = TcpCommunicator(member, view.workers, f"world{number}")
     atexit.register(world.quiesce)  # before this process leaves the job
     return world
@@ -87,14 +88,14 @@ def _make_queue(name: str) -> CommQueue:
 
 
 class _HostWarmup(ThroughHost, WarmupCommunicator):
-    """The communicator of a rank that the job has not admitted yet; it accepts device tensors."""
+    """The warm-up communicator of a new rank, which copies device tensors through the host."""
 
 
 class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
-    """The workers of a job, or some of them.
+    """Communicator over TCP sockets for all workers of a job, or a subset of them.
 
-    When one is lost, the others get an error if they wait for it in a collective, and in each later
-    one, here and in groups that were split off. ``rendezvous`` connects those that are left anew.
+    When a rank is lost, pending and later collectives raise ``PeerFailedError`` on the others, both
+    here and in groups that were split off. ``rendezvous`` reconnects the survivors.
 
     Device tensors are copied through the host.
     """
@@ -102,7 +103,7 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
     name = "tcp"
 
     def __init__(self, member: Member, members: Sequence[int], label: str = "world"):
-        """Connect some members; all of them call this alike."""
+        """Connect the given members. Collective: each of them must call it."""
         super().__init__(0, 0)
         self._queue = _make_queue(self.name)
         self._member, self._label = member, label
@@ -130,40 +131,39 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         )
         self._tree = Tree(self._calls, self.rank, nodes) if self.size > FEW_RANKS else None
         self._node: NodeCollectives | None = None
-        """Collectives in the memory of this node, if it has several ranks."""
+        """The shared-memory collectives of this node, if it has several ranks."""
         self._is_connected = self._is_closed = False
 
     # --- membership ---------------------------------------------------------------------
 
     def view(self) -> MembershipView:
-        """Return the present members of the job."""
+        """Return the job's current membership view."""
         return self._member.view
 
     def remove_members(self, members: set[int]) -> None:
-        """Raise an error in calls that wait for lost members."""
+        """Abort pending and later calls if any of these lost members belongs to this group."""
         ranks = [rank for rank, member in enumerate(self._members) if member in members]
         if ranks:
             names = ", ".join(map(str, ranks))
             reason = (
-                f"rank(s) {names} of {self.size} were killed, or sent no heartbeats. A "
-                "collective needs all ranks; with strategy='parameter_server' the others go on "
-                "until the end of an epoch and beyond, else start again from a checkpoint "
-                "(--max-restarts)"
+                f"rank(s) {names} of {self.size} were killed or stopped sending heartbeats, and a "
+                "collective needs all ranks. Restart from a checkpoint (--max-restarts), or use "
+                "strategy='parameter_server', with which the other ranks keep training"
             )
             self._calls.abort(reason)
             self._mailbox().abort(reason)
 
     def failure(self) -> HpcDlError | None:
-        """Return the error for a rank that waits for others in vain, as one is lost."""
+        """Return the error that a waiting rank should raise if a peer is lost or has finished."""
         return self._calls.failure()
 
     def rendezvous(self, value: int = 0) -> RendezvousResult:
-        """Wait for all ranks that are left, and go on with them; all of them call it.
+        """Wait for all surviving ranks and continue with them. Collective: each must call it.
 
-        Ranks are numbered anew; groups that were split off have to be made again.
+        Ranks are renumbered, and groups that were split off must be created again.
 
         Args:
-            value: is sent to all others, which saves a collective.
+            value: Sent to all other ranks, which saves a collective.
         """
         values: dict[int, int] = self._queue.run(lambda: self._member.rendezvous(value))
         missing = {r: member for r, member in enumerate(self._members) if member not in values}
@@ -174,11 +174,11 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         return RendezvousResult(missing, list(values.values()))
 
     def member_messages(self, label: str) -> Messages:
-        """Return the messages between all members, also servers, under a label of their own."""
+        """Return a labeled channel for messages between all members, including servers."""
         return MemberMessages(self._member, f"{self._label}|{label}", self.watchdog)
 
     def publish(self, label: str, text: str) -> None:
-        """Send a text to all members; only the first one of each label counts."""
+        """Publish a string to all members. Only the first one for each label is kept."""
         self._member.publish(f"{self._label}|{label}", text)
 
     # Strategies written for the first release use these names.
@@ -187,7 +187,7 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
     # --- collectives --------------------------------------------------------------------
 
     def _enter(self) -> NodeCollectives | None:
-        """Begin a collective; return those in shared memory if they reach all ranks."""
+        """Start a collective, and return the shared-memory collectives if they span all ranks."""
         self._calls.collectives += 1
         if not self._is_connected:
             self._connect_nodes()
@@ -195,7 +195,7 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         return self._node if len(self._nodes) == 1 else None
 
     def _connect_nodes(self) -> None:
-        """Let the ranks of each node share memory, or treat each as a node of its own."""
+        """Set up shared memory on each node; if that fails, treat each rank as its own node."""
         smallest, largest = min(map(len, self._nodes)), max(map(len, self._nodes))
         if largest == 1:
             return
@@ -213,7 +213,9 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         except (PeerFailedError, MismatchError):
             raise
         except HpcDlError as error:  # on all ranks of this node
-            log.warning("ranks of one node send messages to each other: %s", error)
+            log.warning(
+                "shared memory is unavailable, so ranks on the same node use sockets: %s", error
+            )
         if several and not self._holds_on_all(node is not None):
             node = None
         if node is None:
@@ -228,9 +230,9 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         return bool(flag[0])
 
     def _tree_for(self, nbytes: int, limit: int = LARGE_BYTES) -> Tree | None:
-        """Return the tree, unless so many bytes are faster over direct connections.
+        """Return the tree, or None if a message of this size is faster over direct connections.
 
-        Beyond ``MAX_TCP_NODES`` there would be too many of those, whatever the size.
+        Above ``MAX_TCP_NODES``, there would be too many direct connections for any size.
         """
         return self._tree if nbytes <= limit or len(self._nodes) > MAX_TCP_NODES else None
 
@@ -252,7 +254,7 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         return table
 
     def _gather_by_nodes(self, node: NodeCollectives, row: Array, table: Array) -> None:
-        """Gather the rows of each node, which the first ranks of all nodes send each other."""
+        """All-gather within each node, then exchange the results between the node leaders."""
         rows = np.empty((node.size, len(row)), row.dtype)
         node.allgather(row, list(rows))
         if node.rank == 0:
@@ -277,7 +279,7 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
                 # Copies, as slices of a message need not be aligned.
                 return [part.copy() for part in self._tree.alltoall_bytes(sent)]
         others = [(self.rank + shift) % self.size for shift in range(1, self.size)]
-        for dest in others:  # from the next one on, so that not all send to the same
+        for dest in others:  # Staggered, so that ranks do not all send to one peer at once.
             self._calls.send(parts[dest], dest)
         received = [np.ascontiguousarray(parts[self.rank]).reshape(-1).view(np.uint8)] * self.size
         for source in reversed(others):
@@ -288,7 +290,7 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         if (node := self._enter()) is not None:
             return node.alltoall(parts)
         width = parts[0].itemsize * math.prod(parts[0].shape[1:])
-        if width == 0:  # only the numbers of rows
+        if width == 0:  # Only the row counts need to be exchanged.
             counts = self._send_parts([np.array([len(part)], np.int64) for part in parts])
             rows = [int(count.view(np.int64)[0]) for count in counts]
             return [np.empty((count, *parts[0].shape[1:]), parts[0].dtype) for count in rows]
@@ -317,7 +319,7 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
             flat.nbytes <= LARGE_BYTES or len(self._nodes) > DIRECT_NODES
         ):
             self._tree.broadcast(flat, root)
-        elif flat.nbytes > LARGE_BYTES:  # The link of one rank would carry it to all the others.
+        elif flat.nbytes > LARGE_BYTES:  # The root's link would otherwise carry every copy.
             if self.rank != root:
                 flat.view(np.uint8)[:] = 0
             self._allreduce(flat.view(np.uint8), Op.SUM, 1.0)
@@ -345,7 +347,7 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
             self._allreduce_anywhere(flat, op, scale)
 
     def _allreduce_anywhere(self, flat: Array, op: Op, scale: float) -> None:
-        """Combine an array over several ranks, also on other nodes."""
+        """All-reduce an array over several ranks, on one node or many."""
         if len(self._nodes) > DIRECT_NODES and (tree := self._tree_for(flat.nbytes)) is not None:
             tree.allreduce(flat, op, scale)
         elif self._node is not None:
@@ -354,7 +356,7 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
             self._reduce_between_nodes([flat], op, scale)
 
     def _ranks_with_this_share(self) -> list[int]:
-        """Return the ranks that have the number of this one on their nodes."""
+        """Return the rank on each node that has the same local rank as this one."""
         local = next(ranks.index(self.rank) for ranks in self._nodes if self.rank in ranks)
         return [ranks[local] for ranks in self._nodes]
 
@@ -366,7 +368,7 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         return holds and all(answers)
 
     def _reduce_between_nodes(self, views: list[Array], op: Op, scale: float) -> None:
-        """Combine the arrays of the ranks of this node with those of the others, in place."""
+        """Reduce the arrays of this node's ranks with those of the other nodes, in place."""
         flat, ranks = views[0], self._ranks_with_this_share()
         inside, between = split_scale(flat.dtype, scale, max(map(len, self._nodes)))
         if flat.nbytes > SMALL_BYTES:
@@ -401,20 +403,20 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         return TcpCommunicator(self._member, members, f"{self._label}/{self._splits}.{color}")
 
     def quiesce(self) -> None:
-        """Finish pending calls, and tell the others that this rank calls no more collectives."""
+        """Finish pending calls, and notify the others that this rank calls no more collectives."""
         super().quiesce()
         if not self._is_closed:
             self._is_closed = True
-            self._calls.end(self._neighbours())
+            self._calls.end(self._neighbors())
 
-    def _neighbours(self) -> set[int] | None:
-        """Return the ranks to tell that this one has ended, which pass it on; None: all."""
+    def _neighbors(self) -> set[int] | None:
+        """Return the ranks to notify of this rank's end, which forward it, or None for all."""
         if self._tree is None:
             return None
         return {self._tree.parent, *self._tree.children} - {-1}
 
     def close(self) -> None:
-        """Finish pending calls. All ranks call it."""
+        """Finish pending calls and release the mailboxes. Collective: every rank must call it."""
         super().close()
         self._remove_mailboxes()
 
@@ -437,14 +439,14 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
 
 
 class MemberMessages:
-    """Messages between all members, by their numbers; those to and from lost ones are dropped."""
+    """Point-to-point messages addressed by member number; those for lost members are dropped."""
 
     def __init__(self, member: Member, label: str, watchdog: StallWatchdog | None = None):
         self._connections, self._label = member.connections, label
         self._mailbox = member.connections.mailbox(label)
         self.rank, self.size = member.number, len(member.connections.peers)
         self.watchdog = watchdog
-        """Reports waits that take too long; None for servers, which may have nothing to do."""
+        """Reports long waits. None for servers, which may legitimately be idle."""
 
     def send(self, x: Array, dest: int, tag: int = 0) -> None:
         self._connections.send(dest, self._label, self.rank, tag, x)
@@ -464,12 +466,21 @@ class MemberMessages:
         return self._mailbox.probe(source, tag)
 
 
-#: Tags: an array of a collective, a piece to be summed, a sum, and the end of all collectives.
+#: Message tags: a collective's array, a chunk to be summed, a summed chunk, and "no more
+#: collectives".
 ARRAY, PIECE, SUM, CLOSED = range(4)
 
 
 class GroupMessages:
-    """Messages between the ranks of a group; those of a pair with one tag come in their order."""
+    """The messages that implement a group's collectives, ordered per pair of ranks and tag.
+
+    Args:
+        connections: The connections between the job's members.
+        label: A label that no other group uses.
+        members: The member number of each rank.
+        rank: This rank.
+        watchdog: Describes the call that this rank is in.
+    """
 
     def __init__(
         self,
@@ -479,37 +490,28 @@ class GroupMessages:
         rank: int,
         watchdog: StallWatchdog,
     ):
-        """Begin to receive.
-
-        Args:
-            connections: between the members of the job.
-            label: which no other group has.
-            members: the numbers of the ranks as members.
-            rank: this one.
-            watchdog: describes the call that this rank is in.
-        """
         self.rank, self.size = rank, len(members)
         self._connections, self._label, self._members = connections, label, members
         self._mailbox = connections.mailbox(label)
         self._watchdog = watchdog
         self.collectives = 0
-        """How many this rank has entered: all ranks enter the same."""
+        """The number of collectives that this rank has entered; all ranks enter the same ones."""
 
     def send(self, x: Array, dest: int, tag: int = ARRAY) -> None:
-        """Send the bytes of an array; its memory may be reused then."""
+        """Send the bytes of an array, whose memory may be reused afterward."""
         self._connections.send(self._members[dest], self._label, self.rank, tag, x)
 
     def receive(self, source: int, tag: int = ARRAY) -> Bytes:
-        """Return the next bytes from a rank.
+        """Return the next message from a rank.
 
         Raises:
-            PeerFailedError: a rank is lost.
-            MismatchError: a rank calls no more collectives.
+            PeerFailedError: A rank is lost.
+            MismatchError: A rank has stopped calling collectives.
         """
         return self._mailbox.next(source, tag, self.failure)
 
     def failure(self) -> HpcDlError | None:
-        """Return the error for a rank that waits in vain, as another is lost or has closed."""
+        """Return the error that a waiting rank should raise if a peer is lost or has finished."""
         if self._mailbox.aborted:
             return PeerFailedError(self._mailbox.reason)
         for source, collectives in self._mailbox.peek(CLOSED):
@@ -519,12 +521,12 @@ class GroupMessages:
         return None
 
     def abort(self, reason: str) -> None:
-        """Let calls that wait raise ``PeerFailedError``, now and later."""
+        """Make pending and later receives raise ``PeerFailedError``."""
         self._mailbox.abort(reason)
 
     def end(self, ranks: Iterable[int] | None = None) -> None:
-        """Tell some ranks, by default all, that this one enters no more collectives."""
-        # Passing on an earlier end of another rank lets it reach those that were not told.
+        """Notify some ranks, by default all, that this one enters no more collectives."""
+        # Forwarding another rank's earlier end lets it reach the ranks that were not notified.
         ends = [int(count.view(np.int64)[0]) for _, count in self._mailbox.peek(CLOSED)]
         collectives = np.array([min([self.collectives, *ends])], np.int64)
         if ranks is None:
@@ -533,15 +535,14 @@ class GroupMessages:
             self.send(collectives, dest, CLOSED)
 
     def close(self) -> None:
-        """Drop what has come, and what still comes."""
+        """Drop all received and future messages."""
         self._connections.remove_mailbox(self._label)
 
 
 class MessageGroup:
-    """Ranks that share memory, as ``NodeGroup``."""
+    """A ``NodeGroup`` over messages, for a subset of a group's ranks that includes this one."""
 
     def __init__(self, messages: GroupMessages, ranks: Sequence[int]):
-        """Take some ranks of a group, of which this is one."""
         self.rank, self.size = ranks.index(messages.rank), len(ranks)
         self._messages, self._first, self._others = messages, ranks[0], ranks[1:]
 
@@ -562,17 +563,16 @@ class MessageGroup:
 
 
 class MessageTurns:
-    """Pieces that pairs of ranks send each other, as ``Turns``."""
+    """Pipelined pairwise exchange of chunks over messages; implements ``Turns``.
+
+    Args:
+        messages: The group's messages.
+        ranks: The participating ranks, one per node.
+        tag: The message tag.
+        most: Maximum number of exchanges in flight.
+    """
 
     def __init__(self, messages: GroupMessages, ranks: Sequence[int], tag: int, most: int):
-        """Begin with none.
-
-        Args:
-            messages: of the group.
-            ranks: those that take part, one of each node.
-            tag: of the messages.
-            most: turns that are under way at a time.
-        """
         self._messages, self._ranks, self._tag, self._most = messages, ranks, tag, most
         self._own = ranks.index(messages.rank)
         self._under_way: deque[tuple[int, Array]] = deque()

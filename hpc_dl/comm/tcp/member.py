@@ -1,4 +1,4 @@
-"""The membership of this process in a job that survives the loss of ranks."""
+"""The client of the membership service: this process as a member of a fault-tolerant job."""
 
 import atexit
 import contextlib
@@ -28,15 +28,15 @@ log = logging.getLogger("hpc_dl.comm")
 
 @functools.cache
 def local_member() -> "Member":
-    """Join the job that this process was started for, once.
+    """Return this process's ``Member``, connecting to the roster on the first call.
 
     Raises:
-        OptionError: the job has no roster.
-        LaunchError: the roster cannot be reached.
+        OptionError: The job has no roster.
+        LaunchError: The roster cannot be reached.
     """
     if ROSTER not in os.environ:
         raise OptionError(
-            "the communicator 'tcp' needs a launcher that keeps a roster of the ranks: start the "
+            "the communicator 'tcp' needs the launcher's membership service (roster): start the "
             "script with `hpc-dl launch --servers 1`"
         )
     try:
@@ -44,49 +44,51 @@ def local_member() -> "Member":
     except LaunchError as error:
         if ELASTIC not in os.environ:
             raise
-        _end_process(str(error))  # The others go on, and this host is tried again.
+        _end_process(str(error))  # The job continues, and the launcher retries this host.
     atexit.register(member.leave)
-    if assigned_number() is not None:  # The others can do without a server that came later.
+    if assigned_number() is not None:  # A server that was added later is not essential.
         before_end.append(member.end_others)
     return member
 
 
 def assigned_number() -> int | None:
-    """Return the member number that the launcher has given this process; None: it has not."""
+    """Return the member number that the launcher assigned to this process, or None."""
     return int(os.environ[RANK]) if RANK in os.environ else None
 
 
 class Rendezvous(NamedTuple):
-    """What all workers know after a rendezvous."""
+    """The result of a rendezvous, which is identical on all workers."""
 
     values: dict[int, Any]
-    """The value of each that was a worker before, by its number; see ``Member.last_value``."""
+    """The value of each previous worker, by member number; see ``Member.last_value``."""
     view: int
     """The number of the membership view."""
     workers: tuple[int, ...]
-    """Those of that view."""
+    """The workers in that view."""
     changed: bool
-    """Whether all had allowed that others join or leave."""
+    """Whether all workers allowed members to be admitted or retired."""
     number: int
-    """Each has another, also in one view: what is named after it meets nothing older."""
+    """Unique per rendezvous, even within a view, so labels derived from it never collide."""
 
 
 class MembershipListener(Protocol):
-    """An object that has to know which members are lost."""
+    """An object that is notified of lost members."""
 
     def remove_members(self, members: set[int]) -> None:
-        """Go on without these."""
+        """Handle the loss of these members."""
 
 
 class Member:
-    """Sends heartbeats to the roster, knows the membership view, and reaches the other members.
+    """A process's membership in a job: heartbeats, the current view, and links to its peers.
 
     Args:
-        address: of the roster: ``host:port``, or several with commas between them.
-        secret: of the job.
-        number: of this member: workers from 0, then servers; None: one more server.
-        on_evicted: called with the reason if the others go on without this process, as its
-            connection broke or its heartbeats stopped; by default the process ends at once.
+        address: The roster's ``host:port``, or a comma-separated list of them.
+        secret: The job's secret.
+        number: The member number. Workers are numbered from 0, followed by servers. With None, the
+            roster assigns the next free number, as for an additional server.
+        on_evicted: Called with the reason if the job continues without this process, because its
+            connection broke or its heartbeats stopped. By default, the process exits immediately.
+        node: The name of this member's node. By default, Slurm's node name or the host name.
     """
 
     def __init__(
@@ -109,15 +111,15 @@ class Member:
         self._nodes: dict[int, str] = {}
         self._listeners: weakref.WeakSet[MembershipListener] = weakref.WeakSet()
         self.published: Mapping[str, str] = {}
-        """What members have published, by label; also members that join later get it."""
+        """The strings that members have published, by label. New members receive them too."""
         self.view = self.first_view = MembershipView(-1, ())
-        """The present view, and that in which all have come: some may have left it already when
-        this process is told of it."""
+        """The current view, and the first one received, in which all initial members are present
+        even if some have left by now.
+        """
         self.last_value: Any = None
-        """What a later rendezvous gets from this member after it has left; None: nothing."""
+        """The value that this member contributes to each rendezvous after it has left, if any."""
         self.steps = 0
-        """Complete training steps of the job, for the launcher's reports; whoever knows them better
-        than by counting sets them."""
+        """Completed training steps, for the launcher's reports. Callers may set a better value."""
         self._node = node or node_name()
         self._neighbors: list[int] = []
         """The members on this node, including this one, in ascending order."""
@@ -139,16 +141,16 @@ class Member:
             self._change.wait_for(lambda: self.view.number >= 0)
 
     def node(self, number: int) -> str:
-        """Return the name of a member's machine."""
+        """Return the name of a member's node."""
         return self._nodes[number]
 
     def add_listener(self, listener: MembershipListener) -> None:
-        """Tell an object about members that are lost from now on, as long as it is referred to."""
+        """Notify ``listener`` of members lost from now on. Only a weak reference is kept."""
         with self._change:
             self._listeners.add(listener)
 
     def wait(self, ready: Callable[[], bool], timeout: float | None = None) -> bool:
-        """Wait until a change of the membership makes ``ready`` true; return whether it is."""
+        """Wait until a membership update makes ``ready`` true, and return False on timeout."""
         with self._change:
             return self._change.wait_for(ready, timeout)
 
@@ -157,15 +159,15 @@ class Member:
         self.wait(lambda: number in self._nodes, MAX_TIMEOUT)
 
     def rendezvous(self, value: int = 0) -> dict[int, int]:
-        """Wait for all workers that are left; return the value of each, the same on all."""
+        """Wait for all surviving workers, and return their values by member number."""
         return self.meet(value).values
 
     def meet(self, value: Any, may_change: bool = False) -> Rendezvous:
-        """Wait for all workers that are left, and learn who they are.
+        """Wait for all surviving workers, and return the resulting membership.
 
         Args:
-            value: is sent to the others, as JSON.
-            may_change: allow that others join and leave, if all workers do so.
+            value: Sent to the other workers as JSON.
+            may_change: Allow members to be admitted and retired, if all workers allow it.
         """
         with self._updating:
             self._arrival = [self._last_rendezvous, value, may_change, self.steps]
@@ -173,7 +175,7 @@ class Member:
         return self._wait_for_rendezvous()
 
     def request_admission(self) -> Rendezvous:
-        """Wait until the workers take this member in, for one that was started later."""
+        """Ask to become a worker of the running job, and wait until the workers admit this one."""
         self._send({"works": None})
         return self._wait_for_rendezvous()
 
@@ -200,35 +202,35 @@ class Member:
         self._send({"loads": False})
 
     def publish(self, label: str, text: str) -> None:
-        """Send a text to all members; only the first one of each label counts."""
+        """Publish a string to all members. Only the first one for each label is kept."""
         self._send({"note": [label, text]})
 
     def register_as_server(self) -> None:
-        """Enter the view as one more server, for members that were started later."""
+        """Enter the view of the running job as an additional server."""
         self._send({"serves": None})
 
     # Released names.
     join_as_worker, join_as_server = request_admission, register_as_server
 
     def drain(self, server: int) -> None:
-        """Let a server hand over the parameters that it holds, and leave."""
+        """Ask a server to hand over its shards and leave."""
         self._send({"dismiss": server})
 
     def name_run_folder(self, folder: str) -> None:
-        """Tell the launcher where it is to record how many workers there are."""
+        """Send the launcher the directory in which to record changes of the world size."""
         self._send({"folder": folder})
 
     def fail(self, message: str) -> None:
-        """End the whole job."""
+        """Abort the entire job with an error message."""
         self._send({"fail": message})
 
     def end_others(self) -> None:
-        """End the whole job, where this process ends with an exit code of its own."""
-        self._closed = True  # The roster tells this member, too.
+        """Abort all other members, while this process exits with its own exit code."""
+        self._closed = True  # Ignore the roster's order to exit, which this member also gets.
         self.fail(f"member {self.number} has failed")
 
     def leave(self) -> None:
-        """Leave the job; workers wait for each other, as some may still read from this one."""
+        """Leave the job. Workers wait for each other, since peers may still read from this one."""
         if not self._closed:
             is_worker = self.number in self.view.workers
             self._send({"bye": self.last_value})
@@ -240,7 +242,7 @@ class Member:
             self.disconnect()
 
     def withdraw(self, reason: str) -> None:
-        """End this process, while the others go on as after a loss."""
+        """Exit this process, while the job continues as it would after a failure."""
         self.disconnect()
         self._on_evicted(reason)
 
@@ -251,14 +253,14 @@ class Member:
         self._relay.close()
         self.connections.close()
 
-    # --- messages of the roster ---------------------------------------------------------
+    # --- messages from the roster -------------------------------------------------------
 
     def _send(self, message: Any) -> None:
         with self._sending, contextlib.suppress(OSError):  # `_receive_messages` notices
             connection.send_json(self._link, message)
 
     def _send_heartbeats(self) -> None:
-        """Send heartbeats, and watch those of the roster."""
+        """Send heartbeats, and monitor the roster's."""
         unsent = 0.0
         while not self._closed:
             time.sleep(HEARTBEAT_SECONDS)
@@ -277,7 +279,7 @@ class Member:
                 for kind, value in message.items():
                     self._handle(kind, value)
         except OSError:
-            self._end("the roster has evicted it, or is gone itself")
+            self._end("the roster evicted it, or has exited")
 
     def _handle(self, kind: str, value: Any) -> None:
         if kind == "end":
@@ -355,11 +357,11 @@ class Member:
                 listener.remove_members(lost)
 
     def _log_lost(self, lost: Mapping[int, str], before: MembershipView) -> None:
-        """Log which members are lost, on the first of the workers that are left."""
+        """Log the lost members, on the first surviving worker only."""
         if self.view.workers[:1] == (self.number,):
             for number, reason in lost.items():
                 kind = "rank" if number in before.workers else "server"
-                log.warning("%s %d is lost (%s); the others go on", kind, number, reason)
+                log.warning("%s %d is lost (%s); continuing without it", kind, number, reason)
 
     def _end(self, reason: str) -> None:
         if not self._closed:
@@ -373,14 +375,14 @@ def _connect_to_roster(addresses: str, secret: str) -> socket.socket:
         return connection.connect_to_first(addresses, secret)
     except ConnectionError as error:
         raise LaunchError(
-            f"this process cannot reach the roster of its job ({error}): the launcher has ended, "
-            "a firewall is between this machine and that of the launcher, or GLOO_SOCKET_IFNAME "
-            "(the site's `interface`) names a network that this machine is not in"
+            f"this process cannot reach the roster of its job ({error}): the launcher has exited, "
+            "a firewall blocks the connection to it, or GLOO_SOCKET_IFNAME (the site's "
+            "`interface`) names a network that this machine is not on"
         ) from None
 
 
 def _end_process(reason: str) -> NoReturn:
-    """End this process at once: the others have taken over its part."""
+    """Exit immediately, because the other members have taken over this process's work."""
     sys.stderr.write(f"hpc_dl: member {assigned_number()} ends: {reason}\n")
     sys.stderr.flush()
     os._exit(os.EX_UNAVAILABLE)

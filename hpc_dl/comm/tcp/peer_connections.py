@@ -1,4 +1,4 @@
-"""Messages between the members of a job, each over a connection of its own."""
+"""Point-to-point messages between the members of a job, over connections opened on demand."""
 
 import errno
 import logging
@@ -19,40 +19,40 @@ from hpc_dl.core.connection import AuthenticatedListener
 
 log = logging.getLogger("hpc_dl.comm")
 
-#: Before each message: mailbox, source, tag, bytes.
+#: The message header: mailbox, source, tag and length in bytes.
 _HEADER = struct.Struct("<Qqqq")
 #: Errors of this process, which say nothing about the peer.
 _LOCAL_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-#: Bytes up to which a message is sent in one piece with its header.
+#: Up to this many bytes, a message is concatenated with its header and sent in one call.
 _SHORT_BYTES = 1 << 14
 
 
 class PeerConnections:
-    """Sends messages to other members, and puts theirs into mailboxes.
+    """Sends messages to other members, and delivers incoming ones to mailboxes.
 
     Args:
-        host: the address at which the others reach this member.
-        secret: of the job.
-        on_unreachable: called with the number of a member that a message did not reach.
+        host: The address at which other members reach this one.
+        secret: The job's secret.
+        on_unreachable: Called with the number of a member that a message did not reach.
     """
 
     def __init__(self, host: str, secret: str, on_unreachable: Callable[[int], object]):
         self._secret, self._on_unreachable = secret.encode(), on_unreachable
         self.peers: dict[int, Peer] = {}
-        """The present members, by number; messages to others are dropped."""
+        """The current members, by number. Messages to any other member are dropped."""
         self._outgoing: dict[int, socket.socket] = {}
         self._send_locks: dict[int, threading.Lock] = {}
         self._mailboxes: dict[int, Mailbox] = {}
         self._handlers: dict[int, Callable[[Array], object]] = {}
         self._removed: set[int] = set()
-        """Mailboxes of groups that are gone: what still comes for them is dropped."""
+        """The mailboxes of closed groups, whose late messages are dropped."""
         self._lock = threading.Lock()
         self._closed = False
         self._listener = AuthenticatedListener(host, secret, self._receive)
         self.port = self._listener.port
 
     def update(self, peers: dict[int, Peer]) -> None:
-        """Set the present members, and end waits for sending to those that are gone."""
+        """Set the current members, and interrupt blocked sends to those that are gone."""
         with self._lock:
             self.peers = peers
             for number in self._outgoing.keys() - peers.keys():
@@ -69,7 +69,7 @@ class PeerConnections:
             return self._mailboxes.setdefault(number, Mailbox())
 
     def remove_mailbox(self, label: str) -> None:
-        """Drop a mailbox, its messages, and those that still come; the label is used up."""
+        """Drop a mailbox with its current and future messages. The label cannot be reused."""
         with self._lock:
             self._mailboxes.pop(_hash(label), None)
             self._removed.add(_hash(label))
@@ -118,7 +118,7 @@ class PeerConnections:
         with sending:
             try:
                 link = self._outgoing.get(member) or self._connect(member)
-                # Nothing is ever sent back on this connection, so all there is to read is its end.
+                # Nothing is ever sent back on this connection, so a read can only return EOF.
                 return not link.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
             except BlockingIOError:
                 return False

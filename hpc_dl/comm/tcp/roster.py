@@ -36,8 +36,8 @@ HEARTBEAT_SECONDS = 0.25
 MAX_HEARTBEAT_RATE = 4096
 #: Suspect a peer after this multiple of its longest recent heartbeat gap.
 GAP_FACTOR = 4.0
-#: Bounds of the timeout, in seconds. It is for processes that hang: a killed one is noticed
-#: at once, by its closed connection. Loading a large library may delay heartbeats for seconds.
+#: Bounds of the timeout, in seconds. It applies to hung processes: a killed one is detected
+#: immediately by its closed connection. Loading a large library may delay heartbeats for seconds.
 MIN_TIMEOUT, MAX_TIMEOUT = 15.0, 120.0
 #: Timeout, in seconds, of a process that is known to be stopped.
 STOPPED_TIMEOUT = 3.0
@@ -48,7 +48,7 @@ _UPDATE_PAUSE = 50e-6
 #: send it to all nodes at this many bytes per second.
 _RELAY_TIMEOUT, _RELAY_BANDWIDTH = 1.0, 100e6
 _SIOCGIFADDR = 0x8915
-#: Why a member is lost whose process has ended, until its exit code is known.
+#: The reason recorded for a member whose process has exited, until its exit code is known.
 CONNECTION_BROKEN = "its connection broke"
 
 
@@ -58,25 +58,25 @@ class Peer(NamedTuple):
     host: str
     port: int
     node: str
-    """The name of its machine."""
+    """The name of its node."""
 
 
 class Roster:
-    """Admits the members of a job, evicts those that fail, and sends the others the new view.
+    """The membership service: admits members, evicts failed ones, and publishes the view.
 
-    Workers are numbered from 0, servers after them. A member is evicted when its connection breaks
-    before it has left, or when its heartbeats stop; it can never come back.
+    Workers are numbered from 0, followed by servers. A member is evicted permanently if its
+    connection breaks before it has left, or if its heartbeats stop.
 
     Args:
-        workers: how many there will be.
-        servers: likewise; more may join later.
-        remote: accept members from other machines, on all networks; else only from this one.
-        on_evicted: called with the number of an evicted member, to make sure that it ends.
-        is_stopped: tells whether a member's process is stopped, which shortens its timeout.
-        most_workers: how many there may be; None: no more than at the start. Others wait.
-        begins: publish the first view as soon as all have joined; else `begin` does it, with those
-            that have joined by then, and none that is lost before ends the job.
-        interface: the network device that members are to use, if ``remote``; "": any.
+        workers: The initial number of workers.
+        servers: The initial number of servers. More may be added later.
+        remote: Accept members from other machines, instead of only from this one.
+        on_evicted: Called with the number of an evicted member, to make sure that it exits.
+        is_stopped: Returns whether a member's process is stopped, which shortens its timeout.
+        most_workers: The maximum number of workers, by default ``workers``. Others wait.
+        begins: Publish the first view as soon as all members have connected. If False, ``begin``
+            publishes it with those connected by then, and earlier losses do not end the job.
+        interface: The network interface that members must use if ``remote``, or "" for any.
     """
 
     def __init__(
@@ -92,38 +92,38 @@ class Roster:
     ):
         self.secret = secrets.token_hex(32)
         self.connected: set[int] = set()
-        """All that have ever joined."""
+        """All members that have ever connected."""
         self.joined = self.connected  # the released name
         self.finished: set[int] = set()
-        """Those that have left by themselves."""
+        """The members that left voluntarily."""
         self.lost: dict[int, str] = {}
-        """Those that were evicted, with the reason."""
+        """The evicted members, with the reason for each."""
         self.end_reason = ""
-        """Why all members were told to end; empty if they were not."""
+        """The reason for aborting the job, or "" if it was not aborted."""
         self.steps = 0
-        """Complete training steps, as far as the workers have counted them."""
+        """Completed training steps, as last reported by the workers."""
         self.run_folder = ""
-        """Where the workers write results, if they have told it."""
+        """The run directory, once a worker has reported it."""
         self._on_evicted, self._is_stopped = on_evicted, is_stopped
         self._next_number = workers + servers
         self._most_workers = workers if most_workers is None else most_workers
         self._has_begun = begins
         self._reserved: set[int] = set()
-        """Numbers of members that may join later."""
+        """The numbers of members that may connect later."""
         self._waiting: list[int] = []
-        """Those that ask to become workers; the view has as many of them as there may be."""
+        """Members that have requested admission. The view lists only as many as fit."""
         self._awaited = set(range(workers + servers))
-        """Those that have yet to join before the first view is published."""
+        """Members that must connect before the first view is published."""
         self._members: dict[int, _MemberConnection] = {}
         self._view = MembershipView(
             0, tuple(range(workers)), tuple(range(workers, workers + servers))
         )
         self.admitted: set[int] = set(self._view.workers)
-        """All that have ever been workers."""
+        """All members that have ever been workers."""
         self._published: dict[str, str] = {}
         self._rendezvous_number = 0
         self._last_values: dict[int, Any] = {}
-        """What workers that have left tell each later rendezvous, by number."""
+        """The values that departed workers contribute to each later rendezvous."""
         self._meeting: dict[int, tuple[Any, bool]] = {}
         """The workers at the rendezvous: the value of each, and whether it allows changes."""
         self._departed: set[int] = set()
@@ -143,18 +143,19 @@ class Roster:
             "" if remote else "127.0.0.1", self.secret, self._admit
         )
         self.hosts = local_addresses(interface) if remote else ["127.0.0.1"]
-        """The addresses at which members reach this machine. They reach each other in the same
-        network, as each listens at the address by which it has connected to the roster."""
+        """The addresses at which members reach this machine. Members use the same network among
+        themselves, since each listens on the address from which it connected to the roster.
+        """
         self.address = ",".join(f"{host}:{self._listener.port}" for host in self.hosts)
         threading.Thread(target=self._serve, name="hpc_dl.roster", daemon=True).start()
 
     @property
     def view(self) -> MembershipView:
-        """The present members."""
+        """The current membership view."""
         return self._view
 
     def begin(self) -> None:
-        """Let the members that have joined work; those that come later join them."""
+        """Start the job with the connected members. Those that connect later must be admitted."""
         with self._lock:
             workers = tuple(sorted(self._members))[: self._most_workers]
             self._has_begun = True
@@ -162,13 +163,13 @@ class Roster:
             self._send_update()
 
     def limit_workers(self, most: int) -> None:
-        """Change how many workers there may be; those that are there stay."""
+        """Set the maximum number of workers, without removing any current ones."""
         if most != self._most_workers:
             with self._changing():
                 self._most_workers = most
 
     def end(self, reason: str) -> None:
-        """Tell all members to end, also those that join later."""
+        """Order all members to exit, including those that connect later."""
         with self._lock:
             self.end_reason = self.end_reason or reason
             message = encode_json({"end": self.end_reason})
@@ -176,7 +177,7 @@ class Roster:
                 member.send(message)
 
     def reserve_number(self) -> int:
-        """Return the number for one more member, which a new process will give when it joins."""
+        """Return an unused member number, which a new process presents when it connects."""
         with self._lock:
             number = self._next_number
             self._next_number += 1
@@ -184,9 +185,9 @@ class Roster:
             return number
 
     def retire(self, number: int) -> None:
-        """Let a worker leave after one of its next steps, without a loss.
+        """Ask a worker to leave gracefully after one of its next steps.
 
-        Not the last one: if all others are lost before, it stays until it is told again.
+        The last worker never retires: if all others are lost first, it stays until asked again.
         """
         with self._changing():
             view, retiring = self._view, (*self._view.retiring, number)
@@ -198,9 +199,9 @@ class Roster:
                     self._send_update()
 
     def process_ended(self, number: int, reason: str) -> None:
-        """Evict a member whose process has ended; end the job if it had yet to join."""
+        """Evict a member whose process has exited, or abort the job if it had not connected yet."""
         if number in self._awaited:
-            self.end(f"member {number} was lost before all had joined: {reason}")
+            self.end(f"member {number} was lost before all had connected: {reason}")
         if number in self._members:
             with self._changing():
                 self._evict(number, reason)
@@ -214,7 +215,7 @@ class Roster:
                     self._members[worker].send(message)
 
     def close(self) -> None:
-        """Close all connections, which ends the members that are still there."""
+        """Close all connections, which makes the remaining members exit."""
         self._listener.close()
         with self._lock:
             self._closing.set()
@@ -262,10 +263,10 @@ class Roster:
         with contextlib.suppress(OSError):  # It has been woken already, or has ended.
             self._waker.send(b"\0")
 
-    # --- messages of members --------------------------------------------------------------
+    # --- messages from members ------------------------------------------------------------
 
     def _admit(self, link: socket.socket) -> None:
-        """Add the member on a new connection to the job; a thread of the listener calls this."""
+        """Register the member on a new connection. Runs on a thread of the listener."""
         hello = connection.recv_json(link)
         peer = Peer(link.getpeername()[0], int(hello["port"]), str(hello["node"]))
         with self._lock:
@@ -275,7 +276,7 @@ class Roster:
             if number is None:
                 number = self._next_number
             elif number not in self._awaited and number not in self._reserved:
-                raise ConnectionError(f"there is or was a member {number} already")
+                raise ConnectionError(f"member number {number} has been used already")
             self._reserved.discard(number)
             self._next_number = max(self._next_number, number + 1)
             member = _MemberConnection(link, self._selector, number, peer, self._sequence)
@@ -287,7 +288,7 @@ class Roster:
             self._has_news = True
             if number in self._awaited:
                 self._awaited.remove(number)
-                self._send_update()  # at once after the last, so that the first view has them all
+                self._send_update()  # Immediately, so that the first view has all members.
             elif self._update_is_due:
                 self._wake()
 
@@ -303,7 +304,7 @@ class Roster:
             self._evict(member.number, f"it sent an invalid message: {error}")
 
     def _handle(self, member: "_MemberConnection", kind: str, value: Any) -> None:
-        """Handle a message: ``bye`` if a member leaves, ``cut`` if it cannot reach another, ..."""
+        """Handle a message, such as ``bye`` (a member leaves) or ``cut`` (unreachable peer)."""
         number = member.number
         member.detector.record_heartbeat()
         if kind == "beat":
@@ -383,7 +384,7 @@ class Roster:
             return
         self.lost[number] = reason
         if self._awaited:
-            self.end(f"member {number} was lost before all had joined: {reason}")
+            self.end(f"member {number} was lost before all had connected: {reason}")
         # Before the others learn of it: it may write to shared memory that they reuse.
         self._on_evicted(number)
         self._departed.add(number)
@@ -391,7 +392,7 @@ class Roster:
     # --- the view -------------------------------------------------------------------------
 
     def _settle(self) -> None:
-        """Apply a batch of events to the view, which takes O(members) however many they are."""
+        """Apply a batch of events to the view, in O(members) time regardless of their number."""
         if self._departed:
             departed, self._departed = self._departed, set()
             self._remove_from_view(departed)
@@ -411,13 +412,13 @@ class Roster:
             rest["retiring"] = ()
         rest["waiting"] = self._admissible(rest["workers"], rest["retiring"])
         if rest == before:
-            return  # they have only looked at the view
-        if not rest["servers"]:  # The leaving ones hold all parameters, and have to stay.
+            return  # They were only observers.
+        if not rest["servers"]:  # Draining servers hold all parameters, so they must stay.
             rest["servers"], rest["leaving"] = rest["leaving"], ()
         self._change_view(**rest, lost=tuple(self.lost))
 
     def _admissible(self, workers: tuple[int, ...], retiring: tuple[int, ...]) -> tuple[int, ...]:
-        """Return those that wait, up to the number for which there is room."""
+        """Return the waiting members that fit within the maximum number of workers."""
         room = max(0, self._most_workers - len(workers) + len(retiring))
         return tuple(self._waiting[:room])
 
@@ -436,7 +437,7 @@ class Roster:
         return self._has_news and self._has_begun and not self._awaited
 
     def _send_update(self) -> None:
-        """Send the members what has changed, and those that are new the whole state."""
+        """Send existing members the changes, and new members the full state."""
         if not self._update_is_due:
             return
         old, view = self._announced, self._view
@@ -456,9 +457,9 @@ class Roster:
         self._next_update = time.monotonic() + _UPDATE_PAUSE * len(peers)
 
     def _complete_rendezvous(self) -> None:
-        """Send all workers each other's values if every worker waits for them.
+        """Publish the workers' values once every worker has arrived.
 
-        If all allow it, those that wait become workers, and those that retire are none any more.
+        If all of them allow it, waiting members are admitted and retiring workers are removed.
         """
         workers = self._view.workers
         if self._awaited or not all(number in self._meeting for number in workers):
@@ -474,7 +475,7 @@ class Roster:
         self._broadcast(["met", met])
 
     def _change_workers(self) -> None:
-        """Replace the workers that retire by those that wait, and add others if there may be."""
+        """Remove the retiring workers, and admit the waiting members."""
         view = self._view
         waiting, retiring = set(view.waiting), set(view.retiring)
         stay = tuple(n for n in view.workers if n not in retiring)
@@ -531,12 +532,12 @@ class Roster:
 
 
 def heartbeat_interval(members: int) -> float:
-    """Return the seconds between two heartbeats of each member of a job."""
+    """Return the seconds between heartbeats in a job with this many members."""
     return max(HEARTBEAT_SECONDS, members / MAX_HEARTBEAT_RATE)
 
 
 class FailureDetector:
-    """Adapts the timeout of one peer to its heartbeats: on a busy machine their gaps are longer."""
+    """Heartbeat failure detector for one peer, whose timeout adapts to gaps on a busy machine."""
 
     def __init__(self) -> None:
         # The gaps of about the last minute.
@@ -544,7 +545,7 @@ class FailureDetector:
         self._last_heartbeat = self._last_check = time.monotonic()
 
     def record_heartbeat(self) -> None:
-        """Note that the peer has sent something."""
+        """Record that the peer has sent a message."""
         now = time.monotonic()
         self._gaps.append(now - self._last_heartbeat)
         self._last_heartbeat = now
@@ -555,9 +556,9 @@ class FailureDetector:
         return min(MAX_TIMEOUT, max(MIN_TIMEOUT, GAP_FACTOR * max(self._gaps)))
 
     def elapsed(self) -> float:
-        """Return the seconds since the last heartbeat; call this every ``HEARTBEAT_SECONDS``.
+        """Return the seconds since the last heartbeat. Call this every ``HEARTBEAT_SECONDS``.
 
-        Time without such calls does not count: this process was stopped itself.
+        Longer gaps between calls are not counted, because this process itself was stopped.
         """
         now = time.monotonic()
         missed = now - self._last_check - HEARTBEAT_SECONDS
@@ -568,17 +569,17 @@ class FailureDetector:
 
 
 def _all_retire(workers: tuple[int, ...], retiring: tuple[int, ...]) -> bool:
-    """Tell whether nobody would be left who has the state of the training."""
+    """Return whether no worker with the training state would remain."""
     return set(workers) <= set(retiring)
 
 
 class _Announced(NamedTuple):
-    """What the members know after the last update."""
+    """The membership as of the last update."""
 
     view: MembershipView
     peers: dict[int, Peer]
     published: int
-    """How many of the published texts."""
+    """The number of published strings."""
 
 
 class _Update(NamedTuple):
@@ -607,14 +608,14 @@ class _MemberConnection(Channel):
         self.delivered = sequence
         """The last update that it has acknowledged, or that was sent on this connection."""
         self.has_left = False
-        """Whether it has left; it stays connected, as others may still read what it has sent."""
+        """Whether the member has left. It stays connected, as peers may still read from it."""
         self.loading = False
-        """Whether it loads libraries, which may delay its heartbeats for long."""
+        """Whether the member is loading libraries, which can delay its heartbeats."""
         super().__init__(link, selector)
 
 
 def local_addresses(interface: str = "") -> list[str]:
-    """Return the IPv4 addresses of this machine, that of the loopback last.
+    """Return the IPv4 addresses of this machine, with the loopback address last.
 
     Args:
         interface: Return only the addresses of these comma-separated network devices.

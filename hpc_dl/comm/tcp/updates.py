@@ -1,6 +1,6 @@
-"""Compact encodings of what the roster sends to every member.
+"""Compact encodings of membership updates, and the job size above which they are relayed.
 
-Each message is encoded once, and its size depends on what has changed, not on the size of the job.
+Each update is encoded once, and its size depends on what has changed, not on the size of the job.
 """
 
 from collections.abc import Mapping, Sequence
@@ -54,7 +54,7 @@ def encode_runs(values: Mapping[int, Any]) -> list[list[Any]]:
     runs: list[list[Any]] = []
     last = None
     for number, value in values.items():
-        text = repr(value)  # unlike ==, this tells 1 from 1.0 and True
+        text = repr(value)  # Unlike ==, this distinguishes 1 from 1.0 and True.
         if text == last and runs[-1][1] == number:
             runs[-1][1] += 1
         else:

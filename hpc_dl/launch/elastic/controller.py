@@ -1,4 +1,4 @@
-"""Keep an elastic job at its size: replace lost ranks, and use the slots that there are."""
+"""The supervisor of an elastic job: replaces lost ranks, fills free slots, logs size changes."""
 
 import json
 import os
@@ -28,46 +28,46 @@ from hpc_dl.launch.processes import is_stopped
 
 #: From this exit code on, ssh and srun report a signal or a broken connection, not a failure.
 SIGNAL_CODES = 128
-#: Seconds that the report of a loss waits for the exit code that explains it.
+#: Seconds to delay the report of a loss until the exit code that explains it is known.
 _EXIT_TIMEOUT = 1.0
 _POLL_INTERVAL = 0.05
-#: Exit codes of ranks that end by themselves: at the end of the script, or after a save.
+#: Exit codes of ranks that finish normally, at the end of the script or after saving.
 _FINISHED_CODES = (0, os.EX_TEMPFAIL)
-#: Of ranks that were killed or evicted, or that ssh could not reach: not by what the script does.
+#: Exit codes of ranks that were killed, evicted or unreachable by ssh: not the script's fault.
 _LOST_CODES = (-signal.SIGKILL, -signal.SIGTERM, 128 + 9, 128 + 15, 255, os.EX_UNAVAILABLE)
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-#: Seconds after which a job begins with the fewest ranks, while others are still to come.
+#: Seconds after reaching the minimum size until the job starts without the remaining ranks.
 _START_TIMEOUT = 30.0
-#: Seconds that ranks on hosts that are gone have to end their step and leave.
+#: Seconds for ranks on removed hosts to finish their step and leave.
 _RETIRE_TIMEOUT = 60.0
-#: Seconds with too few ranks until that is said, and that the rest get to save after the limit.
+#: Seconds below the minimum size until a warning, and seconds to save after the elastic timeout.
 _LACK_TIMEOUT, _SAVE_TIMEOUT = 1.0, 60.0
-#: Seconds that processes have to end by themselves after the job.
+#: Seconds for processes to exit on their own after the job has ended.
 _END_TIMEOUT = 10.0
-#: Seconds that the output of a rank may outlast it, where processes that it started hold it open.
+#: Seconds to keep reading a rank's output after it exits, if its children hold the pipe open.
 _OUTPUT_TIMEOUT = 0.5
-#: No more ranks are started when so many in a row have failed when they were to join; one that
-#: stays for so many seconds is none of them.
+#: Stop starting ranks after this many new ones in a row have failed. A rank that survives for this
+#: many seconds after its admission does not count as such a failure.
 _MAX_FAILURES, _STAY_SECONDS = 3, 30.0
 
 
 @dataclass(frozen=True)
 class _Rank:
-    """A running rank, and where it runs."""
+    """A running rank and its slot."""
 
     started: StartedProcess
     slot: Slot
 
 
 class ElasticSupervisor:
-    """Starts the ranks of an elastic job, and others for those that are lost.
+    """Starts the ranks of an elastic job, and replaces those that are lost.
 
     Args:
-        plan: how many.
-        command: runs the script as one rank.
-        starter: starts it.
-        hosts: the slots of each host.
-        discovery: tells them from now on; None: they stay.
+        plan: The job's size limits and initial size.
+        command: The command that runs the script as one rank.
+        starter: Starts that command on a host.
+        hosts: The number of slots on each host.
+        discovery: Provides later changes of ``hosts``, or None if the hosts are fixed.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class ElasticSupervisor:
         self._signals: deque[int] = deque()
         self._running: dict[int, _Rank] = {}
         self._retired: dict[int, float] = {}
-        """Ranks on hosts that are gone, and when they are killed if they have not left."""
+        """For each rank on a removed host, the time at which it is killed if it has not left."""
         self._roster = Roster(
             0,
             remote=starter.everywhere,
@@ -99,16 +99,16 @@ class ElasticSupervisor:
         self._log = SizeLog(self._roster, report)
         self._has_begun, self._begins_at = False, float("inf")
         self._failures = 0
-        """How many ranks in a row have failed when they were to join."""
+        """The number of consecutive new ranks that have failed."""
         self._admitted_at: dict[int, float] = {}
-        """When ranks have joined that were started later."""
+        """The admission time of each recently admitted rank."""
         self._failed_early: dict[int, int] = {}
-        """Their exit codes, by number, until others are started instead."""
+        """The exit codes of new ranks that failed, until their replacements are started."""
         self._lacks_since: float | None = None
-        """Since when there are fewer ranks than the least; None: there are enough."""
+        """When the job fell below its minimum size, or None if it has enough ranks."""
         self._warned_of_lack = False
         self._code: int | None = None
-        """The exit code of the job, as far as it is known, once it is ending."""
+        """The job's exit code so far, once the job is ending."""
         self._killed_at = float("inf")
 
     def handle_signal(self, number: int, _frame: object) -> None:
@@ -140,11 +140,11 @@ class ElasticSupervisor:
     # --- processes --------------------------------------------------------------------
 
     def _follow_hosts(self, now: float) -> None:
-        """Use the hosts that there are now, and let the ranks on others leave."""
+        """Adopt the current host list, and retire the ranks on removed hosts."""
         hosts = self._discovery.hosts if self._discovery is not None else None
         if hosts is not None and hosts != self._slots.hosts:
             if hosts.keys() - self._slots.hosts.keys():
-                self._failures = 0  # what fails elsewhere may succeed there
+                self._failures = 0  # A new host may not have the same problem.
             for number in self._slots.set_hosts(hosts):
                 self._retired[number] = float("inf")
                 self._log.retired.add(number)
@@ -152,8 +152,9 @@ class ElasticSupervisor:
             view = self._roster.view
             staying = set(view.workers) - set(view.retiring) - {number}
             if number in set(view.workers) - set(view.retiring):
-                self._retired[number] = float("inf")  # It may have had to stay: others were lost.
-            # The state of the training is with those that stay, not with those that wait.
+                # Its retirement may have been canceled by a loss.
+                self._retired[number] = float("inf")
+            # Only the staying ranks have the training state; waiting ones do not.
             may_leave = staying and len(staying) + len(view.waiting) >= self._plan.limits.least
             if number not in self._roster.admitted or now > self._retired[number]:
                 self._kill(number)
@@ -162,12 +163,12 @@ class ElasticSupervisor:
                 self._retired[number] = now + _RETIRE_TIMEOUT
 
     def _start_ranks(self, now: float) -> None:
-        """Start ranks in free slots, up to the size that the job is to have."""
+        """Start ranks in free slots, up to the target size."""
         least, most = self._plan.limits
         size = self._plan.start
         if self._has_begun:
             slots = len(self._slots)
-            # Spare slots become those of workers where others are gone.
+            # Spare slots are used for workers when other slots are gone.
             size = min(max(self._plan.start, slots - self._plan.spares), slots)
             if not limits_are_ignored():
                 size = min(size, MAX_ELASTIC_RANKS)
@@ -176,7 +177,7 @@ class ElasticSupervisor:
         if len(recent) < len(self._admitted_at):
             self._admitted_at, self._failures = recent, 0
         view, wanted = self._roster.view, size + self._plan.spares
-        # Those that are to leave may do so only when others have joined.
+        # Retiring ranks may leave only after their replacements have been admitted.
         staying = self._retired.keys() & set(view.workers) - set(view.retiring)
         self._roster.limit_workers(size + len(staying))
         missing = wanted - len(self._running.keys() - self._retired.keys())
@@ -191,7 +192,7 @@ class ElasticSupervisor:
             self._running[number] = _Rank(started, slot)
 
     def _begin(self, now: float) -> None:
-        """Let the ranks begin when all are there; after a while also with fewer."""
+        """Start training once all ranks have connected, or with fewer after a timeout."""
         present = self._present
         if self._has_begun or present < self._plan.limits.least:
             return
@@ -202,11 +203,14 @@ class ElasticSupervisor:
             self._has_begun = True
             self._log.begin()
             if present < self._plan.start:
-                report(f"begins with {present} of {self._plan.start} ranks; the others may join")
+                report(
+                    f"starting with {present} of {self._plan.start} ranks; the others may be "
+                    "admitted later"
+                )
 
     @property
     def _present(self) -> int:
-        """How many ranks are connected."""
+        """The number of connected ranks."""
         return len(self._roster.connected - self._roster.lost.keys() - self._roster.finished)
 
     def _collect_exits(self, now: float) -> None:
@@ -220,7 +224,7 @@ class ElasticSupervisor:
                 self._handle_exit(number, code, rank.slot, now)
 
     def _handle_exit(self, number: int, code: int, slot: Slot, now: float) -> None:
-        """Decide what the end of a rank means for the job."""
+        """Decide how the exit of a rank affects the job."""
         roster = self._roster
         has_worked = number in roster.admitted
         failed = 0 < code < SIGNAL_CODES and code not in (os.EX_TEMPFAIL, os.EX_UNAVAILABLE)
@@ -232,7 +236,7 @@ class ElasticSupervisor:
                 self._code = 0  # it was told to stop, and has saved
             return
         if code in _FINISHED_CODES and not self._has_begun:
-            self._end(0)  # the script does without the other ranks
+            self._end(0)  # The script never connected to the other ranks.
             return
         if failed and has_worked:
             code = os.EX_TEMPFAIL if self._has_given_up(now) else code
@@ -245,7 +249,7 @@ class ElasticSupervisor:
             return  # It was told to exit, and the failed rank's exit code is still to come.
         roster.process_ended(number, self._log.exits[number])
         self._slots.release(slot, now)
-        # Some end by themselves as soon as they have joined, as they cannot take over the state.
+        # Some ranks exit right after admission because they cannot load the state.
         has_stayed = now - self._admitted_at.pop(number, -_STAY_SECONDS) >= _STAY_SECONDS
         if not has_worked or (code == os.EX_UNAVAILABLE and not has_stayed):
             failed = has_worked or code not in _LOST_CODES
@@ -254,35 +258,35 @@ class ElasticSupervisor:
             self._check_failures(failed)
 
     def _check_failures(self, failed: bool) -> None:
-        """Start no more ranks after several failures; end a job that cannot begin without them."""
+        """Stop starting ranks after repeated failures, and end a job that cannot start."""
         several = self._failures >= _MAX_FAILURES
         *_, (number, code) = self._failed_early.items()
         if self._has_begun:
             self._forget_failures()
             if several:
                 report(
-                    f"no more ranks are started, as {self._failures} in a row have failed when "
-                    "they were to join"
+                    f"no more ranks will be started, because {self._failures} new ranks in a row "
+                    "have failed"
                 )
         elif failed and (not self._running or several):
             self._end(
                 code if code >= 0 else SIGNAL_CODES - code,
-                f"{self._log.name(number)} {self._log.exits[number]} before it had joined",
+                f"{self._log.name(number)} {self._log.exits[number]} before it was admitted",
             )
 
     def _forget_failures(self) -> None:
-        """Report the ranks that have failed before they had joined: the job goes on."""
+        """Report the ranks that failed before admission, which does not end the job."""
         for number in self._failed_early:
             report_ignored(number)
-            report(f"{self._log.name(number)} {self._log.exits[number]} before it had joined")
+            report(f"{self._log.name(number)} {self._log.exits[number]} before it was admitted")
         self._failed_early.clear()
 
     # --- the end ----------------------------------------------------------------------
 
     def _check_end(self, now: float) -> None:
-        """Start no more ranks when one has come to the end of the script, or all are lost."""
+        """End the job when a rank has finished the script, or when all ranks are lost."""
         roster, workers = self._roster, self._roster.view.workers
-        # Where a rank has told the others to end, its exit code is still to come.
+        # If a rank has aborted the job, its exit code is still to come.
         is_ending = roster.end_reason and self._running.keys() & roster.admitted - roster.finished
         if self._code is not None or is_ending:
             return
@@ -292,11 +296,11 @@ class ElasticSupervisor:
             self._end(1, roster.end_reason or "all ranks are lost")
 
     def _wait_for_least(self, now: float) -> None:
-        """Say that there are too few ranks, and end a job in which it stays so."""
+        """Warn if the job is below its minimum size, and end it after the timeout."""
         roster, (least, _) = self._roster, self._plan.limits
         count = len(roster.view.workers) if self._has_begun else self._present
         has_slots = len(self._slots) >= least
-        # A script may do much before it connects.
+        # A script may run for a long time before it connects.
         starts = not self._has_begun and has_slots and not self._log.exits
         if count >= least or starts:
             self._lacks_since, self._warned_of_lack = None, False
@@ -304,30 +308,30 @@ class ElasticSupervisor:
         if self._lacks_since is None:
             self._lacks_since = now
         elapsed = now - self._lacks_since
-        # After the start the ranks say it.
+        # Once training has started, the ranks log this warning.
         warns = not self._has_begun and elapsed > (_START_TIMEOUT if has_slots else _LACK_TIMEOUT)
         if warns and not self._warned_of_lack:
             self._warned_of_lack = True
             since = time.strftime("%H:%M:%S", time.localtime(time.time() - elapsed))
             report(
-                f"{count} rank(s) since {since}, and the job needs {least}: waits for more, up to "
-                f"{self._plan.timeout:g} s; there are slots for {len(self._slots)}"
+                f"{count} rank(s) since {since}, and the job needs {least}: waiting for more, up "
+                f"to {self._plan.timeout:g} s; there are slots for {len(self._slots)}"
             )
-        # The ranks end by themselves, and save before, unless the script does without.
+        # Normally the ranks save and exit on their own, unless the script never checks.
         if elapsed > self._plan.timeout + (_SAVE_TIMEOUT if self._has_begun else 0):
             self._end(os.EX_TEMPFAIL)
             roster.signal(signal.SIGTERM)
             if not self._has_begun:
-                roster.end("too few ranks have come")
+                roster.end("too few ranks connected")
 
     def _has_given_up(self, now: float) -> bool:
-        """Tell whether ranks that end now do so as there were too few for too long."""
-        # Their clocks begin a little later or earlier.
+        """Return whether ranks that exit now do so because the elastic timeout has expired."""
+        # Their timers start slightly earlier or later than this one.
         limit = max(0.0, self._plan.timeout - _LACK_TIMEOUT)
         return self._lacks_since is not None and now - self._lacks_since > limit
 
     def _end(self, code: int, reason: str = "") -> None:
-        """Start no more ranks, and let the others end: at once if there is a reason."""
+        """Stop starting ranks and let the job end. With a ``reason``, abort it immediately."""
         self._code, self._killed_at = code, float("inf")
         self._log.close()
         if code == os.EX_TEMPFAIL:
@@ -338,12 +342,12 @@ class ElasticSupervisor:
             _write(reason.encode())  # explains the result if no rank does
 
     def _kill_remaining(self, now: float) -> None:
-        """Kill what is left when all that have worked have ended, or are to end and do not."""
+        """Kill leftover processes once all workers have finished, or have ignored an abort."""
         roster = self._roster
         working = roster.admitted - roster.finished - roster.lost.keys()
         if not self._has_begun and not roster.end_reason:
             if roster.connected:
-                self._end(self._code or 1, "a rank has ended before the others had joined")
+                self._end(self._code or 1, "a rank exited before the others had connected")
             return
         if not working or roster.end_reason:
             self._killed_at = min(self._killed_at, now + _END_TIMEOUT)
@@ -352,11 +356,11 @@ class ElasticSupervisor:
                 self._kill(number)
 
     def _forward_signal(self, number: int) -> None:
-        """Send a signal to the ranks. After one that ends them no others are started."""
+        """Forward a signal to the ranks. After a stop signal, no more ranks are started."""
         if number in _STOP_SIGNALS and self._code is None:
             self._end(SIGNAL_CODES + number, "" if self._has_begun else "it was told to stop")
         self._roster.signal(number)
-        # Those that wait to join have nothing to save.
+        # Ranks that are waiting for admission have nothing to save.
         if number in _STOP_SIGNALS or not self._has_begun:
             workers = set(self._roster.view.workers)
             for member, rank in self._running.items():
@@ -374,44 +378,44 @@ class ElasticSupervisor:
 
 
 class SizeLog:
-    """Follows the workers of a roster, and reports each change of their number.
+    """Reports each change of an elastic job's world size, and records it in the run directory.
 
     Args:
-        roster: of the job.
-        report: shows a line to the user.
+        roster: The job's membership service.
+        report: Shows a line to the user.
     """
 
     def __init__(self, roster: Roster, report: Callable[[str], object]):
         self._roster, self._report = roster, report
         self.hosts: dict[int, str] = {}
-        """Where each rank runs or ran, by number; "": on this machine."""
+        """The host of each rank by member number, or "" for this machine."""
         self.exits: dict[int, str] = {}
-        """How ranks have ended."""
+        """A description of each rank's exit."""
         self.retired: set[int] = set()
-        """Those that were told to leave."""
+        """The ranks that were asked to leave."""
         self._workers: tuple[int, ...] = ()
-        """Those that were there at the last report."""
+        """The workers at the last report."""
         self._latest: tuple[int, ...] = ()
-        """Those that were there at the last look, before the job ended."""
+        """The workers at the last check before the job ended."""
         self._changed_at = float("inf")
         self._unwritten: list[SizeChange] = []
 
     def name(self, number: int) -> str:
-        """Return the number of a rank, with its host if it has a name."""
+        """Return a rank's label for messages, with its host if that is remote."""
         host = self.hosts[number]
         return f"rank {number} ({host})" if host else f"rank {number}"
 
     def begin(self) -> None:
-        """Record the ranks that begin."""
+        """Record the initial world size."""
         self._workers = self._latest = self._roster.view.workers
         change = SizeChange(time.time(), len(self._workers), 0, "the job has begun")
         self._unwritten.append(change)
 
     def update(self, running: Container[int]) -> list[int]:
-        """Report a change, if there is one; return the ranks that have joined.
+        """Report a change if there is one, and return the newly admitted ranks.
 
         Args:
-            running: the ranks whose exit code is not known yet.
+            running: The ranks whose exit code is not known yet.
         """
         self._write()
         workers, now = self._roster.view.workers, time.monotonic()
@@ -427,7 +431,7 @@ class SizeLog:
         return self._report_change()
 
     def close(self) -> None:
-        """Report the last change, if that was still to be explained when the job ended."""
+        """Report a final change that was still waiting for an exit code when the job ended."""
         if self._latest != self._workers:
             self._report_change()
         self._write()
@@ -438,23 +442,23 @@ class SizeLog:
         stayed = set(workers) & set(before)
         admitted = [number for number in workers if number not in stayed]
         reasons = [f"{self.name(n)} {self._reason(n)}" for n in before if n not in stayed]
-        reasons += [f"{self.name(number)} has joined" for number in admitted]
+        reasons += [f"{self.name(number)} was admitted" for number in admitted]
         change = SizeChange(time.time(), len(workers), self._roster.steps, ", ".join(reasons))
         self._report(str(change))
         self._unwritten.append(change)
         return admitted
 
     def _reason(self, number: int) -> str:
-        """Return why a rank works no more."""
+        """Return why a rank is no longer a worker."""
         if number in self.retired and number in self._roster.finished:
-            return "has left, as its host is gone"
+            return "has left because its host was removed"
         lost = self._roster.lost.get(number, "")
         if number in self.exits and lost in ("", CONNECTION_BROKEN):
             return self.exits[number]
         return f"is lost: {lost}"
 
     def _write(self) -> None:
-        """Add new changes to the file, once a rank has told where the folder of the run is."""
+        """Append new changes to the file, once a rank has reported the run directory."""
         folder = self._roster.run_folder
         if self._unwritten and folder:
             lines = [json.dumps(change._asdict()) + "\n" for change in self._unwritten]
@@ -464,7 +468,7 @@ class SizeLog:
 
 
 def describe_exit(code: int) -> str:
-    """Return how a process has ended.
+    """Describe a process's exit code in words.
 
     >>> describe_exit(-9), describe_exit(3)
     ('was killed by signal 9 (SIGKILL)', 'ended with exit code 3')
@@ -479,12 +483,12 @@ def describe_exit(code: int) -> str:
 
 
 def report(text: str) -> None:
-    """Write a line that the launcher shows at once."""
+    """Write a line that the launcher displays immediately."""
     _write(protocol.MESSAGE_PREFIX + text.encode())
 
 
 def report_ignored(number: int) -> None:
-    """Tell the launcher, if there is one, that a rank's failure does not end the job."""
+    """Notify the launcher, if there is one, that a rank's failure does not end the job."""
     if protocol.SOCKET in os.environ or protocol.REMOTE in os.environ:
         _write(protocol.IGNORED_PREFIX + b"%d" % number)
 

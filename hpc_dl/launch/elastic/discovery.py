@@ -1,4 +1,4 @@
-"""Ask a script of the user which hosts there are, while an elastic job runs."""
+"""Host discovery for elastic jobs: polls a user's script for the available hosts."""
 
 import subprocess
 import threading
@@ -9,35 +9,35 @@ from hpc_dl.core.programs import run_program
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.hostfile import read_hosts
 
-#: Seconds between two calls of the script, and for which one may run.
+#: Seconds between runs of the script, and the time limit of each run.
 INTERVAL, TIMEOUT = 3.0, 30.0
 
 
 class HostSource(Protocol):
-    """Knows which hosts a job has, while these change."""
+    """A source of an elastic job's changing host list."""
 
     hosts: Mapping[str, int] | None
-    """The slots of each host; None: there is no answer yet."""
+    """The number of slots on each host, or None before the first answer."""
 
 
 class HostDiscovery:
-    """Calls a script every few seconds on a thread of its own, and keeps its last good answer.
+    """Runs a discovery script periodically on a thread, and keeps its last valid answer.
 
     Args:
-        script: prints the hosts in the format of a host file.
-        report: called with a warning when the script fails in another way than before.
+        script: A program that prints the hosts in hostfile format.
+        report: Called with a warning whenever the script fails in a new way.
     """
 
     def __init__(self, script: str, report: Callable[[str], object]):
         self.hosts: Mapping[str, int] | None = None
-        """The slots of each host; None: there is no answer yet."""
+        """The number of slots on each host, or None before the first answer."""
         self._script, self._report = script, report
         self._problem = ""
         self._closing = threading.Event()
         threading.Thread(target=self._run, name="hpc_dl.discovery", daemon=True).start()
 
     def close(self) -> None:
-        """Call the script no more."""
+        """Stop polling."""
         self._closing.set()
 
     def _run(self) -> None:
@@ -46,7 +46,7 @@ class HostDiscovery:
             self._closing.wait(INTERVAL)
 
     def ask(self) -> None:
-        """Call the script once."""
+        """Run the script once."""
         try:
             done = run_program([self._script], TIMEOUT)
             problem = f"it ended with exit code {done.returncode}" if done.returncode else ""

@@ -1,4 +1,4 @@
-"""The file in the folder of a run that records how many ranks an elastic job had."""
+"""The format of ``members.jsonl``, which records the world size of an elastic job over time."""
 
 import contextlib
 import json
@@ -10,18 +10,18 @@ FILE = "members.jsonl"
 
 
 class SizeChange(NamedTuple):
-    """A change of the number of ranks."""
+    """A change of the world size."""
 
     time: float
-    """Seconds since 1970."""
+    """Unix time."""
     ranks: int
-    """From then on."""
+    """The new world size."""
     step: int
-    """Complete training steps, as far as the ranks have counted them."""
+    """Completed training steps, as last reported by the ranks."""
     reason: str
 
     def describe(self) -> str:
-        """Return the change with the time of day."""
+        """Format the change with its time of day."""
         return f"{time.strftime('%H:%M:%S', time.localtime(self.time))} {self}"
 
     def __str__(self) -> str:
@@ -30,7 +30,7 @@ class SizeChange(NamedTuple):
 
 
 def read_size_changes(folder: Path) -> list[SizeChange]:
-    """Return the changes of a run, the last one last; none if the job was not elastic."""
+    """Return a run's size changes, oldest first. The list is empty for a non-elastic job."""
     changes = []
     with contextlib.suppress(OSError):
         for line in (folder / FILE).read_text().splitlines():

@@ -1,4 +1,4 @@
-"""How many ranks an elastic job has, where they run, and when a lost one's slot is used again."""
+"""The size limits and slots of an elastic job, with exponential backoff for slots that fail."""
 
 import sys
 from collections.abc import Mapping
@@ -9,28 +9,28 @@ from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, ELASTIC, ELASTIC_T
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.hostfile import read_hosts as read_hosts
 
-#: Seconds until a slot is used again after its first failure; they double with each further one.
+#: Seconds before a slot is reused after its first failure, doubling up to the second value.
 FIRST_PAUSE, LONGEST_PAUSE = 1.0, 300.0
-#: A rank that has lived for so many times the pause before it makes up for the failures there.
+#: A slot's backoff is reset once a rank has run in it for this multiple of the last pause.
 _RECOVERY_FACTOR = 10.0
 
 
 class Limits(NamedTuple):
-    """How many ranks an elastic job may have."""
+    """The minimum and maximum world size of an elastic job."""
 
     least: int
     most: int | None
-    """None: as many as there are slots."""
+    """None if only the number of slots limits it."""
 
     def __str__(self) -> str:
         return f"{self.least}:{self.most or ''}"
 
 
 def parse_limits(text: str) -> Limits:
-    """Read ``MIN:MAX``, or ``MIN``.
+    """Parse ``MIN:MAX`` or ``MIN``.
 
     Raises:
-        OptionError: it is something else.
+        OptionError: The text has another form, or MAX is below MIN.
 
     >>> parse_limits("2:8"), parse_limits("2")
     (Limits(least=2, most=8), Limits(least=2, most=None))
@@ -48,29 +48,29 @@ def parse_limits(text: str) -> Limits:
 
 
 class ElasticPlan(NamedTuple):
-    """How many ranks a job is to have."""
+    """The target size of an elastic job."""
 
     limits: Limits
     start: int
-    """At the start."""
+    """The initial world size."""
     spares: int = 0
-    """How many more are started, and wait to replace others."""
+    """The number of additional ranks that are started and wait as replacements."""
     timeout: float = DEFAULT_ELASTIC_TIMEOUT
-    """Seconds for which the job waits with fewer than the least."""
+    """Seconds to wait while the job is below its minimum size."""
 
     def variables(self) -> dict[str, str]:
-        """Return what ranks read of it."""
+        """Return the environment variables that pass the plan to the ranks."""
         least, most = self.limits
         return {ELASTIC: f"{least}:{most or sys.maxsize}", ELASTIC_TIMEOUT: f"{self.timeout:g}"}
 
 
 def choose_start(limits: Limits, slots: int | None, discovers: bool = False) -> int:
-    """Return how many ranks a job begins with, where the user does not say it.
+    """Return the default initial world size.
 
     Args:
-        limits: of the job.
-        slots: of the hosts that are given; None: there are none.
-        discovers: hosts come later, and the job grows with them.
+        limits: The job's size limits.
+        slots: The total number of slots on the given hosts, or None without hosts.
+        discovers: Whether hosts are discovered later, so that the job grows with them.
     """
     if discovers:
         return limits.least
@@ -79,15 +79,15 @@ def choose_start(limits: Limits, slots: int | None, discovers: bool = False) -> 
 
 @dataclass(eq=False)
 class Slot:
-    """Where one rank may run.
+    """A place for one rank on a host.
 
     Args:
-        host: the name of the machine; "" for this one.
-        local_rank: the number of the slot there.
-        member: the member that runs in it, by its number.
-        pause: seconds that it was left alone after the last failure.
-        free_at: when it may be used again, and ``started_at`` when it was used last, as of
-            ``time.monotonic``.
+        host: The host name, or "" for this machine.
+        local_rank: The slot's index on that host.
+        member: The number of the member that runs in it.
+        pause: The backoff after its last failure, in seconds.
+        free_at: The ``time.monotonic`` value from which it may be reused.
+        started_at: The ``time.monotonic`` value at which its last rank was started.
     """
 
     host: str
@@ -103,7 +103,7 @@ class SlotPool:
 
     def __init__(self) -> None:
         self.hosts: Mapping[str, int] = {}
-        """How many slots each host has."""
+        """The number of slots on each host."""
         self._slots: list[Slot] = []
 
     def __len__(self) -> int:
@@ -118,7 +118,7 @@ class SlotPool:
         return [slot.member for slot in old.values() if slot.member is not None]
 
     def take(self, now: float) -> Slot | None:
-        """Return a free slot, that with the fewest failures; None: there is none at this time."""
+        """Return the free slot with the fewest failures, or None if no slot is free now."""
         return next(iter(self.free(now)), None)
 
     def free(self, now: float) -> list[Slot]:
@@ -127,7 +127,7 @@ class SlotPool:
         return sorted(free, key=lambda slot: slot.pause)
 
     def release(self, slot: Slot, now: float) -> None:
-        """Let a slot be used again after a failure, but not at once."""
+        """Free a slot after a failure, for reuse once its backoff has passed."""
         if now - slot.started_at > _RECOVERY_FACTOR * slot.pause:
             slot.pause = 0.0
         slot.pause = min(LONGEST_PAUSE, 2 * slot.pause) or FIRST_PAUSE

@@ -1,4 +1,4 @@
-"""Start the processes of a job that may lose some: on this machine, over ssh, or by Slurm.
+"""Start the processes of a fault-tolerant job locally, over ssh or with Slurm.
 
 The job's secret is never on a command line, which all users of a machine can read.
 """
@@ -27,15 +27,15 @@ from hpc_dl.core.launcher_env import (
 from hpc_dl.launch import protocol
 
 SERVER_MODULE = ("-m", "hpc_dl.strategies.server.process")
-#: Names the program that runs a command on another machine, called as ssh is.
+#: The variable that names the remote shell, which is called like ssh.
 SSH_VARIABLE = "HPC_DL_SSH"
 
 
 @dataclass(frozen=True)
 class JobProcesses:
-    """What to start: workers, numbered from 0, and servers, numbered after them.
+    """The processes of a job: workers numbered from 0, followed by servers.
 
-    Without a command for servers all that are started later are workers.
+    Without a server command, all members that are started later are workers.
     """
 
     workers: int
@@ -50,17 +50,17 @@ class JobProcesses:
 
 
 class Location(NamedTuple):
-    """Where a member runs."""
+    """The host and local rank of a member."""
 
     host: str
-    """"": this machine."""
+    """The host name, or "" for this machine."""
     local_rank: int | None = None
-    """Its number there; None: it is a server."""
+    """The index on that host, or None for a server."""
     local_size: int = 1
-    """How many workers share the host."""
+    """The number of workers on the host."""
 
     def variables(self) -> dict[str, str]:
-        """Return what tells a worker that it shares the cores of the host."""
+        """Return the environment variables with a worker's local rank and local size."""
         if self.local_rank is None:
             return {}
         return {LOCAL_RANK: str(self.local_rank), LOCAL_SIZE: str(self.local_size)}
@@ -85,12 +85,12 @@ class Process(Protocol):
 
 @dataclass(frozen=True)
 class StartedProcess:
-    """A process that runs one member of the job, or several.
+    """A process that runs one or more members of the job.
 
     Args:
-        process: the process on this machine.
-        members: their numbers.
-        readers: the threads that forward their output.
+        process: The process on this machine.
+        members: The member numbers.
+        readers: The threads that forward the members' output.
     """
 
     process: Process
@@ -99,20 +99,20 @@ class StartedProcess:
 
 
 class Starter(Protocol):
-    """A way to start all processes of a job."""
+    """Starts all processes of a job at once."""
 
     everywhere: bool
-    """Whether some of them run on other machines."""
+    """Whether any process runs on another machine."""
 
     def start(self, job: JobProcesses, roster: Roster) -> list[StartedProcess]:
-        """Start them, with the address and the secret of the roster in their environment."""
+        """Start the processes with the roster's address and secret in their environment."""
 
 
 class MemberStarter(Protocol):
-    """A way to start members one at a time."""
+    """Starts the members of a job one at a time."""
 
     everywhere: bool
-    """Whether some of them run on other machines."""
+    """Whether any member runs on another machine."""
 
     def start_member(
         self, job: JobProcesses, roster: Roster, number: int, where: Location
@@ -123,7 +123,7 @@ class MemberStarter(Protocol):
 def site_interface() -> str:
     """Return the network device that job scripts export for the site's ``interface``, or ""."""
     name = os.environ.get("GLOO_SOCKET_IFNAME", "")
-    return "" if name == "lo" else name  # which reaches no other machine
+    return "" if name == "lo" else name  # Loopback reaches no other machine.
 
 
 def _common_variables(job: JobProcesses, roster: Roster) -> dict[str, str]:
@@ -133,7 +133,7 @@ def _common_variables(job: JobProcesses, roster: Roster) -> dict[str, str]:
 def member_variables(
     job: JobProcesses, roster: Roster, number: int, where: Location
 ) -> dict[str, str]:
-    """Return what a member reads to join the job, except the secret."""
+    """Return the environment variables that a member needs to connect, except the secret."""
     return {**_common_variables(job, roster), **where.variables(), RANK: str(number)}
 
 
@@ -162,8 +162,8 @@ class SshStarter:
     """Starts each member over an ssh connection, and tags its output as Open MPI does.
 
     Args:
-        hosts: ``name:ranks`` each; the servers are spread over them in turn.
-        exported: variables that members get from this process.
+        hosts: Entries of the form ``name:ranks``. Servers are assigned to hosts round-robin.
+        exported: The names of environment variables to pass on to the members.
     """
 
     everywhere = True
@@ -220,7 +220,7 @@ class SshStarter:
 def _start_over_ssh(
     host: str, command: Sequence[str], variables: Mapping[str, str], secret: str
 ) -> "subprocess.Popen[bytes]":
-    """Run a command on a host, in this folder; it reads the secret from its stdin."""
+    """Run a command on a host in the current directory, passing the secret on its stdin."""
     words = shlex.join([f"{name}={value}" for name, value in variables.items()])
     remote = (
         f"read -r {ROSTER_SECRET}; export {ROSTER_SECRET}; cd {shlex.quote(os.getcwd())} && "
@@ -228,7 +228,7 @@ def _start_over_ssh(
     )
     start = [*shlex.split(os.environ.get(SSH_VARIABLE, "ssh")), host]
     if SSH_VARIABLE not in os.environ and host in ("localhost", "127.0.0.1", socket.gethostname()):
-        start = ["sh", "-c"]  # many machines let nobody in from themselves
+        start = ["sh", "-c"]  # Many machines refuse ssh connections from themselves.
     process = subprocess.Popen(
         [*start, remote],
         stdin=subprocess.PIPE,
@@ -236,7 +236,7 @@ def _start_over_ssh(
         stderr=subprocess.PIPE,
     )
     assert process.stdin is not None
-    with suppress(BrokenPipeError):  # It has failed at once; its exit code tells.
+    with suppress(BrokenPipeError):  # It failed immediately, which its exit code will show.
         process.stdin.write(secret.encode() + b"\n")
         process.stdin.close()
     return process
@@ -256,11 +256,11 @@ def _tag_lines(pipe: IO[bytes], out: IO[bytes], tag: bytes) -> None:
 
 
 class SlurmStarter:
-    """Starts workers and servers as two steps of a heterogeneous job: servers in its first part.
+    """Starts a heterogeneous Slurm job's servers and workers as steps in components 0 and 1.
 
     Args:
-        cores: of each worker, and of each server; 0: Slurm's default.
-        options: more options for srun.
+        cores: Cores per worker and per server, or 0 for Slurm's default.
+        options: Additional options for srun.
     """
 
     everywhere = True
@@ -286,7 +286,7 @@ class SlurmStarter:
         # Slurm must not end the other members when one is lost.
         keep_running = ("--no-kill", "--kill-on-bad-exit=0", "--wait=0")
         options = [f"--het-group={part}", "--mpi=none", *keep_running]
-        if cores:  # srun does not take this from the job
+        if cores:  # srun does not inherit this from the job.
             options.append(f"--cpus-per-task={cores}")
         command = ["srun", *options, *self._options, *job.command(members.start)]
         return StartedProcess(subprocess.Popen(command, env={**os.environ, **variables}), members)

@@ -53,7 +53,7 @@ class Agent:
                     self._kill_rank()
                     connection.send_json(self._link, code)
         except ConnectionError:
-            pass  # The job is over, or has given up this slot.
+            pass  # The job has ended, or has released this slot.
         finally:
             self._kill_rank()
 

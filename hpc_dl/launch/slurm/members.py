@@ -1,4 +1,4 @@
-"""The nodes of an elastic Slurm job, and its ranks on them, with one ``srun`` step per node."""
+"""Run the ranks of an elastic Slurm job with one ``srun`` step per node, and track its nodes."""
 
 import os
 import selectors
@@ -21,7 +21,7 @@ from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.slingshot import request_job_vni
 
 AGENT_MODULE = ("-m", "hpc_dl.launch.slurm.agent")
-#: Seconds between two questions to Slurm's controller. A lost rank is known sooner, by the roster.
+#: Seconds between queries to slurmctld. The roster detects a lost rank sooner.
 INTERVAL = 15.0
 #: Seconds that a step may wait for its node.
 _START_SECONDS = 60
@@ -34,24 +34,24 @@ _OUTPUT_TIMEOUT = 3.0
 _CHECK_INTERVAL = 0.25
 #: The exit code of a rank whose node or step is gone, as opposed to a failure of the script.
 _LOST = 255
-#: The folder in a run directory where jobs that add nodes name them: a file for each job.
+#: The subdirectory of a run in which each job that adds nodes registers itself with a file.
 ADDED = Path("slurm", "added")
 #: Variables of the batch job that would contradict the options of a step on one node.
 _OF_THE_JOB = ("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NTASKS_PER_NODE", "SLURM_TASKS_PER_NODE")
 
 
 class SlurmNodes:
-    """Follows which nodes a job has: those of its allocation, and of jobs that add some.
+    """Tracks a job's nodes: its own allocation, and those of jobs that add nodes to it.
 
     Args:
-        ranks: on each node.
-        run: the run directory.
-        report: called with a warning when Slurm does not answer.
+        ranks: The number of ranks per node.
+        run: The run directory.
+        report: Called with a warning when Slurm does not answer.
     """
 
     def __init__(self, ranks: int, run: Path, report: Callable[[str], object]):
         self.hosts: Mapping[str, int] | None = None
-        """The slots of each node; None: there is no answer yet."""
+        """The number of slots on each node, or None before the first answer."""
         self.job_of: Mapping[str, str] = {}
         """The job to whose allocation each node belongs or belonged."""
         self._ranks, self._run, self._report = ranks, run, report
@@ -61,7 +61,7 @@ class SlurmNodes:
         threading.Thread(target=self._follow, name="hpc_dl.nodes", daemon=True).start()
 
     def close(self) -> None:
-        """Ask no more."""
+        """Stop polling."""
         self._closing.set()
 
     def _follow(self) -> None:
@@ -69,14 +69,14 @@ class SlurmNodes:
             self.ask()
 
     def ask(self) -> None:
-        """Ask once; the last answer holds if there is none."""
+        """Query Slurm once, and keep the previous answer if that fails."""
         try:
             found = self._find()
             problem = ""
         except (HpcDlError, OSError) as error:
             problem = str(error)
         else:
-            # The launcher may just start a rank on a node that is gone.
+            # Keep removed nodes, since the launcher may be about to start a rank on one.
             self.job_of = {**self.job_of, **found}
             self.hosts = dict.fromkeys(found, self._ranks)
         if problem and problem != self._problem:
@@ -84,7 +84,7 @@ class SlurmNodes:
         self._problem = problem
 
     def _find(self) -> dict[str, str]:
-        """Return the job of each node that works, those of this job first."""
+        """Return the job ID of each usable node, with this job's nodes first."""
         adding = {path.name for path in (self._run / ADDED).glob("*") if path.name.isdigit()}
         listed = call(
             *("squeue", "--noheader", "--states=RUNNING", f"--user={os.getuid()}"),
@@ -112,7 +112,7 @@ class _Step:
     awaited: set[int]
     """The slots whose agents have yet to connect."""
     deadline: float
-    """When they must have connected; once the step has no agents, when srun is killed."""
+    """When the agents must have connected or, once the step has none, when srun is killed."""
     agents: int = 0
     has_output: bool = False
     """Whether its last rank has exited on a live node, so that srun may still forward output."""

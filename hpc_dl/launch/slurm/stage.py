@@ -1,7 +1,7 @@
-"""Stage data and the environment in a job script: ``python -m hpc_dl.launch.slurm.stage``.
+"""Stage data and the environment from a job script: ``python -m hpc_dl.launch.slurm.stage``.
 
-The command returns when the ranks can start. A child of it stays, with an agent on each node, until
-the supervisor says whether the job has ended or will start again.
+The command returns when the ranks can start. A child process stays behind, with an agent on each
+node, until the supervisor reports whether the job has ended or will restart.
 """
 
 import argparse
@@ -37,7 +37,7 @@ from hpc_dl.launch.staging.nodes import Nodes, write_agent
 
 _SYSTEM_PYTHON = "/usr/bin/python3"
 _SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
-#: The agents share all that the job has with the ranks, and none ends with another.
+#: The agents share all of the job's resources with the ranks, and survive each other's failure.
 _SRUN = (
     *("srun", "--overlap", "--whole", "--mem=0", "--ntasks-per-node=1"),
     *("--mpi=none", "--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--quiet", "--input=none"),
@@ -46,12 +46,12 @@ _SRUN = (
 
 
 class Staging:
-    """Staging in one start of a job.
+    """Runs staging for one start of a job.
 
     Args:
-        options: those of the command.
-        run: the run directory.
-        waiting: a pipe to the process for which the job script waits.
+        options: The command-line options.
+        run: The run directory.
+        waiting: A pipe to the parent process, for which the job script is waiting.
     """
 
     def __init__(self, options: argparse.Namespace, run: Path, waiting: int) -> None:
@@ -63,11 +63,11 @@ class Staging:
         self._nodes = Nodes([name for group in self._groups for name in group], self._address)
         self._cleanup = CleanupJobs(self._folder, run, options.cleanup_arg, supervisor.write)
         self._steps: list[subprocess.Popen[bytes]] = []
-        #: Nothing may be started or queued once the end has begun.
+        #: Held so that nothing is started or queued once shutdown has begun.
         self._starting = threading.Lock()
 
     def run(self) -> None:
-        """Stage, and stay until the supervisor says how the job goes on, or is gone."""
+        """Stage, then wait until the supervisor reports the job's outcome or exits."""
         parent = int(os.environ["HPC_DL_SUPERVISOR"])
         name = f"hpc-dl-staging-{secrets.token_hex(16)}"
         with socket.socket(socket.AF_UNIX) as listener:
@@ -82,14 +82,14 @@ class Staging:
             clean = self._nodes.end(keep)
             if self._options.cleanup_job:
                 self._cleanup.release(clean)
-        work.join(2.0)  # which removes an archive that is half written
+        work.join(2.0)  # Lets it remove a partly written archive.
         for step in self._steps:
             with suppress(subprocess.TimeoutExpired):
                 step.wait(2.0)
             step.kill()
 
     def _say(self, text: str) -> None:
-        if not self._nodes.ending.is_set():  # else all nodes seem to fail
+        if not self._nodes.ending.is_set():  # During shutdown, all nodes would appear to fail.
             supervisor.write(text)
 
     def _stage(self) -> None:
@@ -132,10 +132,10 @@ class Staging:
                 self._steps.append(subprocess.Popen(command, env=environment))
 
     def _ready(self) -> None:
-        """Let the ranks start, with the copies that there are."""
+        """Let the ranks start with the copies made so far."""
         if self._waiting is not None:
             _write_wrapper(self._folder, self._copies)
-            with suppress(OSError):  # the job is to stop
+            with suppress(OSError):  # The job is being stopped.
                 os.write(self._waiting, b"1")
             self._stop_waiting()
 
@@ -164,13 +164,17 @@ _INHERITED = ("partition", "account", "qos", "reservation")
 
 
 class CleanupJobs:
-    """Keeps a job queued for each node that may hold copies, over all starts of a job.
+    """Keeps a cleanup job queued for each node that may hold copies, across restarts.
+
+    A job cannot remove its own copies if it is killed, or on nodes that it does not get back after
+    a requeue. So a dependent cleanup job is queued before anything is copied, and is canceled once
+    the copies have been removed.
 
     Args:
-        folder: for their script, and the list of them.
-        run: the run directory.
-        options: more options of sbatch.
-        say: writes a line into the job's log.
+        folder: The directory for the cleanup script and the list of queued jobs.
+        run: The run directory.
+        options: Additional options for sbatch.
+        say: Writes a line to the job's log.
     """
 
     def __init__(
@@ -179,20 +183,20 @@ class CleanupJobs:
         self._folder, self._run, self._options, self._say = folder, run, options, say
         self._job = os.environ["SLURM_JOB_ID"]
         self._path = folder / f"cleanup-{self._job}.json"
-        #: By job: the folder on each of its nodes.
+        #: For each cleanup job, the directory on each of its nodes.
         self._queued: dict[str, dict[str, str]] = {}
         with suppress(OSError, ValueError):
             self._queued = json.loads(self._path.read_text())
 
     def cover(self, folders: Mapping[str, str]) -> None:
-        """Make sure that the folders of these nodes will be removed."""
+        """Ensure that a cleanup job will remove these directories, given by node."""
         known = {node: path for nodes in self._queued.values() for node, path in nodes.items()}
         new = {node: path for node, path in folders.items() if known.get(node) != path}
         self._queue(new)
         self.release(())
 
     def release(self, clean: Collection[str]) -> None:
-        """Spare the nodes that are clean; give each lost one a job, which waits for its return."""
+        """Cancel cleanup on clean nodes, and give each lost node its own job, which awaits it."""
         lost = set(record.excluded_nodes(self._run))
         for job, folders in list(self._queued.items()):
             left = {node: path for node, path in folders.items() if node not in clean}
@@ -226,8 +230,8 @@ class CleanupJobs:
             job = sbatch(script, f"--dependency=afterany:{own}", *options)
         except (HpcDlError, OSError) as error:
             self._say(
-                "staging: if this job is killed, its copies stay until your next staging on these "
-                f"nodes, as no job that removes them can be queued: {' '.join(str(error).split())}"
+                "staging: no cleanup job could be queued, so if this job is killed, its copies "
+                f"stay until you next stage on these nodes: {' '.join(str(error).split())}"
             )
             return False
         self._queued[job] = dict(folders)
@@ -235,7 +239,7 @@ class CleanupJobs:
 
 
 def ended_jobs(candidates: Collection[str]) -> set[str]:
-    """Return those of this user's jobs that are neither queued nor running; none if in doubt."""
+    """Return the candidate jobs that are neither queued nor running, or none if in doubt."""
     if not candidates:
         return set()
     try:
@@ -243,7 +247,7 @@ def ended_jobs(candidates: Collection[str]) -> set[str]:
     except HpcDlError:
         return set()
     known = set(listed.split())
-    # Variables of squeue may hide jobs.
+    # SQUEUE_* variables may hide jobs.
     return set(candidates) - known if os.environ["SLURM_JOB_ID"] in known else set()
 
 
@@ -252,21 +256,21 @@ def _node_groups(run: Path, elastic: bool) -> list[list[str]]:
     parts = [os.environ.get(f"SLURM_JOB_NODELIST_HET_GROUP_{n}") for n in (0, 1)]
     lists = list(filter(None, parts)) or [os.environ["SLURM_JOB_NODELIST"]]
     lost: Sequence[str] = ()
-    if elastic:  # which keeps the nodes that it has lost
+    if elastic:  # An elastic job's node list still includes its lost nodes.
         lost = (run / "slurm" / "excluded").read_text().split()
     groups = [call("scontrol", "show", "hostnames", nodes).split() for nodes in lists]
     return [[name for name in group if name not in lost] for group in groups]
 
 
 def _agent_python() -> str:
-    """Return the system's Python, which nodes have on their own, unless it is too old."""
+    """Return the system Python, which is local to each node, unless it is too old."""
     check = "import sys; print(sys.version_info >= (3, 11))"
     suits = program_output([_SYSTEM_PYTHON, "-IS", "-c", check]).strip() == "True"
     return _SYSTEM_PYTHON if suits else sys.executable
 
 
 def _accept(listener: socket.socket, parent: int) -> socket.socket | None:
-    """Return the connection of the supervisor, and of no other process; None if it is gone."""
+    """Accept a connection from the supervisor only, or return None if it has exited."""
     credentials = struct.Struct("3i")
     while True:
         if select.select([listener], [], [], 1.0)[0]:
@@ -287,17 +291,19 @@ def _write_wrapper(folder: Path, copies: wrapper.Copies) -> None:
 
 def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--data", help="a file or folder")
-    parser.add_argument("--environment", action="store_true", help="that of this Python")
+    parser.add_argument("--data", help="file or directory to stage")
+    parser.add_argument("--environment", action="store_true", help="stage this Python environment")
     parser.add_argument("--background", action="store_true", help="do not wait for the data")
-    parser.add_argument("--elastic", type=int, default=0, help="so many nodes have ranks")
+    parser.add_argument("--elastic", type=int, default=0, help="number of nodes that run ranks")
     parser.add_argument("--no-cleanup-job", dest="cleanup_job", action="store_false")
-    parser.add_argument("--cleanup-arg", action="append", default=[], help="an option of sbatch")
+    parser.add_argument(
+        "--cleanup-arg", action="append", default=[], help="additional sbatch option"
+    )
     return parser.parse_args(arguments)
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Stage; return the exit code when the ranks can start, with copies or without."""
+    """Start staging, and return an exit code once the ranks can start, with or without copies."""
     options, run = _parse(arguments), Path(os.environ["HPC_DL_RUN_DIR"])
     try:
         extended_timeout(0.0)
@@ -314,7 +320,8 @@ def main(arguments: Sequence[str]) -> int:
     reading, writing = os.pipe()
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     child = os.fork()
-    for number in _SIGNALS:  # the child has to remove the copies; the job script waits for this one
+    # The parent exits, as the job script waits for it; the child cleans up.
+    for number in _SIGNALS:
         signal.signal(number, lambda *_: os._exit(128 + signal.SIGTERM) if child else None)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
     os.close(writing if child else reading)

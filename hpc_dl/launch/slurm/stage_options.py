@@ -1,4 +1,4 @@
-"""Check the options of staging when a job is submitted, and not when it has waited for hours."""
+"""Validate the staging options at submission, before the job waits in the queue."""
 
 import os
 import sys
@@ -13,16 +13,16 @@ from hpc_dl.launch.staging.wrapper import original, spellings
 
 
 def check_staging(settings: Settings, given: Collection[str], run: Path, submitted: bool) -> None:
-    """Refuse what cannot be staged.
+    """Check that the requested data and environment can be staged.
 
     Args:
-        settings: of the job.
-        given: the names of those that the user gave.
-        run: the run directory.
-        submitted: false for a script that is only shown, perhaps on another machine.
+        settings: The job's settings.
+        given: The names of the settings that the user specified.
+        run: The run directory.
+        submitted: False if the script is only displayed, possibly on another machine.
 
     Raises:
-        OptionError: with the reason.
+        OptionError: They cannot be staged.
     """
     if "stage_background" in given and settings.stage_background and not settings.stage_data:
         raise OptionError("--stage-background copies data; name it with --stage-data PATH")
@@ -30,13 +30,13 @@ def check_staging(settings: Settings, given: Collection[str], run: Path, submitt
         source, option = original(settings.stage_data), f"--stage-data {settings.stage_data}"
         if run.resolve().is_relative_to(source.resolve()):
             raise OptionError(
-                f"{option}: the run directory {run} lies in it, so it changes all the time; name "
-                "the folder that holds only the data, or give another --run-dir"
+                f"{option}: the run directory {run} is inside it, so it changes constantly; name "
+                "a directory that holds only the data, or use another --run-dir"
             )
-        # A job that this one waits for may still make it.
+        # A job that this one depends on may still create it.
         if submitted and not settings.dependency and not os.access(source, os.R_OK):
             cause = "cannot be read" if os.path.lexists(source) else "does not exist"
-            raise OptionError(f"{option}: {source} {cause}; name a file or a folder")
+            raise OptionError(f"{option}: {source} {cause}; name a file or a directory")
     # Another environment is known only in the job.
     own = not settings.activate and not activates(settings.setup)
     if settings.stage_env and own and submitted and (reason := why_not(Path(sys.prefix), run)):
@@ -44,7 +44,7 @@ def check_staging(settings: Settings, given: Collection[str], run: Path, submitt
 
 
 def warn_unnamed_data(settings: Settings, work: JobSpec) -> str:
-    """Return a warning if no argument of the script names the staged data, else nothing."""
+    """Return a warning if no script argument names the staged data, and otherwise ""."""
     if not settings.stage_data:
         return ""
     words = [*work.command[1:], *(word for task in work.tasks for word in task)]

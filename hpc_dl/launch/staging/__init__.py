@@ -1,5 +1,5 @@
-"""Copy data and the Python environment to the disks of a job's nodes.
+"""Staging: copy data and the Python environment to the local disks of a job's nodes.
 
-A `coordinator` on the first node commands an `agent` on each node. Agents run before the
-environment is there: they and all that they import need only the standard library.
+A `coordinator` on the first node sends commands to an `agent` on each node. Agents run before the
+environment has been copied, so they may import only the standard library.
 """

@@ -1,4 +1,4 @@
-"""The process on each node that copies, as the coordinator commands, and removes the copies.
+"""The staging agent, which makes and removes the copies on one node for the coordinator.
 
 It runs from one zip file, without the job's environment: ``python -IS agent.pyz HOST PORT JOB``.
 """
@@ -23,16 +23,16 @@ from hpc_dl.launch.staging.listing import File, Listing, describe, disk_bytes
 from hpc_dl.launch.staging.relocation import relocate
 
 DATA, ENVIRONMENT = "data", "environment"
-#: The folder for one file that the coordinator sends: the archive, or the listing of the data.
+#: The directory for a single file from the coordinator: the archive or the data listing.
 _INBOX = "inbox"
-#: In the copy of a packed data set: names the original, which has the shards that the copy lacks.
+#: A file in a packed dataset's copy that names the original, which has any missing shards.
 STAGED_FROM = "staged-from"
-#: Seconds between two reports of progress, by which the coordinator also knows that a node lives.
+#: Seconds between progress reports, which also serve as heartbeats.
 HEARTBEAT = 5.0
 
 
 class Agent:
-    """Carries out commands; each public method but `end` is one, and may raise ``OSError``."""
+    """Executes commands. Each public method except `end` is one, and may raise ``OSError``."""
 
     def __init__(self, disk: Disk, address: str, secret: str) -> None:
         self.disk, self.listener = disk, Listener(address, secret, self._serve)
@@ -40,21 +40,21 @@ class Agent:
         self._broadcast: Broadcast | None = None
         self._listing, self._present = Listing([], []), set[int]()
         self._child: subprocess.Popen[bytes] | None = None
-        #: Neither the folder nor a process may be made once the end has begun.
+        #: Held so that no directory or process is created once shutdown has begun.
         self._starting = threading.Lock()
 
     @property
     def copied_bytes(self) -> int:
-        """How far the present broadcast is."""
+        """The bytes received so far in the current broadcast."""
         return self._broadcast.copied_bytes if self._broadcast else 0
 
     def claim(self, ended: Sequence[str]) -> None:
-        """Make the job's folder, and remove those that other jobs have left."""
+        """Create the job's directory, and remove those left by jobs that have ended."""
         with self._starting:
             self.disk.claim(ended)
 
     def has_environment(self, key: str, nbytes: int, files: int) -> bool:
-        """Tell whether an earlier start has left this environment; else check that it fits."""
+        """Return whether an earlier start left this environment, and check that it fits."""
         remove(self.disk.folder / _INBOX)
         self.disk.check_executable()
         present = self.disk.holds(ENVIRONMENT, key)
@@ -62,20 +62,20 @@ class Agent:
         return present
 
     def expect_file(self, source: str, file: Any, peers: Any, node: int, room: int) -> None:
-        """Prepare the broadcast of one file, which needs ``room`` with what is made of it."""
+        """Prepare the broadcast of one file, which with its unpacked form needs ``room`` bytes."""
         inbox = self.disk.renew(_INBOX)
         if room:
             self.disk.reserve(ENVIRONMENT, room, 1)
         self._prepare(Listing([], [File(*file)]), Path(source), inbox, (), peers, node)
 
     def copy(self, stop: int | None = None) -> dict[str, int]:
-        """Take part in the broadcast that was prepared last."""
+        """Take part in the most recently prepared broadcast."""
         assert self._broadcast is not None
         self._broadcast.copy(stop)
         return {"read": self._broadcast.read_bytes, "copied": self._broadcast.copied_bytes}
 
     def unpack(self, archive: str, prefixes: Sequence[str], key: str) -> None:
-        """Unpack and relocate the environment, and try its Python."""
+        """Unpack and relocate the environment, and check that its Python starts."""
         part, target = self.disk.renew(f"{ENVIRONMENT}.part"), self.disk.folder / ENVIRONMENT
         path = self.disk.folder / _INBOX / archive
         with path.open("rb") as content:
@@ -88,10 +88,10 @@ class Agent:
         self.disk.record(ENVIRONMENT, key)
 
     def choose_data(self, listing: str, key: str, share: Any) -> dict[str, Any]:
-        """Choose the files to hold: all, or else those in the ranges ``share``, if there are any.
+        """Choose the files to hold: all if they fit, and otherwise the ranges in ``share``.
 
         Returns:
-            their ranges, whether they are there already, and why they are not all.
+            The chosen ranges, whether they are present already, and the reason if not all fit.
         """
         self._listing = Listing.decode((self.disk.folder / _INBOX / listing).read_bytes())
         remove(self.disk.folder / _INBOX)
@@ -99,7 +99,7 @@ class Agent:
         files, data = self._listing.files, self.disk.folder / DATA
         self._present = set()
         if any((data / folder).is_symlink() for folder in self._listing.folders):
-            self.disk.drop(DATA)  # a script has made the link, and what it leads to is not ours
+            self.disk.drop(DATA)  # A script created this link, and its target is not ours.
         if self.disk.holds(DATA, key):
             self._present = {n for n, file in enumerate(files) if _is_copy(data / file.path, file)}
         else:
@@ -113,21 +113,21 @@ class Agent:
             except OSError as error:
                 why = describe(error)
                 continue
-            for number in self._present - wanted:  # the share of another number among the nodes
+            for number in self._present - wanted:  # left from a start with a different node index
                 remove(data / files[number].path)
             self._present &= wanted
             return {"files": ranges, "complete": not missing, "why": why}
         raise OSError(why)
 
     def expect_data(self, source: str, peers: Any, node: int, background: bool) -> None:
-        """Prepare the broadcast of the data; with ``background`` it can be used meanwhile."""
+        """Prepare the data broadcast. With ``background``, the copy is usable while it runs."""
         original, data, listing = Path(source), self.disk.folder / DATA, self._listing
         for folder in ("", *listing.folders):
             (data / folder).mkdir(exist_ok=True)
         for number, file in enumerate(listing.files):
             if number not in self._present:
                 (data / file.path).unlink(missing_ok=True)
-                # The reader of a packed set knows the original; other scripts follow a link to it.
+                # A packed dataset's reader knows the original; other scripts follow a link to it.
                 if background and not listing.shards:
                     (data / file.path).symlink_to(original.parent / file.path)
         if listing.shards:
@@ -135,18 +135,18 @@ class Agent:
         self._prepare(listing, original.parent, data, self._present, peers, node)
 
     def drop(self, part: str) -> None:
-        """Free the disk of a part that has failed."""
+        """Remove the data or the environment after its copy has failed."""
         for name in (_INBOX, "parts"):
             remove(self.disk.folder / name)
         self.disk.drop(part)
 
     def rest(self) -> None:
-        """Stop serving other nodes, as all have their copies."""
+        """Stop serving other nodes, once all of them have their copies."""
         self.listener.close()
         self._broadcast, self._listing, self._present = None, Listing([], []), set()
 
     def end(self, coordinator: Connection, keep: bool) -> NoReturn:
-        """End this process, whatever its threads do, and remove the copies unless ``keep``."""
+        """Exit regardless of running threads, and remove the copies unless ``keep`` is set."""
         self._starting.acquire()
         if self._child is not None and self._child.poll() is None:
             with suppress(OSError):
@@ -157,7 +157,7 @@ class Agent:
         coordinator.sending.acquire()
         os.dup2(coordinator.socket.fileno(), 1)
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        # Only a new program ends the threads that still write. Scripts may leave read-only folders.
+        # Only exec stops threads that are still writing. Scripts may leave read-only directories.
         removal = '{ rm -rf -- "$1" 2>/dev/null || { chmod -R u+rwX -- "$1"; rm -rf -- "$1"; }; }'
         script = (removal if self.disk.is_claimed else ":") + """ && echo '{"removed": true}'"""
         os.execv("/bin/sh", ["sh", "-c", script, "sh", str(self.disk.folder)])
@@ -206,7 +206,7 @@ def _is_copy(path: Path, file: File) -> bool:
 def _answer(agent: Agent, coordinator: Connection, command: str, arguments: Any) -> None:
     try:
         answer = {"result": getattr(agent, command)(**arguments)}
-    except Exception as error:  # the coordinator waits, and the node can do without a copy
+    except Exception as error:  # The coordinator is waiting, and the node can run without a copy.
         answer = {"error": describe(error)}
     with suppress(OSError):
         coordinator.send(answer)
@@ -220,7 +220,7 @@ def _report_progress(agent: Agent, coordinator: Connection) -> None:
 
 
 def main() -> None:
-    """Serve the coordinator until it says to end, or is gone."""
+    """Serve the coordinator until it sends "end" or disconnects."""
     host, port, job = sys.argv[1:]
     for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, lambda *_: None)  # the ranks need the copies until they have saved
@@ -228,7 +228,7 @@ def main() -> None:
     try:
         coordinator = connect(host, int(port), secret)
     except OSError as error:
-        sys.exit(f"hpc-dl: staging: {name} does not reach {host}: {describe(error)}")
+        sys.exit(f"hpc-dl: staging: {name} cannot reach {host}: {describe(error)}")
     address = coordinator.socket.getsockname()[0]
     everywhere = ipaddress.ip_address(address).is_loopback or ":" in address
     agent = Agent(Disk(job), "" if everywhere else address, secret)

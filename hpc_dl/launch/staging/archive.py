@@ -1,4 +1,4 @@
-"""A Python environment as one archive, which is cached between jobs."""
+"""Pack a Python environment into one archive, which is cached between jobs."""
 
 import fcntl
 import os
@@ -16,9 +16,9 @@ from typing import NamedTuple
 from hpc_dl.core.files import PART, replace_file
 from hpc_dl.launch.staging.listing import File, fingerprint, walk
 
-#: Folders of conda's base environment that are no part of it.
+#: Directories in conda's base prefix that are not part of the environment.
 _OF_CONDA = ("pkgs", "envs", "conda-bld")
-#: Seconds after which an archive that is no longer written to is that of a killed job.
+#: A partial archive that has been idle for this many seconds belongs to a killed job.
 _ABANDONED = 600.0
 
 
@@ -31,11 +31,11 @@ class Environment(NamedTuple):
 
 
 def why_not(prefix: Path, run: Path) -> str:
-    """Return why an environment cannot be staged; nothing if it can."""
+    """Return the reason why an environment cannot be staged, or "" if it can."""
     if not ((prefix / "pyvenv.cfg").is_file() or (prefix / "conda-meta").is_dir()):
         return f"the Python in {prefix} is neither in a venv nor in a conda environment"
     if run.resolve().is_relative_to(prefix.resolve()):
-        return f"the run directory lies in the environment {prefix}; give another --run-dir"
+        return f"the run directory is inside the environment {prefix}; use another --run-dir"
     return ""
 
 
@@ -47,29 +47,29 @@ def list_environment(prefix: Path) -> Environment:
         return path not in others and ("__pycache__/" not in path or path.endswith(".pyc"))
 
     files = walk(prefix, follow_links=False, wanted=wanted)[0]
-    # Imports add compiled modules. And conda links the files of its environments to each other,
-    # which changes their `changed`.
+    # Imports add compiled modules, and conda hard-links files between environments, which changes
+    # their ctime.
     sources = [file[:-1] for file in files if "__pycache__" not in file.path]
     return Environment(prefix, files, fingerprint(prefix, sources))
 
 
 def cache_folder(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return where archives are kept."""
+    """Return the directory in which archives are cached."""
     base = environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     return Path(base, "hpc_dl", "environments").absolute()
 
 
 def archive_path(environment: Environment, cache: Path) -> Path:
-    """Return where the archive of an environment is, or will be."""
+    """Return the path of an environment's archive, whether or not it exists yet."""
     ending = "zst" if shutil.which("zstd") else "gz"
     return cache / f"{_family(environment)}{environment.key}.tar.{ending}"
 
 
 def pack(environment: Environment, archive: Path, stop: threading.Event) -> None:
-    """Write the archive, unless another job does, and remove older ones of this environment.
+    """Write the archive unless another job has, and remove older ones of this environment.
 
     Raises:
-        OSError: it cannot be written, or ``stop`` was set.
+        OSError: The archive cannot be written, or ``stop`` was set.
     """
     archive.parent.mkdir(parents=True, exist_ok=True)
     with (archive.parent / f".{_family(environment)}lock").open("a") as lock:
@@ -90,7 +90,7 @@ def pack(environment: Environment, archive: Path, stop: threading.Event) -> None
 
 
 def _family(environment: Environment) -> str:
-    """Return what the names of all archives of an environment begin with."""
+    """Return the file name prefix shared by all archives of an environment."""
     prefix = environment.prefix
     return f"{prefix.name.lstrip('.')[:40]}-{zlib.crc32(os.fsencode(prefix)):08x}-"
 
@@ -110,7 +110,7 @@ def _tar(environment: Environment, archive: Path, stop: threading.Event) -> Iter
                 if stop.is_set():
                     raise OSError("the job ends")
                 yield data
-        # 1: a file has changed while it was read, which may be a folder with compiled modules.
+        # Exit code 1 means that a file changed while it was read, possibly just a __pycache__.
         if tar.returncode not in (0, 1):
             errors.seek(0)
             said = errors.read().decode(errors="replace").splitlines()

@@ -1,8 +1,8 @@
-"""Copy files to many nodes, and read each byte once from the shared file system.
+"""Tree broadcast of files to many nodes, which reads each byte once from the shared file system.
 
-Files are cut into pieces. Each piece has a binary tree of its own over the nodes that want it: its
-root reads the piece, and every other node fetches it from its parent. The roots take turns, so all
-links carry the same load. A node whose parent fails asks the next ancestor, and last reads the
+Files are split into pieces. Each piece has its own binary tree over the nodes that need it: the
+root reads the piece, and every other node fetches it from its parent. Roots rotate, so that all
+links carry the same load. A node whose parent fails asks the next ancestor, and finally reads the
 piece itself.
 """
 
@@ -20,14 +20,14 @@ from hpc_dl.launch.staging.connection import connect, extended_timeout
 from hpc_dl.launch.staging.listing import File, Listing
 
 PIECE_BYTES, PIECE_FILES = 4 << 20, 128
-#: Pieces that a node reads from the shared file system at a time, and fetches from others.
+#: Concurrent reads from the shared file system, and concurrent fetches from other nodes.
 _READS, _FETCHES = 3, 8
-#: Seconds without a byte after which a node no longer waits for another one.
+#: Seconds without data after which a node gives up on a peer.
 PEER_TIMEOUT = 120.0
 
 
 class Extent(NamedTuple):
-    """A part of a file, which has this number in its listing."""
+    """A byte range of the file with the given index in the listing."""
 
     file: int
     offset: int
@@ -35,13 +35,13 @@ class Extent(NamedTuple):
 
 
 class Peer(NamedTuple):
-    """A node that takes part.
+    """A node that takes part in a broadcast.
 
     Args:
-        host: its address.
-        port: where it serves pieces.
-        files: ranges of numbers, each as start and stop, of the files that it wants.
-        complete: whether it has all of these already.
+        host: Its address.
+        port: The port on which it serves pieces.
+        files: The (start, stop) ranges of the file indices that it needs.
+        complete: Whether it has all of those files already.
     """
 
     host: str
@@ -50,12 +50,12 @@ class Peer(NamedTuple):
     complete: bool = False
 
     def wants(self, file: int) -> bool:
-        """Tell whether it wants a file."""
+        """Return whether the node needs a file."""
         return any(start <= file < stop for start, stop in self.files)
 
 
 def cut(listing: Listing) -> list[list[Extent]]:
-    """Return the pieces: parts of a large file or of a shard, or several small files."""
+    """Split a listing into pieces: chunks of a large file or shard, or groups of small files."""
     pieces: list[list[Extent]] = []
     room, first_shard = -1, len(listing.files) - listing.shards
     for number, file in enumerate(listing.files):
@@ -73,16 +73,16 @@ def cut(listing: Listing) -> list[list[Extent]]:
 
 
 class Trees:
-    """The trees of all pieces; every node computes the same."""
+    """The broadcast trees of all pieces, which every node computes identically."""
 
     def __init__(self, peers: Sequence[Peer]) -> None:
         self._peers = peers
         self._borders = sorted({end for peer in peers for ends in peer.files for end in ends})
-        #: The same nodes want all files between two borders: those that have them, and the others.
+        #: All files between two borders go to the same nodes: those that have them, and the rest.
         self._groups: dict[int, list[list[int]]] = {}
 
     def ancestors(self, node: int, piece: int, file: int) -> list[int]:
-        """Return the nodes that a node asks for a piece of a file, its parent first."""
+        """Return the nodes to ask for a piece of a file, starting with the node's parent."""
         section = bisect_right(self._borders, file)
         if section not in self._groups:
             wanting = [n for n, peer in enumerate(self._peers) if peer.wants(file)]
@@ -102,18 +102,18 @@ class Trees:
 
 
 class Broadcast:
-    """One node's part in copying the files of a listing. A file appears only whole.
+    """One node's role in copying the files of a listing. Each file appears atomically.
 
     Args:
-        name: by which nodes ask each other for its pieces.
-        listing: what to copy.
-        source: the folder on the shared file system to which its paths are relative.
-        target: the folder to copy to, which has the listing's folders.
-        parts: an empty folder on the same disk, for files that are not whole.
-        present: the numbers of the files that are in the target already.
-        peers: all nodes.
-        node: which of them this one is.
-        secret: of the job.
+        name: The name under which nodes request pieces from each other.
+        listing: The files to copy.
+        source: The directory on the shared file system to which the paths are relative.
+        target: The destination directory, which already contains the listing's directories.
+        parts: An empty directory on the same disk, for incomplete files.
+        present: The indices of the files that are in the target already.
+        peers: All participating nodes.
+        node: This node's index in ``peers``.
+        secret: The job's secret.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class Broadcast:
         secret: str,
     ) -> None:
         self.read_bytes = self.copied_bytes = 0
-        """What this node has read from the shared file system; and got from anywhere."""
+        """Bytes read from the shared file system, and bytes received from any source."""
         self.name, self._files, self._pieces = name, listing.files, cut(listing)
         self._source, self._target, self._parts = source, target, parts
         self._peers, self._node, self._secret = peers, node, secret
@@ -142,7 +142,7 @@ class Broadcast:
         self._lock = threading.Lock()
 
     def copy(self, stop: int | None = None) -> None:
-        """Get the files that this node wants, up to a number; raises ``OSError``."""
+        """Fetch the files that this node needs, up to index ``stop``; raises ``OSError``."""
         own = self._peers[self._node]
         wanted = [
             number
@@ -150,18 +150,18 @@ class Broadcast:
             if own.wants(piece[0].file) and (stop is None or piece[0].file < stop)
             if not self._has(number)
         ]
-        # Reading has threads of its own, so that it goes on while others wait for their parents.
+        # Reads have their own threads, so they continue while fetches wait for their parents.
         with ThreadPoolExecutor(_READS) as reads, ThreadPoolExecutor(_FETCHES) as fetches:
             begun = [(fetches if self._above(n) else reads).submit(self._get, n) for n in wanted]
         for one in begun:
             one.result()
 
     def piece(self, number: int) -> bytes:
-        """Return a piece for another node, and get it first if need be; raises ``OSError``."""
+        """Return a piece for another node, fetching it first if necessary; raises ``OSError``."""
         self._get(number)
         found = []
         for extent in self._pieces[number]:
-            with self._lock:  # a part is renamed when it is whole
+            with self._lock:  # A file is renamed when it is complete.
                 whole = extent.file in self._whole
                 descriptor = os.open(self._path(extent.file, whole), os.O_RDONLY)
             found.append(_read(descriptor, extent, lambda _: True, self._files[extent.file].path))
@@ -177,7 +177,7 @@ class Broadcast:
         return self._trees.ancestors(self._node, number, self._pieces[number][0].file)
 
     def _get(self, number: int) -> None:
-        """Store a piece, or wait for the thread that does."""
+        """Fetch and store a piece, or wait for the thread that is doing so."""
         with self._lock:
             if self._has(number):
                 return
@@ -213,7 +213,7 @@ class Broadcast:
         try:
             connection.socket.settimeout(extended_timeout(PEER_TIMEOUT))
             connection.send([self.name, number])
-            connection.receive()  # the piece follows, also if it is empty
+            connection.receive()  # The piece follows this header, even if it is empty.
             return connection.read(sum(extent.size for extent in self._pieces[number]))
         finally:
             connection.close()
@@ -243,7 +243,7 @@ class Broadcast:
 
 
 def matches(file: File, state: os.stat_result) -> bool:
-    """Tell whether a file is the one that was listed, or a copy of it that nothing has changed."""
+    """Return whether a file is the listed one, or an unmodified copy of it."""
     now = (state.st_size, state.st_mtime_ns)
     return stat.S_ISREG(state.st_mode) and now == (file.size, file.modified)
 
@@ -251,7 +251,7 @@ def matches(file: File, state: os.stat_result) -> bool:
 def _read(
     descriptor: int, extent: Extent, is_right: Callable[[os.stat_result], bool], name: str
 ) -> bytes:
-    """Read a part of a file, and close it."""
+    """Read an extent of a file, and close the descriptor."""
     with open(descriptor, "rb") as file:
         # Read-ahead would fetch what other nodes read.
         os.posix_fadvise(descriptor, extent.offset, extent.size, os.POSIX_FADV_RANDOM)

@@ -59,39 +59,39 @@ class Connection:
         self._reader = link.makefile("rb")
 
     def send(self, message: Any) -> None:
-        """Send a message as one line; any thread may."""
+        """Send a message as one line. Thread-safe."""
         line = json.dumps(message).encode() + b"\n"
         with self.sending:
             self.socket.sendall(line)
 
     def receive(self) -> Any:
-        """Return the next message; raises ``ConnectionError`` if there will be none."""
+        """Return the next message; raises ``ConnectionError`` if the connection is closed."""
         line = self._reader.readline()
         if not line.endswith(b"\n"):
             raise ConnectionError("the connection is closed")
         return json.loads(line)
 
     def read(self, nbytes: int) -> bytes:
-        """Return the next bytes; raises ``ConnectionError`` if there are fewer."""
+        """Return the next ``nbytes`` bytes; raises ``ConnectionError`` if fewer arrive."""
         data = self._reader.read(nbytes)
         if len(data) < nbytes:
             raise ConnectionError("the connection is closed")
         return data
 
     def expect_acknowledgements(self, seconds: float) -> None:
-        """Let the connection fail when the other machine has not answered for so long."""
+        """Make the connection fail if the peer's machine is unresponsive for ``seconds``."""
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
             self.socket.setsockopt(socket.IPPROTO_TCP, option, max(1, int(seconds / 4)))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(seconds * 1000))
 
     def interrupt(self) -> None:
-        """Wake the threads that wait for this connection, and end it for the other side."""
+        """Shut down the connection, which wakes the threads that are blocked on it."""
         with suppress(OSError):
             self.socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Close it, in the thread that reads."""
+        """Close the connection. Only the reading thread may call this."""
         self._reader.close()
         self.socket.close()
 

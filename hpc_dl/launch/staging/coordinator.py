@@ -1,4 +1,4 @@
-"""Lead the agents through staging, and say what each node has got, or why not."""
+"""The staging coordinator, which directs the agents and logs the result for each node."""
 
 import os
 import time
@@ -25,15 +25,15 @@ from hpc_dl.launch.staging.listing import (
 from hpc_dl.launch.staging.nodes import Nodes
 from hpc_dl.launch.staging.wrapper import Copies, original
 
-#: Seconds between two lines about the progress of a copy for which the job waits.
+#: Seconds between progress lines while the job waits for a copy.
 PROGRESS_INTERVAL = 30.0
-#: How many names of nodes, and how many different reasons, the log gets.
+#: The maximum number of node names, and of distinct reasons, written to the log.
 _SHOWN = 8
 _SHARED = "from the shared file system"
 
 
 class Transfer:
-    """The environment or the data on its way: the nodes that still take part, and the failures."""
+    """The staging of the environment or the data: the nodes still active, and the failures."""
 
     def __init__(self, name: str, nodes: Nodes, names: Collection[str]) -> None:
         self.name, self.active = name, list(names)
@@ -42,7 +42,7 @@ class Transfer:
 
     @property
     def seconds(self) -> str:
-        """How long it has taken so far."""
+        """The elapsed time, formatted for the log."""
         return f"{time.monotonic() - self._start:.1f} s"
 
     def ask(
@@ -52,7 +52,7 @@ class Transfer:
         meanwhile: Callable[[], object] = lambda: None,
         **common: Any,
     ) -> dict[str, Any]:
-        """Command the active nodes; those that fail take no further part."""
+        """Send a command to the active nodes, and deactivate those that fail."""
         arguments = {name: {**common, **own(name)} for name in self.active}
         answers = self._nodes.ask(command, arguments, meanwhile)
         self.failed |= answers.errors
@@ -60,7 +60,7 @@ class Transfer:
         return answers.results
 
     def prepare(self, command: str, wants: Mapping[str, Any], **common: Any) -> None:
-        """Prepare a broadcast, in which each node wants some ``files``, or is ``complete``."""
+        """Prepare a broadcast. ``wants`` has each node's ``files`` and ``complete`` flag."""
         numbers = {name: number for number, name in enumerate(self.active)}
         peers = [
             Peer(node.address, node.port, wants[node.name]["files"], wants[node.name]["complete"])
@@ -70,20 +70,20 @@ class Transfer:
         self.ask(command, lambda name: {"node": numbers[name]}, peers=peers, **common)
 
     def prepare_file(self, path: Path, room: int = 0) -> None:
-        """Prepare the broadcast of one file to all."""
+        """Prepare the broadcast of one file to all active nodes."""
         wants = {name: {"files": [(0, 1)], "complete": False} for name in self.active}
         file = File.of(path.name, path.stat())
         self.prepare("expect_file", wants, source=str(path.parent), file=file, room=room)
 
 
 class Coordinator:
-    """Stages on the nodes that have joined. Where something fails, nodes use the original.
+    """Stages on the connected nodes. A node on which staging fails uses the original.
 
     Args:
-        nodes: the agents.
-        folder: on the shared file system, for what they read.
-        copies: is filled with what they hold.
-        say: writes a line into the job's log.
+        nodes: The connections to the agents.
+        folder: A directory on the shared file system for files that the agents read.
+        copies: Filled in with the copies that each node holds.
+        say: Writes a line to the job's log.
     """
 
     def __init__(
@@ -94,14 +94,14 @@ class Coordinator:
         self._next_line = 0.0
 
     def claim(self, names: Sequence[str], ended: Collection[str]) -> None:
-        """Let nodes make the job's folder, and remove those of jobs that have ended."""
+        """Have the nodes create the job's directory, and remove those of jobs that have ended."""
         connected = [name for name in names if name in self._nodes.connected]
         absent = dict.fromkeys(set(names) - set(connected), "its staging process has not started")
         answers = self._nodes.ask("claim", {name: {"ended": list(ended)} for name in connected})
         self._without_disk = absent | answers.errors
 
     def stage_environment(self, names: Sequence[str], prefix: Path, run: Path) -> None:
-        """Give nodes a copy of a Python environment."""
+        """Copy a Python environment to the nodes."""
         with self._part(ENVIRONMENT, names) as part:
             if reason := archive.why_not(prefix, run):
                 raise OSError(reason)
@@ -126,13 +126,13 @@ class Coordinator:
     def stage_data(
         self, names: Sequence[str], ranked: int, background: bool, ready: Callable[[], object]
     ) -> None:
-        """Give nodes a copy of the data.
+        """Copy the data to the nodes.
 
         Args:
-            names: the nodes, in the order of their ranks.
-            ranked: how many of them have ranks; the others stand by.
-            background: copy most of it after ``ready``.
-            ready: is called if the ranks can start before this returns.
+            names: The nodes, in rank order.
+            ranked: The number of nodes that run ranks. The others are spares.
+            background: Copy most of the data after calling ``ready``.
+            ready: Called if the ranks can start before this method returns.
         """
         source = original(self._copies.given)
         with self._part(DATA, names) as part:
@@ -216,7 +216,7 @@ class Coordinator:
                 archive.pack(environment, path, self._nodes.ending)
             except OSError as error:
                 raise OSError(
-                    f"no archive ({describe(error)}); XDG_CACHE_HOME names another folder for it"
+                    f"no archive ({describe(error)}); set XDG_CACHE_HOME to use another directory"
                 ) from error
         return path
 
@@ -264,17 +264,17 @@ def _count(names: Collection[str]) -> str:
     return f"{len(names)} node{'s' * (len(names) != 1)}"
 
 
-#: Returns for a node, and the number of nodes, the ranges of the files that the node needs.
+#: Maps a node's index and the number of nodes to the ranges of files that the node needs.
 Shares = Callable[[int, int], list[tuple[int, int]]]
 
 
 def arrange(source: Path, listing: Listing) -> tuple[Listing, Shares | None]:
-    """Put the shards of a packed data set last; return other data as it is, without shares.
+    """Order a packed dataset's shards last. Other data is returned unchanged, without shares.
 
     Raises:
-        DataError: the data set is not complete, or damaged.
+        DataError: The dataset is incomplete or corrupt.
     """
-    # Only here: they load NumPy, and a job that stages no data need not wait for it.
+    # Imported here because they load NumPy, which a job that stages no data does not need.
     from hpc_dl.data.packed.manifest import home_shards, is_packed, read_manifest
 
     if not is_packed(source):

@@ -1,4 +1,4 @@
-"""A job's folder on the disk of a node."""
+"""A job's staging directory on a node-local disk: ownership, free space and reuse of copies."""
 
 import os
 import re
@@ -12,36 +12,36 @@ from pathlib import Path
 from hpc_dl.core import resources
 from hpc_dl.launch.staging.listing import size_text
 
-#: Name a node's own disk; the first that is set counts.
+#: Variables that name a node-local directory. The first one that is set is used.
 _VARIABLES = ("HPC_DL_SCRATCH", "SLURM_TMPDIR", "TMPDIR")
 _SHARED = {"beegfs", "ceph", "cifs", "dvs", "fuse.sshfs", "gpfs", "lustre", "nfs", "nfs4", "panfs"}
-#: What stays free for the training: these bytes, or this part of a small disk.
+#: Space left free for the training run: this many bytes, or this fraction of a small disk.
 _RESERVE_BYTES, _RESERVE_PART = 2e9, 0.1
-_HINT = "name a node's own disk with --set scratch=FOLDER"
+_HINT = "choose a node-local disk with --set scratch=DIRECTORY"
 
 
 class Disk:
-    """The folder ``hpc-dl-USER-JOB``, which `claim` makes.
+    """The staging directory ``hpc-dl-USER-JOB``, which `claim` creates.
 
     Args:
-        job: the id of the job; it stays after a requeue.
-        environ: that of this node.
+        job: The job ID, which a requeue preserves.
+        environ: This node's environment variables.
     """
 
     def __init__(self, job: str, environ: Mapping[str, str] = os.environ) -> None:
         base = next((environ[name] for name in _VARIABLES if environ.get(name)), "/tmp")
         self._base, self._prefix = Path(os.path.abspath(base)), f"hpc-dl-{os.getuid()}-"
         self.folder = self._base / (self._prefix + job)
-        #: Bytes that each part takes when it is complete.
+        #: The final size in bytes of the data and of the environment.
         self._taken: dict[str, int] = {}
 
     @property
     def is_claimed(self) -> bool:
-        """Whether this node has made the folder, in this start or an earlier one."""
+        """Whether this node created the directory, in this start or an earlier one."""
         return _is_own(self.folder) and _is_of_node(self.folder)
 
     def other_jobs(self) -> list[str]:
-        """Return the other jobs of this user that have a folder here."""
+        """Return the IDs of this user's other jobs that have a directory on this disk."""
         found = []
         with suppress(OSError):
             for path in self._base.glob(self._prefix + "*"):
@@ -51,21 +51,23 @@ class Disk:
         return found
 
     def claim(self, ended: Iterable[str]) -> None:
-        """Make the folder, and remove those of other jobs that have ended.
+        """Create the directory, and remove those of jobs that have ended.
 
         Raises:
-            OSError: there is no disk, or not one of this node alone.
+            OSError: The disk is missing, or is shared with other nodes.
         """
         if not self._base.is_dir():
-            raise OSError(f"there is no folder {self._base}; {_HINT}")
+            raise OSError(f"there is no directory {self._base}; {_HINT}")
         if (kind := file_system(self._base)) in _SHARED:
             raise OSError(f"{self._base} is a network file system ({kind}); {_HINT}")
         for job in set(ended).intersection(self.other_jobs()):
             remove(self._base / (self._prefix + job))
         with suppress(FileExistsError):
             self.folder.mkdir(0o700)
-        if not _is_own(self.folder):  # in /tmp anybody may have made it
-            raise OSError(f"{self.folder} is not a folder of this user alone; {_HINT}")
+        if not _is_own(self.folder):  # In /tmp, any user may have created it.
+            raise OSError(
+                f"{self.folder} is not a directory that only this user can write to; {_HINT}"
+            )
         with suppress(FileExistsError):
             os.symlink(socket.gethostname(), self.folder / "node")
         if not _is_of_node(self.folder):
@@ -77,7 +79,7 @@ class Disk:
             raise OSError(f"{self._base} is mounted with noexec; {_HINT}")
 
     def holds(self, part: str, key: str) -> bool:
-        """Tell whether a part was made from the source with this fingerprint; else remove it."""
+        """Return whether a copy has this source fingerprint, and remove it if not."""
         with suppress(OSError):
             if os.readlink(self.folder / f"{part}.key") == _since_boot(key):
                 return True
@@ -85,32 +87,32 @@ class Disk:
         return False
 
     def record(self, part: str, key: str) -> None:
-        """Note the fingerprint of the source of a part."""
+        """Record the source fingerprint of a copy."""
         os.symlink(_since_boot(key), self.folder / f"{part}.key")
 
     def drop(self, part: str) -> None:
-        """Remove a part, and what was left of its making."""
+        """Remove a copy and its temporary files."""
         self._taken.pop(part, None)
         for name in (f"{part}.key", part, f"{part}.part"):
             remove(self.folder / name)
 
     def renew(self, name: str) -> Path:
-        """Return an empty folder."""
+        """Create or empty a subdirectory, and return its path."""
         remove(self.folder / name)
         (self.folder / name).mkdir()
         return self.folder / name
 
     def reserve(self, part: str, nbytes: int, files: int, held: int = 0) -> None:
-        """Make sure that a part fits.
+        """Check that a copy fits on the disk, and reserve its space.
 
         Args:
-            part: its name.
-            nbytes: what it takes in all.
-            files: how many are still to be made.
-            held: bytes of it that are there already, or will be removed.
+            part: The name of the copy.
+            nbytes: Its total size.
+            files: The number of files still to be created.
+            held: Its bytes that are on the disk already, or will be removed.
 
         Raises:
-            OSError: it does not.
+            OSError: It does not fit.
         """
         state = os.statvfs(self.folder)
         reserve = min(_RESERVE_BYTES, _RESERVE_PART * state.f_blocks * state.f_frsize)
@@ -121,14 +123,14 @@ class Disk:
                 room, where = memory / 2 - others, f"{where}, in half of the job's memory,"
         if nbytes > max(room, held if not files else 0):
             free = size_text(max(room, 0))
-            raise OSError(f"{where} has room for {free}, and {size_text(nbytes)} are needed")
+            raise OSError(f"{where} has space for {free}, and {size_text(nbytes)} are needed")
         if state.f_files and files > state.f_favail:
-            raise OSError(f"{where} has room for {state.f_favail} files, and {files} are needed")
+            raise OSError(f"{where} has space for {state.f_favail} files, and {files} are needed")
         self._taken[part] = nbytes
 
 
 def remove(path: Path) -> None:
-    """Remove a folder, file or link, if it is there."""
+    """Remove a directory, file or link if it exists."""
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path, ignore_errors=True)
     else:
@@ -147,7 +149,7 @@ def file_system(path: Path, mounts: Path = Path("/proc/mounts")) -> str:
 
 
 def _since_boot(key: str) -> str:
-    """Copies are not forced to the disk, so none counts after the node has been restarted."""
+    """Tie a key to this boot. Copies are not synced to disk, so a reboot invalidates them."""
     return key + "." + Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
@@ -160,7 +162,7 @@ def _is_own(folder: Path) -> bool:
 
 
 def _is_of_node(folder: Path) -> bool:
-    """Tell whether no other node has claimed a folder."""
+    """Return whether no other node has claimed a directory."""
     try:
         return os.readlink(folder / "node") == socket.gethostname()
     except FileNotFoundError:

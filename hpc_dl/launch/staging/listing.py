@@ -1,4 +1,4 @@
-"""List the files of what is staged, and tell whether they have changed."""
+"""List the files to be staged, and fingerprint them to detect changes."""
 
 import gzip
 import hashlib
@@ -10,46 +10,46 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-#: Folders that are read at a time: a network file system answers slowly, but many at once.
+#: Directories read concurrently. A network file system has high latency but serves many at once.
 _THREADS = 16
 _BLOCK = 4096
-#: A relative path, and the real paths of the folders on the way to it.
+#: A relative path, and the real paths of the directories leading to it.
 _Folder = tuple[str, tuple[str, ...]]
 
 
 class File(NamedTuple):
-    """A file, folder or link; the times are in nanoseconds."""
+    """A file, directory or link, with times in nanoseconds."""
 
     path: str
     size: int
     modified: int
     mode: int
     changed: int
-    """Unlike ``modified``, `cp -p` and `touch` cannot set it back."""
+    """The ctime, which unlike ``modified`` cannot be set back by `cp -p` or `touch`."""
 
     @classmethod
     def of(cls, path: str, state: os.stat_result) -> "File":
-        """Describe a file by what ``stat`` returns; only the name of a folder counts."""
+        """Create an entry from a ``stat`` result. For a directory, only the path is kept."""
         if stat.S_ISDIR(state.st_mode):
             return cls(path, 0, 0, stat.S_IFDIR, 0)
         return cls(path, state.st_size, state.st_mtime_ns, state.st_mode, state.st_ctime_ns)
 
 
 class Listing(NamedTuple):
-    """Data to stage, by paths that are relative to the folder that holds it."""
+    """The data to stage, with paths relative to its parent directory."""
 
     folders: Sequence[str]
     files: Sequence[File]
     shards: int = 0
-    """So many files at the end are the shards of a packed data set."""
+    """The number of trailing files that are shards of a packed dataset."""
 
     def encode(self) -> bytes:
-        """Return it as the content of a file."""
+        """Serialize the listing as compressed JSON."""
         return gzip.compress(json.dumps(self).encode(), 1, mtime=0)
 
     @classmethod
     def decode(cls, content: bytes) -> "Listing":
-        """Read what `encode` has returned."""
+        """Deserialize the result of `encode`."""
         folders, files, shards = json.loads(gzip.decompress(content))
         return cls(folders, [File(*file) for file in files], shards)
 
@@ -57,17 +57,17 @@ class Listing(NamedTuple):
 def walk(
     top: Path, follow_links: bool, wanted: Callable[[str], bool] = bool
 ) -> tuple[list[File], list[str]]:
-    """Return all below a folder, sorted by relative path, and the paths that cannot be copied.
+    """Return all entries below a directory, sorted by path, and the paths that cannot be copied.
 
-    These are sockets, devices, and links that are to be followed but dangle or make a loop.
+    The latter are sockets, devices, and followed links that dangle or form a loop.
 
     Args:
-        top: the folder.
-        follow_links: list a link as that to which it leads.
-        wanted: tells by a relative path whether to list it, and what is below it.
+        top: The directory.
+        follow_links: List the target of each link instead of the link.
+        wanted: Returns whether to include a relative path and everything below it.
 
     Raises:
-        OSError: a folder cannot be read.
+        OSError: A directory cannot be read.
     """
     found: list[File] = []
     skipped: list[str] = []
@@ -107,7 +107,7 @@ def walk(
 
 
 def list_data(source: Path) -> tuple[Listing, list[str]]:
-    """Return the listing of a file or folder, and what is left out of it; raises ``OSError``."""
+    """Return the listing of a file or directory, and the skipped paths; raises ``OSError``."""
     state = source.stat()
     if stat.S_ISREG(state.st_mode):
         return Listing([], [File.of(source.name, state)]), []
@@ -118,17 +118,17 @@ def list_data(source: Path) -> tuple[Listing, list[str]]:
 
 
 def fingerprint(top: Path, files: Iterable[object]) -> str:
-    """Return a text that changes when a file does, comes or goes."""
+    """Return a hash that changes when a file is modified, added or removed."""
     return hashlib.sha256(json.dumps([str(top), *files]).encode()).hexdigest()[:32]
 
 
 def disk_bytes(files: Iterable[File]) -> int:
-    """Return what files take on a disk, which stores whole blocks."""
+    """Return the disk usage of files, each rounded up to a full block."""
     return sum(-(-file.size // _BLOCK) * _BLOCK for file in files)
 
 
 def size_text(count: float) -> str:
-    """Format bytes.
+    """Format a byte count with a decimal unit.
 
     >>> size_text(1_234_567), size_text(999_999), size_text(12)
     ('1.23 MB', '1 MB', '12 bytes')

@@ -15,15 +15,15 @@ from hpc_dl.core.files import replace_file
 from hpc_dl.core.launcher_env import start_timeout
 from hpc_dl.launch.staging.connection import Connection, Listener, extended_timeout
 
-#: Seconds that agents have to start, and without a heartbeat after which a node is lost.
+#: Seconds for agents to start, and seconds without a heartbeat after which a node is lost.
 START_TIMEOUT, SILENCE_TIMEOUT = 120.0, 90.0
 #: Additional start-up seconds per node: srun and the shared file system are slower in large jobs.
 _START_SECONDS_PER_NODE = 0.5
-#: Seconds without a copied byte after which a command is given up, as on a disk that hangs.
+#: Seconds without progress after which a command is abandoned, for example on a hung disk.
 STALL_TIMEOUT = 900.0
 #: Seconds to remove the copies, which may be millions of files.
 REMOVE_TIMEOUT = 300.0
-#: The modules of `agent`, below the package.
+#: The modules that `agent` needs, relative to the package.
 AGENT_MODULES = (
     "core/connection",
     "core/resources",
@@ -34,7 +34,7 @@ LOST = "its staging process has ended, or makes no progress"
 
 
 class Node(NamedTuple):
-    """What an agent says of itself."""
+    """An agent's description of its node."""
 
     name: str
     hostname: str
@@ -45,14 +45,14 @@ class Node(NamedTuple):
 
 
 class Answers(NamedTuple):
-    """By node: what a command has returned, or why it has failed."""
+    """The result or the error of a command, by node."""
 
     results: dict[str, Any]
     errors: dict[str, str]
 
 
 def write_agent(path: Path) -> None:
-    """Write the program of the agents as one file, the only one of ours that a node reads."""
+    """Write the agent as one zip application, so that each node reads only a single file."""
     content, package = BytesIO(), Path(__file__).parents[2]
     with zipfile.ZipFile(content, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr("__main__.py", "from hpc_dl.launch.staging.agent import main\nmain()\n")
@@ -64,11 +64,11 @@ def write_agent(path: Path) -> None:
 
 
 class Nodes:
-    """Admits the agents, and sends them commands.
+    """Accepts the agents' connections, and sends them commands.
 
     Args:
-        names: the nodes.
-        address: where to listen for them until all are there; empty: at all addresses.
+        names: The names of the nodes.
+        address: The address to listen on until all have connected, or "" for all addresses.
     """
 
     def __init__(self, names: Collection[str], address: str = "") -> None:
@@ -76,7 +76,7 @@ class Nodes:
         self.connected: dict[str, Node] = {}
         self.joined = self.connected  # the released name
         self.copied: dict[str, int] = {}
-        """The bytes that each node has got in the present broadcast."""
+        """The bytes that each node has received in the current broadcast."""
         self.ending = threading.Event()
         self._names, self._removed = set(names), set[str]()
         self._connections: dict[str, Connection] = {}
@@ -88,7 +88,7 @@ class Nodes:
         self.port = self._listener.port
 
     def wait_for_agents(self, may_come: Callable[[], bool]) -> None:
-        """Wait until all have joined, or no more may come; then admit none."""
+        """Wait until all agents have connected or no more can, then stop accepting them."""
         timeout = extended_timeout(START_TIMEOUT + _START_SECONDS_PER_NODE * len(self._names))
         end = time.monotonic() + max(timeout, start_timeout(timeout))
         with self._changed:
@@ -102,7 +102,7 @@ class Nodes:
         arguments: Mapping[str, Mapping[str, Any]],
         meanwhile: Callable[[], object] = lambda: None,
     ) -> Answers:
-        """Let nodes carry out a method of `Agent`, each with its arguments, and wait for all."""
+        """Call an `Agent` method on each node with that node's arguments, and wait for all."""
         answers, waiting = Answers({}, {}), set(arguments)
         for name, own in arguments.items():
             self._progressed[name] = time.monotonic()
@@ -125,7 +125,7 @@ class Nodes:
         return answers
 
     def end(self, keep: bool) -> set[str]:
-        """End the agents, whatever they do; return the nodes that have removed their copies."""
+        """Stop the agents, even busy ones, and return the nodes that removed their copies."""
         with self._changed:
             self.ending.set()
             self._listener.close()
@@ -148,7 +148,7 @@ class Nodes:
 
     def _send(self, name: str, message: object) -> None:
         if (connection := self._connections.get(name)) is not None:
-            with suppress(OSError):  # its reader learns of it, too
+            with suppress(OSError):  # The reading thread detects it too.
                 connection.send(message)
 
     def _follow(self, connection: Connection) -> None:

@@ -1,7 +1,7 @@
-"""Make the copy of a Python environment refer to itself.
+"""Relocate a copied Python environment by rewriting its links and scripts.
 
-What is not rewritten, such as a path that is compiled into a library, leads to the original, which
-is still there. So do editable installs of sources outside the environment.
+Anything that is not rewritten, such as a path compiled into a library, still refers to the
+original. So do editable installs of sources outside the environment.
 """
 
 import os
@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
-#: Text files that name their environment: scripts, what activates it, and editable installs.
+#: Text files that contain the environment's path: scripts, activation files and editable installs.
 _TEXTS = (
     *("bin/*", "pyvenv.cfg", "etc/conda/*activate.d/*"),
     *(f"lib/python*/site-packages/{name}" for name in ("*.pth", "*.egg-link", "__editable__*.py")),
@@ -18,17 +18,17 @@ _TEXTS = (
 _MAX_TEXT_BYTES = 1 << 20
 #: Linux before 5.1 cuts off a longer first line.
 _MAX_SHEBANG_BYTES = 127
-#: Where a path ends: /a/env is no part of /a/env2.
+#: Matches the end of a path component, so that /a/env does not match /a/env2.
 _END = rb"(?=[/\s'\":;]|$)"
 
 
 def relocate(folder: Path, prefixes: Sequence[str], target: Path) -> None:
-    """Rewrite links and scripts.
+    """Rewrite the links and scripts of a copied environment.
 
     Args:
-        folder: holds the copy now.
-        prefixes: the path of the original in each of its spellings, its real path first.
-        target: where the copy will be used.
+        folder: The current location of the copy.
+        prefixes: All spellings of the original's path, starting with its real path.
+        target: The location from which the copy will be used.
     """
     for above, folders, files in os.walk(folder):
         for name in (*folders, *files):
@@ -49,7 +49,7 @@ def relocate(folder: Path, prefixes: Sequence[str], target: Path) -> None:
         text = _repair_shebang(old.sub(lambda _: os.fsencode(target), text), target)
         if text != before:
             mode = file.stat().st_mode
-            file.unlink()  # it may be one of several names of a file
+            file.unlink()  # It may be hard-linked.
             file.write_bytes(text)
             file.chmod(mode)
 
@@ -60,14 +60,14 @@ def _relink(link: Path, folder: Path, prefixes: Sequence[str], target: Path) -> 
     inside = next((prefix for prefix in prefixes if leads_to.is_relative_to(prefix)), None)
     after = target / leads_to.relative_to(inside) if inside else leads_to
     if inside or not os.path.isabs(before):
-        # Relative inside, so that it also holds before the copy is at its target.
+        # Internal links are relative, so that they work before the copy is moved to its target.
         here = target / link.parent.relative_to(folder)
         link.unlink()
         link.symlink_to(os.path.relpath(after, here) if inside else after)
 
 
 def _anchor(text: bytes, folder: Path, prefix: str) -> bytes:
-    """Make the lines of a ``.pth`` file absolute that lead out of their folder."""
+    """Make absolute the entries of a ``.pth`` file that point outside its directory."""
     base = os.fsencode(Path(prefix, folder))
     lines = text.split(b"\n")
     return b"\n".join(
@@ -77,7 +77,7 @@ def _anchor(text: bytes, folder: Path, prefix: str) -> bytes:
 
 
 def _repair_shebang(text: bytes, target: Path) -> bytes:
-    """Let a shell start a Python script whose first line the kernel could not read."""
+    """Start a Python script through a shell if its shebang is too long or has spaces."""
     first, _, rest = text.partition(b"\n")
     start = b"#!" + os.fsencode(target)
     if not first.startswith(start + b"/bin/python"):

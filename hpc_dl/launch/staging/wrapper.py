@@ -1,6 +1,6 @@
-"""The script through which each rank starts, and which points it to the copies on its node.
+"""The wrapper script that starts each rank with the staged copies on its node.
 
-Launchers start the same command everywhere, but nodes differ in what they hold.
+Launchers run the same command everywhere, but nodes differ in which copies they hold.
 """
 
 import os
@@ -57,14 +57,15 @@ exec "$python" "${words[@]}"
 
 @dataclass
 class Copies:
-    """What the nodes hold, by their host names.
+    """The staged copies on each node, by host name.
 
     Args:
-        given: the path of the data as the user wrote it; empty: none is staged.
-        prefixes: the spellings of the environment's path.
-        data: the path of each node's copy of the data.
-        environment: and that of its copy of the environment.
-        share: whether a node holds only its share. All ranks must know, as they sample alike.
+        given: The data path as the user wrote it, or "" if no data is staged.
+        prefixes: The spellings of the environment's path.
+        data: The path of each node's copy of the data.
+        environment: The path of each node's copy of the environment.
+        share: Whether any node holds only its own shards. All ranks must know, because they must
+            sample consistently.
     """
 
     given: str = ""
@@ -75,14 +76,14 @@ class Copies:
 
 
 def original(given: str) -> Path:
-    """Return the absolute path of the data that a user has named."""
+    """Return the absolute form of a data path given by the user."""
     path = os.path.expanduser(given)
-    # After a link, `..` does not lead back.
+    # After a symbolic link, `..` cannot be resolved textually.
     return Path(os.path.realpath(path) if ".." in Path(path).parts else os.path.abspath(path))
 
 
 def spellings(given: str) -> list[str]:
-    """Return the arguments that name the data, without a slash at their end."""
+    """Return the script arguments that refer to the data, without a trailing slash."""
     path = original(given)
     found = {given.rstrip("/"), os.path.normpath(given), str(path)}
     if not os.path.isabs(given):
@@ -93,7 +94,7 @@ def spellings(given: str) -> list[str]:
 
 
 def script(copies: Copies) -> str:
-    """Return the script, which is called as ``bash SCRIPT PYTHON ARGUMENTS...``."""
+    """Return the wrapper, which is run as ``bash SCRIPT PYTHON ARGUMENTS...``."""
     lines = [
         "# Starts a rank with what is staged on its node; written at each start of the job.",
         f"original={shlex.quote(str(original(copies.given)) if copies.given else '')}",

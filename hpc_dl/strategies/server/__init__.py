@@ -1,1 +1,1 @@
-"""The parameter server: which server holds which shard, who updates it, and who may read it."""
+"""Sharded, replicated parameter servers, and the workers that train with them."""

@@ -1,4 +1,4 @@
-"""How a worker reaches the servers: requests go to shards' owners, again when these change."""
+"""The parameter server client, which sends requests to shard owners and retries on failover."""
 
 import logging
 import threading
@@ -26,12 +26,12 @@ from hpc_dl.strategies.server.shard import ShardPlan
 
 log = logging.getLogger("hpc_dl.strategies")
 
-#: Seconds between two polls for a request for a snapshot; these are rare.
+#: Seconds between polls for snapshot requests, which are rare.
 _SNAPSHOT_POLL_SECONDS = 0.02
 
 
 class ServersLostError(HpcDlError):
-    """No server is left."""
+    """All parameter servers have been lost."""
 
 
 class Request(NamedTuple):
@@ -42,17 +42,17 @@ class Request(NamedTuple):
     value: float = 0.0
     body: Bytes = EMPTY
     dense: int | None = None
-    """Bytes that the body would have without compression."""
+    """The size of the body without compression, in bytes."""
     period: int = 0
     prefix: Bytes = EMPTY
-    """Precedes the body."""
+    """Bytes sent before the body."""
 
 
 class Client:
-    """Sends requests, and repeats the unacknowledged ones in each new membership view.
+    """Sends requests, and resends the unacknowledged ones in each new membership view.
 
-    A reply acknowledges all requests before it: servers reply when all replicas have the updates
-    that they have applied.
+    A reply acknowledges all earlier requests, because a server replies only after all replicas have
+    the updates that it has applied.
     """
 
     def __init__(self, group: ServerGroup):
@@ -68,22 +68,22 @@ class Client:
         return [shard for shard, requests in self._unacknowledged.items() if requests]
 
     def send(self, shard: int, request: Request) -> None:
-        """Send a request that has no reply of its own.
+        """Send a request that gets no reply of its own.
 
         Raises:
-            ServersLostError: no server is left.
+            ServersLostError: No server is left.
         """
         kept = request if self._group.elastic else request._replace(body=EMPTY, prefix=EMPTY)
         self._unacknowledged.setdefault(shard, []).append(kept)
         self._send(shard, request)
 
     def call(self, requests: Mapping[int, Request]) -> Iterator[tuple[int, Message]]:
-        """Send a request about each shard, and yield (shard, reply) as the replies come.
+        """Send one request per shard, and yield (shard, reply) as the replies arrive.
 
-        Use each reply at once: its server may be lost before the next one comes.
+        Use each reply immediately, because its server may be lost before the next one arrives.
 
         Raises:
-            ServersLostError: no server is left.
+            ServersLostError: No server is left.
         """
         for shard, request in requests.items():
             self.send(shard, request)
@@ -96,10 +96,10 @@ class Client:
                 continue
             shard, view, _ = reply.extra
             if view != self._view.number or shard not in waiting:
-                continue  # It is of an old view, in whose successor the request was repeated.
+                continue  # A reply from an old view; the request has been resent since.
             waiting.discard(shard)
             if reply.kind in (MessageKind.ACCEPTED, MessageKind.REJECTED):
-                self._unacknowledged[shard].pop()  # They do not wait for the replicas.
+                self._unacknowledged[shard].pop()  # These do not wait for the replicas.
             else:
                 self._unacknowledged[shard].clear()
             yield shard, reply
@@ -134,21 +134,21 @@ class Client:
 
 
 class SnapshotSender:
-    """Sends snapshots to servers that need them, on a thread beside the training."""
+    """Sends shard snapshots from a background thread to servers that request them.
+
+    Args:
+        group: The servers.
+        snapshot: Returns the snapshot of a shard. It is called on the background thread.
+    """
 
     def __init__(self, group: ServerGroup, snapshot: Callable[[int], ShardSnapshot]):
-        """Start the thread.
-
-        Args:
-            snapshot: returns that of a shard; it is called on the thread.
-        """
         self._snapshot, self._closed = snapshot, False
         self._requests = MessageChannel(group.comm, TO_SNAPSHOT_SENDERS)
         self._to_servers = MessageChannel(group.comm, TO_SERVERS)
         threading.Thread(target=self._serve, name="hpc_dl.snapshots", daemon=True).start()
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the thread."""
         self._closed = True
 
     def _serve(self) -> None:
@@ -171,35 +171,35 @@ class SnapshotSender:
 
 
 class WorkerShard:
-    """What a worker has of one shard: the version of its weights, and the gradients' residual."""
+    """A worker's state for one shard: its weight version and its error-feedback residual."""
 
     def __init__(self, plan: ShardPlan, start: Array, rank: int):
-        """Begin with the weights of all parameters."""
+        """Initialize from ``start``, the flat weights of all parameters."""
         self._plan, self._rank = plan, rank
         self._spans = _spans(plan.pieces)
         self.feedback = ErrorFeedback(plan.codec(rank))
         self.version = 0
-        """Of the weights that this worker has."""
+        """The version of this worker's weights."""
         self.next_number = 0
-        """Of its next gradient."""
+        """The sequence number of this worker's next gradient."""
         self.period = 0
         """Training periods that have ended for this shard."""
         self.base_id = 0.0
-        """Of the message that has brought the weights: the owner sends the difference from them."""
+        """The ID of the message that delivered the weights, which is the base of the next delta."""
         self._exact = plan.codec(rank).exact
         self._delta = DeltaCodec(plan.codec(rank), self.extract(start))
 
     def oldest_version(self, max_lead: int | None) -> int:
-        """Return the oldest version of the weights for the next step; 0: any."""
+        """Return the oldest weight version allowed for the next step, or 0 for any."""
         return 0 if max_lead is None else self.next_number - max_lead
 
     def extract(self, flat: Array) -> Array:
-        """Return the shard's pieces of an array of all parameters; no copy if they are adjacent."""
+        """Return this shard's elements of a flat array, without a copy if they are contiguous."""
         parts = [flat[start:stop] for start, stop in self._spans]
         return parts[0] if len(parts) == 1 else np.concatenate(parts)
 
     def update(self, reply: Message, flat: Array) -> Array:
-        """Write received weights into an array of all parameters; return it, or a new one."""
+        """Write received weights into the flat array, and return it or its replacement."""
         self.version, self.base_id = reply.number, reply.value
         if reply.kind == MessageKind.WEIGHT_DELTA:
             values = self._delta.decode(reply.body)
@@ -216,11 +216,11 @@ class WorkerShard:
         return flat
 
     def end_period(self) -> None:
-        """Begin the next training period: all workers have these weights."""
+        """Start the next training period, at which point all workers have these weights."""
         self.period, self.next_number = self.period + 1, self.version
 
     def state(self) -> dict[str, Any]:
-        """Return what a checkpoint saves."""
+        """Return the state to be saved in a checkpoint."""
         return {
             "version": self.version,
             "due": self.next_number,
@@ -230,7 +230,7 @@ class WorkerShard:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore what ``state`` returned, in the first training period."""
+        """Load the result of ``state``, and restart at the first training period."""
         self.version, self.next_number, self.period = int(state["version"]), int(state["due"]), 0
         self.base_id = float(state["stamp"])
         self.feedback.load(state["feedback"])
@@ -238,7 +238,7 @@ class WorkerShard:
 
 
 def _spans(pieces: Sequence[Piece]) -> list[tuple[int, int]]:
-    """Return the (start, stop) of the pieces; adjacent ones are joined."""
+    """Return the (start, stop) ranges of the pieces, with adjacent ones merged."""
     spans: list[tuple[int, int]] = []
     for piece in pieces:
         if spans and spans[-1][1] == piece.start:

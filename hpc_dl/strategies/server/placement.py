@@ -1,12 +1,11 @@
-"""Which server holds which part of the model: a pure function of the servers that there are.
+"""Placement of parameters on servers by consistent hashing.
 
-Parameters are cut into pieces, and pieces are assigned to shards. Where servers are processes that
-may be lost or join, shards are assigned to servers in the same way.
+Parameters are split into pieces, and pieces are assigned to shards. If servers are processes that
+can be lost or added, shards are assigned to servers in the same way.
 
-Both use consistent hashing with virtual nodes: each server has many points on a ring of hashes, and
-a key belongs to the first point after its own hash. A server that joins takes its share from all
-others, and the share of one that leaves goes to all others; nothing else moves. Karger et al.,
-"Consistent hashing and random trees", STOC 1997.
+Each server has many virtual nodes on a hash ring, and a key belongs to the first one after its own
+hash. A new server takes its share from all others, and a departing server's share is spread over
+all others; nothing else moves. Karger et al., "Consistent hashing and random trees", STOC 1997.
 """
 
 from abc import ABC, abstractmethod
@@ -23,21 +22,21 @@ from hpc_dl.compress import Unit
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies.base import Piece
 
-#: Points of each server on the ring: the shares then differ by about a tenth.
+#: Virtual nodes per server. With this many, the shares differ by about 10%.
 VIRTUAL_NODES = 128
-#: Elements above which a parameter is cut, at a row.
+#: A parameter with more elements is split at row boundaries.
 MAX_PIECE_ELEMENTS = 1 << 16
-#: Shards of a model whose servers are processes. Only whole shards move between these.
+#: The number of shards when servers are processes. A shard is the unit that moves between them.
 SHARDS = 32
 
 
 class ServerGroup(ABC):
-    """The servers of one strategy: which there are, and which of them holds a shard."""
+    """The servers of one strategy, and the assignment of shards to them."""
 
     elastic: ClassVar[bool]
-    """Whether members may be lost, join or leave."""
+    """Whether members may be lost, added or removed."""
     replicas = 0
-    """Copies of each shard beside its owner's."""
+    """The number of copies of each shard in addition to the owner's."""
 
     def __init__(self, comm: Messages):
         self.comm = comm
@@ -49,11 +48,11 @@ class ServerGroup(ABC):
 
     @abstractmethod
     def owners(self, shard: int, view: MembershipView) -> list[int]:
-        """Return the server that owns a shard, and then those that have a replica."""
+        """Return the owner of a shard, followed by the servers that hold its replicas."""
 
 
 class ThreadServers(ServerGroup):
-    """Servers that are threads on the ranks with the numbers of the shards."""
+    """Servers that run as threads, where rank ``i`` serves shard ``i``."""
 
     elastic = False
 
@@ -70,18 +69,17 @@ class ThreadServers(ServerGroup):
 
 
 class ProcessServers(ServerGroup):
-    """Servers that are processes of their own, which may be lost, join or leave."""
+    """Servers that run as separate processes, and may be lost, added or removed.
+
+    Args:
+        comm: Sends messages to workers and servers.
+        view: Returns this process's ``Member.view``.
+        replicas: The number of copies of each shard in addition to the owner's.
+    """
 
     elastic = True
 
     def __init__(self, comm: Messages, view: Callable[[], MembershipView], replicas: int):
-        """Begin.
-
-        Args:
-            comm: sends messages to workers and servers.
-            view: returns this process's ``Member.view``.
-            replicas: copies of each shard beside its owner's.
-        """
         super().__init__(comm)
         self._current_view, self.replicas = view, replicas
 
@@ -97,26 +95,26 @@ class ProcessServers(ServerGroup):
 
 @lru_cache(maxsize=16)
 def shard_owners(servers: tuple[int, ...]) -> list[list[int]]:
-    """Return for each shard all servers, in the order in which they take it over."""
+    """Return all servers for each shard, in failover order."""
     ring = hash_ring(servers)
     return [ring.owners(f"shard {shard}", len(servers)) for shard in range(SHARDS)]
 
 
 class HashRing(NamedTuple):
-    """The points of all servers, in the order of their hashes."""
+    """The virtual nodes of all servers, sorted by hash."""
 
     points: NDArray[np.uint64]
     servers: NDArray[np.int64]
 
     def owners(self, key: str, count: int = 1) -> list[int]:
-        """Return the server of a key, and those of its replicas: the next on the ring."""
+        """Return the server of a key, followed by the next servers on the ring for its replicas."""
         first = int(np.searchsorted(self.points, _hash(key)))
         found = dict.fromkeys(np.roll(self.servers, -first).tolist())
         return list(found)[:count]
 
 
 def hash_ring(servers: Collection[int], points: int = VIRTUAL_NODES) -> HashRing:
-    """Return the ring of some servers.
+    """Return the hash ring of the given servers.
 
     >>> hash_ring([0, 1, 2]).owners("a.weight") == hash_ring([2, 1, 0]).owners("a.weight")
     True
@@ -133,12 +131,12 @@ def _hash(text: str) -> int:
 
 
 def split_parameters(unit: Unit, whole: bool, largest: int = MAX_PIECE_ELEMENTS) -> list[Piece]:
-    """Cut parameters at rows into pieces that can be placed one by one.
+    """Split parameters at row boundaries into pieces that can be placed independently.
 
     Args:
-        unit: the parameters, one after the other.
-        whole: keep each parameter in one piece.
-        largest: elements of a piece, unless one row has more.
+        unit: The flattened parameters.
+        whole: Keep each parameter in one piece.
+        largest: The maximum number of elements in a piece, unless a single row has more.
     """
     pieces = []
     for segment in unit.segments:

@@ -1,8 +1,8 @@
-"""Servers that are processes of their own: ``python -m hpc_dl.strategies.server.process``.
+"""Parameter servers as separate processes: ``python -m hpc_dl.strategies.server.process``.
 
-The launcher starts them beside the workers. Workers publish a description of each optimizer whose
-strategy has servers, and each server process serves all of them, until no worker is left or it is
-told to leave.
+The launcher starts them alongside the workers. Workers publish a description of each optimizer
+whose strategy uses servers, and each server process serves all of these until no worker is left or
+it is asked to leave.
 """
 
 import json
@@ -38,25 +38,27 @@ _RULES = ("servers", "replicas", "ahead", "patience", "push", "pull", "chance", 
 
 
 class ProcessService(Service):
-    """A worker's part: describe the optimizer to the servers, and send them snapshots."""
+    """The worker side of server processes: publishes the optimizer, and sends snapshots."""
 
     def __init__(self, setting: Setting, comm: FaultTolerant, name: str, rules: Rules):
-        """Begin; all workers call this alike.
+        """Collective: every worker must call it.
 
         Raises:
-            OptionError: some ranks only, or not enough servers for the replicas.
+            OptionError: The group is a subset of the ranks, or has too few servers for the
+                replicas.
         """
         view = comm.view()
         if comm.size != len(view.workers):
             raise OptionError(
-                f"strategy {name!r} on {comm.size} of {len(view.workers)} ranks: servers that are "
-                "processes of their own serve all ranks. Leave out process_set"
+                f"strategy {name!r} on {comm.size} of {len(view.workers)} ranks: server processes "
+                "always serve all ranks. Omit process_set"
             )
         if rules.replicas >= len(view.servers):
             raise OptionError(
                 f"strategy {name!r} with replicas={rules.replicas} and {len(view.servers)} "
-                f"server(s): a copy is on another server; valid: 0..{len(view.servers) - 1}, or "
-                f"more servers: hpc-dl launch --servers {rules.replicas + 1}"
+                "server(s): each replica needs another server; valid: "
+                f"0..{len(view.servers) - 1}, or more servers: hpc-dl launch --servers "
+                f"{rules.replicas + 1}"
             )
         self._comm, self._label, self._replicas = comm, setting.label, rules.replicas
         self._description = describe(setting, rules)
@@ -66,12 +68,12 @@ class ProcessService(Service):
         self.reset()
 
     def start(self, snapshot: Callable[[int], ShardSnapshot]) -> None:
-        """Begin to send snapshots to servers that need them."""
+        """Start answering the servers' snapshot requests."""
         if self._snapshot_sender is None:
             self._snapshot_sender = SnapshotSender(self.group, snapshot)
 
     def stop(self) -> None:
-        """Do nothing: the servers go on running."""
+        """Do nothing, because server processes keep running between periods."""
 
     def reset(self) -> None:
         """Publish the description under a new label, for which servers have no state yet."""
@@ -86,15 +88,15 @@ class ProcessService(Service):
         self._comm.publish(label, self._description)
 
     def checkpoint_state(self, client: Client) -> dict[int, Any]:
-        """Return this worker's part of the shards, which are dealt out to all workers."""
+        """Return the shards that this worker saves; they are assigned to workers round-robin."""
         return read_shards(client, sorted(self.plans)[self._comm.rank :: self._comm.size])
 
 
 def describe(setting: Setting, rules: Rules) -> str:
-    """Return what servers must know of a model and its optimizer, as JSON.
+    """Return a JSON description of a model and its optimizer for the servers.
 
     Raises:
-        OptionError: a compressor or an optimizer that another process cannot make.
+        OptionError: A compressor or optimizer cannot be recreated in another process.
     """
     model, policy = setting.model, setting.policy
     return json.dumps(
@@ -115,7 +117,7 @@ def describe(setting: Setting, rules: Rules) -> str:
 
 
 def read_description(text: str) -> tuple[Rules, Plans]:
-    """Return the rules and the shards that ``describe`` was given."""
+    """Return the rules and shard plans for a result of ``describe``."""
     known = json.loads(text)
     segments, end = [], 0
     for name, shape in known["parameters"]:
@@ -126,7 +128,7 @@ def read_description(text: str) -> tuple[Rules, Plans]:
     if known["path"] not in sys.path:  # The optimizer may be in a module beside the script.
         sys.path.append(known["path"])
     os.environ.update(known["optimizer"].get("environment", {}))
-    # The adapter of a framework, which this package must not import by itself.
+    # A framework adapter, which this package must not import statically.
     optimizer = import_module(known["optimizer"]["adapter"]).optimizers(known["optimizer"])
     unit, whole, dtype = Unit(tuple(segments), end), known["whole"], known["dtype"]
     return rules, plan_shards(unit, whole, dtype, policy, optimizer, rules.synchronous, SHARDS)
@@ -166,13 +168,13 @@ def serve(member: Member) -> None:
 
 
 def main() -> None:
-    """Be a server of the job that this process was started for."""
+    """Run this process as a parameter server of its job."""
     abort.install()
     member = local_member()
     if assigned_number() is not None:
         for number in _WORKER_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
-    else:  # It joins a running job, which must not wait while this process loads libraries.
+    else:  # It is added to a running job, which must not wait while this process loads libraries.
         for text in member.published.values():
             read_description(text)
         member.register_as_server()

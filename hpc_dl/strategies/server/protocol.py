@@ -1,9 +1,9 @@
-"""The protocol between workers and servers: kinds of messages, their headers and encodings.
+"""The protocol between workers and parameter servers: message kinds, headers and encodings.
 
-Each message is about one shard, in one membership view: ``extra=(shard, view number, ...)``. A
-message of an old view is dropped, because its sender repeats it; UPDATE and ACKNOWLEDGE are
-not, because they number the updates themselves. A message of a newer view waits until its receiver
-knows that view, too.
+Each message concerns one shard in one membership view: ``extra=(shard, view number, ...)``. A
+message from an old view is dropped, because its sender resends it. UPDATE and ACKNOWLEDGE are
+exempt, because they carry their own sequence numbers. A message from a newer view is deferred until
+the receiver has that view.
 """
 
 import json
@@ -25,7 +25,7 @@ _LENGTH = struct.Struct("<q")
 
 
 class MessageKind(IntEnum):
-    """What a message is."""
+    """The type of a message."""
 
     # From workers. The message's number is the version of the weights that the worker has.
     CHECK_STALENESS = 1
@@ -35,23 +35,23 @@ class MessageKind(IntEnum):
     PULL = 3
     """Ask for weights of this version or a newer one."""
     LEAVE = 4
-    """The worker's last step of this period; the reply is the weights after all workers' last."""
+    """End the worker's training period. The reply has the weights after all workers' last steps."""
     READ_STATE = 5
     """Ask for the state of the shard, for a checkpoint."""
     FLUSH = 6
-    """Ask for a reply when the replicas have all that this worker has sent."""
+    """Ask for a reply once the replicas have everything that this worker has sent."""
     COUNT_STEPS = 7
     """Ask for the steps of each worker in the last period."""
     SNAPSHOT = 8
-    """The worker's progress with the shard (value 0), or all that it has of it (value 1)."""
+    """The worker's progress on the shard (value 0), or its full snapshot (value 1)."""
 
     # To workers.
     ACCEPTED = 10
     REJECTED = 11
     WEIGHT_DELTA = 12
-    """The difference from the weights that the worker has."""
+    """The difference from the worker's current weights."""
     WEIGHTS = 13
-    """The whole weights, also those at the end of a period."""
+    """The full weights, which are also sent at the end of a period."""
     STATE = 14
     FLUSHED = 15
     NEED_SNAPSHOT = 16
@@ -63,7 +63,7 @@ class MessageKind(IntEnum):
     FETCH = 21
     """Ask for a copy of a shard, which the sender now owns."""
     COPY = 22
-    """All of a shard."""
+    """The full state of a shard."""
     UPDATE = 23
     """An update that the owner of a shard has applied, for its replicas."""
     ACKNOWLEDGE = 24
@@ -72,49 +72,49 @@ class MessageKind(IntEnum):
     """Ask the receiver to delete its copy of a shard."""
     DROPPED = 26
     EVICT = 27
-    """As an update: a worker is lost for good."""
+    """An update that removes a permanently lost worker."""
 
 
 class Rules(NamedTuple):
-    """What strategies with servers differ in: who waits for whom, and what is sent when."""
+    """The settings that distinguish parameter server strategies: synchronization and intervals."""
 
     servers: int = 1
-    """Number of the first ranks that have a server, where servers are threads."""
+    """The number of leading ranks that run a server thread."""
     replicas: int = 0
-    """Copies of each shard beside its owner's, where servers are processes."""
+    """The number of additional copies of each shard, if servers are processes."""
     max_lead: int | None = None
-    """Steps that a worker may be ahead of the slowest; None: each gradient is a step by itself."""
+    """Steps that a worker may be ahead of the slowest one, or None for asynchronous updates."""
     max_staleness: int | None = None
     """Reject gradients that missed more steps than this times the number of workers."""
     push_every: int = 1
-    """Steps whose gradients are sent as one sum."""
+    """The number of steps whose gradients are summed into one push."""
     pull_every: int = 1
-    """Steps between two requests for weights; above 1 workers run the optimizer, too."""
+    """Steps between weight requests. Above 1, workers also run the optimizer locally."""
     push_probability: float = 1.0
-    """That a gradient is sent and not dropped."""
+    """The probability that a gradient is sent rather than dropped."""
     seed: int = 0
 
     @property
     def synchronous(self) -> bool:
-        """Whether a step takes one gradient of each worker."""
+        """Whether each server step uses one gradient from every worker."""
         return self.max_lead is not None
 
 
 class GradientHeader(NamedTuple):
-    """What precedes a gradient in the body of a PUSH."""
+    """The header that precedes the gradient in the body of a PUSH."""
 
     period: int
-    """Of training, in which the gradient was computed."""
+    """The training period in which the gradient was computed."""
     number: int
-    """Counts the worker's gradients of this shard."""
+    """The sequence number among the worker's gradients for this shard."""
     steps: int
-    """That the worker has taken."""
+    """The total number of steps that the worker has taken."""
     period_steps: int
-    """Those of this period."""
+    """The worker's steps in this period."""
     touched: Array
-    """Of each piece whether there is a gradient for it."""
+    """For each piece, whether it has a gradient."""
     rates: Array
-    """The numbers among the optimizer's options on the worker: see ``Model.rates``."""
+    """The optimizer's numeric hyperparameters on the worker; see ``Model.rates``."""
 
     def encode(self) -> Bytes:
         """Return the header as bytes."""
@@ -134,23 +134,23 @@ class GradientHeader(NamedTuple):
 
 
 class ShardSnapshot(NamedTuple):
-    """What one worker has of a shard: servers begin with it if none of them has the shard."""
+    """A worker's copy of a shard, from which servers initialize it if none of them has it."""
 
     period: int
     """The worker's training period."""
     version: int
-    """Of the weights."""
+    """The version of the weights."""
     weights: Array
     saved: dict[str, Any] | None = None
     """The state of the shard from a checkpoint, until servers have received it."""
 
     def progress(self) -> tuple[int, int, bool]:
-        """Return a key that is larger for a snapshot that is further on."""
+        """Return a sort key that is larger for a more recent snapshot."""
         return self.period, self.version, self.saved is not None
 
 
 def pack(state: Any) -> Bytes:
-    """Encode dicts, lists and tuples of arrays, numbers, texts and None; no code is sent.
+    """Serialize nested dicts, lists and tuples of arrays, numbers and strings without pickle.
 
     >>> unpack(pack({"step": 3, 0: [np.arange(2)]}))
     {'step': 3, 0: [array([0, 1])]}
@@ -197,19 +197,19 @@ def import_path(kind: Any) -> str:
     """Return the name under which another process can import a class or function.
 
     Raises:
-        OptionError: it is defined in the script, or in a function.
+        OptionError: It is defined in the main script or inside a function.
     """
     name = f"{kind.__module__}:{kind.__qualname__}"
     if kind.__module__ == "__main__" or "<" in name:
         raise OptionError(
-            f"{kind.__name__} is defined in the script itself, and servers that are "
-            "processes of their own must import it: move it to a module beside the script"
+            f"{kind.__name__} is defined in the script itself, but server processes must be able "
+            "to import it: move it to a module beside the script"
         )
     return name
 
 
 def import_object(name: str) -> Any:
-    """Import what ``import_path`` has named."""
+    """Import the object named by a result of ``import_path``."""
     module, _, path = name.partition(":")
     found = import_module(module)
     for part in path.split("."):

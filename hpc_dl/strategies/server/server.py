@@ -1,10 +1,9 @@
-"""A server: replies to workers about its shards, and takes over shards when the membership changes.
+"""The parameter server, which answers workers and takes over shards when the membership changes.
 
-In a new membership view the servers first send each other their inventories: which shards they
-hold, and how many updates of each they have applied. The owner of a shard is then the next server
-on the hash ring. It fetches the shard from the server that has applied most updates, brings the
-replicas up to date, and continues. A shard that no server holds comes from a worker, as all shards
-do in the beginning.
+In each new membership view, the servers first exchange inventories: the shards that they hold, and
+the number of updates applied to each. The owner of a shard is the next server on the hash ring. It
+fetches the shard from the server with the most updates, brings the replicas up to date, and
+resumes. A shard that no server holds is initialized from a worker, as all shards are at the start.
 """
 
 import itertools
@@ -40,17 +39,18 @@ _TRANSFERS = (
 
 
 class Server:
-    """The shards that one process or thread holds."""
+    """A parameter server, which runs as a process or thread and holds some of the shards.
+
+    Args:
+        group: All servers.
+        plans: The plans of all shards.
+        max_staleness: Reject gradients that missed more than this many steps per worker. With None,
+            all gradients are accepted.
+    """
 
     def __init__(
         self, group: ServerGroup, plans: Mapping[int, ShardPlan], max_staleness: int | None
     ):
-        """Prepare to serve.
-
-        Args:
-            plans: of all shards.
-            max_staleness: reject gradients that missed more steps of each worker; None: never.
-        """
         self._group, self._plans, self._max_staleness = group, plans, max_staleness
         self._number = group.comm.rank
         self._to_servers = MessageChannel(group.comm, TO_SERVERS)
@@ -65,13 +65,13 @@ class Server:
         self._missing: dict[int, dict[int, tuple[int, ...]]] = {}
         """Shards that no server holds -> worker -> its ``ShardSnapshot.progress``."""
         self._surplus: dict[int, list[int]] = {}
-        """Shard -> servers whose copy is not needed when all replicas are complete."""
+        """Shard -> servers whose copy can be dropped once all replicas are complete."""
         self._postponed: list[Message] = []
         """Messages that cannot be handled yet."""
         self._base_ids = (float(n) for n in itertools.count((self._number + 1) << 40))
 
     def serve(self, is_finished: Callable[[], bool]) -> None:
-        """Handle messages until ``is_finished()``, which is called again and again."""
+        """Handle messages until ``is_finished``, which is polled, returns True."""
 
         def poll() -> Message | bool | None:
             if self._view.number != self._group.view().number:
@@ -87,7 +87,7 @@ class Server:
         self._to_workers.flush()
 
     def begin(self, snapshots: Mapping[int, ShardSnapshot]) -> None:
-        """Drop all shards, and begin with these."""
+        """Replace all shards with ones initialized from these snapshots."""
         self._view = MembershipView(-1, ())
         self._owned.clear()
         workers = self._group.view().workers
@@ -102,7 +102,7 @@ class Server:
         return made
 
     def has_ended(self, period: int) -> bool:
-        """Tell whether all workers have left this training period."""
+        """Return whether all workers have left this training period."""
         return (
             self._view.number >= 0
             and self._owned == self._shards_to_own()
@@ -110,11 +110,11 @@ class Server:
         )
 
     def checkpoint_state(self) -> dict[int, Any]:
-        """Return what a checkpoint saves of the shards that this server owns."""
+        """Return the checkpoint state of the shards that this server owns."""
         return {shard: self._shards[shard].checkpoint_state() for shard in sorted(self._owned)}
 
     def is_empty(self) -> bool:
-        """Tell whether a server that leaves has handed over all its shards."""
+        """Return whether a draining server has handed over all its shards."""
         return self._view.number == self._group.view().number and not self._shards
 
     # --- a new membership view: who owns which shard ----------------------------------------
@@ -148,7 +148,7 @@ class Server:
         return {shard: held.updates for shard, held in self._shards.items()}
 
     def _take_over_shards(self) -> bool:
-        """Find the shards that this server is to own; return False until all inventories came."""
+        """Acquire this server's shards, or return False if inventories are missing."""
         if set(self._other_servers()) - self._inventories.keys():
             return False
         self._inventories[self._number] = self._inventory()
@@ -165,7 +165,7 @@ class Server:
         return True
 
     def _own(self, shard: int) -> None:
-        """Become the owner of a shard that is here, and bring its replicas up to date."""
+        """Become the owner of a locally held shard, and bring its replicas up to date."""
         held, owners = self._shards[shard], self._group.owners(shard, self._view)
         acknowledged, held.replicas = held.replicas, {}
         if not held.owned:
@@ -190,7 +190,7 @@ class Server:
         self._send_replies(shard)
 
     def _drop_surplus(self, shard: int) -> None:
-        """Let servers drop copies that are not needed, once all replicas are complete."""
+        """Ask servers to drop their surplus copies, once all replicas are complete."""
         held = self._shards[shard]
         if min(held.replicas.values(), default=0) >= 0:
             for server in self._surplus.pop(shard, []):
@@ -202,10 +202,10 @@ class Server:
         self._to_snapshot_senders.send(worker, kind, value=with_weights, extra=extra)
 
     def _handle_snapshot(self, message: Message) -> bool:
-        """Begin a shard that no server holds with the snapshot of the worker that is furthest on.
+        """Initialize a shard that no server holds from the most advanced worker's snapshot.
 
         Returns:
-            Whether the shard is there now.
+            Whether the shard is now available.
         """
         shard, source = message.extra[0], message.source
         if shard not in self._missing:
@@ -223,8 +223,8 @@ class Server:
         snapshot = ShardSnapshot(period, version, state["weights"], state["saved"])
         if snapshot.version and snapshot.saved is None:
             log.warning(
-                "no server is left that has shard %d: it continues from the weights of a worker, "
-                "and the optimizer's state for it begins anew. Copies prevent that: replicas=1",
+                "no server is left that has shard %d: it continues from a worker's weights, and "
+                "its optimizer state is reset. Set replicas=1 to prevent this",
                 shard,
             )
         self._shards[shard] = self._make_shard(shard, snapshot, self._view.workers)
@@ -232,7 +232,7 @@ class Server:
         return True
 
     def _handle_transfer(self, message: Message) -> bool:
-        """Handle what servers send each other after a change of the membership.
+        """Handle a message that servers exchange after a membership change.
 
         Returns:
             Whether postponed messages may be ready now.
@@ -295,7 +295,7 @@ class Server:
         return False
 
     def _handle_request(self, message: Message) -> None:
-        """Handle the message of a worker about a shard that this server owns."""
+        """Handle a worker's request for a shard that this server owns."""
         shard = message.extra[0]
         held = self._shards[shard]
         if message.kind == MessageKind.CHECK_STALENESS:
@@ -340,11 +340,11 @@ class Server:
         held.apply(kind, worker, message)
 
     def _replicate(self, message: Message) -> None:
-        """Apply an update of the owner, or note that a replica has applied one."""
+        """Apply an update from the owner, or record a replica's acknowledgment."""
         (shard, _, updates), source = message.extra, message.source
         held = self._shards.get(shard)
         if held is None or source in self._view.lost:
-            return  # Updates that only a lost owner has applied must not reach a single replica.
+            return  # A lost owner's last updates must not reach only some of the replicas.
         if message.kind == MessageKind.UPDATE:
             if shard not in self._owned and updates == held.updates + 1:
                 kind, worker = message.body[:16].view(np.int64).tolist()

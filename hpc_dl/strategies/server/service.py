@@ -1,4 +1,7 @@
-"""How workers have the servers of one optimizer run: the interface, and servers as threads."""
+"""The lifecycle of an optimizer's parameter servers, and servers that run as threads of workers.
+
+Servers that run as separate processes are in ``process``.
+"""
 
 import threading
 from abc import ABC, abstractmethod
@@ -30,26 +33,26 @@ Plans = Mapping[int, ShardPlan]
 
 
 class Service(ABC):
-    """The servers of one optimizer, as its workers start and stop them."""
+    """The interface through which workers start and stop the servers of one optimizer."""
 
     group: ServerGroup
     plans: Plans
 
     @abstractmethod
     def start(self, snapshot: Callable[[int], ShardSnapshot]) -> None:
-        """Make sure that servers run, for a training period.
+        """Ensure that the servers are running for a training period.
 
         Args:
-            snapshot: returns what servers begin a shard with if none of them has it.
+            snapshot: Returns the initial state of a shard that no server holds.
         """
 
     @abstractmethod
     def stop(self) -> None:
-        """End a training period, which all workers have left."""
+        """End a training period after all workers have left it."""
 
     @abstractmethod
     def reset(self) -> None:
-        """Let servers drop their state, and begin with snapshots; all workers call this alike."""
+        """Make the servers restart from snapshots. Collective: every worker must call it."""
 
     @abstractmethod
     def checkpoint_state(self, client: Client) -> dict[int, Any]:
@@ -57,20 +60,20 @@ class Service(ABC):
 
 
 class ThreadService(Service):
-    """Servers that are threads on the first ranks, one for each shard."""
+    """Servers that run as threads on the first ranks, one per shard."""
 
     def __init__(self, setting: Setting, name: str, rules: Rules):
-        """Begin; all workers call this alike.
+        """Collective: every worker must call it.
 
         Raises:
-            OptionError: replicas, which need servers that are processes.
+            OptionError: Replicas were requested, which need server processes.
         """
         if rules.replicas:
             raise OptionError(
-                f"strategy {name!r} with replicas={rules.replicas}: copies are for servers that "
-                "may be lost without the workers, and here they are threads of these. Start the "
-                f"job with servers of its own: hpc-dl launch --servers {rules.replicas + 1}, or "
-                "leave it out"
+                f"strategy {name!r} with replicas={rules.replicas}: replicas protect servers that "
+                "can fail independently of the workers, but these servers are threads of the "
+                "workers. Start the job with server processes: hpc-dl launch --servers "
+                f"{rules.replicas + 1}, or omit replicas"
             )
         comm, model = message_communicator(setting.group, name, threads=True), setting.model
         self.plans = plan_shards(
@@ -86,7 +89,7 @@ class ThreadService(Service):
         self._is_reset = True
 
     def start(self, snapshot: Callable[[int], ShardSnapshot]) -> None:
-        """Start this rank's server, if it has one and it does not run."""
+        """Start this rank's server, if it has one that is not running."""
         if self._server is None or self._thread is not None:
             return
         if self._is_reset:  # A checkpoint has this rank's shard among the states of this rank.
@@ -106,7 +109,7 @@ class ThreadService(Service):
             self._period += 1
 
     def reset(self) -> None:
-        """Let the server drop its state."""
+        """Make the server drop its state."""
         if self._thread is not None:
             raise OptionError(
                 "the state of a parameter server is loaded before the first step, or after finish()"
@@ -122,16 +125,19 @@ class ThreadService(Service):
         return read_shards(client, [self._rank])
 
 
-#: Shards of a model, also after ranks have joined. Each is a message; 2, 3, 4 and 6 ranks have as
-#: many each.
+#: The number of shards, regardless of how many ranks are admitted. Each one costs a message, and 12
+#: divides evenly among 2, 3, 4 or 6 ranks.
 ELASTIC_SHARDS = 12
 
 
 class ElasticService(Service):
-    """The server of this worker, and how it reaches all."""
+    """The servers of an elastic job, where every worker runs one on a thread.
+
+    Each shard has a replica on another worker, so losing a worker loses no acknowledged step.
+    """
 
     def __init__(self, setting: Setting, rules: Rules):
-        """Begin; all workers call this alike."""
+        """Collective: every worker must call it."""
         model = setting.model
         self.plans = plan_shards(
             *(model.unit, model.whole, model.dtype, setting.policy, model.server),
@@ -142,11 +148,11 @@ class ElasticService(Service):
         self._members = self._comm.agreed_members
         self._label, self._resets = f"{setting.label}.{self._comm.admission}", 0
         self._closed: threading.Event | None = None
-        """Ends the threads; None: they have not begun."""
+        """Set to stop the threads; None if they have not been started."""
         self.reset()
 
     def reset(self) -> None:
-        """End the server, and let the next one begin under a new label."""
+        """Stop the server, and use a new label for the next one."""
         self.close()
         self._resets += 1
         label = f"{self._label}#{self._resets}"
@@ -157,7 +163,7 @@ class ElasticService(Service):
         return _WorkersAsServers(messages, self._comm.member, self._members, self._rules.replicas)
 
     def start(self, snapshot: Callable[[int], ShardSnapshot]) -> None:
-        """Start the server of this worker, and send snapshots to those that need them."""
+        """Start this worker's server, and answer snapshot requests."""
         if self._closed is not None:
             return
         self._closed = closed = threading.Event()
@@ -173,11 +179,11 @@ class ElasticService(Service):
         ).start()
 
     def stop(self) -> None:
-        """Wait for the other workers, which may still ask this one's server."""
+        """Wait for the other workers, which may still need this worker's server."""
         self._comm.barrier()
 
     def close(self) -> None:
-        """End the server, which the others do not need any more."""
+        """Stop the server, once the other workers no longer need it."""
         if self._closed is not None:
             self._closed.set()
             self._snapshots.close()
@@ -185,16 +191,16 @@ class ElasticService(Service):
             self._comm.member.connections.remove_mailbox(f"{self._label}#{self._resets}")
 
     def checkpoint_state(self, client: Client) -> dict[int, Any]:
-        """Return this worker's part of the shards, which are dealt out to all workers."""
+        """Return the shards that this worker saves; they are assigned to workers round-robin."""
         return self.read_part(client, self._comm.rank, self._comm.size)
 
     def read_part(self, client: Client, part: int, parts: int) -> dict[int, Any]:
-        """Return one of several parts of the shards."""
+        """Return the states of every ``parts``-th shard, starting at index ``part``."""
         return read_shards(client, sorted(self.plans)[part::parts])
 
 
 class _WorkersAsServers(ServerGroup):
-    """The workers that have begun together, as far as they are left."""
+    """The surviving workers among those that started the servers together."""
 
     elastic = True
 
@@ -212,7 +218,7 @@ class _WorkersAsServers(ServerGroup):
         return self._view
 
     def owners(self, shard: int, view: MembershipView) -> list[int]:
-        """Return the workers from one on, in turn: the next one has the copy, and takes over."""
+        """Assign owners round-robin. The next worker holds the replica and takes over."""
         first = shard % len(self._members)
         order = (*self._members[first:], *self._members[:first])
         return [number for number in order if number in view.servers][: 1 + self.replicas]
@@ -227,7 +233,7 @@ def plan_shards(
     synchronous: bool,
     shards: int,
 ) -> Plans:
-    """Divide the parameters into shards; those without any are left out."""
+    """Assign the parameters to shards, omitting empty shards."""
     assigned = assign_pieces(split_parameters(unit, whole), range(shards))
     return {
         shard: ShardPlan(pieces, np.dtype(dtype), policy, optimizer, synchronous)
@@ -237,6 +243,6 @@ def plan_shards(
 
 
 def read_shards(client: Client, shards: Iterable[int]) -> dict[int, Any]:
-    """Return the states of some shards from their owners."""
+    """Fetch the states of the given shards from their owners."""
     requests = {shard: Request(MessageKind.READ_STATE) for shard in shards}
     return {shard: unpack(reply.body) for shard, reply in client.call(requests)}

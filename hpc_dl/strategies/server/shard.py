@@ -1,4 +1,4 @@
-"""One shard of a model on one server: its owner's copy, or a replica.
+"""One shard of the model on a parameter server, as either the owner's copy or a replica.
 
 The owner sends each update that it applies to the replicas. The state of a shard depends only on
 its updates and their order, so a replica that has applied the same ones can become the owner.
@@ -19,15 +19,15 @@ from hpc_dl.strategies.server.protocol import GradientHeader, MessageKind, pack,
 
 
 class ShardPlan(NamedTuple):
-    """What all servers and workers know of a shard from the begin."""
+    """The static description of a shard, which all servers and workers share."""
 
     pieces: Sequence[Piece]
     dtype: np.dtype[Any]
     policy: Policy
-    """How gradients and weights are compressed."""
+    """The compression policy for gradients and weights."""
     optimizer: OptimizerFactory
     synchronous: bool
-    """Whether a step takes one gradient of each worker."""
+    """Whether each step uses one gradient from every worker."""
 
     def codec(self, worker: int) -> ArrayCodec:
         """Return the codec of messages between the owner and a worker."""
@@ -49,10 +49,9 @@ class Reply(NamedTuple):
 
 
 class Shard:
-    """Parameters and their optimizer, and on the owner the requests of workers."""
+    """A shard's parameters and optimizer and, on its owner, the workers' pending requests."""
 
     def __init__(self, plan: ShardPlan, weights: Array, workers: Sequence[int]):
-        """Begin with weights."""
         self._plan = plan
         self.store = ParameterStore(plan.optimizer(plan.pieces, weights), workers, plan.synchronous)
         self.updates = 0
@@ -60,22 +59,22 @@ class Shard:
         self.replicas: dict[int, int] = {}
         """On the owner: for each server with a replica, the updates that it has acknowledged."""
         self.dropping: set[int] = set()
-        """Servers that were asked to drop an old copy, which must never become the owner's."""
+        """Servers that were asked to drop a stale copy, which must never be promoted."""
         self.owned = False
         """Whether this server has owned the shard since before the current membership view."""
         self._codecs: dict[int, ArrayCodec] = {}
         self._deltas: dict[int, DeltaCodec] = {}
-        """The weights that each worker has, where they are compressed."""
+        """Each worker's current weights, if weights are sent compressed."""
         self._base_ids: dict[int, float] = {}
-        """Of the message that has brought these weights to the worker."""
+        """The ID of the message that delivered those weights to each worker."""
         self._requests: list[Message] = []
         self._held_replies: deque[tuple[int, Reply]] = deque()
-        """Replies, and the updates that replicas must have before these are sent."""
+        """Held replies, each with the update count that the replicas must reach first."""
 
     # --- on the owner and on replicas -------------------------------------------------------
 
     def is_new(self, kind: MessageKind, worker: int, message: Message | None = None) -> bool:
-        """Tell whether an update was not applied before: workers repeat unanswered messages."""
+        """Return whether an update has not been applied yet; workers resend unanswered ones."""
         if kind == MessageKind.PUSH and message is not None:
             header, _ = GradientHeader.decode(message.body)
             same_period = header.period == self.store.period
@@ -109,12 +108,12 @@ class Shard:
         return self._codecs[worker]
 
     def copy(self) -> Bytes:
-        """Return what a replica is made from."""
+        """Serialize the shard for a replica."""
         return pack({"changes": self.updates, "store": self.store.state_dict()})
 
     @classmethod
     def from_copy(cls, plan: ShardPlan, data: Bytes) -> "Shard":
-        """Make a replica."""
+        """Create a replica from the result of ``copy``."""
         state = unpack(data)
         shard = cls(plan, state["store"]["optimizer"]["weights"], ())
         shard.store.load_state_dict(state["store"])
@@ -124,7 +123,7 @@ class Shard:
     # --- on the owner -----------------------------------------------------------------------
 
     def become_owner(self) -> None:
-        """Begin to reply to workers; only the last owner knew which weights each of them has."""
+        """Start replying to workers, whose current weights only the previous owner knew."""
         self.owned = True
         self._deltas.clear()
         self._base_ids.clear()
@@ -141,11 +140,11 @@ class Shard:
         self._held_replies.clear()
 
     def add_request(self, message: Message) -> None:
-        """Take a request, to which ``replies`` gives the reply when it is ready."""
+        """Queue a request, whose reply ``replies`` yields when it is ready."""
         self._requests.append(message)
 
     def restore(self, period: int, version: int, saved: dict[str, Any] | None) -> None:
-        """Continue from the state in a checkpoint; without one, from the weights of a worker."""
+        """Resume from a checkpoint's state or, without one, from a worker's weights."""
         self.owned = True
         self.store.restore(period, version, saved and saved["optimizer"])
         for worker, (base_id, state) in (saved["mirrors"] if saved else {}).items():
@@ -160,7 +159,7 @@ class Shard:
         have them.
 
         Args:
-            base_ids: unique numbers for messages with weights.
+            base_ids: Unique IDs for messages that carry weights.
         """
         ready = [message for message in self._requests if self._is_ready(message)]
         self._requests = [message for message in self._requests if not self._is_ready(message)]
@@ -197,11 +196,11 @@ class Shard:
         if not self._codec(worker).exact:
             self._deltas[worker] = DeltaCodec(self._plan.codec(worker), weights)
         else:
-            del self._base_ids[worker]  # Uncompressed weights are always sent whole.
+            del self._base_ids[worker]  # Uncompressed weights are always sent in full.
         return Reply(worker, MessageKind.WEIGHTS, version, base_id, weights.view(np.uint8))
 
     def checkpoint_state(self) -> dict[str, Any]:
-        """Return what a checkpoint saves."""
+        """Return the state to be saved in a checkpoint."""
         state = self.store.state_dict()
         deltas = {w: [self._base_ids[w], delta.state()] for w, delta in self._deltas.items()}
         return {"version": state["version"], "optimizer": state["optimizer"], "mirrors": deltas}
@@ -211,33 +210,32 @@ class GradientPush(NamedTuple):
     """A worker's gradient of one shard."""
 
     number: int
-    """Counts the worker's gradients; where a step takes one of each worker, it is the step's."""
+    """The worker's gradient sequence number, which equals the step in synchronous mode."""
     version: int
-    """Of the weights with which the gradient was computed."""
+    """The version of the weights from which the gradient was computed."""
     samples: float
     steps: int
-    """That the worker has taken; the options of the one that is furthest on hold for all."""
+    """The worker's total steps. The most advanced worker's hyperparameters apply to all."""
     period_steps: int
-    """Those of this period."""
+    """The worker's steps in this period."""
     rates: Array
     gradient: Array
     touched: Array | None = None
-    """Of each piece whether ``gradient`` is for it; None: of all."""
+    """For each piece, whether it has a gradient; None if all do."""
 
 
 class ParameterStore:
-    """Weights, their optimizer, and the gradients that wait for those of other workers.
+    """A shard's weights and optimizer, and the gradients waiting for other workers.
 
-    Either each gradient is a step by itself (asynchronous), or a step takes one gradient of every
-    worker that still trains (synchronous; with bounded staleness workers may be ahead of it).
+    In asynchronous mode, each gradient is a step. In synchronous mode, a step uses one gradient
+    from every active worker; with bounded staleness, workers may run ahead of it.
     """
 
     def __init__(self, optimizer: ServerOptimizer, workers: Iterable[int], synchronous: bool):
-        """Begin with version 0."""
         self.version = 0
-        """Steps taken."""
+        """The number of optimizer steps taken."""
         self.period = 0
-        """Training periods that have ended: all workers have left each of them."""
+        """The number of training periods that all workers have completed."""
         self.workers = set(workers)
         self.active = set(self.workers)
         """Workers that may send more gradients in this period."""
@@ -246,20 +244,20 @@ class ParameterStore:
         self.last_period_steps: dict[int, int] = {}
         self._optimizer, self._synchronous = optimizer, synchronous
         self._next: dict[int, int] = {}
-        """The number of each worker's next gradient; a lower one is a repetition."""
+        """The sequence number of each worker's next gradient. A lower one is a duplicate."""
         self._pending: dict[int, dict[int, GradientPush]] = {}
         """Step -> worker -> gradient."""
         self._most_steps, self._rates = -1, np.zeros(0)
 
     def is_new(self, worker: int, number: int) -> bool:
-        """Tell whether this gradient was not received before."""
+        """Return whether this gradient has not been received before."""
         return worker in self.workers and number >= self._next.get(worker, 0)
 
     def push(self, worker: int, push: GradientPush) -> None:
         """Add a gradient, and take all steps that it makes possible."""
         self._next[worker] = push.number + 1
         self.period_steps[worker] = push.period_steps
-        if push.steps >= self._most_steps:  # A slow worker must not turn back the schedule of all.
+        if push.steps >= self._most_steps:  # A straggler must not rewind the shared schedule.
             self._most_steps, self._rates = push.steps, push.rates
         if not self._synchronous:
             self._step([push])
@@ -268,7 +266,7 @@ class ParameterStore:
             self._take_ready_steps()
 
     def leave(self, worker: int) -> None:
-        """Stop waiting for a worker in this period, which ends with the last one."""
+        """Stop waiting for a worker in this period, which ends when the last one leaves."""
         self.active.discard(worker)
         self._take_ready_steps()
         if not self.active:
@@ -278,17 +276,17 @@ class ParameterStore:
             self._next.clear()
 
     def evict(self, worker: int) -> None:
-        """Continue without a worker that is lost for good."""
+        """Remove a permanently lost worker."""
         self.workers.discard(worker)
         if worker in self.active:
             self.leave(worker)
 
     def weights(self) -> Array:
-        """Return all pieces, one after the other; valid until the next step."""
+        """Return the flat weights of all pieces, which are valid until the next step."""
         return self._optimizer.weights()
 
     def _take_ready_steps(self) -> None:
-        """Take the steps for which all gradients are there.
+        """Take every step for which all gradients have arrived.
 
         A gradient may be lost with a server. Then the worker's next one is for a later step, and
         this step is taken without the worker.
@@ -305,12 +303,12 @@ class ParameterStore:
                 self.version += 1
 
     def _step(self, pushes: list[GradientPush]) -> None:
-        """Step with the average gradient, weighted by samples, at a rate that falls with staleness.
+        """Step with the sample-weighted mean gradient, at a rate that decreases with staleness.
 
-        The learning rate is that for the batch of all workers. A gradient that is a step by itself
-        gets its part of that rate, as it misses the steps of the others in a round of all workers.
-        Only one that has missed more gets less: the rate divided by the steps that it missed. Zhang
-        et al., "Staleness-aware async-SGD for distributed deep learning", IJCAI 2016.
+        The learning rate is meant for the global batch. An asynchronous gradient gets one worker's
+        fraction of it, since it normally misses one step of each other worker. A staler gradient
+        gets the rate divided by the number of steps that it missed. Zhang et al., "Staleness-aware
+        async-SGD for distributed deep learning", IJCAI 2016.
         """
         total = sum(push.samples for push in pushes)
         staleness = sum(push.samples * (self.version - push.version) for push in pushes) / total
@@ -327,7 +325,7 @@ class ParameterStore:
         self.version += 1
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the whole state, for a replica."""
+        """Return the full state, for a replica."""
         return {
             "version": self.version,
             "period": self.period,
@@ -344,7 +342,7 @@ class ParameterStore:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what ``state_dict`` returned."""
+        """Load the result of ``state_dict``."""
         self.version, self.period = int(state["version"]), int(state["period"])
         self.workers, self.active = set(state["workers"]), set(state["present"])
         self.period_steps, self.last_period_steps = state["taken"]

@@ -1,4 +1,4 @@
-"""A worker: sends gradients to the servers, and takes weights from them."""
+"""The worker of parameter server strategies, which pushes gradients and pulls weights."""
 
 import functools
 import logging
@@ -31,15 +31,15 @@ from hpc_dl.world.group import as_elastic
 
 log = logging.getLogger("hpc_dl.strategies")
 
-#: What a worker without servers sends the others when they regroup.
+#: The rendezvous value of a worker that has lost all servers.
 _NO_SERVERS = -1
 
 
 class Worker(StrategyRunner):
-    """One worker; where servers are threads, its process may run one, too."""
+    """A parameter server worker. If servers are threads, its process may also run one."""
 
     def __init__(self, setting: Setting, name: str, rules: Rules):
-        """Begin with weights that all ranks have; all of them call this alike."""
+        """Start from weights that are equal on all ranks. Collective: every rank must call it."""
         self._model, self._rules, self._comm = setting.model, rules, setting.group.comm
         self._service = start_service(setting, name, rules)
         self._rank = self._service.group.comm.rank
@@ -55,29 +55,29 @@ class Worker(StrategyRunner):
         self._client = Client(self._service.group)
         self._steps = 0
         self._steps_before = 0
-        """Steps until the last training period ended."""
+        """The step count at the end of the previous training period."""
         self._gradient: Array | None = None
-        """The sum of gradients to be sent next. It is never changed after: it may be sent again."""
+        """The gradient sum for the next push. It may be resent, so it is never changed in place."""
         self._touched = np.zeros(len(indices), bool)
-        """Of each parameter whether that sum is for it."""
+        """For each parameter, whether that sum includes a gradient for it."""
         self._samples = 0.0
         self._saved_shards: dict[int, Any] = {}
         """States of shards from a checkpoint, until servers have them."""
         self._loaded_state: dict[str, Any] | None = None
         """The state that was loaded, until the next step."""
         self._weights_lock = threading.Lock()
-        """For changes of the weights, and for snapshots of them."""
+        """Guards the weights against snapshots during an update."""
         self._servers_lost = False
 
     def _snapshot(self, shard: int) -> ShardSnapshot:
-        """Return what servers begin a shard with if none of them has it."""
+        """Return the initial state of a shard that no server holds."""
         with self._weights_lock:
             own, saved = self._shards[shard], self._saved_shards.get(shard)
             version = own.version if saved is None else int(saved["version"])
             return ShardSnapshot(own.period, version, own.extract(self._weights).copy(), saved)
 
     def _start_servers(self) -> None:
-        """Make sure that servers run, and can begin with a state that was loaded."""
+        """Ensure that the servers are running, and can start from a loaded state."""
         if self._loaded_state is not None:
             self._weights, self._loaded_state = self._model.weights(), None
         self._service.start(self._snapshot)
@@ -157,7 +157,7 @@ class Worker(StrategyRunner):
         return len(accepting) == len(self._shards)
 
     def _pull(self) -> None:
-        """Take the servers' weights, once they are new enough."""
+        """Fetch the servers' weights, waiting until they are recent enough."""
         kind, max_lead = MessageKind.PULL, self._rules.max_lead
         self._receive(
             {
@@ -205,10 +205,10 @@ class Worker(StrategyRunner):
         self._model.assign(self._weights)
 
     def _regroup(self, comm: FaultTolerant, steps: Mapping[int, int]) -> None:
-        """Continue with the workers that are left; without servers, with the average weights.
+        """Continue with the surviving workers, averaging their weights if no server is left.
 
         Args:
-            steps: of each worker in the period that has ended, as far as servers know.
+            steps: Each worker's steps in the period just ended, as known to the servers.
         """
         digest = xxhash.xxh3_64_intdigest(repr(sorted(steps.items())).encode()) >> 1
         missing, digests = comm.rendezvous(_NO_SERVERS if self._servers_lost else digest)
@@ -222,26 +222,26 @@ class Worker(StrategyRunner):
         self.lost = {rank: steps.get(member, 0) for rank, member in missing.items()}
 
     def _continue_without_servers(self) -> None:
-        """Let a Checkpointer save the workers' weights, and train alone until it has.
+        """Ask a Checkpointer to save the workers' weights, and train locally until it has.
 
         Raises:
-            ServersLostError: no Checkpointer handles SIGUSR1.
+            ServersLostError: No Checkpointer handles SIGUSR1.
         """
         self._servers_lost = True
         handler = signal.getsignal(signal.SIGUSR1)
         if not callable(handler) or hasattr(handler, "received"):  # This one only records signals.
             raise ServersLostError(
-                "all servers are lost, and with them the state of the optimizer. Start again from "
-                "a checkpoint: hpc_dl.Checkpointer saves what the workers have in such a case"
+                "all servers are lost, and with them the optimizer state. Restart from a "
+                "checkpoint; an hpc_dl.Checkpointer would have saved the workers' weights"
             )
         _request_save()
 
     # --- traffic and state ------------------------------------------------------------
 
     def take_over(self, previous: StrategyRunner | None) -> None:
-        """Give the new servers of an elastic job the optimizer's state that the former ones have.
+        """Transfer the optimizer state from an elastic job's previous servers to its new ones.
 
-        Under ``hvd.elastic.run`` they begin with the weights of the last commit, and without it.
+        Under ``hvd.elastic.run``, they start from the last commit's weights, without that state.
         """
         comm, own = self._comm, previous if isinstance(previous, Worker) else None
         had_part = comm.allgather_into_array(np.array([own is not None], np.int8))[:, 0]
@@ -256,7 +256,7 @@ class Worker(StrategyRunner):
             own._service.close()
 
     def successors_shards(self, part: int, parts: int) -> dict[int, Any]:
-        """Return one of several parts of the shards, with which others begin."""
+        """Return this worker's subset of the shards, as initial states for the new servers."""
         assert isinstance(self._service, ElasticService)
         self._wait_for_last_step()
         states = self._service.read_part(self._client, part, parts)
@@ -266,7 +266,7 @@ class Worker(StrategyRunner):
         }
 
     def _wait_for_last_step(self) -> None:
-        """Wait until servers have taken the last step of all workers, if they take it together."""
+        """In synchronous mode, wait until the servers have applied all workers' last step."""
         if self._rules.synchronous:
             kind = MessageKind.PULL
             pulls = {s: Request(kind, shard.next_number) for s, shard in self._shards.items()}
@@ -278,7 +278,7 @@ class Worker(StrategyRunner):
         return Traffic(self._steps, requests.bytes_sent, replies.wait_seconds, requests.bytes_dense)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of this rank, and its part of the servers' state."""
+        """Return this rank's state, and its subset of the servers' shards."""
         if self._loaded_state is not None:
             return self._loaded_state
         if not isinstance(self._service, ThreadService):  # They answer requests for the state.
@@ -291,7 +291,7 @@ class Worker(StrategyRunner):
         except ServersLostError:
             self._servers_lost = True
         if isinstance(self._service, ElasticService):
-            # Without a collective: a rank that has just joined calls this alone, too.
+            # No collective here, because a newly admitted rank also calls this alone.
             self._wait_for_last_step()
             shards = self._service.checkpoint_state(self._client)
         # After this collective the servers have all gradients of all workers, if there are servers.
@@ -307,7 +307,7 @@ class Worker(StrategyRunner):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what ``state_dict`` returned on this rank, before a training period."""
+        """Load this rank's ``state_dict``, before a training period starts."""
         self._service.reset()
         self._loaded_state, self._servers_lost = state, False
         self._client = Client(self._service.group)
@@ -321,7 +321,7 @@ class Worker(StrategyRunner):
 
 
 def start_service(setting: Setting, name: str, rules: Rules) -> Service:
-    """Use the job's server processes if there are any, else threads of the ranks."""
+    """Use the job's server processes if it has any, and otherwise threads of the ranks."""
     comm, elastic = setting.group.comm, as_elastic(setting.group.comm)
     # An elastic job that grows beyond the limit only slows down.
     if elastic is None or not (elastic.steps or elastic.is_new):
@@ -335,6 +335,6 @@ def start_service(setting: Setting, name: str, rules: Rules) -> Service:
 
 @functools.cache
 def _request_save() -> None:
-    """Let a Checkpointer save and end this process; a second request would end it at once."""
-    log.error("all servers are lost: saving what the workers have, to go on from there later")
+    """Ask a Checkpointer to save and exit. Cached, since a second request would exit at once."""
+    log.error("all servers are lost: saving the workers' weights so that the job can be resumed")
     signal.raise_signal(signal.SIGUSR1)

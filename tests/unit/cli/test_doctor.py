@@ -87,7 +87,7 @@ def test_no_mpirun(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_mpi4py_without_its_library(monkeypatch: pytest.MonkeyPatch) -> None:
     set_outputs(monkeypatch, {})
-    assert "loads no MPI library" in broken()["mpi4py"].value
+    assert "cannot load an MPI library" in broken()["mpi4py"].value
 
 
 def test_an_mpirun_of_another_mpi(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -114,11 +114,11 @@ def test_an_mpi_that_has_replaced_files_of_another(
 
 
 def test_missing_packages_of_the_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert named("packages of the jobs") == []
+    assert named("packages for the jobs") == []
     monkeypatch.setattr(
         toolchain, "module_version", lambda name: None if name == "pillow" else "1.0"
     )
-    (found,) = named("packages of the jobs")
+    (found,) = named("packages for the jobs")
     assert (found.state, found.value) == ("absent", "not installed: pillow")
 
 

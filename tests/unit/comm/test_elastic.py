@@ -39,9 +39,9 @@ def test_one_rank_is_lost_and_another_joins() -> None:
         step, sizes = 0, seen.setdefault(number, {})
         chosen = comm.broadcast(np.array([7 if comm.rank == 0 else 0]))
         assert chosen.tolist() == [7]  # also on the rank that joins
-        if comm.is_joining:
+        if comm.is_new:
             assert comm.allreduce(np.full(3, 2.0), Op.AVERAGE).tolist() == [2, 2, 2]
-            comm.join()
+            comm.wait_for_admission()
             step = int(comm.broadcast(np.array([step]))[0])
         while step < STEPS or (step < 100 * STEPS and comm.size < 3):
             assert (comm.allreduce(np.ones(20_000), Op.AVERAGE) == 1).all()
@@ -188,6 +188,6 @@ def test_a_process_group_of_the_script_ends_the_job(monkeypatch: pytest.MonkeyPa
 
     with ThreadPoolExecutor(2) as threads:
         comms = list(threads.map(work, range(2)))
-    assert wait_until(lambda: "torch.distributed cannot go on" in roster.end_reason, 10)
+    assert wait_until(lambda: "torch.distributed cannot continue" in roster.end_reason, 10)
     assert len(comms) == 2
     roster.close()

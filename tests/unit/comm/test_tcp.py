@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from waiting import wait_until
 
+from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Op
 from hpc_dl.comm.tcp import roster as roster_module
@@ -183,6 +184,10 @@ def test_late_messages_of_a_closed_group_are_dropped() -> None:
 def test_names_of_the_first_release() -> None:
     assert TcpCommunicator.regroup is TcpCommunicator.rendezvous
     assert TcpCommunicator.mail is TcpCommunicator.member_messages
+    assert Member.join_as_worker is Member.request_admission
+    assert Member.join_as_server is Member.register_as_server
+    assert ElasticCommunicator.join is ElasticCommunicator.wait_for_admission
+    assert ElasticCommunicator.is_joining is ElasticCommunicator.is_new
 
 
 def test_the_last_worker_does_not_retire() -> None:

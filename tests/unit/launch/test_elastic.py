@@ -112,7 +112,10 @@ def test_no_more_are_started_after_three_failures_in_a_row(
     threading.Thread(target=lose_one).start()
     assert run(starter, "1:2", 2)[0] == 0
     assert len(starter.started) == 5
-    assert "no more ranks are started, as 3 in a row have failed" in capfd.readouterr().err
+    assert (
+        "no more ranks will be started, because 3 new ranks in a row have failed"
+        in capfd.readouterr().err
+    )
     first, second = read_size_changes(tmp_path)
     assert (first.ranks, second.ranks) == (2, 1)
     assert str(second).endswith("rank 1 was killed by signal 9 (SIGKILL)")

@@ -360,7 +360,7 @@ def test_only_the_job_is_served() -> None:
 def test_a_folder_that_is_not_this_nodes_alone_is_refused(tmp_path: Path) -> None:
     disk = Disk("7", {"TMPDIR": str(tmp_path)})
     disk.folder.symlink_to(tmp_path)
-    with pytest.raises(OSError, match="not a folder of this user alone"):
+    with pytest.raises(OSError, match="not a directory that only this user"):
         disk.claim(())
     assert not disk.is_claimed
     disk.folder.unlink()
