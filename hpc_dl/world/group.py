@@ -140,7 +140,7 @@ class Group:
     @property
     def is_new(self) -> bool:
         """Whether this rank was started later than the others and has not been admitted yet."""
-        return self.elastic is not None and self.elastic.is_joining
+        return self.elastic is not None and self.elastic.is_new
 
     def name(self, what: str, given: str | None) -> str:
         """Return the given name of a call, or generate one from a counter for its kind.
@@ -219,7 +219,7 @@ class Group:
         Every rank receives the same answer.
         """
         assert self.elastic is not None
-        if self.elastic.is_joining:
+        if self.elastic.is_new:
             if self.steps_alone:
                 self.steps_alone -= 1
                 return True

@@ -38,6 +38,6 @@ def present(rank: int, size: int) -> tuple[int, int]:
     A job of fixed size, and a rank that is not admitted yet, get the arguments back unchanged.
     """
     comm, found = communicator(), members()
-    if comm is None or comm.is_joining:
+    if comm is None or comm.is_new:
         return rank, size
     return found.index(comm.member.number), len(found)

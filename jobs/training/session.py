@@ -196,7 +196,7 @@ class Session:
         if self.folder is not None:
             self._monitor.folders.append(self.folder)
         if self._checkpoint is not None:
-            is_new = self._elastic is not None and self._elastic.is_joining
+            is_new = self._elastic is not None and self._elastic.is_new
             positions = SamplerPositions(plan.sampler, plan.follow_members)
             self._checkpoint.track(sampler=positions, run=self.run, **things)
             if self._elastic is not None:

@@ -25,7 +25,7 @@ if member.number < 2:
 if member.number == 1:
     os.kill(os.getpid(), signal.SIGKILL)
 if member.number == 2:
-    member.join_as_worker()
+    member.request_admission()
 else:
     member.wait(lambda: member.view.waiting)
     member.meet(0, may_change=True)
@@ -65,7 +65,7 @@ def test_nodes_join_are_lost_and_leave_while_the_ranks_go_on(cluster: Cluster, t
     sizes = ("--nodes", 2, "--set", "spare_nodes=0", "--set", "least_nodes=1", "--grow", 1)
     cluster.submit(tmp_path, TRAINING, *options, *sizes, "--run-dir", run, "--", 100_000, 0.05)
     assert wait_until((run / "job.log").exists, TIMEOUT)
-    assert wait_until(lambda: says("has joined"), TIMEOUT), (run / "job.log").read_text()
+    assert wait_until(lambda: says("was admitted"), TIMEOUT), (run / "job.log").read_text()
     # A rank that has joined ends if another is lost before that has sent it its part of the state.
     assert wait_until(has_saved_with_three_ranks, TIMEOUT), (run / "job.log").read_text()
     nodes = (run / "slurm" / "nodes").read_text().strip()
@@ -92,10 +92,10 @@ def test_a_rank_on_a_spare_node_takes_the_place_of_a_lost_one(cluster: Cluster, 
     cluster.submit(tmp_path, TRAINING, *options, "--", 100_000, 0.05)
     saved = run / "checkpoints"
     assert wait_until(lambda: any(saved.glob("*/manifest.json")), TIMEOUT), log_of(run)
-    assert "has joined" not in log_of(run)
+    assert "was admitted" not in log_of(run)
     cluster.power_off("h2")
     try:
-        assert wait_until(lambda: "(h3) has joined" in log_of(run), TIMEOUT), log_of(run)
+        assert wait_until(lambda: "(h3) was admitted" in log_of(run), TIMEOUT), log_of(run)
         assert cluster.hpc_dl(tmp_path, "cancel", run).returncode == 0
         assert wait_until(lambda: "hpc-dl: saved" in log_of(run), TIMEOUT), log_of(run)
     finally:

@@ -115,7 +115,7 @@ def test_copies_are_used_kept_for_a_requeue_and_removed(cluster: Cluster, tmp_pa
     first, second = log_of(run).split("; requeued")
     assert "data: 5.07 MB copied to 2 nodes" in first
     assert "; 5.07 MB read from the shared file system" in first
-    assert f"data: read from the shared file system on h3: {cluster.local} has room for" in first
+    assert f"data: read from the shared file system on h3: {cluster.local} has space for" in first
     assert "environment: still on 3 nodes" in second
     assert "data: still on 2 nodes" in second
     assert " copied to " not in second
@@ -203,7 +203,7 @@ def test_a_missing_disk_does_not_fail_the_preflight(cluster: Cluster, tmp_path: 
     submit(cluster, tmp_path, "end", *options)
     wait_for_the_end(tmp_path / "run")
     for part in ("data", "environment"):
-        line = f"{part}: read from the shared file system on h1, h2: there is no folder /no/disk"
+        line = f"{part}: read from the shared file system on h1, h2: there is no directory /no/disk"
         assert line in log_of(tmp_path / "run")
     assert {one["prefix"] for one in seen(tmp_path / "run").values()} == {str(tmp_path / "env")}
     assert not left(cluster)

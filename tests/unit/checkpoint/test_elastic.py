@@ -179,7 +179,7 @@ def test_ranks_do_not_wait_for_git_when_another_joins(
             training.train(checkpoint, 2, each)
 
     def commit(_: str) -> str:
-        joining.append(state.current().comm.is_joining)
+        joining.append(state.current().comm.is_new)
         return "first"
 
     joining: list[bool] = []

@@ -16,10 +16,10 @@ from unit.launch.test_slurm_submission import here, hpc_dl, write_history  # noq
 NOON = time.mktime((2026, 1, 15, 12, 0, 0, 0, 0, -1))
 BEGUN = SizeChange(NOON, 2, 0, "the job has begun")
 LOST = SizeChange(NOON + 5, 1, 40, "rank 1 (n2) is lost: no answer")
-JOINED = SizeChange(NOON + 61, 2, 90, "rank 2 (n3) has joined")
+ADMITTED = SizeChange(NOON + 61, 2, 90, "rank 2 (n3) was admitted")
 SAID = {
     LOST: "12:00:05 1 rank after step 40: rank 1 (n2) is lost: no answer",
-    JOINED: "12:01:01 2 ranks after step 90: rank 2 (n3) has joined",
+    ADMITTED: "12:01:01 2 ranks after step 90: rank 2 (n3) was admitted",
 }
 
 
@@ -51,10 +51,10 @@ def test_of_a_launched_run(tmp_path: Path, reporter: Reporter) -> None:
     assert status(tmp_path) == ("running", "")
     record(tmp_path, BEGUN, LOST)
     assert status(tmp_path) == ("running", SAID[LOST])
-    record(tmp_path, BEGUN, LOST, JOINED)
-    assert status(tmp_path) == ("running", SAID[JOINED])
+    record(tmp_path, BEGUN, LOST, ADMITTED)
+    assert status(tmp_path) == ("running", SAID[ADMITTED])
     reporter.close(complete=True)
-    assert status(tmp_path) == ("finished", SAID[JOINED])
+    assert status(tmp_path) == ("finished", SAID[ADMITTED])
 
 
 def test_of_a_submitted_run_while_it_is_running(here: Path) -> None:  # noqa: F811
@@ -64,8 +64,8 @@ def test_of_a_submitted_run_while_it_is_running(here: Path) -> None:  # noqa: F8
     (here / "101").write_text("RUNNING\n")
     record(run, BEGUN)
     assert status(run) == ("running", "started on n[1-2]")
-    record(run, BEGUN, LOST, JOINED)
-    assert status(run) == ("running", SAID[JOINED])
+    record(run, BEGUN, LOST, ADMITTED)
+    assert status(run) == ("running", SAID[ADMITTED])
     write_history(run, "", "started on n[1-2]", "failed with exit code 1")
     (here / "101").write_text("FAILED\n")
     assert status(run) == ("failed", "failed with exit code 1")

@@ -45,8 +45,8 @@ def test_a_graph_averages_over_the_ranks_that_there_are() -> None:
 
     def work(comm: ElasticCommunicator, member: Member) -> dict[int, list[float]]:
         seen, step, position = dict[int, list[float]](), make_step(), np.array([0, 1 << 30])
-        if comm.is_joining:
-            comm.join()
+        if comm.is_new:
+            comm.wait_for_admission()
             comm.broadcast(position)
         done, end = position.tolist()
         while done < end:
