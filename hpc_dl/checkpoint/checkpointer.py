@@ -17,7 +17,7 @@ from hpc_dl.checkpoint.coordination import job_group, ranks_of
 from hpc_dl.checkpoint.divergence import DivergenceMonitor, diverged_error
 from hpc_dl.checkpoint.format.manifest import facts
 from hpc_dl.checkpoint.lock import Lock
-from hpc_dl.checkpoint.membership import ElasticRanks, FollowsMembers
+from hpc_dl.checkpoint.membership import ElasticRanks, FixedRanks, FollowsMembers
 from hpc_dl.checkpoint.node_local.nodes import open_level
 from hpc_dl.checkpoint.planner import Planner
 from hpc_dl.checkpoint.restore import restore
@@ -37,314 +37,13 @@ from hpc_dl.observe.divergence import Divergence
 from hpc_dl.world import current
 from hpc_dl.world.elastic import has_elastic_functions
 
-
-class RunFolder:
-    """The folder, which may be opened again by the ranks that are left, or with new ones."""
-
-    def __init__(
-        self,
-        root: str | os.PathLike[str],
-        node_local: str | os.PathLike[str] | None,
-        redundancy: str | None,
-    ):
-        """Remember the options of ``Checkpointer``."""
-        self.root, self._redundancy = Path(root), redundancy
-        self.lock: Lock | None = None
-        """That of this process, which the first rank has."""
-        self.hosts: list[str] = []
-        self.deadline: float | None = None
-        """When the job will be ended, in seconds since 1970."""
-        self._node_local, self._owner = node_local, ""
-        # This asks git. When the folder is opened again, all ranks would wait for that.
-        self._facts = facts()
-
-    def open(self, comm: Communicator, redundant: bool = True) -> Destination:
-        """Open it with all ranks of ``comm``, which all call this.
-
-        Args:
-            redundant: False: nodes keep no copies of each other's files, whatever the option.
-
-        Raises:
-            OptionError: an unknown redundancy, or too few nodes for it.
-            MissingComponentError: ``redundancy`` needs a library.
-            CheckpointError: on all ranks: it cannot be written, or another job uses it.
-        """
-        ranks = ranks_of(comm)
-
-        def lock() -> tuple[str, str, float | None]:
-            if ranks.rank == 0 and self.lock is None:
-                # If a rank of this job has locked it, that one is lost.
-                self.lock = Lock(self.root, *scheduled_job(), lost=self._owner)
-            if ranks.rank == 0 and self.deadline is None:
-                self.deadline = find_deadline(time.time())
-            token = "" if self.lock is None else self.lock.owner.token
-            return socket.gethostname(), token, self.deadline
-
-        def merge(found: list[Any]) -> Any:
-            return sorted({host for host, _, _ in found}), *found[0][1:]
-
-        what = f"opening {self.root}"
-        self.hosts, self._owner, self.deadline = ranks.run_on_all_ranks(what, lock, merge)
-        store = Store(self.root, self.lock)
-        redundancy = self._redundancy if redundant else None
-        level = open_level(self._node_local, redundancy, store, ranks)
-        return Destination(store, ranks, self._facts | {"hosts": self.hosts}, level, Planner())
-
-
-class Saver:
-    """The part of a `Checkpointer` that saves, also after ranks were lost."""
-
-    def __init__(
-        self, folder: RunFolder, interval: Interval, retention: Retention, background: bool
-    ):
-        """Prepare to save; ``_start`` opens the folder."""
-        self._folder, self._interval = folder, interval
-        self._retention, self._async_save = retention, background
-        self._group = job_group()
-        self._watcher, self._elastic = StopWatcher(), ElasticRanks.of(self._group.comm)
-        self._tracked = TrackedObjects()
-        self.monitor = DivergenceMonitor(self._tracked.named_parameters, self._group, [folder.root])
-        """Watches the tracked parameters for NaN and infinity."""
-        #: Arguments of `_step` for an epoch's last step, which waits until the next epoch begins.
-        self._deferred: tuple[int, bool] | None = None
-        self._closed, self._last_step = False, 0
-        self.stopping = False
-        """The ranks are stopping; after an error there is nothing to resume from."""
-
-    @property
-    def stop_requested(self) -> bool:
-        """Whether this rank has been asked to stop. Other ranks may not know it yet.
-
-        With an asynchronous strategy, this is the cue to synchronize and call ``step``.
-        """
-        is_open = self._elastic is None or self._elastic.have_opened
-        seconds = self._writer.save_seconds if is_open else 0.0
-        return self._watcher.reason_to_stop(seconds) is not None
-
-    told = stop_requested  # its name in the first release
-
-    def save(self, step: int) -> None:
-        """Save now, regardless of the interval. Every rank must call this after the same step.
-
-        With ``async_save``, it returns as soon as the state has been copied.
-
-        Raises:
-            CheckpointError: This save or the previous one failed. Raised on every rank.
-        """
-        self._deferred, self._last_step = None, step
-        with clock.saving():
-            self._follow_losses()
-            self._follow_ranks()
-            self._scheduler.save_begins()
-            self._finish_save()
-            if self._writer.background:
-                self._writer.begin(step, self._tracked.state)
-            else:
-                self._save_now(step)
-
-    def wait(self) -> None:
-        """Block until all pending saves are complete.
-
-        Raises:
-            CheckpointError: The last save failed. Raised on every rank.
-        """
-        self._follow_losses()
-        is_last = self._is_saving_last_step
-        if self._elastic is None:
-            self._writer.finish()
-        elif self._elastic.is_interrupted(self._writer.finish):
-            self._follow_losses()
-            self._repeat_last_save(is_last)
-
-    def _finish_save(self, ranks_changed: bool = False) -> bool:
-        """Wait for the save that is being written; tell whether it was lost with a rank.
-
-        Only an error that all present ranks get is raised: one rank alone would leave the others
-        waiting. A loss is not noticed by all in the same save, and the next collective finds it.
-
-        Args:
-            ranks_changed: the folder is yet to be opened with others than those that save.
-
-        Raises:
-            CheckpointError: on all ranks: the save has failed.
-        """
-        ranks_changed = ranks_changed or self._writer.began_with_other_ranks
-        try:
-            self._writer.finish()
-        except PeerFailedError:
-            report = log.warning if self._group.comm.rank == 0 else log.debug
-            report("a save was not complete when a rank was lost; older ones are")
-            return True
-        except Exception as error:
-            if not ranks_changed:
-                raise
-            log.warning("a save has failed while the ranks changed: %s", error)
-        return False
-
-    @property
-    def _is_saving_last_step(self) -> bool:
-        """Whether the state is still that which is being saved, so that it can be saved again."""
-        return self._writer.step_under_way == self._last_step
-
-    def _repeat_last_save(self, is_lost: bool) -> None:
-        """Save again if the last save was lost with a rank, as far as any other knows."""
-        if self._elastic is not None and self._elastic.any_rank(is_lost):
-            self._save_now(self._last_step)
-
-    def _save_now(self, step: int, tidy: bool = True) -> None:
-        """Save while the ranks wait; if one is lost meanwhile, the others save again."""
-
-        def save() -> None:
-            self._follow_ranks()
-            self._writer.save_now(step, self._tracked.state, tidy)
-
-        if self._elastic is None:
-            save()
-            return
-        while self._elastic.is_interrupted(save):
-            self._follow_losses()
-
-    def _stop(self, step: int, reason: Reason, save_again: bool) -> NoReturn:
-        """Save, unless this step is saved, and end the program; signals stay watched until then.
-
-        Args:
-            save_again: also if the step is saved: ranks that do not wait for each other are not all
-                at ``step``, and have trained since.
-
-        Raises:
-            Interrupted: names the step that is saved, which is an older one if this save fails.
-            CheckpointError: there is no checkpoint at all.
-            TrainingDivergedError: the parameters are not finite.
-        """
-        writer, self.stopping = self._writer, True
-        report = log.warning if self._ranks.rank == 0 else log.debug
-        report("stopping %s: saving step %d; the same signal again ends it at once", reason, step)
-        try:
-            writer.finish()
-        except (CheckpointError, PeerFailedError) as error:
-            report("%s", error)
-        if self._elastic is not None:
-            writer.last_complete = self._elastic.last_saved(writer.last_complete)
-            self._follow_losses()
-        if save_again or writer.last_complete != step:
-            try:
-                self._save_now(step, tidy=False)
-            except CheckpointError as error:
-                if writer.last_complete is None:
-                    raise
-                report("%s", error)
-        self._watcher.ignore_signals()
-        self._close_communicator()
-        self._release()
-        if writer.divergence is not None:
-            # Exit code 75 would restart the job from its last finite checkpoint, over and over.
-            raise diverged_error(writer.divergence, self._folder.root)
-        assert writer.last_complete is not None
-        exit_after_save(writer.last_complete, reason, self._ranks.rank)
-
-    def _start(self, joins: bool = False) -> None:
-        """Open the folder, and watch for signals to stop.
-
-        Args:
-            joins: the other ranks have opened it before, and do so again.
-        """
-        try:
-            destination = self._open(again=joins)
-            self._writer = Writer(destination, self._retention, self._async_save, self.monitor)
-        except HpcDlError:
-            if self._folder.lock is not None:
-                self._folder.lock.release()
-            raise
-        self._scheduler = SaveScheduler(self._interval, len(self._folder.hosts))
-        self._watcher = StopWatcher(self._folder.deadline).__enter__()
-
-    def _open(self, again: bool) -> Destination:
-        """Open the folder with the present ranks; ``again``: others have opened it before."""
-        comm, elastic = self._group.comm, self._elastic
-        call = partial(self._open_with, again=again)
-        destination = call(comm) if elastic is None else elastic.open(call)
-        # Only now: after an error the next call must see that the folder is to be opened again.
-        self._ranks = destination.ranks
-        return destination
-
-    def _open_with(self, comm: Communicator, again: bool) -> Destination:
-        """Try to open the folder; ranks that have changed may be on too few nodes for copies."""
-        try:
-            return self._folder.open(comm)
-        except OptionError as error:
-            if not again and (self._elastic is None or not self._elastic.comm.view().lost):
-                raise
-            report = log.warning if comm.rank == 0 else log.debug
-            report("the nodes that there are now keep no copies of each other's files: %s", error)
-            return self._folder.open(comm, redundant=False)
-
-    def _reopen(self) -> None:
-        """Go on to save with other ranks than before."""
-        self._writer.destination = self._open(again=True)
-        self._scheduler.nodes = len(self._folder.hosts)
-
-    def _follow_losses(self) -> tuple[bool, bool]:
-        """Open the folder again if the job has other ranks than at the last call.
-
-        Returns:
-            Whether this rank opens it for the first time, and whether the ranks have changed.
-        """
-        if self._is_joining:
-            raise CheckpointError(
-                "this rank has joined a running job, and does not have its state yet; call "
-                "restore() before the first step"
-            )
-        if self._elastic is None:
-            changed = self._ranks.size != self._group.comm.size
-        elif not self._elastic.have_opened:  # ``hvd.elastic.run`` has taken this rank in.
-            self._start(joins=True)
-            self._repeat_last_save(False)
-            return True, True
-        else:
-            changed = self._elastic.have_changed
-        if changed:
-            is_last = self._is_saving_last_step
-            is_lost = self._finish_save(ranks_changed=True)
-            self._reopen()
-            self._repeat_last_save(is_last and is_lost)
-        return False, changed
-
-    def _follow_ranks(self) -> None:
-        """Let the present ranks have all parts of the state, before they save it."""
-        if self._elastic is not None:
-            self._tracked.follow_ranks()
-
-    @property
-    def _is_joining(self) -> bool:
-        return self._elastic is not None and self._elastic.comm.is_joining
-
-    def _close_communicator(self) -> None:
-        """Close the communicator of the writers, and wait until all ranks have.
-
-        The first rank that leaves the program may end MPI for all, as Horovod does.
-        """
-        self._ranks.close()
-        if self._ranks.size > 1:
-            self._group.comm.barrier()
-
-    def _release(self) -> None:
-        """Release the folder without the other ranks."""
-        self._closed = True
-        lock = self._folder.lock
-        if lock is not None and not self._writer.busy:  # else at the end of the process
-            lock.release()
-
-
 log = logging.getLogger("hpc_dl.checkpoint")
+
 
 T = TypeVar("T")
 
 
-class _RankLostError(Exception):
-    """Unlike ``PeerFailedError``, all ranks that are left get it, and can go on at once."""
-
-
-class Checkpointer(Saver):
+class Checkpointer:
     """Saves checkpoints during training, and resumes from the newest intact one.
 
     All methods are collective: every rank must make the same calls. Without ``hvd.init()`` there is
@@ -403,17 +102,26 @@ class Checkpointer(Saver):
         for name, value in (("keep", keep), ("keep_every", keep_every)):
             if value is not None and value < 1:
                 raise OptionError(f"{name}={value}: give 1 or more, or None")
-        super().__init__(
-            RunFolder(directory, node_local, redundancy),
-            Interval(every_steps, every_seconds, overhead, node_failure_seconds),
-            Retention(keep, keep_every),
-            async_save,
+        self._folder = RunFolder(directory, node_local, redundancy)
+        self._interval = Interval(every_steps, every_seconds, overhead, node_failure_seconds)
+        self._retention, self._async_save = Retention(keep, keep_every), async_save
+        self._group = job_group()
+        self._membership = ElasticRanks.of(self._group.comm) or FixedRanks(self._group)
+        self._watcher, self._tracked = StopWatcher(), TrackedObjects()
+        self.monitor = DivergenceMonitor(
+            self._tracked.named_parameters, self._group, [self._folder.root]
         )
+        """Watches the tracked parameters for NaN and infinity."""
+        #: Arguments of `_step` for an epoch's last step, which waits until the next epoch begins.
+        self._deferred: tuple[int, bool] | None = None
+        self._closed, self._last_step = False, 0
+        self.stopping = False
+        """Whether the ranks have begun to stop, after which training cannot continue."""
         self.keeps_ranks = False
         """Whether a callback, rather than `step`, calls `change_ranks`."""
         self.unfinished = ""
         """A description of training that a callback cut short and the script has not resumed."""
-        if not self._is_joining:
+        if not self._membership.is_new:
             self._start()
 
     def track(self, **things: object) -> Self:
@@ -433,9 +141,7 @@ class Checkpointer(Saver):
         """
         self._tracked.add(things)
         self.monitor.reset(self._last_step)
-        if self._elastic is not None:
-            self._tracked.check_whole()
-            self._elastic.begin(things.values())
+        self._membership.track(self._tracked, things.values())
         return self
 
     @property
@@ -445,6 +151,214 @@ class Checkpointer(Saver):
         ``step`` updates it about once per second, on all ranks after the same step.
         """
         return self.monitor.agreed
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether this rank has been asked to stop. Other ranks may not know it yet.
+
+        With an asynchronous strategy, this is the cue to synchronize and call ``step``.
+        """
+        seconds = self._writer.save_seconds if self._membership.have_opened else 0.0
+        return self._watcher.reason_to_stop(seconds) is not None
+
+    told = stop_requested  # its name in the first release
+
+    # --- after each step ------------------------------------------------------------------
+
+    def step(self, step: int, synchronised: bool = False, meeting: bool = False) -> None:
+        """Report a completed training step. Every rank must call this after each step.
+
+        About once per second, the ranks agree on whether to save or stop. If a ``ShardedSampler``
+        is tracked and the loop runs over its ``count``, the decision after an epoch's last step is
+        deferred until the next epoch starts, so that the checkpoint includes what the script does
+        between epochs.
+
+        Args:
+            step: The number of completed steps, across all epochs.
+            synchronised: For asynchronous strategies: the ranks have synchronized for this call, so
+                they decide now. Between such calls, each rank should check ``stop_requested``.
+            meeting: Alias of ``synchronised``.
+
+        Raises:
+            Interrupted: The ranks have saved and must stop. Python exits with code 75.
+            TrainingDivergedError: The ranks must stop, and the parameters are not finite.
+            CheckpointError: A save failed; training can continue. Raised on every rank.
+            MismatchError: The ranks are at different steps. Raised on every rank.
+        """
+        with clock.saving():
+            self._end_step(step, synchronised or meeting)
+
+    def _end_step(self, step: int, synchronised: bool) -> None:
+        self._deferred, self._last_step = None, step
+        self.monitor.step(step)
+        # Before the sampler is asked: its epoch continues if a rank fails in the last step.
+        self._membership.end_step(self._tracked.by_name.values(), step)
+        tracked: Iterable[Any] = self._tracked.by_name.values()
+        loops = [thing for thing in tracked if getattr(thing, "at_epoch_end", None) is not None]
+        if loops and all(loop.at_epoch_end for loop in loops):
+            self._deferred = step, synchronised
+            for loop in loops:
+                loop.defer(self._step_deferred)
+        else:
+            self._step(step, synchronised)
+
+    def _step_deferred(self) -> None:
+        """Do what ``step`` has deferred to the end of an epoch."""
+        deferred, self._deferred = self._deferred, None
+        if deferred is not None:
+            self._step(*deferred)
+
+    def _step(self, step: int, synchronised: bool) -> None:
+        is_new, is_changed = self._follow_losses()
+        if not self._membership.changes_here:
+            current().state_saver = self
+            if is_changed:
+                count = self._scheduler.start if is_new else self._scheduler.follow_ranks
+                count(step - 1)  # All exchange after this step.
+        writer, scheduler = self._writer, self._scheduler
+        if writer.last_complete is not None and step < writer.last_complete:
+            # After a step back, or on more ranks, this step has not been saved.
+            writer.last_complete = None
+        if scheduler.end_step(step, writer.busy, synchronised):
+            start = time.monotonic()
+            next_check = 0.0 if synchronised else scheduler.longest_gap
+            reason = self._watcher.reason_to_stop(writer.save_seconds, next_check) or 0
+            status = scheduler.status(
+                reason, writer.failed, writer.stall, writer.write, self.monitor.health
+            )
+            agreed = status.agree(self._group)
+            due = scheduler.schedule(agreed, time.monotonic() - start)
+            self.monitor.update(agreed.health, step)
+            self._follow_losses()
+            if agreed.stop:
+                self._stop(step, agreed.stop, save_again=synchronised)
+            if agreed.failed:
+                self._finish_save()
+            if due:
+                self.save(step)
+            else:
+                writer.reserve(self._tracked.state)
+        if not self.keeps_ranks:
+            self._change_ranks_if_due(step)
+        scheduler.begin_step()
+
+    # --- saving ---------------------------------------------------------------------------
+
+    def save(self, step: int) -> None:
+        """Save now, regardless of the interval. Every rank must call this after the same step.
+
+        With ``async_save``, it returns as soon as the state has been copied.
+
+        Raises:
+            CheckpointError: This save or the previous one failed. Raised on every rank.
+        """
+        self._deferred, self._last_step = None, step
+        with clock.saving():
+            self._follow_losses()
+            self._membership.reshard(self._tracked)
+            self._scheduler.save_begins()
+            self._finish_save()
+            if self._writer.background:
+                self._writer.begin(step, self._tracked.state)
+            else:
+                self._save_now(step)
+
+    def wait(self) -> None:
+        """Block until all pending saves are complete.
+
+        Raises:
+            CheckpointError: The last save failed. Raised on every rank.
+        """
+        self._follow_losses()
+        is_last = self._is_saving_last_step
+        if self._membership.is_interrupted(self._writer.finish):
+            self._follow_losses()
+            self._repeat_last_save(is_last)
+
+    def _save_now(self, step: int, tidy: bool = True) -> None:
+        """Save while the ranks wait; if one is lost meanwhile, the others save again."""
+
+        def save() -> None:
+            self._membership.reshard(self._tracked)
+            self._writer.save_now(step, self._tracked.state, tidy)
+
+        while self._membership.is_interrupted(save):
+            self._follow_losses()
+
+    def _finish_save(self, ranks_changed: bool = False) -> bool:
+        """Wait for the save that is being written; tell whether it was lost with a rank.
+
+        Only an error that all present ranks get is raised: one rank alone would leave the others
+        waiting. A loss is not noticed by all in the same save, and the next collective finds it.
+
+        Args:
+            ranks_changed: the folder is yet to be opened with others than those that save.
+
+        Raises:
+            CheckpointError: on all ranks: the save has failed.
+        """
+        ranks_changed = ranks_changed or self._writer.began_with_other_ranks
+        try:
+            self._writer.finish()
+        except PeerFailedError:
+            report = log.warning if self._group.comm.rank == 0 else log.debug
+            report("a save was not complete when a rank was lost; older ones are")
+            return True
+        except Exception as error:
+            if not ranks_changed:
+                raise
+            log.warning("a save has failed while the ranks changed: %s", error)
+        return False
+
+    @property
+    def _is_saving_last_step(self) -> bool:
+        """Whether the state is still that which is being saved, so that it can be saved again."""
+        return self._writer.step_under_way == self._last_step
+
+    def _repeat_last_save(self, is_lost: bool) -> None:
+        """Save again if the last save was lost with a rank, as far as any other knows."""
+        if self._membership.must_save_again(is_lost):
+            self._save_now(self._last_step)
+
+    def _stop(self, step: int, reason: Reason, save_again: bool) -> NoReturn:
+        """Save, unless this step is saved, and end the program; signals stay watched until then.
+
+        Args:
+            save_again: also if the step is saved: ranks that do not wait for each other are not all
+                at ``step``, and have trained since.
+
+        Raises:
+            Interrupted: names the step that is saved, which is an older one if this save fails.
+            CheckpointError: there is no checkpoint at all.
+            TrainingDivergedError: the parameters are not finite.
+        """
+        writer, self.stopping = self._writer, True
+        report = log.warning if self._ranks.rank == 0 else log.debug
+        report("stopping %s: saving step %d; the same signal again ends it at once", reason, step)
+        try:
+            writer.finish()
+        except (CheckpointError, PeerFailedError) as error:
+            report("%s", error)
+        if self.elastic is not None:
+            writer.last_complete = self.elastic.last_saved(writer.last_complete)
+            self._follow_losses()
+        if save_again or writer.last_complete != step:
+            try:
+                self._save_now(step, tidy=False)
+            except CheckpointError as error:
+                if writer.last_complete is None:
+                    raise
+                report("%s", error)
+        self._watcher.ignore_signals()
+        self._close_communicator()
+        self._release()
+        if writer.divergence is not None:
+            # Exit code 75 would restart the job from its last finite checkpoint, over and over.
+            raise diverged_error(writer.divergence, self._folder.root)
+        assert writer.last_complete is not None
+        exit_after_save(writer.last_complete, reason, self._ranks.rank)
+
+    # --- restoring ------------------------------------------------------------------------
 
     def restore(self, step: int | None = None) -> int | None:
         """Load the newest intact checkpoint with finite parameters into the tracked objects.
@@ -467,11 +381,11 @@ class Checkpointer(Saver):
             CheckpointError: The tracked objects do not match the checkpoint, no checkpoint is
                 intact, or there is none for ``step``. Raised on every rank.
         """
-        if self._is_joining:
+        if self._membership.is_new:
             if has_elastic_functions():  # Their states come from the others when they begin.
                 return None
-            if (joined := self._join()) is not None:
-                return joined
+            if (resumed := self._enter_job()) is not None:
+                return resumed
         try:
             self._finish_save()
         except CheckpointError as error:  # there are older ones
@@ -499,8 +413,7 @@ class Checkpointer(Saver):
     def _load(self, step: int | None, skip: list[int]) -> tuple[int, bool] | None:
         """Load one checkpoint; return its step, and whether any rank's parameters contain NaN."""
         self._follow_losses()
-        if self._elastic is not None:
-            self._elastic.follow(self._tracked.by_name.values())
+        self._membership.follow(self._tracked.by_name.values())
         store, ranks, _, level, _ = self._writer.destination
         found = self._on_all_ranks(restore, store, ranks, step, level, skip, self._tracked.needs)
         if found is None:
@@ -533,90 +446,51 @@ class Checkpointer(Saver):
         Raises:
             _RankLostError: on all ranks of an elastic job: one was lost meanwhile.
         """
-        if self._elastic is None:
-            return call(*arguments)
         results: list[T] = []
-        if self._elastic.is_interrupted(lambda: results.append(call(*arguments))):
+        if self._membership.is_interrupted(lambda: results.append(call(*arguments))):
             raise _RankLostError
         return results[0]
 
-    def step(self, step: int, synchronised: bool = False, meeting: bool = False) -> None:
-        """Report a completed training step. Every rank must call this after each step.
+    # --- opening and closing --------------------------------------------------------------
 
-        About once per second, the ranks agree on whether to save or stop. If a ``ShardedSampler``
-        is tracked and the loop runs over its ``count``, the decision after an epoch's last step is
-        deferred until the next epoch starts, so that the checkpoint includes what the script does
-        between epochs.
+    def _start(self, is_new: bool = False) -> None:
+        """Open the folder, and watch for signals to stop.
 
         Args:
-            step: The number of completed steps, across all epochs.
-            synchronised: For asynchronous strategies: the ranks have synchronized for this call, so
-                they decide now. Between such calls, each rank should check ``stop_requested``.
-            meeting: Alias of ``synchronised``.
-
-        Raises:
-            Interrupted: The ranks have saved and must stop. Python exits with code 75.
-            TrainingDivergedError: The ranks must stop, and the parameters are not finite.
-            CheckpointError: A save failed; training can continue. Raised on every rank.
-            MismatchError: The ranks are at different steps. Raised on every rank.
+            joins: the other ranks have opened it before, and do so again.
         """
-        with clock.saving():
-            self._end_step(step, synchronised or meeting)
+        try:
+            destination = self._open(again=is_new)
+            self._writer = Writer(destination, self._retention, self._async_save, self.monitor)
+        except HpcDlError:
+            if self._folder.lock is not None:
+                self._folder.lock.release()
+            raise
+        self._scheduler = SaveScheduler(self._interval, len(self._folder.hosts))
+        self._watcher = StopWatcher(self._folder.deadline).__enter__()
 
-    def _end_step(self, step: int, synchronised: bool) -> None:
-        self._deferred, self._last_step = None, step
-        self.monitor.step(step)
-        if self._elastic is not None:  # The epoch goes on if a rank is lost in its last step.
-            self._elastic.comm.steps = step
-            self._elastic.end_step(self._tracked.by_name.values())
-        tracked: Iterable[Any] = self._tracked.by_name.values()
-        loops = [thing for thing in tracked if getattr(thing, "at_epoch_end", None) is not None]
-        if loops and all(loop.at_epoch_end for loop in loops):
-            self._deferred = step, synchronised
-            for loop in loops:
-                loop.defer(self._step_deferred)
-        else:
-            self._step(step, synchronised)
+    def _open(self, again: bool) -> Destination:
+        """Open the folder with the present ranks; ``again``: others have opened it before."""
+        destination = self._membership.open(partial(self._open_with, again=again))
+        # Only now: after an error the next call must see that the folder is to be opened again.
+        self._ranks = destination.ranks
+        return destination
 
-    def _step_deferred(self) -> None:
-        """Do what ``step`` has deferred to the end of an epoch."""
-        deferred, self._deferred = self._deferred, None
-        if deferred is not None:
-            self._step(*deferred)
+    def _open_with(self, comm: Communicator, again: bool) -> Destination:
+        """Try to open the folder; ranks that have changed may be on too few nodes for copies."""
+        try:
+            return self._folder.open(comm)
+        except OptionError as error:
+            if not again and not self._membership.has_lost_ranks:
+                raise
+            report = log.warning if comm.rank == 0 else log.debug
+            report("the nodes that there are now keep no copies of each other's files: %s", error)
+            return self._folder.open(comm, redundant=False)
 
-    def _step(self, step: int, synchronised: bool) -> None:
-        is_new, is_changed = self._follow_losses()
-        if self._elastic is not None and not self._elastic.changes_here:
-            current().state_saver = self
-            if is_changed:
-                count = self._scheduler.start if is_new else self._scheduler.follow_ranks
-                count(step - 1)  # All exchange after this step.
-        writer, scheduler = self._writer, self._scheduler
-        if writer.last_complete is not None and step < writer.last_complete:
-            # After a step back, or on more ranks, this step has not been saved.
-            writer.last_complete = None
-        if scheduler.end_step(step, writer.busy, synchronised):
-            start = time.monotonic()
-            next_check = 0.0 if synchronised else scheduler.longest_gap
-            reason = self._watcher.reason_to_stop(writer.save_seconds, next_check) or 0
-            status = scheduler.status(
-                reason, writer.failed, writer.stall, writer.write, self.monitor.health
-            )
-            agreed = status.agree(self._group)
-            due = scheduler.schedule(agreed, time.monotonic() - start)
-            self.monitor.update(agreed.health, step)
-            self._follow_losses()
-            if agreed.stop:
-                self._stop(step, agreed.stop, save_again=synchronised)
-            if agreed.failed:
-                self._finish_save()
-            if due:
-                self.save(step)
-            else:
-                writer.reserve(self._tracked.state)
-        if not self.keeps_ranks:
-            self._change_ranks_if_due(step)
-        scheduler.begin_step()
+    def _reopen(self) -> None:
+        """Go on to save with other ranks than before."""
+        self._writer.destination = self._open(again=True)
+        self._scheduler.nodes = len(self._folder.hosts)
 
     def close(self) -> None:
         """Wait for a pending save and release the directory.
@@ -639,11 +513,27 @@ class Checkpointer(Saver):
 
     def _report_last_steps(self) -> None:
         """Report a divergence in the steps since the ranks' last exchange."""
-        if self._elastic is not None:  # Every rank has all parameters.
+        if self.elastic is not None:  # Every rank has all parameters.
             if self._last_step:
                 self.monitor.report(self.monitor.check(self._last_step))
         elif self._last_step:
             self.monitor.agree(self._last_step)
+
+    def _close_communicator(self) -> None:
+        """Close the communicator of the writers, and wait until all ranks have.
+
+        The first rank that leaves the program may end MPI for all, as Horovod does.
+        """
+        self._ranks.close()
+        if self._ranks.size > 1:
+            self._group.comm.barrier()
+
+    def _release(self) -> None:
+        """Release the folder without the other ranks."""
+        self._closed = True
+        lock = self._folder.lock
+        if lock is not None and not self._writer.busy:  # else at the end of the process
+            lock.release()
 
     def __enter__(self) -> Self:
         return self
@@ -660,27 +550,52 @@ class Checkpointer(Saver):
             self._release()
             self._watcher.__exit__(kind, error, trace)
 
-    # --- ranks that join a running job ------------------------------------------------------
+    # --- membership changes ---------------------------------------------------------------
 
     @property
     def elastic(self) -> ElasticRanks | None:
         """The membership of an elastic job, or None in other jobs."""
-        return self._elastic
+        return self._membership if isinstance(self._membership, ElasticRanks) else None
 
     @property
     def shares_samples(self) -> bool:
         """Whether a tracked sampler redistributes the samples when the ranks change."""
         return any(isinstance(x, FollowsMembers) for x in self._tracked.by_name.values())
 
+    def _follow_losses(self) -> tuple[bool, bool]:
+        """Open the folder again if the job has other ranks than at the last call.
+
+        Returns:
+            Whether this rank opens it for the first time, and whether the ranks have changed.
+        """
+        if self._membership.is_new:
+            raise CheckpointError(
+                "this rank has joined a running job, and does not have its state yet; call "
+                "restore() before the first step"
+            )
+        if not self._membership.have_opened:  # ``hvd.elastic.run`` has taken this rank in.
+            self._start(is_new=True)
+            self._repeat_last_save(False)
+            return True, True
+        changed = self._membership.differs_from(self._ranks)
+        if changed:
+            is_last = self._is_saving_last_step
+            is_lost = self._finish_save(ranks_changed=True)
+            self._reopen()
+            self._repeat_last_save(is_last and is_lost)
+        return False, changed
+
     def change_ranks(self, step: int) -> None:
         """Apply pending membership changes. Every rank must call this after the same step."""
-        if self._elastic is not None:  # A rank may be lost since `step`.
-            self._elastic.follow(self._tracked.by_name.values())
+        self._membership.follow(
+            self._tracked.by_name.values()
+        )  # A rank may have failed since `step`.
         self._change_ranks_if_due(step)
 
     def _change_ranks_if_due(self, step: int) -> None:
-        if self._elastic is not None and self._elastic.change_is_due and not self._closed:
-            self._change_ranks(step, self._elastic)
+        if self._membership.change_is_due and not self._closed:
+            assert self.elastic is not None
+            self._change_ranks(step, self.elastic)
 
     def _change_ranks(self, step: int, elastic: ElasticRanks) -> None:
         """Take in ranks that wait, and send them the state; wait while there are too few."""
@@ -691,7 +606,7 @@ class Checkpointer(Saver):
         if self._tracked.replicated:  # Who leaves may have a part and the copy of another.
             self._tracked.follow_ranks(elastic.leaving())
         try:
-            joined = elastic.update(lambda: self.stop_requested)
+            admitted = elastic.update(lambda: self.stop_requested)
         except TooFewRanksError as error:
             log.warning("%s", error)
             self._follow_losses()
@@ -700,9 +615,9 @@ class Checkpointer(Saver):
             self._finish_save(ranks_changed=True)
             raise
         elastic.follow(self._tracked.by_name.values())
-        if joined:
+        if admitted:
             constant = self._tracked.constant_tensors() if elastic.reduces_in_steps else ()
-            send_state(elastic.comm, step, self._tracked.state_for_new_rank(), joined, constant)
+            send_state(elastic.comm, step, self._tracked.state_for_new_rank(), admitted, constant)
             self._reopen()
             self._scheduler.follow_ranks(step)
         else:
@@ -716,20 +631,20 @@ class Checkpointer(Saver):
         Raises:
             Interrupted: Always. Python exits with code 75.
         """
-        if self._elastic is not None:  # Some have noticed the loss before `step`, others after it.
-            self._last_step = self._elastic.latest(self._last_step)
+        # Some ranks noticed the failure before `step`, others after it.
+        self._last_step = self._membership.latest(self._last_step)
         self._follow_losses()
         self._stop(self._last_step, Reason.RANKS, save_again=True)
 
-    def _join(self) -> int | None:
+    def _enter_job(self) -> int | None:
         """Join the others, and load their state; return their step, or None if none is left."""
-        elastic = self._elastic
+        elastic = self.elastic
         assert elastic is not None
         try:
             elastic.join()
             elastic.follow(self._tracked.by_name.values())
             receiver = StateReceiver(elastic.comm)
-            self._start(joins=True)
+            self._start(is_new=True)
             found = receiver.wait()
             if found is None:
                 return None
@@ -740,3 +655,60 @@ class Checkpointer(Saver):
         self.monitor.reset(found.step)
         self._scheduler.start(found.step)
         return found.step
+
+
+class _RankLostError(Exception):
+    """Unlike ``PeerFailedError``, all ranks that are left get it, and can go on at once."""
+
+
+class RunFolder:
+    """The folder, which may be opened again by the ranks that are left, or with new ones."""
+
+    def __init__(
+        self,
+        root: str | os.PathLike[str],
+        node_local: str | os.PathLike[str] | None,
+        redundancy: str | None,
+    ):
+        """Remember the options of ``Checkpointer``."""
+        self.root, self._redundancy = Path(root), redundancy
+        self.lock: Lock | None = None
+        """That of this process, which the first rank has."""
+        self.hosts: list[str] = []
+        self.deadline: float | None = None
+        """When the job will be ended, in seconds since 1970."""
+        self._node_local, self._owner = node_local, ""
+        # This asks git. When the folder is opened again, all ranks would wait for that.
+        self._facts = facts()
+
+    def open(self, comm: Communicator, redundant: bool = True) -> Destination:
+        """Open it with all ranks of ``comm``, which all call this.
+
+        Args:
+            redundant: False: nodes keep no copies of each other's files, whatever the option.
+
+        Raises:
+            OptionError: an unknown redundancy, or too few nodes for it.
+            MissingComponentError: ``redundancy`` needs a library.
+            CheckpointError: on all ranks: it cannot be written, or another job uses it.
+        """
+        ranks = ranks_of(comm)
+
+        def lock() -> tuple[str, str, float | None]:
+            if ranks.rank == 0 and self.lock is None:
+                # If a rank of this job has locked it, that one is lost.
+                self.lock = Lock(self.root, *scheduled_job(), lost=self._owner)
+            if ranks.rank == 0 and self.deadline is None:
+                self.deadline = find_deadline(time.time())
+            token = "" if self.lock is None else self.lock.owner.token
+            return socket.gethostname(), token, self.deadline
+
+        def merge(found: list[Any]) -> Any:
+            return sorted({host for host, _, _ in found}), *found[0][1:]
+
+        what = f"opening {self.root}"
+        self.hosts, self._owner, self.deadline = ranks.run_on_all_ranks(what, lock, merge)
+        store = Store(self.root, self.lock)
+        redundancy = self._redundancy if redundant else None
+        level = open_level(self._node_local, redundancy, store, ranks)
+        return Destination(store, ranks, self._facts | {"hosts": self.hosts}, level, Planner())

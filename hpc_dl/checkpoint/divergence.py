@@ -20,8 +20,18 @@ from hpc_dl.errors import TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence, record_divergence
 from hpc_dl.world import Group
 
+log = logging.getLogger("hpc_dl.checkpoint")
+
+
+#: Parameters are scanned after every step, unless that would take more than this fraction of the
+#: training time and more than `NEGLIGIBLE_SECONDS` per step.
+SCAN_OVERHEAD = 0.02
+NEGLIGIBLE_SECONDS = 2e-4
 #: A rough cost model of a scan: bytes/s on the host and on an accelerator, and seconds per tensor.
 _HOST_BANDWIDTH, _DEVICE_BANDWIDTH, _TENSOR_SECONDS = 5e9, 5e11, 1e-5
+
+
+# --- scanning one rank's parameters -----------------------------------------------------
 
 
 class Parameter(NamedTuple):
@@ -147,12 +157,7 @@ def _is_finite(values: Any) -> bool:
     return array.dtype.kind in "OSU" or bool(np.isfinite(array).all())
 
 
-log = logging.getLogger("hpc_dl.checkpoint")
-
-#: Parameters are scanned after every step, unless that would take more than this fraction of the
-#: training time and more than `NEGLIGIBLE_SECONDS` per step.
-SCAN_OVERHEAD = 0.02
-NEGLIGIBLE_SECONDS = 2e-4
+# --- agreeing across ranks --------------------------------------------------------------
 
 
 class Health(IntEnum):

@@ -5,11 +5,16 @@ from typing import Protocol, Self, TypeVar, runtime_checkable
 
 import numpy as np
 
+from hpc_dl.checkpoint.coordination import Ranks
+from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.errors import CheckpointError
+from hpc_dl.world.group import Group, as_elastic
 from hpc_dl.world.membership import enter_job, has_too_few, leaving_members, update_members
+
+__all__ = ["ElasticRanks", "FixedRanks", "FollowsMembers"]
 
 T = TypeVar("T")
 
@@ -30,6 +35,49 @@ class FollowsMembers(Protocol):
         """
 
 
+class FixedRanks:
+    """The membership of a job that is not elastic: the no-op counterpart of `ElasticRanks`."""
+
+    is_new = has_lost_ranks = change_is_due = False
+    have_opened = changes_here = True
+
+    def __init__(self, group: Group):
+        self._group = group
+
+    def open(self, call: Callable[[Communicator], T]) -> T:
+        """Call ``call`` with the job's communicator."""
+        return call(self._group.comm)
+
+    def differs_from(self, ranks: Ranks) -> bool:
+        """Return whether the job has shrunk, as one with parameter servers can."""
+        return ranks.size != self._group.comm.size
+
+    def is_interrupted(self, call: Callable[[], object]) -> bool:
+        """Call ``call`` and return False; a rank failure propagates as an error."""
+        call()
+        return False
+
+    def must_save_again(self, is_lost: bool) -> bool:
+        """Return False: an aborted save is not repeated."""
+        return False
+
+    def latest(self, step: int) -> int:
+        """Return ``step``, at which all ranks are."""
+        return step
+
+    def track(self, tracked: TrackedObjects, things: Iterable[object]) -> None:
+        """Accept any objects."""
+
+    def end_step(self, things: Iterable[object], step: int) -> None:
+        """Do nothing: every rank contributes to every step."""
+
+    def follow(self, things: Iterable[object]) -> None:
+        """Do nothing: there are no membership changes to report."""
+
+    def reshard(self, tracked: TrackedObjects) -> None:
+        """Do nothing: shards stay where they are."""
+
+
 class ElasticRanks:
     """The ranks, as they are after the last step that all of them have completed."""
 
@@ -48,7 +96,8 @@ class ElasticRanks:
     @classmethod
     def of(cls, comm: Communicator) -> Self | None:
         """Return the ranks of ``comm`` if it is elastic."""
-        return cls(comm) if isinstance(comm, ElasticCommunicator) else None
+        elastic = as_elastic(comm)
+        return None if elastic is None else cls(elastic)
 
     @property
     def members(self) -> tuple[int, ...]:
@@ -66,6 +115,24 @@ class ElasticRanks:
     def have_changed(self) -> bool:
         """Whether there are others than when ``open`` was called last."""
         return self.members != self._opened_by
+
+    def differs_from(self, ranks: Ranks) -> bool:
+        """Return `have_changed`; comparing sizes with ``ranks`` would miss a replaced rank."""
+        return self.have_changed
+
+    @property
+    def is_new(self) -> bool:
+        """Whether this rank was started later and has not been admitted yet."""
+        return self.comm.is_new
+
+    @property
+    def has_lost_ranks(self) -> bool:
+        """Whether any rank has failed so far."""
+        return bool(self.comm.view().lost)
+
+    def must_save_again(self, is_lost: bool) -> bool:
+        """Return whether a rank failure aborted the last save on any rank. Collective."""
+        return self.any_rank(is_lost)
 
     def any_rank(self, flag: bool) -> bool:
         """Tell whether a flag is set on any rank; all of them call this."""
@@ -110,11 +177,20 @@ class ElasticRanks:
 
     # --- objects that follow the ranks -------------------------------------------------
 
+    def track(self, tracked: TrackedObjects, things: Iterable[object]) -> None:
+        """Check that a new rank could receive the tracked state, and `begin` with ``things``."""
+        tracked.check_whole()
+        self.begin(things)
+
+    def reshard(self, tracked: TrackedObjects) -> None:
+        """Redistribute sharded state over the current ranks, before they save it."""
+        tracked.follow_ranks()
+
     def begin(self, things: Iterable[object]) -> None:
         """Tell objects who the ranks are."""
         members, number = self.members, self.comm.member.number
         earlier = list[tuple[int, ...]]()
-        if self.comm.is_joining:  # As it will be; the numbers of the others do not matter yet.
+        if self.comm.is_new:  # As it will be; the numbers of the others do not matter yet.
             members = tuple(range(-self.comm.size, 0))
             members = (*members[: self.comm.rank], number, *members[self.comm.rank + 1 :])
         elif not self.comm.confirmed_steps:  # Some may be lost since an object was made for all.
@@ -125,8 +201,10 @@ class ElasticRanks:
                 for ranks in (*earlier, members):
                     thing.follow_members(ranks, number)
 
-    def end_step(self, things: Iterable[object]) -> None:
+    def end_step(self, things: Iterable[object], step: int | None = None) -> None:
         """Note the end of a step, and tell objects whose gradients are in it."""
+        if step is not None:
+            self.comm.steps = step
         steps, before = self.comm.confirmed_steps, self._steps
         self.reduces_in_steps = self._reduced and steps != before
         self._steps, self._reduced = steps, steps != before
@@ -182,6 +260,3 @@ class ElasticRanks:
     def withdraw(self, error: BaseException) -> None:
         """End this process without the others, as it could not join them."""
         self.comm.member.withdraw(f"it could not join the others: {error}")
-
-
-__all__ = ["ElasticRanks", "FollowsMembers"]

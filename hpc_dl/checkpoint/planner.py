@@ -20,7 +20,7 @@ from hpc_dl.checkpoint.format.manifest import (
     DividedRecord,
     Integers,
     TensorRecord,
-    covers,
+    tiles,
 )
 from hpc_dl.checkpoint.format.shards import SMALL, Assignment, divide
 from hpc_dl.checkpoint.format.tensors import type_name, type_of
@@ -369,7 +369,7 @@ class _Sharding:
         self.period = math.lcm(*np.unique(self._holders).tolist())
         """After this many turns the same holders write again; 1 if no box has copies."""
         self._tables: dict[Any, BoxTable] = {}
-        if not covers(self._boxes, shape):
+        if not tiles(self._boxes, shape):
             shown = ", ".join(
                 f"{box[len(shape) :]} from {box[: len(shape)]} on"
                 for box in self._boxes[:4].tolist()

@@ -29,76 +29,15 @@ from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence
 
-# FOLD IN:
-# Concatenate the small shards of a large job into a few files.
-#
-# Creating and syncing thousands of tiny files in one directory loads the metadata server of a
-# parallel file system more than anything else in a save. Small shards therefore travel towards rank
-# 0, and the rank at which enough of them have accumulated writes them as one pack.
+log = logging.getLogger("hpc_dl.checkpoint")
+
 
 #: A shard is packed if its tensors have fewer bytes than this.
 SMALL_SHARD = 1 << 20
 #: A pack is written as soon as this many bytes have accumulated.
 PACK_BYTES = 8 << 20
-
-
-def write_shards(
-    what: str,
-    folder: Path,
-    ranks: Ranks,
-    write: Callable[[], FileRecord | bytes],
-    commit: Callable[[Sequence[FileRecord], Sequence[int | None]], None],
-) -> list[FileRecord]:
-    """Write the shards of all ranks, and return the files that this rank wrote.
-
-    Collective: every rank must call it.
-
-    Args:
-        what: Describes the work in errors.
-        write: Writes this rank's shard as a file, or returns its content to have it packed.
-        commit: Called on rank 0 once all files are durable, with each rank's record and its offset
-            in a pack, or None.
-
-    Raises:
-        CheckpointError: It failed on some rank. Raised on every rank.
-    """
-    own: list[FileRecord] = []
-
-    def start() -> Any:
-        shard = write()
-        if isinstance(shard, FileRecord):
-            own.append(shard)
-            return {"written": [[ranks.rank, shard, None]], "waiting": [], "bytes": 0}
-        entry = [ranks.rank, xxhash.xxh3_128_hexdigest(shard), base64.b64encode(shard).decode()]
-        return {"written": [], "waiting": [entry], "bytes": len(shard)}
-
-    def flush(found: dict[str, Any]) -> None:
-        waiting = sorted(found["waiting"])
-        name = f"pack-{waiting[0][0]:05d}-of-{ranks.size:05d}.bin"
-        shards, offset = [base64.b64decode(text) for _, _, text in waiting], 0
-        for (rank, digest, _), shard in zip(waiting, shards, strict=True):
-            if xxhash.xxh3_128_hexdigest(shard) != digest:
-                raise CheckpointError(f"the shard of rank {rank} was corrupted in the network")
-            found["written"].append([rank, (name, len(shard), digest), offset])
-            offset += len(shard)
-        own.append(FileRecord(name, *write_durably(folder / name, [b"".join(shards)])))
-        found.update(waiting=[], bytes=0)
-
-    def combine(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
-        for key, value in second.items():
-            first[key] += value
-        if first["bytes"] >= PACK_BYTES:
-            flush(first)
-        return first
-
-    def finish(found: dict[str, Any]) -> None:
-        if found["waiting"]:
-            flush(found)
-        _, records, offsets = zip(*sorted(found["written"], key=lambda row: row[0]), strict=True)
-        commit([FileRecord(*record) for record in records], offsets)
-
-    ranks.run_and_reduce(what, start, combine, finish)
-    return own
+#: Steps whose checkpoints are kept on the nodes, besides the one that is being written.
+KEEP = 1
 
 
 class Saved(NamedTuple):
@@ -111,7 +50,62 @@ class Saved(NamedTuple):
     """Set if the parameters of any rank are not finite."""
 
 
-def save(
+class Retention(NamedTuple):
+    """Which checkpoints are kept."""
+
+    newest: int | None
+    """Those of so many steps; None: of all."""
+    every: int | None
+    """Those of multiples of so many steps are never removed."""
+
+
+class Destination(NamedTuple):
+    """Where some ranks write together."""
+
+    store: Store
+    """The folder that all of them see."""
+    ranks: Ranks
+    facts: Mapping[str, Any]
+    """What manifests say of the run."""
+    level: Level | None = None
+    """The nodes' own disks, which are written first."""
+    planner: Planner | None = None
+    """Keeps the plan from one save to the next."""
+
+    def save(
+        self, step: int, state: Callable[[], Flat], divergence: Divergence | None = None
+    ) -> Saved:
+        """Write one checkpoint, marked as diverged if any rank passes a ``divergence``.
+
+        Collective: every rank must call it.
+        """
+        found = self.ranks.run_and_reduce(
+            f"checking step {step}", lambda: divergence, lambda *both: earliest_divergence(both)
+        )
+        agreed = None if found is None else Divergence(*found)
+        facts = self.facts if agreed is None else {**self.facts, DIVERGED_KEY: agreed._asdict()}
+        if self.level is None:
+            saved = write_to_store(step, state, self.store, self.ranks, facts, planner=self.planner)
+        else:
+            saved = write_to_nodes_first(
+                step, state, self.store, self.ranks, facts, self.level, self.planner
+            )
+        return saved._replace(divergence=agreed)
+
+    def remove_old(self, saved: Saved, retention: Retention) -> None:
+        """Remove old checkpoints once the new one has been read back."""
+        newest, every = retention
+        self.ranks.run_and_reduce(
+            f"reading back step {saved.step}",
+            lambda: read_back(saved),
+            finish=lambda _: len(self.store.prune(newest, keep_every=every)),
+        )
+
+
+# --- the shared directory ---------------------------------------------------------------
+
+
+def write_to_store(
     step: int,
     state: Callable[[], Flat],
     store: Store,
@@ -236,6 +230,65 @@ def write_checkpoint(
     return Saved(step, folder, own)
 
 
+def write_shards(
+    what: str,
+    folder: Path,
+    ranks: Ranks,
+    write: Callable[[], FileRecord | bytes],
+    commit: Callable[[Sequence[FileRecord], Sequence[int | None]], None],
+) -> list[FileRecord]:
+    """Write the shards of all ranks, and return the files that this rank wrote.
+
+    Collective: every rank must call it.
+
+    Args:
+        what: Describes the work in errors.
+        write: Writes this rank's shard as a file, or returns its content to have it packed.
+        commit: Called on rank 0 once all files are durable, with each rank's record and its offset
+            in a pack, or None.
+
+    Raises:
+        CheckpointError: It failed on some rank. Raised on every rank.
+    """
+    own: list[FileRecord] = []
+
+    def start() -> Any:
+        shard = write()
+        if isinstance(shard, FileRecord):
+            own.append(shard)
+            return {"written": [[ranks.rank, shard, None]], "waiting": [], "bytes": 0}
+        entry = [ranks.rank, xxhash.xxh3_128_hexdigest(shard), base64.b64encode(shard).decode()]
+        return {"written": [], "waiting": [entry], "bytes": len(shard)}
+
+    def flush(found: dict[str, Any]) -> None:
+        waiting = sorted(found["waiting"])
+        name = f"pack-{waiting[0][0]:05d}-of-{ranks.size:05d}.bin"
+        shards, offset = [base64.b64decode(text) for _, _, text in waiting], 0
+        for (rank, digest, _), shard in zip(waiting, shards, strict=True):
+            if xxhash.xxh3_128_hexdigest(shard) != digest:
+                raise CheckpointError(f"the shard of rank {rank} was corrupted in the network")
+            found["written"].append([rank, (name, len(shard), digest), offset])
+            offset += len(shard)
+        own.append(FileRecord(name, *write_durably(folder / name, [b"".join(shards)])))
+        found.update(waiting=[], bytes=0)
+
+    def combine(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
+        for key, value in second.items():
+            first[key] += value
+        if first["bytes"] >= PACK_BYTES:
+            flush(first)
+        return first
+
+    def finish(found: dict[str, Any]) -> None:
+        if found["waiting"]:
+            flush(found)
+        _, records, offsets = zip(*sorted(found["written"], key=lambda row: row[0]), strict=True)
+        commit([FileRecord(*record) for record in records], offsets)
+
+    ranks.run_and_reduce(what, start, combine, finish)
+    return own
+
+
 def read_back(saved: Saved) -> None:
     """Read the files that this rank wrote again, and compare their hashes.
 
@@ -268,13 +321,10 @@ def common_paths(digests: list[Mapping[str, str]]) -> list[str]:
     return [path for path, own in first.items() if all(d.get(path) == own for d in others)]
 
 
-log = logging.getLogger("hpc_dl.checkpoint")
-
-#: Steps whose checkpoints are kept on the nodes, besides the one that is being written.
-KEEP = 1
+# --- node-local checkpoints -------------------------------------------------------------
 
 
-def save_on_nodes_first(
+def write_to_nodes_first(
     step: int,
     state: Callable[[], Flat],
     store: Store,
@@ -292,15 +342,15 @@ def save_on_nodes_first(
     """
     attempt = next(level.attempts)
     try:
-        own, manifest = _save_on_nodes(step, attempt, state, ranks, facts, level, planner)
+        own, manifest = _write_to_nodes(step, attempt, state, ranks, facts, level, planner)
     except CheckpointError as error:
         if ranks.rank == 0:
             log.warning("%s. Step %d goes to %s only", error, step, store.root)
-        return save(step, state, store, ranks, facts, attempt, planner)
+        return write_to_store(step, state, store, ranks, facts, attempt, planner)
     return _copy_to_shared(step, attempt, own, manifest, store, ranks, level)
 
 
-def _save_on_nodes(
+def _write_to_nodes(
     step: int,
     attempt: int,
     state: Callable[[], Flat],
@@ -392,55 +442,3 @@ def _copy_to_shared(
     what = f"copying step {step} from the nodes"
     folder = Path(ranks.run_on_all_ranks(what, prune, lambda _: str(store.begin(step, attempt))))
     return write_checkpoint(step, folder, store, ranks, copy, describe)
-
-
-class Retention(NamedTuple):
-    """Which checkpoints are kept."""
-
-    newest: int | None
-    """Those of so many steps; None: of all."""
-    every: int | None
-    """Those of multiples of so many steps are never removed."""
-
-
-class Destination(NamedTuple):
-    """Where some ranks write together."""
-
-    store: Store
-    """The folder that all of them see."""
-    ranks: Ranks
-    facts: Mapping[str, Any]
-    """What manifests say of the run."""
-    level: Level | None = None
-    """The nodes' own disks, which are written first."""
-    planner: Planner | None = None
-    """Keeps the plan from one save to the next."""
-
-    def save(
-        self, step: int, state: Callable[[], Flat], divergence: Divergence | None = None
-    ) -> Saved:
-        """Write one checkpoint, marked as diverged if any rank passes a ``divergence``.
-
-        Collective: every rank must call it.
-        """
-        found = self.ranks.run_and_reduce(
-            f"checking step {step}", lambda: divergence, lambda *both: earliest_divergence(both)
-        )
-        agreed = None if found is None else Divergence(*found)
-        facts = self.facts if agreed is None else {**self.facts, DIVERGED_KEY: agreed._asdict()}
-        if self.level is None:
-            saved = save(step, state, self.store, self.ranks, facts, planner=self.planner)
-        else:
-            saved = save_on_nodes_first(
-                step, state, self.store, self.ranks, facts, self.level, self.planner
-            )
-        return saved._replace(divergence=agreed)
-
-    def remove_old(self, saved: Saved, retention: Retention) -> None:
-        """Remove old checkpoints once the new one has been read back."""
-        newest, every = retention
-        self.ranks.run_and_reduce(
-            f"reading back step {saved.step}",
-            lambda: read_back(saved),
-            finish=lambda _: len(self.store.prune(newest, keep_every=every)),
-        )

@@ -85,7 +85,7 @@ def send_state(
     comm: ElasticCommunicator,
     step: int,
     state: dict[str, Any],
-    joined: Collection[int],
+    admitted: Collection[int],
     constant: Iterable[Any] = (),
 ) -> None:
     """Offer the state of this rank, and start to send its part to the members that have joined.
@@ -121,7 +121,7 @@ def send_state(
             gpu_module(device).set_device(device)  # A new thread starts on device 0.
         messages = itertools.chain.from_iterable(map(_messages, arrays.values()))
         for tag, message in enumerate(messages):
-            for member in joined:
+            for member in admitted:
                 connections.send(member, label, number, tag, message)
 
     threading.Thread(target=send, name="hpc_dl.state", daemon=True).start()

@@ -9,8 +9,7 @@ import numpy as np
 import pytest
 
 from hpc_dl.arrays import TensorShard
-from hpc_dl.checkpoint import Checkpointer, coordination, planner
-from hpc_dl.checkpoint import save as packs
+from hpc_dl.checkpoint import Checkpointer, coordination, planner, save
 from hpc_dl.checkpoint.collective_read import Needs
 from hpc_dl.checkpoint.coordination import RanksOverCollectives, RanksOverMessages, ranks_of
 from hpc_dl.checkpoint.divergence import DivergenceMonitor
@@ -91,7 +90,7 @@ def job_state(rank, size):
     [(256, 24), (20, 20), (20, 33), (20, 1), pytest.param(256, 256, marks=pytest.mark.slow)],
 )
 def test_real_ranks_save_few_files_and_restore_with_few_opens(tmp_path, monkeypatch, size, later):
-    monkeypatch.setattr(packs, "PACK_BYTES", 200_000)
+    monkeypatch.setattr(save, "PACK_BYTES", 200_000)
     (entry,) = save_steps(tmp_path, size, lambda rank, _: job_state(rank, size))
     nbytes = sum(file.bytes for file in entry.manifest.files)
     assert len(list(entry.folder.iterdir())) <= nbytes // 200_000 + 2
@@ -320,7 +319,7 @@ def test_a_damaged_pack_falls_back_to_the_previous_checkpoint(tmp_path):
 
 
 def test_a_pack_that_cannot_be_written_fails_the_save_on_all_ranks(tmp_path, monkeypatch):
-    def write(path, chunks, write=packs.write_durably):
+    def write(path, chunks, write=save.write_durably):
         if path.name.startswith("pack-00008"):
             raise CheckpointError("the disk is full")
         return write(path, chunks)
@@ -329,8 +328,8 @@ def test_a_pack_that_cannot_be_written_fails_the_save_on_all_ranks(tmp_path, mon
         with pytest.raises(CheckpointError, match="saving step 1 failed: the disk is full"):
             Destination(Store(tmp_path), ranks, {}).save(1, lambda: flatten({"x": WEIGHTS[:9]}))
 
-    monkeypatch.setattr(packs, "PACK_BYTES", 1)
-    monkeypatch.setattr(packs, "write_durably", write)
+    monkeypatch.setattr(save, "PACK_BYTES", 1)
+    monkeypatch.setattr(save, "write_durably", write)
     on_ranks(17, main)
     assert not list(tmp_path.glob("step-*"))
 

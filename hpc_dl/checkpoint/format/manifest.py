@@ -24,12 +24,19 @@ from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence
 from hpc_dl.observe.provenance import git_commit, versions
 
-# FOLD IN:
-# The boxes of a sharded tensor and the files that hold them, as one array of integers.
-#
-# A large job has millions of boxes, so nothing here loops over them in Python.
-
+#: Newest version of the format; it goes up when older versions of this package could not read it.
+SCHEMA = 3
+#: The version of checkpoints in which all ranks have the same tensors, each of them whole.
+_ALIKE = 1
+#: The version that lists the pieces of sharded tensors as plain JSON, and the most that it is
+#: chosen for. The next one has compressed tables instead, and packs.
+_LISTED, _MOST_LISTED = 2, 10_000
+#: The key in `Manifest.facts` that marks non-finite parameters. Older releases ignore it.
+DIVERGED_KEY = "diverged"
 Integers = NDArray[np.int64]
+
+
+# --- the boxes of sharded tensors -------------------------------------------------------
 
 
 class FilePiece(NamedTuple):
@@ -52,7 +59,7 @@ class BoxTable(Sequence[BoxRecord]):
     """A sequence of non-empty boxes.
 
     Args:
-        rows: One row per piece: the fields of `FilePiece`, then the offsets and the shape of its box.
+        rows: One row per piece: the fields of `FilePiece`, then its box's offsets and shape.
             The pieces of a box are consecutive.
     """
 
@@ -126,20 +133,20 @@ class BoxTable(Sequence[BoxRecord]):
             and ((count > 0) & (count <= capacities[files])).all()
             and (first[1:] == ends[:-1])[follows].all()
             and (boxes[1:] == boxes[:-1])[follows].all()
-            and covers(boxes[last], shape)
+            and tiles(boxes[last], shape)
             and (ends[last] == boxes[last, len(shape) :].prod(axis=1)).all()
         )
 
 
-def covers(boxes: Integers, shape: Sequence[int]) -> bool:
+def tiles(boxes: Integers, shape: Sequence[int]) -> bool:
     """Return whether non-empty boxes, each a row of offsets and shape, tile a tensor.
 
     Each corner of a box counts as +1 or -1, by the number of sides at whose end it lies. The sums
     at all points determine how many boxes have each element, as differences determine a function.
 
-    >>> covers(np.array([[0, 0, 2, 1], [0, 1, 2, 2]]), (2, 3))
+    >>> tiles(np.array([[0, 0, 2, 1], [0, 1, 2, 2]]), (2, 3))
     True
-    >>> covers(np.array([[0, 0, 2, 1], [0, 0, 2, 2]]), (2, 3))
+    >>> tiles(np.array([[0, 0, 2, 1], [0, 0, 2, 2]]), (2, 3))
     False
     """
     if not math.prod(shape) or not len(boxes):
@@ -163,15 +170,17 @@ def covers(boxes: Integers, shape: Sequence[int]) -> bool:
     return not np.bincount(numbers, np.concatenate(weights)).any()
 
 
-#: Newest version of the format; it goes up when older versions of this package could not read it.
-SCHEMA = 3
-#: The version of checkpoints in which all ranks have the same tensors, each of them whole.
-_ALIKE = 1
-#: The version that lists the pieces of sharded tensors as plain JSON, and the most that it is
-#: chosen for. The next one has compressed tables instead, and packs.
-_LISTED, _MOST_LISTED = 2, 10_000
-#: The key in `Manifest.facts` that marks non-finite parameters. Older releases ignore it.
-DIVERGED_KEY = "diverged"
+def covers(boxes: Iterable[tuple[Sequence[int], Sequence[int]]], shape: Sequence[int]) -> bool:
+    """Return whether boxes, given as pairs of offsets and shape, tile a tensor.
+
+    >>> covers([((0, 0), (2, 1)), ((0, 1), (2, 2))], (2, 3))
+    True
+    """
+    rows = [[*offsets, *own] for offsets, own in boxes if math.prod(own)]
+    return tiles(np.array(rows, np.int64).reshape(len(rows), 2 * len(shape)), shape)
+
+
+# --- the manifest -----------------------------------------------------------------------
 
 
 class FileRecord(NamedTuple):

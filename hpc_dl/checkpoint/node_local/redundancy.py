@@ -35,6 +35,7 @@ SCHEMES: dict[str, dict[str, Value]] = {
 LARGEST = 128
 #: Key of the `NodeLayout` among the facts of a manifest.
 LAYOUT_KEY = "nodes"
+_TAG = 3
 
 
 class Scheme(NamedTuple):
@@ -296,13 +297,7 @@ def _has_zfec() -> bool:
     return True
 
 
-# FOLD IN:
-# Write parity files, and rebuild lost blocks and files from those that other nodes have.
-#
-# `FileAvailability` finds which files are lost and how to rebuild them. Blocks are sent and computed
-# piece by piece, beside the training.
-
-_TAG = 3
+# --- writing parity and rebuilding files ------------------------------------------------
 
 
 class BlockRebuild(NamedTuple):

@@ -14,12 +14,6 @@ from hpc_dl.checkpoint.format.tree import tensor_of
 from hpc_dl.core.arrays import TensorShard, read_box
 from hpc_dl.errors import CheckpointError
 
-# FOLD IN:
-# Store tensor subclasses that wrap other tensors, such as torchao's quantized optimizer state.
-#
-# They are taken apart and rebuilt with ``__tensor_flatten__`` and ``__tensor_unflatten__``, the
-# protocol that ``torch.compile`` uses. Loading never imports a class that a checkpoint names.
-
 #: The key that identifies a dict as a flattened subclass. Its value is the name of the class.
 _CLASS = "tensor subclass"
 

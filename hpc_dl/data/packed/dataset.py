@@ -27,172 +27,14 @@ from hpc_dl.data.sampling.blocks import Blocks
 from hpc_dl.data.sampling.sampler import ShardedSampler
 from hpc_dl.errors import DataError, OptionError
 
-#: Staging sets it to 1 where the node's copy of the data holds only its ``home_shards``.
-SHARE = "HPC_DL_DATA_SHARE"
-
-
-class Placement(NamedTuple):
-    """The nodes of a job, as ``Blocks`` takes them."""
-
-    nodes: Sequence[Hashable] | Callable[[int], Hashable] | None
-    fixed: bool
-
-
-def _has_only_share() -> bool:
-    """Tell whether this node's copy of the data holds only its own shards."""
-    return os.environ.get(SHARE) == "1"
-
-
-def find_placement(folder: str, checksum: str) -> Placement:
-    """Agree on the placement; all ranks call this, after ``init()``.
-
-    Args:
-        folder: of this rank's data, for messages.
-        checksum: of its data.
-
-    Raises:
-        DataError: ranks have different data.
-    """
-    from hpc_dl import world
-    from hpc_dl.comm.elastic.communicator import ElasticCommunicator
-
-    comm = world.current().comm
-    if isinstance(comm, ElasticCommunicator):
-        # A rank that joins later gets the broadcasts of the start again, and no other collective.
-        first, fixed = world.broadcast_object(((folder, checksum), _has_only_share()))
-        _check_same([first, (folder, checksum)])
-        return Placement(partial(_node_of_member, comm.member), fixed)
-    place = comm.local_rank, comm.local_size, comm.cross_rank
-    every = world.allgather_object((place, (folder, checksum), _has_only_share()))
-    places, data, shares = zip(*every, strict=True)
-    _check_same(data)
-    return Placement(nodes_of_ranks(places), any(shares))
-
-
-def nodes_of_ranks(places: Sequence[tuple[int, int, int]]) -> list[int]:
-    """Return the node of each rank from its local rank, local size and cross rank.
-
-    A cross rank counts only the nodes that have a rank with the same local rank.
-
-    >>> nodes_of_ranks([(0, 1, 0), (0, 2, 1), (1, 2, 0)])
-    [0, 1, 1]
-    """
-    sizes = sorted((node, size) for local, size, node in places if local == 0)
-    locals_ = {local for local, _, _ in places}
-    having = {local: [node for node, size in sizes if size > local] for local in locals_}
-    return [having[local][cross] for local, _, cross in places]
-
-
-def _node_of_member(member: Any, number: int) -> Hashable:
-    try:
-        name: str = member.node(number)
-    except KeyError:  # A rank that has yet to join numbers the others by itself.
-        return number
-    return name
-
-
-def _check_same(data: Sequence[tuple[str, str]]) -> None:
-    other = next((folder for folder, checksum in data if checksum != data[0][1]), None)
-    if other is not None:
-        raise DataError(
-            f"the ranks have different data: {other} on one node is not what {data[0][0]} is on "
-            "that of the first rank; give all the same data set and split, or copy it again"
-        )
-
-
-def _array(content: bytes) -> Any:
-    return np.lib.format.read_array(io.BytesIO(content), allow_pickle=False)
-
-
-#: Each raises ``ValueError`` for what is not of its type.
-DECODERS: Mapping[ColumnType, Callable[[bytes], Any]] = {
-    "image": decode_image_bytes,
-    "mask": lambda content: decode_image_file(io.BytesIO(content), rgb=False),
-    "class": int,
-    "integer": int,
-    "float": float,
-    "text": bytes.decode,
-    "json": json.loads,
-    "array": _array,
-    "tokens": lambda content: _array(content).astype(np.int64),  # which embeddings and losses take
-    "bytes": bytes,
-}
-
-
-def with_arrays(sample: Any) -> Any:
-    """Return a sample with arrays in place of Pillow's images, also in dicts and tuples."""
-    pillow = sys.modules.get("PIL.Image")
-    if pillow is not None and isinstance(sample, pillow.Image):
-        return np.array(sample)
-    if type(sample) is dict:
-        return {name: with_arrays(value) for name, value in sample.items()}
-    return tuple(map(with_arrays, sample)) if type(sample) is tuple else sample
-
-
-def collate(samples: Sequence[Any]) -> Any:
-    """Return a batch with the structure of each sample.
-
-    Numbers and arrays of one shape are stacked; Python's floats become float32. All else is a list.
-
-    >>> collate([{"label": 1, "text": "a"}, {"label": 0, "text": "b"}])
-    {'label': array([1, 0]), 'text': ['a', 'b']}
-    """
-    kinds = set(map(type, samples))
-    if kinds == {dict} and all(sample.keys() == samples[0].keys() for sample in samples):
-        return {name: collate([sample[name] for sample in samples]) for name in samples[0]}
-    if kinds == {tuple} and len(set(map(len, samples))) == 1:
-        return tuple(collate(values) for values in zip(*samples, strict=True))
-    if kinds and kinds <= {bool, int, float}:
-        return np.array(samples, np.float32 if float in kinds else None)
-    arrays = all(hasattr(kind, "__array__") for kind in kinds)
-    if arrays and len({tuple(sample.shape) for sample in samples}) == 1:
-        return np.stack(samples)
-    return list(samples)
-
-
-#: Batches that are looked at before a loader gets them, and reads that are under way at a time.
-BATCHES, THREADS = 8, 2
-
-
-def read_ahead(reader: SplitReader, block: int, batches: Iterator[Indices]) -> Iterator[Indices]:
-    """Yield batches of numbers, and load the blocks that later ones are the first to use.
-
-    This runs in the process of the sampler, which alone knows the order. The workers of a loader
-    then find their samples in the page cache, so that the disk sees no small reads.
-    """
-    loaded = bytearray(len(reader) // block + len(reader.starts))
-    waiting, due, ended = deque[Indices](), SimpleQueue[int](), threading.Event()
-
-    def load() -> None:
-        while (sample := due.get()) >= 0 and not ended.is_set():
-            reader.load_block(sample, block)
-
-    for _ in range(THREADS):  # Daemons: a job that is told to stop must not wait for a slow disk.
-        threading.Thread(target=load, name="read-ahead", daemon=True).start()
-    try:
-        for batch in batches:
-            # A block also ends where its shard does: the next shard may be another node's.
-            blocks = batch // block + reader.starts.searchsorted(batch, "right")
-            for block_number, sample in zip(blocks.tolist(), batch.tolist(), strict=True):
-                if not loaded[block_number]:
-                    loaded[block_number] = True
-                    due.put(sample)
-            waiting.append(batch)
-            if len(waiting) > BATCHES:
-                yield waiting.popleft()
-        yield from waiting
-    except GeneratorExit:  # Else the loader may still be working on the last batches.
-        ended.set()
-        raise
-    finally:
-        for _ in range(THREADS):
-            due.put(-1)
-
-
 #: Among ``columns``: the name of each sample, as WebDataset calls it.
 KEY = "__key__"
 #: A block has so many bytes, which shared file systems read at full speed, or so many samples.
 BLOCK_BYTES, BLOCK_SAMPLES = 4 << 20, 256
+#: Batches that are looked at before a loader gets them, and reads that are under way at a time.
+BATCHES, THREADS = 8, 2
+#: Staging sets it to 1 where the node's copy of the data holds only its ``home_shards``.
+SHARE = "HPC_DL_DATA_SHARE"
 
 
 class PackedDataset:
@@ -417,3 +259,166 @@ class UndecodableError(DataError):
 
 def _names(given: Collection[str]) -> tuple[str, ...]:
     return (given,) if isinstance(given, str) else tuple(dict.fromkeys(given))
+
+
+# --- decoding and collating -------------------------------------------------------------
+
+
+def _array(content: bytes) -> Any:
+    return np.lib.format.read_array(io.BytesIO(content), allow_pickle=False)
+
+
+#: Each raises ``ValueError`` for what is not of its type.
+DECODERS: Mapping[ColumnType, Callable[[bytes], Any]] = {
+    "image": decode_image_bytes,
+    "mask": lambda content: decode_image_file(io.BytesIO(content), rgb=False),
+    "class": int,
+    "integer": int,
+    "float": float,
+    "text": bytes.decode,
+    "json": json.loads,
+    "array": _array,
+    "tokens": lambda content: _array(content).astype(np.int64),  # which embeddings and losses take
+    "bytes": bytes,
+}
+
+
+def with_arrays(sample: Any) -> Any:
+    """Return a sample with arrays in place of Pillow's images, also in dicts and tuples."""
+    pillow = sys.modules.get("PIL.Image")
+    if pillow is not None and isinstance(sample, pillow.Image):
+        return np.array(sample)
+    if type(sample) is dict:
+        return {name: with_arrays(value) for name, value in sample.items()}
+    return tuple(map(with_arrays, sample)) if type(sample) is tuple else sample
+
+
+def collate(samples: Sequence[Any]) -> Any:
+    """Return a batch with the structure of each sample.
+
+    Numbers and arrays of one shape are stacked; Python's floats become float32. All else is a list.
+
+    >>> collate([{"label": 1, "text": "a"}, {"label": 0, "text": "b"}])
+    {'label': array([1, 0]), 'text': ['a', 'b']}
+    """
+    kinds = set(map(type, samples))
+    if kinds == {dict} and all(sample.keys() == samples[0].keys() for sample in samples):
+        return {name: collate([sample[name] for sample in samples]) for name in samples[0]}
+    if kinds == {tuple} and len(set(map(len, samples))) == 1:
+        return tuple(collate(values) for values in zip(*samples, strict=True))
+    if kinds and kinds <= {bool, int, float}:
+        return np.array(samples, np.float32 if float in kinds else None)
+    arrays = all(hasattr(kind, "__array__") for kind in kinds)
+    if arrays and len({tuple(sample.shape) for sample in samples}) == 1:
+        return np.stack(samples)
+    return list(samples)
+
+
+# --- read-ahead -------------------------------------------------------------------------
+
+
+def read_ahead(reader: SplitReader, block: int, batches: Iterator[Indices]) -> Iterator[Indices]:
+    """Yield batches of numbers, and load the blocks that later ones are the first to use.
+
+    This runs in the process of the sampler, which alone knows the order. The workers of a loader
+    then find their samples in the page cache, so that the disk sees no small reads.
+    """
+    loaded = bytearray(len(reader) // block + len(reader.starts))
+    waiting, due, ended = deque[Indices](), SimpleQueue[int](), threading.Event()
+
+    def load() -> None:
+        while (sample := due.get()) >= 0 and not ended.is_set():
+            reader.load_block(sample, block)
+
+    for _ in range(THREADS):  # Daemons: a job that is told to stop must not wait for a slow disk.
+        threading.Thread(target=load, name="read-ahead", daemon=True).start()
+    try:
+        for batch in batches:
+            # A block also ends where its shard does: the next shard may be another node's.
+            blocks = batch // block + reader.starts.searchsorted(batch, "right")
+            for block_number, sample in zip(blocks.tolist(), batch.tolist(), strict=True):
+                if not loaded[block_number]:
+                    loaded[block_number] = True
+                    due.put(sample)
+            waiting.append(batch)
+            if len(waiting) > BATCHES:
+                yield waiting.popleft()
+        yield from waiting
+    except GeneratorExit:  # Else the loader may still be working on the last batches.
+        ended.set()
+        raise
+    finally:
+        for _ in range(THREADS):
+            due.put(-1)
+
+
+# --- the nodes of the job ---------------------------------------------------------------
+
+
+class Placement(NamedTuple):
+    """The nodes of a job, as ``Blocks`` takes them."""
+
+    nodes: Sequence[Hashable] | Callable[[int], Hashable] | None
+    fixed: bool
+
+
+def _has_only_share() -> bool:
+    """Tell whether this node's copy of the data holds only its own shards."""
+    return os.environ.get(SHARE) == "1"
+
+
+def find_placement(folder: str, checksum: str) -> Placement:
+    """Agree on the placement; all ranks call this, after ``init()``.
+
+    Args:
+        folder: of this rank's data, for messages.
+        checksum: of its data.
+
+    Raises:
+        DataError: ranks have different data.
+    """
+    from hpc_dl import world
+
+    group = world.current().group
+    comm, elastic = group.comm, group.elastic
+    if elastic is not None:
+        # A rank that joins later gets the broadcasts of the start again, and no other collective.
+        first, fixed = world.broadcast_object(((folder, checksum), _has_only_share()))
+        _check_same([first, (folder, checksum)])
+        return Placement(partial(_node_of_member, elastic.member), fixed)
+    place = comm.local_rank, comm.local_size, comm.cross_rank
+    every = world.allgather_object((place, (folder, checksum), _has_only_share()))
+    places, data, shares = zip(*every, strict=True)
+    _check_same(data)
+    return Placement(nodes_of_ranks(places), any(shares))
+
+
+def nodes_of_ranks(places: Sequence[tuple[int, int, int]]) -> list[int]:
+    """Return the node of each rank from its local rank, local size and cross rank.
+
+    A cross rank counts only the nodes that have a rank with the same local rank.
+
+    >>> nodes_of_ranks([(0, 1, 0), (0, 2, 1), (1, 2, 0)])
+    [0, 1, 1]
+    """
+    sizes = sorted((node, size) for local, size, node in places if local == 0)
+    locals_ = {local for local, _, _ in places}
+    having = {local: [node for node, size in sizes if size > local] for local in locals_}
+    return [having[local][cross] for local, _, cross in places]
+
+
+def _node_of_member(member: Any, number: int) -> Hashable:
+    try:
+        name: str = member.node(number)
+    except KeyError:  # A rank that has yet to join numbers the others by itself.
+        return number
+    return name
+
+
+def _check_same(data: Sequence[tuple[str, str]]) -> None:
+    other = next((folder for folder, checksum in data if checksum != data[0][1]), None)
+    if other is not None:
+        raise DataError(
+            f"the ranks have different data: {other} on one node is not what {data[0][0]} is on "
+            "that of the first rank; give all the same data set and split, or copy it again"
+        )

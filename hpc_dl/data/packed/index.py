@@ -20,39 +20,11 @@ from hpc_dl.data.packed.manifest import Shard
 from hpc_dl.data.packed.tar import Sample, decode_sample, read_sample
 from hpc_dl.errors import DataError
 
-_CHUNK = 4 << 20
-
-
-def verify_shard(
-    folder: Path, shard: Shard, report: Callable[[int], None] = lambda count: None
-) -> list[str]:
-    """Return what is wrong with a shard and its index; ``report`` gets the bytes of each read."""
-    wrong = []
-    for name, size, checksum in (
-        (shard.path, shard.bytes, shard.checksum),
-        (shard.index, shard.index_bytes, shard.index_checksum),
-    ):
-        digest, path = xxhash.xxh3_128(), folder / name
-        try:
-            with open(path, "rb", buffering=0) as file:
-                while chunk := file.read(_CHUNK):
-                    digest.update(chunk)
-                    report(len(chunk))
-                found = file.tell()
-        except OSError as error:
-            wrong.append(f"{path}: cannot be read ({error.strerror})")
-            continue
-        if found != size:
-            wrong.append(f"{path} has {found} bytes instead of {size}")
-        elif digest.hexdigest() != checksum:
-            wrong.append(f"{path} does not match its checksum")
-    return wrong
-
-
 Offsets = NDArray[np.uint64]
 #: Bytes of a sample from which a copy of its members takes longer than system calls for each.
 LARGE_SAMPLE = 32 << 10
 _REPAIR = "run `hpc-dl data verify` on the data set, and copy or pack it again"
+_CHUNK = 4 << 20
 
 
 def encode_index(offsets: list[int]) -> bytes:
@@ -176,3 +148,29 @@ class ShardFile:
         self, kind: type | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+def verify_shard(
+    folder: Path, shard: Shard, report: Callable[[int], None] = lambda count: None
+) -> list[str]:
+    """Return what is wrong with a shard and its index; ``report`` gets the bytes of each read."""
+    wrong = []
+    for name, size, checksum in (
+        (shard.path, shard.bytes, shard.checksum),
+        (shard.index, shard.index_bytes, shard.index_checksum),
+    ):
+        digest, path = xxhash.xxh3_128(), folder / name
+        try:
+            with open(path, "rb", buffering=0) as file:
+                while chunk := file.read(_CHUNK):
+                    digest.update(chunk)
+                    report(len(chunk))
+                found = file.tell()
+        except OSError as error:
+            wrong.append(f"{path}: cannot be read ({error.strerror})")
+            continue
+        if found != size:
+            wrong.append(f"{path} has {found} bytes instead of {size}")
+        elif digest.hexdigest() != checksum:
+            wrong.append(f"{path} does not match its checksum")
+    return wrong

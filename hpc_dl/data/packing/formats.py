@@ -34,6 +34,8 @@ FILE_ENDINGS = {
     "hdf5": (".h5", ".hdf5", ".hdf", ".he5", ".nc", ".nc4"),
     "text": _compressed(".txt", ".text", ".md", ".rst", ".tex", ".tokens", ".raw"),
 }
+#: The label file of a Hugging Face image directory.
+METADATA = "metadata.jsonl"
 #: Formats of the tables that may list the files beside them.
 LABEL_FORMATS = ("csv", "jsonl", "parquet")
 _ZARR_MARKERS = ("zarr.json", ".zgroup", ".zarray")

@@ -62,6 +62,23 @@ from hpc_dl.data.packing.tasks import Conversion, Mixture, Places, convert, mix
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.errors import DataError, HpcDlError, OptionError
 
+log = logging.getLogger("hpc_dl")
+
+
+#: CPU seconds from which it pays to start workers.
+_LONG = 3.0
+_TABLE_READERS = {
+    "csv": read_csv,
+    "parquet": read_parquet,
+    "arrow": read_arrow,
+    "numpy": read_arrays,
+    "hdf5": read_arrays,
+    "zarr": read_arrays,
+}
+#: Archives inside archives, as in ImageNet's training set, are extracted to this depth.
+_NESTING = 2
+#: A dry run extracts archives of at most this many bytes, into a temporary directory.
+_DRY_RUN_BYTES = 200_000_000
 #: So many parts are tried, for so many seconds each, and for one part in this many of their bytes.
 _TRIED, _SECONDS, _SHARE = 3, 0.3, 10
 #: Samples that are tried of a part, however slow they are.
@@ -84,62 +101,6 @@ class Estimate(NamedTuple):
     def seconds(self, workers: int) -> float:
         """Return the time that so many workers need."""
         return self.processor_seconds / max(1, min(workers, self.tasks)) + self.disk_seconds
-
-
-def estimate(source: Source, left: Sequence[SourcePart]) -> Estimate:
-    """Convert the first samples of some parts, write nothing, and extrapolate.
-
-    Args:
-        source: all that is packed.
-        left: its parts that no earlier try has written.
-
-    Raises:
-        DataError: these samples cannot be packed.
-    """
-    parts = source.parts
-    samples = size = read = 0
-    next(parts[0].read(), None)  # the time of imports must not be multiplied
-    began = time.perf_counter()
-    for part in parts[:: -(-len(parts) // _TRIED)]:
-        end, done = time.perf_counter() + _SECONDS, 0
-        with closing(part.read()) as items:  # type: ignore[type-var]
-            for count, (sample, done) in enumerate(items):
-                if isinstance(sample, Sample):
-                    samples += 1
-                    size += len(encode_sample(Sample(valid_key(sample.key), sample.members)))
-                enough = count > 200 and done > max(1e6, part.bytes / _SHARE)
-                if enough or (count >= _FEWEST and time.perf_counter() > end):
-                    break
-            else:
-                done = part.bytes
-        read += done
-    total = sum(part.bytes for part in parts)
-    scale, rest = total / max(1, read), sum(part.bytes for part in left) / max(1, total)
-    mixed = not source.parts_are_shards
-    written = size * scale * (rest + mixed)
-    seconds = (time.perf_counter() - began) * scale * rest + mixed * samples * scale * _MIXING
-    return Estimate(
-        round(samples * scale), round(size * scale), round(written), seconds, written / _DISK,
-        max(1, len(left)),
-    )  # fmt: skip
-
-
-log = logging.getLogger("hpc_dl")
-
-#: CPU seconds from which it pays to start workers.
-_LONG = 3.0
-_TABLE_READERS = {
-    "csv": read_csv,
-    "parquet": read_parquet,
-    "arrow": read_arrow,
-    "numpy": read_arrays,
-    "hdf5": read_arrays,
-    "zarr": read_arrays,
-}
-#: Archives inside archives, as in ImageNet's training set, are extracted to this depth.
-_NESTING = 2
-#: A dry run extracts archives of at most this many bytes, into a temporary directory.
-_DRY_RUN_BYTES = 200_000_000
 
 
 class PackPlan(NamedTuple):
@@ -455,3 +416,41 @@ def _writing(out: Path) -> Iterator[None]:
             "give a folder that you may write"
         )  # fmt: skip
         raise DataError(f"{out}: cannot be written ({error.strerror}); {advice}") from error
+
+
+def estimate(source: Source, left: Sequence[SourcePart]) -> Estimate:
+    """Convert the first samples of some parts, write nothing, and extrapolate.
+
+    Args:
+        source: all that is packed.
+        left: its parts that no earlier try has written.
+
+    Raises:
+        DataError: these samples cannot be packed.
+    """
+    parts = source.parts
+    samples = size = read = 0
+    next(parts[0].read(), None)  # the time of imports must not be multiplied
+    began = time.perf_counter()
+    for part in parts[:: -(-len(parts) // _TRIED)]:
+        end, done = time.perf_counter() + _SECONDS, 0
+        with closing(part.read()) as items:  # type: ignore[type-var]
+            for count, (sample, done) in enumerate(items):
+                if isinstance(sample, Sample):
+                    samples += 1
+                    size += len(encode_sample(Sample(valid_key(sample.key), sample.members)))
+                enough = count > 200 and done > max(1e6, part.bytes / _SHARE)
+                if enough or (count >= _FEWEST and time.perf_counter() > end):
+                    break
+            else:
+                done = part.bytes
+        read += done
+    total = sum(part.bytes for part in parts)
+    scale, rest = total / max(1, read), sum(part.bytes for part in left) / max(1, total)
+    mixed = not source.parts_are_shards
+    written = size * scale * (rest + mixed)
+    seconds = (time.perf_counter() - began) * scale * rest + mixed * samples * scale * _MIXING
+    return Estimate(
+        round(samples * scale), round(size * scale), round(written), seconds, written / _DISK,
+        max(1, len(left)),
+    )  # fmt: skip

@@ -53,6 +53,13 @@ class RowConverter:
     joined: str | None
     """The column whose texts are joined and cut into samples; None: each row is a sample."""
 
+    def __repr__(self) -> str:
+        # Fingerprints of packed datasets contain this, with the class's former name.
+        return (
+            f"Rows(fields={self.fields!r}, options={self.options!r}, "
+            f"tokenizer={self.tokenizer!r}, joined={self.joined!r})"
+        )
+
     def source(self, parts: Sequence[SourcePart]) -> Source:
         """Return the source that some parts of the table make."""
         details = self.tokenizer.details(self.options) if self.tokenizer else {}

@@ -21,61 +21,6 @@ from hpc_dl.data.packing.options import Options
 from hpc_dl.data.sampling.order import permutation
 from hpc_dl.errors import MissingComponentError
 
-
-class Omission(NamedTuple):
-    """A part of the source that is intact but not packed."""
-
-    kind: str
-    """A singular noun: ``file``, ``column``, ``row`` or ``page``."""
-    name: str
-    reason: str
-    number: int = 1
-    """How many items ``name`` stands for, such as the pages of one file."""
-    expected: bool = False
-    """Whether the user asked for it or would not miss it. Other omissions are warnings."""
-
-
-_recorded: ContextVar[dict[Omission, None] | None] = ContextVar("omissions", default=None)
-
-
-def leave_out(kind: str, name: str, reason: str, count: int = 1, expected: bool = False) -> None:
-    """Report an `Omission`, while opening a source or in a worker. Repeated reports count once."""
-    if (recorded := _recorded.get()) is not None:
-        recorded[Omission(kind, name, reason, count, expected)] = None
-
-
-@contextmanager
-def recording() -> Iterator[Iterable[Omission]]:
-    """Collect the omissions reported in this block, and hide them from enclosing blocks."""
-    recorded: dict[Omission, None] = {}
-    token = _recorded.set(recorded)
-    try:
-        yield recorded.keys()
-    finally:
-        _recorded.reset(token)
-
-
-def require(module: str, files: str, extra: str, alternative: str = "") -> Any:
-    """Import and return a module.
-
-    Args:
-        module: Its name.
-        files: What it reads, such as ``"HDF5 files"``.
-        extra: The extra of hpc_dl that installs it.
-        alternative: Appended to the error message.
-
-    Raises:
-        MissingComponentError: It is not installed.
-    """
-    try:
-        return importlib.import_module(module)
-    except ImportError as error:
-        raise MissingComponentError(
-            f"{files} are read by the package {module.partition('.')[0]}, which is not installed; "
-            f"run `pip install 'hpc_dl[{extra}]'`{alternative}"
-        ) from error
-
-
 T = TypeVar("T")
 #: Size and time of the last change; a file that is missing has (0, 0).
 FileState = tuple[int, int]
@@ -188,3 +133,63 @@ def grouped(pieces: Iterable[T], size: Callable[[T], int], most: int) -> Iterato
             group, total = [], 0
     if group:
         yield group
+
+
+# --- omissions --------------------------------------------------------------------------
+
+
+class Omission(NamedTuple):
+    """A part of the source that is intact but not packed."""
+
+    kind: str
+    """A singular noun: ``file``, ``column``, ``row`` or ``page``."""
+    name: str
+    reason: str
+    number: int = 1
+    """How many items ``name`` stands for, such as the pages of one file."""
+    expected: bool = False
+    """Whether the user asked for it or would not miss it. Other omissions are warnings."""
+
+
+_recorded: ContextVar[dict[Omission, None] | None] = ContextVar("omissions", default=None)
+
+
+def leave_out(kind: str, name: str, reason: str, count: int = 1, expected: bool = False) -> None:
+    """Report an `Omission`, while opening a source or in a worker. Repeated reports count once."""
+    if (recorded := _recorded.get()) is not None:
+        recorded[Omission(kind, name, reason, count, expected)] = None
+
+
+@contextmanager
+def recording() -> Iterator[Iterable[Omission]]:
+    """Collect the omissions reported in this block, and hide them from enclosing blocks."""
+    recorded: dict[Omission, None] = {}
+    token = _recorded.set(recorded)
+    try:
+        yield recorded.keys()
+    finally:
+        _recorded.reset(token)
+
+
+# --- optional libraries -----------------------------------------------------------------
+
+
+def require(module: str, files: str, extra: str, alternative: str = "") -> Any:
+    """Import and return a module.
+
+    Args:
+        module: Its name.
+        files: What it reads, such as ``"HDF5 files"``.
+        extra: The extra of hpc_dl that installs it.
+        alternative: Appended to the error message.
+
+    Raises:
+        MissingComponentError: It is not installed.
+    """
+    try:
+        return importlib.import_module(module)
+    except ImportError as error:
+        raise MissingComponentError(
+            f"{files} are read by the package {module.partition('.')[0]}, which is not installed; "
+            f"run `pip install 'hpc_dl[{extra}]'`{alternative}"
+        ) from error

@@ -67,6 +67,9 @@ from hpc_dl.data.packing.values import (
 from hpc_dl.data.packing.workers import Report, Workers
 from hpc_dl.errors import DataError
 
+log = logging.getLogger("hpc_dl")
+
+
 #: Hugging Face's names for columns of paths.
 _FILE_NAME = re.compile(r"(.*_)?file_names?")
 #: The part of a column's name that only says that it holds paths.
@@ -77,6 +80,19 @@ _ID_WORDS = re.compile(r"id$|name|file|im(a?g)", re.IGNORECASE)
 _MEDIA_FOLDERS = re.compile(r"im(a?g)|photo|audio|wav|clip|video|mask", re.IGNORECASE)
 #: Each position in a list of files becomes a column, up to this many.
 _LONGEST_LIST = 256
+#: Columns that assign rows to splits, if they have values such as ``train`` and ``test``.
+_SPLIT_COLUMNS = ("split", "set", "subset", "partition", "dataset", "data set", "usage")
+#: The only other column of a label file is its label, unless it has one of these names.
+_TEXT_COLUMNS = re.compile(r"text|caption|sentence|transcri|description|prompt|comment")
+#: Directories that only divide a large download, and so are not classes.
+_NUMBERED_PART = re.compile(r"(part|fold|batch|shard|chunk|images)[-_ ]?\d+$", re.IGNORECASE)
+#: Rows of each file that are examined for references to files, and the number of such files.
+_PROBED_ROWS, _PROBED_FILES = 100, 4
+#: Bytes from which it pays to start workers for a scan.
+LARGE_SCAN = 30_000_000
+
+
+# --- columns that refer to files --------------------------------------------------------
 
 
 class FileIndex:
@@ -318,18 +334,7 @@ def load_arrays(row: Row, names: Sequence[str], options: Options) -> Row:
     return row._replace(values=values)
 
 
-log = logging.getLogger("hpc_dl")
-
-#: Columns that assign rows to splits, if they have values such as ``train`` and ``test``.
-_SPLIT_COLUMNS = ("split", "set", "subset", "partition", "dataset", "data set", "usage")
-#: The only other column of a label file is its label, unless it has one of these names.
-_TEXT_COLUMNS = re.compile(r"text|caption|sentence|transcri|description|prompt|comment")
-#: Directories that only divide a large download, and so are not classes.
-_NUMBERED_PART = re.compile(r"(part|fold|batch|shard|chunk|images)[-_ ]?\d+$", re.IGNORECASE)
-#: RowConverter of each file that are examined for references to files, and the number of such files.
-_PROBED_ROWS, _PROBED_FILES = 100, 4
-#: Bytes from which it pays to start workers for a scan.
-LARGE_SCAN = 30_000_000
+# --- planning a table -------------------------------------------------------------------
 
 
 class ChunkRows(Protocol):
@@ -340,7 +345,7 @@ class ChunkRows(Protocol):
 
 
 class Chunk(NamedTuple):
-    """RowConverter of one file that can be read independently of all others."""
+    """Rows of one file that can be read independently of all others."""
 
     path: str
     read: ChunkRows

@@ -12,11 +12,6 @@ from hpc_dl.data.images import Indices
 from hpc_dl.data.sampling.order import Remainder, count_shared
 from hpc_dl.errors import OptionError
 
-# FOLD IN:
-# How a step's samples are divided by speed, within the user's limits.
-#
-# ``ShardedSampler(balance="speed:multiple_of=8,largest=96")`` is a `Balance`.
-
 #: The samples of each rank in a step; (): all have equally many.
 Shares = tuple[int, ...]
 

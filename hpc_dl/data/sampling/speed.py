@@ -291,7 +291,6 @@ def check_world(balance: Balance, division: Division) -> None:
     Raises:
         OptionError: they are others, or may change, or cannot share a step within the limits.
     """
-    from hpc_dl.comm.elastic.communicator import ElasticCommunicator
     from hpc_dl.comm.protocol import FaultTolerant
     from hpc_dl.world import current, is_initialized
 
@@ -304,7 +303,7 @@ def check_world(balance: Balance, division: Division) -> None:
             f"{found}: all ranks of the job measure their speeds. Call hvd.init() first, and give "
             "hvd.rank() and hvd.size()"
         )
-    if isinstance(comm, ElasticCommunicator):
+    if current().group.is_elastic:
         raise OptionError(
             f"balance={balance} in an elastic job: ranks can share steps by speed only if none are "
             "lost and none join. Leave it out, or start the job without --elastic and let it "

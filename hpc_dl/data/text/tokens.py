@@ -17,6 +17,51 @@ from hpc_dl.data.sampling.order import Purpose, random_bits
 from hpc_dl.data.text.files import is_json_lines, read_documents
 from hpc_dl.errors import DataError, MissingComponentError
 
+Tokens = NDArray[Any]
+#: Bytes of text files up to which each process makes the tokens for itself.
+SMALL = 4_000_000
+#: The last tenth of each million of tokens is for the test, so that it resembles all of the text.
+PIECE, TEST_PART = 1 << 20, 0.1
+#: Tokens for the test, unless fewer are asked for.
+MOST_TESTED = 1 << 18
+#: Characters that are tokenized at once; a tokenizer needs over 100 bytes of memory for each.
+CHUNK = 1 << 15
+#: Characters on each side of a cut between chunks that may affect the tokens next to it.
+MARGIN = 128
+#: Where cuts are tried, in this order: before a space, at any word boundary, anywhere.
+_CUTS = (re.compile(r"(?<=\S) (?=\S)"), re.compile(r"\b"), re.compile(""))
+
+
+class Tokenizer(Protocol):
+    """Protocol for converting between text and token IDs."""
+
+    name: str
+    """Identifier of the tokenizer. Tokenizers with equal names produce equal IDs."""
+    size: int
+    """Vocabulary size."""
+    end: int
+    """ID of the end-of-text token."""
+
+    def encode(self, text: str) -> Sequence[int] | Tokens:
+        """Convert text to token IDs."""
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        """Convert token IDs to text."""
+
+
+class Bytes:
+    """Byte-level UTF-8 tokenizer, for training from scratch in any language."""
+
+    name, size, end = "bytes", 256, 0  # no text has a zero byte
+
+    def encode(self, text: str) -> Tokens:
+        """Return the UTF-8 bytes of a text."""
+        return np.frombuffer(text.encode(), np.uint8)
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        """Decode UTF-8 bytes, replacing invalid sequences with U+FFFD."""
+        return bytes(tokens).decode(errors="replace")
+
 
 class TokenizerFile:
     """Tokenizer loaded from a ``tokenizer.json`` file. Requires the ``tokenizers`` package."""
@@ -95,52 +140,6 @@ def bytes_as_json() -> str:
             "model": {"type": "BPE", "vocab": vocabulary, "merges": []},
         }
     )
-
-
-Tokens = NDArray[Any]
-#: Bytes of text files up to which each process makes the tokens for itself.
-SMALL = 4_000_000
-#: The last tenth of each million of tokens is for the test, so that it resembles all of the text.
-PIECE, TEST_PART = 1 << 20, 0.1
-#: Tokens for the test, unless fewer are asked for.
-MOST_TESTED = 1 << 18
-#: Characters that are tokenized at once; a tokenizer needs over 100 bytes of memory for each.
-CHUNK = 1 << 15
-#: Characters on each side of a cut between chunks that may affect the tokens next to it.
-MARGIN = 128
-#: Where cuts are tried, in this order: before a space, at any word boundary, anywhere.
-_CUTS = (re.compile(r"(?<=\S) (?=\S)"), re.compile(r"\b"), re.compile(""))
-
-
-class Tokenizer(Protocol):
-    """Protocol for converting between text and token IDs."""
-
-    name: str
-    """Identifier of the tokenizer. Tokenizers with equal names produce equal IDs."""
-    size: int
-    """Vocabulary size."""
-    end: int
-    """ID of the end-of-text token."""
-
-    def encode(self, text: str) -> Sequence[int] | Tokens:
-        """Convert text to token IDs."""
-
-    def decode(self, tokens: Sequence[int]) -> str:
-        """Convert token IDs to text."""
-
-
-class Bytes:
-    """Byte-level UTF-8 tokenizer, for training from scratch in any language."""
-
-    name, size, end = "bytes", 256, 0  # no text has a zero byte
-
-    def encode(self, text: str) -> Tokens:
-        """Return the UTF-8 bytes of a text."""
-        return np.frombuffer(text.encode(), np.uint8)
-
-    def decode(self, tokens: Sequence[int]) -> str:
-        """Decode UTF-8 bytes, replacing invalid sequences with U+FFFD."""
-        return bytes(tokens).decode(errors="replace")
 
 
 class ChunkedEncoder:

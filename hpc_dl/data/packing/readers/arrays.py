@@ -1,6 +1,7 @@
 """Tables of N-dimensional arrays. A sample is a slice along the first axis, or a whole file."""
 
 import base64
+import dataclasses
 import json
 import logging
 import math
@@ -11,7 +12,7 @@ import zipfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import zip_longest
 from typing import IO, Any, NamedTuple
@@ -56,8 +57,8 @@ class Variable:
 class Contents:
     """The arrays of an open file, by their paths in it."""
 
-    variables: dict[str, Variable] = field(default_factory=dict)
-    unreadable: dict[str, str] = field(default_factory=dict)
+    variables: dict[str, Variable] = dataclasses.field(default_factory=dict)
+    unreadable: dict[str, str] = dataclasses.field(default_factory=dict)
     """With the reason."""
 
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpc_dl.data import hub
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing.options import Options
@@ -18,7 +19,7 @@ from hpc_dl.data.packing.streams import Span, out_of_memory, read_span, spans_of
 from hpc_dl.data.packing.values import encode_array
 from hpc_dl.data.text.files import find_texts
 from hpc_dl.data.text.tokens import Bytes, ChunkedEncoder, Tokenizer, TokenizerFile, Tokens
-from hpc_dl.errors import MissingComponentError, OptionError
+from hpc_dl.errors import OptionError
 
 TOKENS = Column("tokens", "tokens", ("npy",))
 TOKENIZER_FILE, _CONFIG = "tokenizer.json", "tokenizer_config.json"
@@ -100,23 +101,11 @@ def _configured_ends(path: Path) -> list[str]:
 
 
 def _download(name: str) -> Path:
-    try:
-        from huggingface_hub import hf_hub_download
-    except ImportError as error:
-        raise MissingComponentError(
-            f"--tokenizer {name} is no file, and tokenizers are downloaded by the package "
-            "huggingface_hub, which is not installed; run `pip install 'hpc_dl[transformers]'`"
-        ) from error
-    try:
-        path = Path(hf_hub_download(name, TOKENIZER_FILE))
-    except Exception as error:  # many kinds, of the network and of names
-        reason = (str(error).strip() or repr(error)).splitlines()[0]
-        raise OptionError(
-            f"--tokenizer {name} is neither `bytes`, a file, nor a model that can be downloaded "
-            f"({reason}); without internet, give the path of a {TOKENIZER_FILE}"
-        ) from error
-    with suppress(Exception):  # not all have one
-        hf_hub_download(name, _CONFIG)
+    problem = f"--tokenizer {name} is not `bytes` or a file"
+    remedy = f"pass the path of a {TOKENIZER_FILE}"
+    path = hub.download(name, TOKENIZER_FILE, problem, remedy)
+    with suppress(OptionError):  # Not every model has a configuration.
+        hub.download(name, _CONFIG, problem, remedy)
     return path
 
 
