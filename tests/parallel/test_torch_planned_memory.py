@@ -64,7 +64,9 @@ def test_weights_gradients_and_optimizer_take_what_is_planned(
     params = sum(p.numel() for p in net.parameters())
     model = ModelSize(params, LAYERS, PRECISIONS[precision], OPTIMIZERS[name])
     cluster = Cluster(hvd.size(), 1, 1.0, 0.0, 1.0)
-    planned = memory_use(model, layout.StageLayout(shard=shard if hvd.size() > 1 else ""), cluster)
+    planned = memory_use(
+        model, layout.ParallelLayout(shard=shard if hvd.size() > 1 else ""), cluster
+    )
     # Between steps there are no new gradients of a layer.
     new = params * model.precision.gradient / LAYERS
     assert bytes_beside(others) == pytest.approx(planned.total - new, rel=0.05)
