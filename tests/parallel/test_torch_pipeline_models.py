@@ -391,10 +391,9 @@ def test_losses_gradients_and_evaluation_equal_those_of_one_process(name, schedu
         assert_same_gradients(stage, alone)
     expected = loss_fn(call(alone.eval(), x), target).detach()
     torch.testing.assert_close(stage.eval().evaluate(x, target, loss_fn), expected)
-    assert "pipeline:" not in caplog.text or (name, "'layers.0' reduces" in caplog.text) == (
-        "auxiliary loss",
-        True,
-    )
+    assert "depends on the split" not in caplog.text
+    is_unchecked = name == "auxiliary loss" and stage.has_result  # Its layers return scalars.
+    assert ("could not be compared" in caplog.text) == is_unchecked, caplog.text
 
 
 def per_class(y, labels):
@@ -471,7 +470,7 @@ class MaskedByHand(Stack):
 
 
 def compiled(y, labels):
-    return torch.compile(masked_mean, backend="eager", fullgraph=True)(y, labels)
+    return torch.compile(masked_mean, backend="aot_eager", fullgraph=True)(y, labels)
 
 
 SPLIT_DEPENDENT = {
@@ -892,7 +891,7 @@ def text_batch():
 
 @pytest.mark.slow  # imports Transformers
 @pytest.mark.parametrize("kind", ["llama", "mixtral", "gpt2", "pretrained", "bfloat16"])
-def test_language_models_train_and_are_saved_like_one_process(kind, tmp_path):
+def test_language_models_train_and_are_saved_like_one_process(kind, tmp_path, caplog):
     auto = pytest.importorskip("transformers").AutoModelForCausalLM
     folder = hvd.broadcast_object(str(tmp_path))
     makers = {
@@ -917,6 +916,7 @@ def test_language_models_train_and_are_saved_like_one_process(kind, tmp_path):
     if not tolerance:
         assert_same_gradients(stage, alone)
     torch.testing.assert_close(stage.evaluate(x, None, loss_fn), expected.detach(), **tolerance)
+    assert "pipeline: the loss" not in caplog.text, caplog.text
     stage.save_pretrained(f"{folder}/saved")
     saved = auto.from_pretrained(f"{folder}/saved").to(alone.dtype)
     torch.testing.assert_close(saved.state_dict(), alone.state_dict())

@@ -120,7 +120,7 @@ class Stages:
             )
 
     def free_schedule(self) -> None:
-        """Drop the schedule, whose stages hold receive buffers for a whole batch."""
+        """Drop the schedule, whose stages hold receive buffers for a full batch."""
         self._torch_stages, self._schedule = [], None
 
     def _run(
