@@ -43,7 +43,7 @@ def test_a_restart_overwrites_what_it_repeats(tmp_path: Path) -> None:
     assert seconds == sorted(seconds)
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert (summary["steps"], summary["loss"]) == (10, 1 / 11)
-    with pytest.raises(OptionError, match="holds a run that is complete"):
+    with pytest.raises(OptionError, match="holds a completed run"):
         train(tmp_path, [1])
     train(tmp_path, [11, 12], of=12)  # A script that goes on for longer.
     assert steps_in(tmp_path) == [*range(1, 13)]
@@ -190,7 +190,7 @@ def test_other_ranks_write_heartbeats_and_look_at_no_value(tmp_path: Path) -> No
 )
 def test_wrong_reports_are_refused(tmp_path: Path, wrong: dict[str, Any]) -> None:
     position = {name: wrong.pop(name) for name in ("step", "of") if name in wrong}
-    with pytest.raises(OptionError, match="give a"):
+    with pytest.raises(OptionError, match="expected a"):
         Reporter(tmp_path, 0, 1).report(wrong, **position)
 
 
