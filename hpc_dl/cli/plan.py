@@ -1,4 +1,4 @@
-"""``hpc-dl plan``."""
+"""``hpc-dl plan``: predict step time and memory use on a cluster."""
 
 import contextlib
 import importlib
@@ -34,7 +34,7 @@ from hpc_dl.sync.auto.links import Links
 from hpc_dl.sync.auto.measure import casts_of, elements_of, measure_cast, measure_work, schemes_of
 from hpc_dl.sync.reducer import BucketPlan, plan_buckets
 
-#: Compressors to compare; those that change gradients least come first.
+#: The default compressors to compare, from the least to the most lossy.
 CANDIDATES = (
     "none",
     "fp16",
@@ -47,7 +47,7 @@ CANDIDATES = (
 )
 #: The model is assumed to consist of square matrices with sides of at most this length.
 SIDE = 1024
-#: Where layouts are compared, to larger matrices, if there would be more than so many.
+#: When layouts are compared, the matrices are enlarged so that there are at most this many.
 MOST_MATRICES = 500
 
 
@@ -220,7 +220,7 @@ def command(
 def _predict(
     parameters: Sequence[Parameter], specs: Sequence[str], network: Network, load: StepLoad
 ) -> list[Prediction]:
-    """Predict a step with each compression; what a rank does is measured on this machine."""
+    """Predict a step with each compression, measuring the kernels on this machine."""
     divisions = [plan_buckets(parameters, BUCKET_BYTES, policy_of(make(spec))) for spec in specs]
     costs = _measure(divisions, network)
     return [predict(s, d, load, costs) for s, d in zip(specs, divisions, strict=True)]
@@ -246,7 +246,7 @@ def _parameters(params: int, longest: int = SIDE) -> list[Parameter]:
 
 
 def _measure(divisions: list[BucketPlan], network: Network) -> MeasuredCosts:
-    """Measure the costs of computation on this machine."""
+    """Measure the compute costs of the plans' casts and exchanges on this machine."""
     elements = elements_of(divisions)
     schemes, casts = schemes_of(divisions), casts_of(divisions)
     if schemes or casts:

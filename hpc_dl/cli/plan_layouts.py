@@ -1,4 +1,4 @@
-"""The part of ``hpc-dl plan`` that finds a layout which fits a memory."""
+"""``hpc-dl plan --memory``: options and output of the comparison of parallel layouts."""
 
 import json
 from collections.abc import Callable, Iterator, Sequence
@@ -13,9 +13,9 @@ from hpc_dl.compress import Scheme, make, policy_of
 from hpc_dl.errors import OptionError
 from hpc_dl.sync.auto.cost import MARK, align_columns
 
-#: What is taken for options that are not given.
+#: The values assumed for options that are not given.
 ASSUMED = {"compute": "300ms", "bandwidth": "100Gbit"}
-#: A residual, by its type.
+#: The bytes per element of a residual, by its storage type.
 RESIDUAL_BYTES = {"fp32": 4, "bf16": 2, "int8": 1, "off": 0}
 #: Other names of the precisions, as in Lightning and Transformers. float16 takes as much memory as
 #: bfloat16.
@@ -91,14 +91,14 @@ _OPTIONS = (
 
 
 def layout_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of this file to a command."""
+    """Add the layout options to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)
     return command
 
 
 class LayoutOptions(NamedTuple):
-    """The values of these options."""
+    """The values of the layout options."""
 
     memory: float | None
     optimizer: str
@@ -111,11 +111,7 @@ class LayoutOptions(NamedTuple):
     microbatches: int | None
 
     def refuse_without_memory(self) -> None:
-        """Refuse options that only layouts need.
-
-        Raises:
-            OptionError: one is given.
-        """
+        """Raise an ``OptionError`` if a layout option was given without ``--memory``."""
         given = given_options()
         for name in self._fields:
             if name in given:
@@ -125,10 +121,10 @@ class LayoutOptions(NamedTuple):
                 )
 
     def assumed(self, measured: bool = False) -> Iterator[str]:
-        """Yield sentences on what a prediction assumes, as it was not given.
+        """Yield a sentence for each assumption that replaces a missing option.
 
         Args:
-            measured: step and links are those of a run.
+            measured: Whether the step time and link speeds come from a measured run.
         """
         given = given_options()
         missing = [name for name in ASSUMED if name not in given]
@@ -139,13 +135,13 @@ class LayoutOptions(NamedTuple):
             yield "Without activations: add --activations, or --batch and --context."
 
     def model(self, params: float, spec: str) -> ModelSize:
-        """Return a model that is trained with these options.
+        """Return the description of a model that is trained with these options.
 
         Args:
-            spec: the compression of its gradients.
+            spec: The gradient compression.
 
         Raises:
-            OptionError: options that contradict each other.
+            OptionError: The options contradict each other.
         """
         if (self.batch is None) != (self.context is None):
             raise OptionError(
@@ -173,19 +169,19 @@ class LayoutOptions(NamedTuple):
 
 
 def kept_bytes(spec: str) -> int:
-    """Return the bytes that a compression keeps for each gradient, a cast in its own type."""
+    """Return the extra bytes per gradient element that a compression or cast keeps."""
     scheme = make(spec)
     cast = policy_of(scheme).cast
     return _kept(scheme) if cast is None else 0 if cast == "none" else 2
 
 
 def _kept(scheme: Scheme) -> int:
-    """Return the bytes that a scheme keeps for each gradient, beside its bucket."""
+    """Return the bytes per gradient element that a scheme keeps in addition to its bucket."""
     return RESIDUAL_BYTES[scheme.residual] + 4 * (scheme.momentum > 0)
 
 
 def to_json(comparison: Comparison) -> str:
-    """Return a list with an object for each layout."""
+    """Return a JSON list with one object per layout."""
     rows = [
         {
             "layout": found.layout.name,
@@ -206,16 +202,16 @@ def to_json(comparison: Comparison) -> str:
 
 
 def _listed(comparison: Comparison) -> list[Candidate]:
-    """Return the layouts, and at the end the chosen one if it needs more ranks."""
+    """Return the layouts, followed by the chosen one if it needs more ranks."""
     candidates, chosen = [*comparison.candidates], comparison.chosen
     return candidates if chosen is None or chosen in candidates else [*candidates, chosen]
 
 
 def render(comparison: Comparison, assumed: Sequence[str] = ()) -> str:
-    """Return a table, and what to do if nothing fits.
+    """Return the table of layouts, with advice if none fits.
 
     Args:
-        assumed: sentences on what was not given.
+        assumed: Sentences about the assumptions that were made.
     """
     titles = ["layout", "ranks", "fits", "GB", *MemoryUse._fields, "GB sent", "idle", "step ms"]
     lines = [titles]
@@ -249,7 +245,7 @@ def _shown(comparison: Comparison) -> Iterator[Candidate]:
 
 
 def _advice(comparison: Comparison) -> list[str]:
-    """Return lines that say what is missing, and how many ranks are enough."""
+    """Return lines that state the memory shortfall, and how many ranks would be enough."""
     chosen, memory = comparison.chosen, comparison.memory
     if chosen is not None and chosen.ranks == comparison.ranks:
         return []

@@ -1,4 +1,4 @@
-"""The part of ``hpc-dl plan`` that starts from a measured run."""
+"""``hpc-dl plan --from``: options and output of the extrapolation from a measured run."""
 
 import json
 from collections.abc import Sequence
@@ -14,17 +14,17 @@ from hpc_dl.sync.auto.cost import align_columns
 from hpc_dl.sync.auto.links import Links
 from hpc_dl.sync.auto.step_recorder import FILE, VARIABLE, MeasuredStep
 
-#: Numbers of nodes that are predicted, beside those of the run.
+#: The node counts to predict, in addition to the run's own.
 NODES = (8, 64, 512, 4096)
-#: What describes a model or a step, which are measured.
+#: Options that the measured run replaces.
 _MEASURED = ("params", "busy_cores")
 
 
 def read_run(run: Path) -> MeasuredStep:
-    """Return what a run has measured; of the runs of ``hpc-dl scaling`` that with most ranks.
+    """Read a run's measurements; for ``hpc-dl scaling``, those of the run with the most ranks.
 
     Raises:
-        OptionError: it has measured nothing; says how it does.
+        OptionError: The run has no measurements; the message explains how to record them.
     """
     files = [run / FILE] if (run / FILE).exists() else [*run.glob(f"*/{FILE}")]
     if not files:
@@ -40,10 +40,10 @@ def read_run(run: Path) -> MeasuredStep:
 def adapt(
     measured: MeasuredStep, links: Links, compute: float, per_node: int
 ) -> tuple[MeasuredStep, str]:
-    """Replace what was measured by what is given on the command line, and what is missing.
+    """Override measurements with command-line options, and fill in those that are missing.
 
     Returns:
-        It, and a sentence on what was assumed.
+        The adjusted measurements, and a sentence about any assumptions.
     """
     given = given_options()
     known = measured.links
@@ -68,11 +68,7 @@ def adapt(
 
 
 def refuse_model_options() -> None:
-    """Refuse options for what the run has measured.
-
-    Raises:
-        OptionError: one is given.
-    """
+    """Raise an ``OptionError`` for an option that describes something the run has measured."""
     given = given_options()
     for name in _MEASURED:
         if name in given:
@@ -87,12 +83,12 @@ def outlooks(
     compressions: Sequence[str],
     usual: Sequence[str],
 ) -> list[Outlook]:
-    """Predict steps.
+    """Predict the step time for each combination of world size, strategy and compression.
 
     Args:
-        ranks: None: for several numbers of them.
-        strategies: empty: the usual ones, only all-reduce with all compressions.
-        compressions: empty: ``usual``.
+        ranks: The world size, or None for a range of sizes.
+        strategies: If empty, the default strategies, with only all-reduce using every compression.
+        compressions: If empty, ``usual``.
     """
     per_node = min(measured.per_node, ranks or measured.per_node)
     if ranks is not None and ranks % per_node:
@@ -117,12 +113,12 @@ def _sizes(measured: MeasuredStep, per_node: int) -> list[int]:
 
 
 def to_json(found: Sequence[Outlook]) -> str:
-    """Return a list with an object for each number of ranks, strategy and compression."""
+    """Return a JSON list with one object per world size, strategy and compression."""
     return json.dumps([outlook._asdict() for outlook in found], indent=2)
 
 
 def render(measured: MeasuredStep, found: Sequence[Outlook], assumed: str) -> str:
-    """Return a table, with a column for each number of ranks."""
+    """Return a table with one column per world size."""
     sizes = [*dict.fromkeys(outlook.ranks for outlook in found)]
     rows: dict[Any, dict[int, Outlook]] = {}
     for outlook in found:

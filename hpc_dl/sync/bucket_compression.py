@@ -1,4 +1,4 @@
-"""Average the buckets of one reducer through compressors, and save and load what they keep."""
+"""Compress the buckets of one reducer, and save, load and reshard the compression state."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple, cast
@@ -21,11 +21,11 @@ from hpc_dl.sync.exchange.hierarchical import (
 from hpc_dl.sync.exchange.two_phase import ShardedExchange
 
 _LIMITS = Limits()
-#: State by parameter: ``saved[name]["residual"]`` is flat, of the parameter's size.
+#: Compression state by parameter: ``saved[name]["residual"]`` is flat and has the parameter's size.
 Saved = dict[str, dict[str, Array]]
-#: Marks a state that ``reshard`` made for all ranks, of which each takes its part.
+#: Marks a state that ``reshard`` made for all ranks, from which each takes its own shard.
 RESHARDED = "resharded"
-#: Returns the number of the current step: the optimizer's own, the same on all ranks.
+#: Returns the optimizer's current step number, which is the same on all ranks.
 Clock = Callable[[], int]
 
 
@@ -33,14 +33,14 @@ class Snapshot(NamedTuple):
     """A copy of the state of a ``BucketCompression``, which stays on the device of its buckets."""
 
     clones: dict[int, tuple[Exchange, Any]]
-    """By bucket, the exchange and the result of its ``clone_state``."""
+    """Maps each bucket to its exchange and the result of that exchange's ``clone_state``."""
     names: frozenset[str] | None
-    """The parameters that were asked for; None for all."""
+    """The parameters that were requested, or None for all."""
     step: int
     guard: Array
 
     def state_dict(self, names: Collection[str] | None = None) -> Saved:
-        """Return what ``BucketCompression.state_dict`` would have returned, on the host."""
+        """Return the snapshot on the host, in the format of ``BucketCompression.state_dict``."""
         saved: Saved = {}
         for exchange, clones in self.clones.values():
             if wanted := _segments(exchange, self.names if names is None else names):
@@ -50,7 +50,7 @@ class Snapshot(NamedTuple):
 
 
 class BucketCompression:
-    """Averages some buckets of a layout, compressed; a guard suspends compression if it harms."""
+    """Averages the compressed buckets of a layout; a guard suspends compression if it does harm."""
 
     def __init__(
         self,
@@ -64,15 +64,15 @@ class BucketCompression:
         clock: Clock | None = None,
         device: Any = None,
     ):
-        """Begin with no residuals; all ranks call this alike.
+        """Start with zero residuals. Collective: every rank must call it.
 
         Args:
-            schemes: one for each bucket; None leaves it to an all-reduce.
+            schemes: The compression of each bucket; None leaves a bucket to a plain all-reduce.
             op: AVERAGE or SUM.
-            scale: a factor on the result.
-            limits: when compression is suspended.
-            clock: returns the number of a step, where steps are counted elsewhere.
-            device: as for ``make_exchange``.
+            scale: A factor applied to the result.
+            limits: The thresholds at which compression is suspended.
+            clock: Returns the step number, if steps are counted elsewhere.
+            device: See ``make_exchange``.
         """
         self._comm = comm
         can_nest = any(scheme is not None and supports_hierarchy(scheme) for scheme in schemes)
@@ -97,15 +97,15 @@ class BucketCompression:
         self.guard = CompressionGuard(comm, limits)
 
     def covers(self, bucket: int) -> bool:
-        """Tell whether a bucket is averaged here."""
+        """Return whether a bucket is compressed."""
         return bucket in self._exchanges
 
     def note_gradient(self, bucket: int) -> None:
-        """Record that a gradient was written to a bucket, in the caller's stream of a GPU."""
+        """Record that a gradient was written to a bucket in the caller's device stream."""
         self._exchanges[bucket].memory.record_event()
 
     def run(self, bucket: int, buffer: Any) -> int:
-        """Average a bucket in place; return the bytes this rank sent."""
+        """Average a bucket in place, and return the bytes that this rank sent."""
         exchange = self._exchanges[bucket]
         if self._clock is not None:
             self._step = self._clock()
@@ -119,14 +119,14 @@ class BucketCompression:
                 self.guard.add_resident(exchange)
             elif measured and exchange.health is not None:
                 self.guard.add(exchange.health, not exchange.memory.is_finite(buffer))
-        if bucket == max(self._exchanges):  # the last of this step, on all ranks
+        if bucket == max(self._exchanges):  # The last bucket of the step, on every rank.
             self.guard.decide(step)
             self._step = step + 1
         return sent
 
     @property
     def schemes(self) -> dict[str, Scheme]:
-        """How each parameter that is averaged here is compressed."""
+        """The compression scheme of each compressed parameter, by name."""
         return {
             segment.name: exchange.scheme
             for exchange in self._exchanges.values()
@@ -134,23 +134,23 @@ class BucketCompression:
         }
 
     def position(self) -> str:
-        """Describe what must be the same on all ranks: the step, and the guard's suspensions."""
+        """Describe the step and the guard's suspensions, which must be equal on all ranks."""
         step = self._step if self._clock is None else self._clock()
         until, suspensions, _ = self.guard.state().astype(np.int64).tolist()
         return f"step {step}, suspended {suspensions} times, until step {until}"
 
     @property
     def can_reduce_zeros(self) -> bool:
-        """Whether a rank that has joined can take part: not if its optimizer counts the steps."""
+        """Whether a joined rank can take part; it cannot if its optimizer counts the steps."""
         return self._clock is None
 
     # --- state ----------------------------------------------------------------------
 
     def state_dict(self, names: Collection[str] | None = None) -> Saved:
-        """Return copies of what is kept between steps, by parameter.
+        """Return a copy of the compression state, by parameter.
 
         Args:
-            names: of the parameters; None: of all.
+            names: The parameters to include; None for all.
         """
         saved: Saved = {}
         for exchange in self._exchanges.values():
@@ -174,7 +174,7 @@ class BucketCompression:
         return Snapshot(clones, wanted, self._step, self.guard.state())
 
     def restore(self, snapshot: Snapshot, names: Collection[str] | None = None) -> None:
-        """Go back to a snapshot that was taken among the same ranks; see also ``restart``.
+        """Restore a snapshot that was taken with the same ranks; see also ``restart``.
 
         Args:
             names: Restore only these parameters, and neither the step nor the guard.
@@ -210,13 +210,13 @@ class BucketCompression:
         self.load_state_dict(states)
 
     def begin_again(self) -> None:
-        """Reset the step and the guard, before a state with its own is loaded."""
+        """Reset the step and the guard, before loading a state that includes them."""
         loss = self.guard.loss
         self._step, self.guard = 0, CompressionGuard(self._comm, self._limits)
         self.guard.loss = loss
 
     def restart(self, saved: Saved | Snapshot) -> None:
-        """Begin again from a state, with the ranks that there are now. Collective."""
+        """Rebuild the exchanges for the current ranks, and load a state into them. Collective."""
         if isinstance(saved, Snapshot):
             saved = saved.state_dict()
         self._exchanges = self._make_exchanges()
@@ -224,9 +224,9 @@ class BucketCompression:
         self.load_state_dict(saved)
 
     def load_state_dict(self, saved: Saved) -> None:
-        """Restore what ``state_dict`` returned, or what ``reshard`` made of it.
+        """Load the result of ``state_dict`` or ``reshard``.
 
-        Of different steps, in ``saved`` and here, the last counts.
+        If the step numbers in ``saved`` and in this object differ, the highest is kept.
         """
         for exchange in self._exchanges.values():
             if not any(segment.name in saved for segment in exchange.unit.segments):
@@ -240,7 +240,7 @@ class BucketCompression:
                     elif key == "guard":
                         self.guard.load(value)
                     elif key not in arrays:
-                        continue  # of another compressor, or of a parameter elsewhere
+                        continue  # It belongs to another compressor, or to another bucket.
                     elif key.startswith("state."):
                         arrays[key] = value
                     else:
@@ -293,7 +293,7 @@ def _warn_of_host_copies(comm: Communicator, exchanges: Collection[Exchange], de
 
 
 def describe_mismatch(name: str, key: str, value: Array, size: int) -> str:
-    """Return the error message for an entry of a state that is of a parameter of another size."""
+    """Return the error message for a state entry whose size differs from its parameter's."""
     return (
         f"compression state of {name!r}: {key} has {value.size} values, the parameter has {size}; "
         "load the state of the same model"
@@ -301,7 +301,7 @@ def describe_mismatch(name: str, key: str, value: Array, size: int) -> str:
 
 
 def compression_unit(bucket: Bucket) -> Unit:
-    """Describe a bucket to a compressor."""
+    """Return the ``Unit`` that describes a bucket to a compressor."""
     segments = tuple(
         Segment(parameter.name, parameter.shape, offset)
         for parameter, offset in zip(bucket.parameters, bucket.offsets, strict=True)
@@ -364,27 +364,27 @@ def _merge(key: str, every: Sequence[Array], share: float) -> Array:
 
 
 def state_of_rank(states: Sequence[Saved], rank: int, size: int, op: Op) -> Saved:
-    """Return the state with which a rank resumes: its own, or ``reshard`` of all.
+    """Return the state with which a rank resumes: its own, or all states resharded.
 
     Args:
-        states: of all ranks that saved, by rank.
-        rank: this rank.
-        size: the number of ranks now.
-        op: how gradients are combined.
+        states: The saved states, by rank.
+        rank: This rank.
+        size: The current world size.
+        op: The reduction operation of the gradients.
     """
     return states[rank] if len(states) == size else reshard(states, op=op, size=size)
 
 
 def rename_by_position(saved: Saved, before: Sequence[str], names: Sequence[str]) -> Saved:
-    """Rename the parameters of a state to those at the same positions now.
+    """Rename the parameters of a state to the current names at the same positions.
 
-    Keras numbers layers without a name on and on: ``dense_2`` is ``dense_4`` in the next model of a
-    process.
+    Keras keeps numbering unnamed layers, so ``dense_2`` becomes ``dense_4`` in a process's next
+    model.
 
     Args:
-        saved: by the names that parameters had.
-        before: the names of all parameters then, in their order.
-        names: those of now. If there are more or fewer, the model is another one, and nothing is
+        saved: The state, by the former names.
+        before: The former names of all parameters, in order.
+        names: The current names. If their number differs, this is another model, and nothing is
             renamed.
     """
     if len(before) != len(names):

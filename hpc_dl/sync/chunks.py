@@ -1,7 +1,7 @@
-"""Reduce the gradients of a step chunk by chunk, while backward computes those that follow.
+"""Reduce a step's gradients chunk by chunk, while backward computes the remaining ones.
 
-A chunk has whole gradients of neighbouring layers. Chunks begin with the last layers, as backward
-does, and are the same on all ranks.
+A chunk holds the complete gradients of adjacent layers. Chunks start with the last layers, as
+backward does, and are the same on all ranks.
 """
 
 import logging
@@ -15,14 +15,14 @@ from hpc_dl.core.arrays import Parameter
 log = logging.getLogger("hpc_dl")
 T = TypeVar("T")
 
-#: Bytes at which a chunk is closed. A model with fewer has nothing to overlap.
+#: The size in bytes at which a chunk is closed. A smaller model has nothing to overlap.
 CHUNK_BYTES = 4 << 20
-#: For each chunk, the numbers of its gradients.
+#: The indices of the gradients in each chunk.
 Chunks = Sequence[Sequence[int]]
 
 
 def filled(items: Iterable[T], nbytes: Callable[[T], int], limit: int) -> Iterator[list[T]]:
-    """Yield the items in runs that have just reached a limit, and the rest.
+    """Group consecutive items, closing each group as soon as its size reaches ``limit``.
 
     >>> list(filled([3, 1, 4, 1], int, 4))
     [[3, 1], [4], [1]]
@@ -39,10 +39,10 @@ def filled(items: Iterable[T], nbytes: Callable[[T], int], limit: int) -> Iterat
 
 
 def backward_chunks(nbytes: Sequence[int], policy: Policy, limit: int | None = None) -> Chunks:
-    """Return the chunks of gradients of these sizes; a single one keeps their order.
+    """Split gradients of the given sizes into chunks; a single chunk keeps their order.
 
-    With other compression than a cast there is one: what is sent early may have to be sent again,
-    which would count twice in residuals. ``limit`` replaces ``CHUNK_BYTES``.
+    Compression other than a cast yields one chunk, because a chunk that is sent early may have to
+    be sent again, and would count twice in the residuals. ``limit`` overrides ``CHUNK_BYTES``.
     """
     numbers = range(len(nbytes))
     chunks = list(filled(reversed(numbers), nbytes.__getitem__, limit or CHUNK_BYTES))
@@ -53,20 +53,15 @@ class ChunkedStep(ABC):
     """The reduction of one step's gradients; all ranks add the same chunks in the same order."""
 
     def __init__(self, parameters: Sequence[Parameter], chunks: Chunks):
-        """Begin with no chunk."""
         self.parameters, self.chunks = tuple(parameters), chunks
         self.added = 0
-        """The number of chunks that are on their way."""
+        """The number of chunks that have been started."""
         self.is_mixed = False
-        """Whether some of them are of a backward pass that an error has ended."""
+        """Whether some chunks come from a backward pass that an error interrupted."""
 
     def add(self, number: int, gradients: Sequence[Any]) -> None:
-        """Start to reduce a chunk.
-
-        Args:
-            gradients: None counts as zeros.
-        """
-        if number < self.added:  # The other ranks may have it, and cannot go back.
+        """Start reducing a chunk; a gradient that is None counts as zeros."""
+        if number < self.added:  # The other ranks may have received it already.
             self.is_mixed = True
             return
         self.added = number + 1
@@ -74,16 +69,16 @@ class ChunkedStep(ABC):
 
     @abstractmethod
     def _add(self, numbers: Sequence[int], gradients: Sequence[Any]) -> None:
-        """Start to reduce the gradients with these numbers."""
+        """Start reducing the gradients with these indices."""
 
 
 class ChunkedReduction(ChunkedStep):
-    """A step whose results an optimizer gets."""
+    """A chunked step that returns the reduced gradients to an optimizer."""
 
     is_finished = False
 
     def finish(self) -> list[Any]:
-        """Return the results, in the order of ``parameters``, when all chunks are added."""
+        """Return the results in the order of ``parameters``, once all chunks have been added."""
         self.is_finished = True
         if self.is_mixed:
             log.warning(
@@ -104,7 +99,7 @@ class ChunkedReduction(ChunkedStep):
 
 
 class Steps:
-    """The steps of one reduction. One that an error has interrupted is completed by the next."""
+    """Tracks the chunked steps in progress, so that the next step completes an interrupted one."""
 
     def __init__(self) -> None:
         self._begun: dict[tuple[Parameter, ...], ChunkedReduction] = {}
@@ -112,7 +107,7 @@ class Steps:
     def begin(
         self, parameters: tuple[Parameter, ...], make: Callable[[], ChunkedReduction]
     ) -> ChunkedReduction:
-        """Return the step for these gradients."""
+        """Return the interrupted step for these gradients, or a new one."""
         self._begun = {k: s for k, s in self._begun.items() if s.added and not s.is_finished}
         if parameters not in self._begun:
             self._begun[parameters] = make()

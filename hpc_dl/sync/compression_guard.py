@@ -1,8 +1,8 @@
-"""The guard of compression: measure now and then what it does to gradients, and suspend it.
+"""The compression guard: periodically measure the compression error, and suspend compression.
 
-All ranks see the same figures, so all suspend it in the same step: they flush their residuals once,
-send bfloat16 for a while, and try again a few times. On an accelerator the figures are summed there
-and read when the next step needs the decision, so the device is never left idle.
+All ranks see the same statistics, so they suspend it in the same step: they flush their residuals
+once, send bfloat16 for a while, and retry a few times. On an accelerator the statistics are summed
+on the device and read only when the next step needs the decision, so the device never idles.
 """
 
 import logging
@@ -21,45 +21,44 @@ log = logging.getLogger("hpc_dl.compress")
 _NOTHING = Health(0, 0, 0, 0, 0, 0)
 #: Weight of a new loss in the running average.
 _NEW_LOSS_WEIGHT = 0.1
-#: The step until which compression is suspended for good.
+#: The resume step of a permanent suspension.
 _NEVER = 2**62
 
 
 class CompressionGuard:
-    """Decides, alike on all ranks, whether compression goes on."""
+    """Decides whether compression continues; every rank reaches the same decision."""
 
     def __init__(self, comm: Communicator, limits: Limits):
-        """Begin with compression on."""
         self._comm, self._limits = comm, limits
         self._healths: list[Health] = []
         self._overflows = 0
         self._resident: list[Any] = []
         """The resident exchanges that have measured this step."""
         self._pending: tuple[int, Callable[[], Array]] | None = None
-        """A step that is not judged yet, and the function that reads its sums."""
+        """A step that has not been evaluated yet, and the function that reads its sums."""
         self._not_finite = 0
         self._until = 0
         self._average_loss = math.nan
         self.loss: float | None = None
         """The last loss that this rank has reported since the guard compared losses."""
         self.reasons: list[str] = []
-        """Why compression was suspended, each time."""
+        """The reason for each suspension so far."""
 
     def measures(self, step: int) -> bool:
-        """Tell whether the health of gradients is measured in this step."""
+        """Return whether the compression error is measured in this step."""
         every = self._limits.every
         return every > 0 and step % every == every - 1
 
     def is_suspended(self, step: int) -> bool:
-        """Tell whether gradients are sent uncompressed in this step."""
+        """Return whether compression is suspended in this step."""
         self._settle()
         return step < self._until
 
     def add(self, health: Health, overflowed: bool = False) -> None:
-        """Record the health of one bucket.
+        """Record the statistics of one bucket.
 
         Args:
-            overflowed: the result of the exchange is not finite.
+            overflowed: Whether the result of the exchange is not finite.
         """
         self._healths.append(health)
         self._overflows += overflowed
@@ -69,7 +68,7 @@ class CompressionGuard:
         self._resident.append(exchange)
 
     def decide(self, step: int) -> None:
-        """Agree with all ranks, at the end of a measured step, whether to go on."""
+        """Decide at the end of a measured step whether to continue compressing. Collective."""
         if not self.measures(step) or self.is_suspended(step):
             return
         healths, self._healths = self._healths, []
@@ -80,7 +79,7 @@ class CompressionGuard:
             statistics = [exchange.statistics for exchange in resident]
             self._pending = step, resident[0].sum_later(statistics, reported)
             return
-        # All ranks must take this path alike, so what is not finite is counted, not raised.
+        # Every rank must take this path, so non-finite values are counted rather than raised.
         mine = Health(*map(sum, zip(_NOTHING, *healths, strict=True)))
         row = np.array([*mine, overflows, *reported], np.float64)
         *total, overflows, reports, losses = sum_over_ranks(self._comm, row).tolist()
@@ -88,7 +87,7 @@ class CompressionGuard:
         self._judge(step, Health(*total) if healths else None, overflows, loss)
 
     def _settle(self) -> None:
-        """Judge a step that was measured on the device; a rank may do so at any time."""
+        """Evaluate a step that was measured on the device. This is local, and safe at any time."""
         if self._pending is not None:
             (step, read), self._pending = self._pending, None
             *total, overflows, reports, losses = read().tolist()
@@ -149,13 +148,13 @@ class CompressionGuard:
             )
 
     def state(self) -> np.ndarray:
-        """Return what must be saved."""
+        """Return the state to save: the resume step, the suspension count and the average loss."""
         self._settle()
         loss = -1.0 if math.isnan(self._average_loss) else self._average_loss
         return np.array([self._until, len(self.reasons), loss], np.float64)
 
     def load(self, saved: np.ndarray) -> None:
-        """Restore what ``state`` returned; of several, the longest suspension counts."""
+        """Load the result of ``state``; if several are loaded, the longest suspension wins."""
         self._settle()
         self._until = max(self._until, int(saved[0]))
         missing = int(saved[1]) - len(self.reasons)

@@ -1,7 +1,7 @@
-"""What compression keeps of each parameter between steps: residual, momentum, step number.
+"""The compression state of one optimizer: residuals, momentum and step numbers, by parameter.
 
-This state belongs to the parameter. Where the set of gradients changes from step to step, several
-reducers know a parameter, and the one that reduced it last holds its state.
+This state belongs to the parameter, not to a bucket. If the set of gradients changes from step to
+step, several reducers know a parameter, and the one that reduced it last holds its state.
 """
 
 import logging
@@ -33,25 +33,28 @@ StateSource = BucketCompression | Snapshot
 COMMON_KEYS = ("step", "guard", RESHARDED)
 #: Entries that keep their meaning under another compression scheme.
 _PORTABLE_KEYS = ("residual", *COMMON_KEYS)
-#: Entries with one value for each of the parameter's.
+#: Entries that have one value per element of the parameter.
 _FLAT_KEYS = frozenset({"residual", "server", "momentum", "shared"})
 log = logging.getLogger("hpc_dl.compress")
 
 
 class Compression:
-    """The state of each parameter of one optimizer, moved between its reducers."""
+    """Moves each parameter's compression state between reducers, and compares it across ranks.
+
+    ``selector`` holds the current policy, and chooses one with ``compression="auto"``.
+    """
 
     def __init__(self, group: Group, policy: Policy):
         self._group, self.selector = group, CompressionSelector(group, policy)
         self._reducers: dict[str, Reducer] = {}
         self._holders: dict[str, Reducer] = {}
-        """By parameter, the reducer that has its state."""
+        """Maps each parameter to the reducer that holds its state."""
         self._unattached: Saved = {}
         """States that no reducer holds: loaded, or left by detached reducers."""
         self._dense: set[str] = set()
         """Parameters that are all-reduced without compression."""
         self._pending: set[str] = set()
-        """Parameters whose residual is to be flushed; the same on all ranks."""
+        """Parameters whose residual must be flushed; the same on all ranks."""
         self._detached_traffic = Traffic(0, 0, 0.0)
         self._loss: float | None = None
         self._error = ""
@@ -62,13 +65,17 @@ class Compression:
 
     @property
     def policy(self) -> Policy:
-        """Which gradients are compressed how, at present."""
+        """The compression policy currently in effect."""
         return self.selector.policy
 
     # --- reducers -------------------------------------------------------------------
 
     def add_reducer(self, name: str, reducer: Reducer) -> None:
-        """Register a new reducer; all ranks call this alike."""
+        """Register a new reducer. Collective: every rank must call it.
+
+        Raises:
+            OptionError: On all ranks, if any has loaded the state of another model.
+        """
         self.check_loaded(reducer)
         self._reducers[name] = reducer
         if self._loss is not None:
@@ -82,10 +89,10 @@ class Compression:
         self._drop_unattached(dense)
 
     def attach_reducer(self, reducer: Reducer) -> None:
-        """Move the state of its parameters to a reducer, before it reduces them.
+        """Move the state of a reducer's parameters into it, before it reduces them.
 
-        This includes states that were loaded. They stay on their rank: the server residual, what
-        this rank did not send of sums, becomes part of its residual.
+        This includes loaded states. State never changes ranks: the server residual, which is the
+        unsent remainder of this rank's sums, is folded into its own residual.
         """
         missing = [n for n in compressed_names(reducer) if self._holders.get(n) is not reducer]
         if not missing:
@@ -98,12 +105,12 @@ class Compression:
         self._holders.update(dict.fromkeys(missing, reducer))
 
     def remove_reducer(self, name: str) -> None:
-        """Forget a reducer whose parameters have their state in others, or have none."""
+        """Forget a reducer that no longer holds the state of any parameter."""
         traffic = self._reducers.pop(name).traffic()
         self._detached_traffic = Traffic(*map(add, traffic, self._detached_traffic))
 
     def detach_reducers(self) -> None:
-        """Forget all reducers after a change of the policy; keep their residuals."""
+        """Forget all reducers after a policy change, but keep their residuals."""
         for reducer in self._reducers.values():
             held = merge_server_residuals(reducer, self._held_by(reducer), self._group.comm.size)
             for name, state in held.items():
@@ -120,7 +127,7 @@ class Compression:
         return [name for name in compressed_names(reducer) if self._holders.get(name) is reducer]
 
     def _install(self, reducer: Reducer, saved: Saved) -> None:
-        """Replace states of parameters in a reducer; warn of entries that do not fit there."""
+        """Replace parameters' states in a reducer, and warn about entries that do not fit it."""
         if reducer.compression is None or not saved:
             return
         now = reducer.compression.state_dict(saved)
@@ -135,10 +142,10 @@ class Compression:
         warn_of_dropped_state(dropped, self.policy)
 
     def final_cast(self, names: Collection[str]) -> str | None:
-        """Return the name of the cast that is all that happens to these gradients from now on.
+        """Return the name of the cast, if these gradients will never need more than that.
 
-        None if they are, or may again be, compressed, or if any rank has a residual of them. A
-        state that only this rank has loaded makes no difference.
+        Returns None if they are or may again be compressed, or if any rank has a residual for them.
+        A state that only this rank has loaded does not change the result.
         """
         undecided = self.selector.deciding or self._pending.intersection(names)
         return None if undecided or not self._dense.issuperset(names) else self.policy.cast
@@ -146,21 +153,21 @@ class Compression:
     # --- agreement ------------------------------------------------------------------
 
     def agree(self, call: CallSignature) -> None:
-        """Check that all ranks are about to reduce the same bucket, with states that match.
+        """Check that all ranks are about to reduce the same bucket, with matching states.
 
         Args:
-            call: has the name of the reducer.
+            call: The signature whose name identifies the reducer.
 
         Raises:
-            MismatchError: on all ranks, if they differ.
-            OptionError: on all ranks, if they have loaded the state of another model.
+            MismatchError: On all ranks, if they differ.
+            OptionError: On all ranks, if they have loaded the state of another model.
         """
         self._group.agree(call._replace(state=self._position(call.name), rates=self.rates))
         if self._error:
             raise OptionError(self._error)
 
     def _position(self, name: str) -> str:
-        """Describe what must be the same on all ranks before a reducer reduces."""
+        """Describe the state that must be equal on all ranks before a reducer runs."""
         compression = self._reducers[name].compression
         parts = [] if compression is None else [compression.position()]
         if self._pending:
@@ -170,13 +177,13 @@ class Compression:
         return "; ".join(parts)
 
     def check_loaded(self, reducer: Reducer | None = None) -> None:
-        """Fail on all ranks if any has loaded a wrong state; all ranks call this alike.
+        """Raise on all ranks if any has loaded an invalid state. Collective.
 
         Args:
-            reducer: also check that the state fits it.
+            reducer: If given, also check that the state fits this reducer.
 
         Raises:
-            OptionError: names the rank and the fault.
+            OptionError: Names the rank and the problem.
         """
         error = self._error
         if reducer is not None and not error:
@@ -187,10 +194,10 @@ class Compression:
         self._compared = True
 
     def reject_state(self, reason: str) -> None:
-        """Let the next step fail on all ranks, as this one has loaded a wrong state.
+        """Make the next step fail on all ranks, because this rank has loaded an invalid state.
 
         Raises:
-            OptionError: at once over Horovod after the first step, as it compares no calls.
+            OptionError: Immediately, over Horovod after the first step, since it compares no calls.
         """
         if self._group.comm.negotiates and self._compared:
             raise OptionError(reason)
@@ -200,18 +207,19 @@ class Compression:
 
     @property
     def has_pending_residuals(self) -> bool:
-        """Whether residuals remain that the present policy does not keep; alike on all ranks."""
+        """Whether residuals remain that the current policy does not keep; equal on all ranks."""
         return bool(self._pending)
 
     def flush_residuals(self, results: Mapping[str, Any], op: Op, scale: float) -> None:
-        """Add pending residuals to the results of a step; all ranks call this alike.
+        """Add pending residuals to the results of a step. Collective: every rank must call it.
 
-        A result that is not finite gets its residual in a later step, and so do all while some
-        ranks have joined.
+        A result that is not finite receives its residual in a later step, as do all results while
+        any rank has joined.
 
         Args:
-            results: by name, the same on all ranks; changed in place.
-            op: how they were combined, like ``scale``.
+            results: The reduced gradients by name, the same on all ranks. They are modified in
+                place.
+            op, scale: The operation and factor with which they were reduced.
         """
         names = [name for name in results if name in self._pending and is_finite(results[name])]
         if not (names and self._group.none_joined()):
@@ -223,7 +231,7 @@ class Compression:
         self._pending.difference_update(names)
 
     def _find_pending(self, names: list[str]) -> None:
-        """Agree with all ranks on the parameters of which any has a residual."""
+        """Agree on the parameters for which any rank has a residual."""
         if not names:
             return
         residuals = [self._unattached.get(name, {}).get("residual") for name in names]
@@ -246,15 +254,15 @@ class Compression:
     # --- saving and loading ---------------------------------------------------------
 
     def state_dict(self, moving: bool = False) -> Saved:
-        """Return the state on this rank, by parameter.
+        """Return this rank's state by parameter, and the choice of ``compression="auto"``.
 
         Args:
-            moving: it will be loaded into other buckets.
+            moving: Whether the state will be loaded into differently laid out buckets.
         """
         return self._read_state(moving, lambda compression, names: compression)()
 
     def snapshot(self) -> Callable[[], Saved]:
-        """Copy the state on its device; return a function that gives the ``state_dict`` of now."""
+        """Copy the state on its device, and return a function that reads it as a ``state_dict``."""
         return self._read_state(False, BucketCompression.snapshot)
 
     def _read_state(
@@ -266,7 +274,7 @@ class Compression:
         for reducer in reducers:
             if reducer.compression is not None:
                 names = set(self._held_by(reducer))
-                # A parameter in several sets may well be loaded into other buckets.
+                # A parameter that is in several sets may be loaded into different buckets.
                 leaving = {name for name in names if moving or known[name] > 1}
                 parts.append((reducer, source_of(reducer.compression, names), names, leaving))
         unattached, choice = dict(self._unattached), self.selector.state_dict()
@@ -283,10 +291,12 @@ class Compression:
         return read
 
     def load_state_dict(self, saved: Saved) -> None:
-        """Replace the state by what ``state_dict`` returned.
+        """Load the result of ``state_dict``, before the first step or later.
 
-        Parameters that are not in ``saved`` have no residual from now on. ``attach_reducer`` moves
-        the state to the reducers, those that exist already and those to come.
+        Parameters missing from ``saved`` lose their residual, and ``attach_reducer`` moves the rest
+        into present and future reducers. All ranks must load states of the same step, or none;
+        otherwise the next step raises ``MismatchError`` on all of them. A state whose sizes differ
+        from the parameters' is rejected.
         """
         self._error = ""
         for reducer in self._reducers.values():
@@ -303,7 +313,7 @@ class Compression:
             self._install(reducer, {name: {} for name in cleared})
         for name in saved:
             self._holders.pop(name, None)
-        # Over Horovod these are dropped: a rank that alone has loaded a state would flush alone.
+        # Over Horovod these are dropped: if only one rank loaded a state, it would flush alone.
         chosen = self.selector.automatic and self.policy.auto is None
         if chosen and not self._group.comm.negotiates:
             without = {n for r in self._reducers.values() for n in names_without_residual(r)}
@@ -312,10 +322,10 @@ class Compression:
         self._drop_unattached(self._dense)
 
     def continue_from(self, other: "Compression", names: Collection[str]) -> None:
-        """Take the state, traffic and loss of another one, whose buckets were others.
+        """Take over the state, traffic and loss of another instance, whose buckets were different.
 
         Args:
-            names: of the parameters that there are now.
+            names: The names of the current parameters.
         """
         saved = other.state_dict(moving=True)
         self.load_state_dict({k: v for k, v in saved.items() if k in names or k == CHOICE_KEY})
@@ -325,12 +335,12 @@ class Compression:
     # --- the record -----------------------------------------------------------------
 
     def report_loss(self, loss: float) -> None:
-        """Give this rank's loss to the guard of compression, also of reducers to come."""
+        """Pass this rank's loss to the compression guards of present and future reducers."""
         self._loss = loss
         report_loss(self._reducers.values(), loss)
 
     def traffic(self) -> Traffic:
-        """Return steps, bytes sent and seconds waited so far."""
+        """Return the steps, bytes sent and seconds waited so far."""
         now = sum_traffic(reducer.traffic() for reducer in self._reducers.values())
         return Traffic(*map(add, now, self._detached_traffic))
 
@@ -370,15 +380,15 @@ def names_without_residual(reducer: Reducer) -> list[str]:
 def merge_server_residuals(
     reducer: Reducer, names: Collection[str], size: int, source: StateSource | None = None
 ) -> Saved:
-    """Return states in which the server residual is part of the rank's own residual.
+    """Return states in which the server residual is folded into the rank's own residual.
 
-    The server residual, what this rank did not send of the sums it makes, belongs to a shard that
-    lies elsewhere in other buckets.
+    The server residual is the unsent remainder of the shard that this rank sums. In different
+    buckets, the rank would sum a different shard.
 
     Args:
-        names: of parameters that the reducer compresses.
-        size: of the world.
-        source: has the states; by default the reducer's compression.
+        names: Parameters that the reducer compresses.
+        size: The world size.
+        source: Holds the states; the default is the reducer's compression.
     """
     if reducer.compression is None or not names:
         return {}
@@ -394,7 +404,7 @@ def _merge_server_residual(state: State, parameter: Parameter, scheme: Scheme, s
     if server is None or not server.any():
         return state
     residual = server * np.float32(size)
-    if isinstance(scheme.compressor, Sparsifier):  # They may be coefficients.
+    if isinstance(scheme.compressor, Sparsifier):  # The entries may be transform coefficients.
         coefficients, residual = residual, np.empty_like(residual)
         unit = Unit.single(parameter.name, parameter.shape)
         scheme.compressor.restore(coefficients, residual, unit)
@@ -402,12 +412,12 @@ def _merge_server_residual(state: State, parameter: Parameter, scheme: Scheme, s
 
 
 def fits(key: str, value: Array, place: Array | None) -> bool:
-    """Tell whether a saved entry fits the place that a reducer has for it."""
+    """Return whether a saved entry has the shape that a reducer expects for it."""
     return key == RESHARDED if place is None else value.shape == place.shape
 
 
 def find_size_mismatch(saved: Saved, reducer: Reducer) -> str:
-    """Describe the first entry of a parameter of another size; return "" if there is none."""
+    """Describe the first entry whose size differs from its parameter's; empty if none does."""
     for name, parameter in parameters_of(reducer).items():
         for key, value in saved.get(name, {}).items():
             if key in _FLAT_KEYS and value.size != parameter.size:
@@ -416,10 +426,10 @@ def find_size_mismatch(saved: Saved, reducer: Reducer) -> str:
 
 
 def residual_or_zeros(state: State, result: Any) -> Array:
-    """Return a copy of a residual, flat float32; zeros if the state has none.
+    """Return a flat float32 copy of a residual, or zeros if the state has none.
 
     Args:
-        result: of a reduction of the gradient, of any framework.
+        result: The reduced gradient, as a tensor of any framework.
     """
     residual = state.get("residual")
     size = math.prod(result.shape)
@@ -427,23 +437,23 @@ def residual_or_zeros(state: State, result: Any) -> Array:
 
 
 def is_finite(result: Any) -> bool:
-    """Tell whether a result of a reduction is finite."""
+    """Return whether a reduced gradient is finite."""
     return bool(abs(result).max() < math.inf)
 
 
 def add_residual(result: Any, residual: Array) -> None:
-    """Add a residual to a result of a reduction, in place."""
+    """Add a residual to a reduced gradient, in place."""
     result[...] = result + from_host(residual.reshape(tuple(result.shape)), result)
 
 
 def zero_state(places: State) -> State:
-    """Return zeros for all that belongs to the parameter itself: no residual, no momentum."""
+    """Return zeros for a parameter's own entries, such as its residual and momentum."""
     others = (*COMMON_KEYS, "state.")
     return {k: np.zeros_like(v) for k, v in places.items() if not k.startswith(others)}
 
 
 def restore_state(reducer: Reducer, saved: Saved, unused: Collection[str]) -> None:
-    """Restore the state of gradients that no rank has: what was sent of them is discarded."""
+    """Restore the state of parameters for which no rank had a gradient, undoing the step."""
     restored = {
         name: {key: value for key, value in state.items() if key not in COMMON_KEYS}
         for name, state in saved.items()
@@ -454,7 +464,7 @@ def restore_state(reducer: Reducer, saved: Saved, unused: Collection[str]) -> No
 
 
 def warn_of_dropped_state(dropped: Mapping[str, State], policy: Policy) -> None:
-    """Warn of states that have no place under the policy in force."""
+    """Warn about loaded states that the current policy cannot use."""
     lost = {
         name: keys
         for name, state in dropped.items()
@@ -463,9 +473,9 @@ def warn_of_dropped_state(dropped: Mapping[str, State], policy: Policy) -> None:
     if lost:
         first = next(iter(lost))
         log.warning(
-            "the state of compression of %d parameters (first %r: %s) has no place under the "
-            "compression that they have now (%s), and is dropped; load it under the one with "
-            "which it was saved",
+            "the compression state of %d parameters (first %r: %s) does not fit their current "
+            "compression (%s), and is dropped; load it with the compression that it was saved "
+            "with",
             len(lost),
             first,
             ", ".join(lost[first]),
@@ -474,11 +484,11 @@ def warn_of_dropped_state(dropped: Mapping[str, State], policy: Policy) -> None:
 
 
 def warn_of_unused_state(saved: Saved) -> None:
-    """Warn of a state that is loaded where nothing is compressed."""
+    """Warn that a compression state was loaded into an optimizer that compresses nothing."""
     if any(state for name, state in saved.items() if name != CHOICE_KEY):
         log.warning(
-            "the state of compression of %d parameters is dropped: this optimizer compresses "
-            "nothing (there is one rank, or op or compression have no state); its residuals are "
-            "lost",
+            "the compression state of %d parameters is dropped: this optimizer compresses "
+            "nothing (there is one rank, or its op or compression has no state); the residuals "
+            "are lost",
             len(saved),
         )

@@ -1,4 +1,4 @@
-"""The options that optimizers and tapes of all frameworks share, checked before training."""
+"""Validate the options that the optimizers and tapes of all frameworks share."""
 
 import functools
 import itertools
@@ -19,7 +19,7 @@ log = logging.getLogger("hpc_dl.compress")
 
 
 class GradientOptions(NamedTuple):
-    """How an optimizer or a tape combines gradients; made by ``gradient_options``."""
+    """The validated reduction options of an optimizer or tape; see ``gradient_options``."""
 
     op: Op
     compression: Any
@@ -32,12 +32,12 @@ class GradientOptions(NamedTuple):
 
     @property
     def takes_momentum(self) -> bool:
-        """Whether compression applies the momentum, also on one rank, instead of the optimizer."""
+        """Whether the compression applies momentum instead of the optimizer, even on one rank."""
         return isinstance(self.compression, Policy) and self.compression.takes_momentum
 
     @property
     def combines(self) -> bool:
-        """Whether this rank combines gradients; a single rank does if it applies momentum."""
+        """Whether this rank reduces gradients; a lone rank does if that applies momentum."""
         several = not self.process_set.is_single()
         return self.process_set.included() and (several or self.takes_momentum)
 
@@ -51,10 +51,10 @@ def gradient_options(
     process_set: ProcessSet,
     guard: bool,
 ) -> GradientOptions:
-    """Check the options of Horovod's ``DistributedOptimizer`` and ``DistributedGradientTape``.
+    """Validate the options of ``DistributedOptimizer`` and ``DistributedGradientTape``.
 
     Raises:
-        OptionError: a bad value, or two options that exclude each other.
+        OptionError: A value is invalid, or two options are incompatible.
     """
     try:
         op = Op(op)
@@ -68,7 +68,7 @@ def gradient_options(
         raise OptionError(f"gradient_predivide_factor={predivide}; give a number > 0")
     if predivide != 1.0 and op is not Op.AVERAGE:
         raise OptionError(
-            f"gradient_predivide_factor={predivide} goes with op=Average only; got op={op.value}"
+            f"gradient_predivide_factor={predivide} requires op=Average; got op={op.value}"
         )
     return GradientOptions(
         op, compression, predivide, sparse_as_dense, _groups(groups), process_set, guard
@@ -95,14 +95,14 @@ def _groups(groups: Any) -> int | tuple[tuple[Any, ...], ...]:
 def group_names(
     groups: int | tuple[tuple[Any, ...], ...], names: Sequence[str], variables: Sequence[Any]
 ) -> tuple[Names, ...]:
-    """Return the names of the gradients that are sent together.
+    """Return the names of the gradients in each group that shares a bucket.
 
     Args:
-        groups: a number of groups, or the variables of each.
-        names: of ``variables``, whose gradients are reduced.
+        groups: A number of groups, or the variables of each group.
+        names: The names of ``variables``, whose gradients are reduced.
 
     Raises:
-        OptionError: a variable that is in two groups.
+        OptionError: A variable is in two groups.
     """
     if isinstance(groups, int):
         if groups == 0:
@@ -118,22 +118,19 @@ def group_names(
     flat = [name for group in resolved for name in group]
     twice = next((name for name in flat if flat.count(name) > 1), None)
     if twice is not None:
-        raise OptionError(f"groups: {twice!r} is in two groups; a variable goes in one")
+        raise OptionError(f"groups: {twice!r} is in two groups; list each variable only once")
     return resolved
 
 
 def gradient_compression(given: Any, casts: Mapping[Any, str]) -> Any:
-    """Resolve the user's ``compression`` of gradients.
+    """Resolve the ``compression`` argument to a ``Policy`` or a Horovod-style compressor.
 
     Args:
-        given: what ``policy_of`` accepts, or a class with ``compress`` and ``decompress``.
-        casts: the compressor that each of Horovod's classes stands for, by name.
-
-    Returns:
-        A ``Policy``, or the class.
+        given: Anything that ``policy_of`` accepts, or a class with ``compress`` and ``decompress``.
+        casts: Maps each of Horovod's classes to the name of the equivalent compressor.
 
     Raises:
-        OptionError: something else, or a bad name or option.
+        OptionError: The value has an unsupported type, or an invalid name or option.
     """
     if isinstance(given, type) and given in casts:
         return policy_of(casts[given])
@@ -143,7 +140,7 @@ def gradient_compression(given: Any, casts: Mapping[Any, str]) -> Any:
 
 
 def host_policy(compression: Any) -> Policy:
-    """Return the policy for compressors on the host; DENSE for a cast, which frameworks do."""
+    """Return the policy for compressors on the host; DENSE for casts, which adapters apply."""
     if isinstance(compression, Policy) and compression.cast is None:
         return compression
     return DENSE
@@ -158,13 +155,13 @@ def compresses_on_device(policy: Policy, rank: int) -> bool:
 
 
 def compatible_compression(optimizer: compatibility.OptimizerTraits, compression: Any) -> Any:
-    """Return the compression adapted to an optimizer; warn if it may not converge.
+    """Adapt a compression to an optimizer, and warn if the pair may not converge.
 
     Args:
-        compression: a ``Policy``, or a class of the user's own, which is not checked.
+        compression: A ``Policy``, or a user's own class, which is not checked.
 
     Raises:
-        OptionError: a pair that is known not to converge.
+        OptionError: The pair is known not to converge.
     """
     if not isinstance(compression, Policy):
         return compression
@@ -177,24 +174,24 @@ def compatible_compression(optimizer: compatibility.OptimizerTraits, compression
 
 @functools.cache
 def _warn(text: str) -> None:
-    """Log a warning once in a process."""
+    """Log a warning once per process."""
     log.warning("%s", text)
 
 
 def check_shared_momentum(name: str, given: Any, op: Op, predivide: float) -> None:
-    """Check the options of a distributed optimizer that shares its momentum.
+    """Validate the options with which a 1-bit optimizer is wrapped.
 
     Args:
-        name: of the optimizer.
-        given: the compression that ``DistributedOptimizer`` was given.
+        name: The optimizer's class name.
+        given: The compression passed to ``DistributedOptimizer``.
 
     Raises:
-        OptionError: an option that excludes it.
+        OptionError: An option is incompatible with the optimizer.
     """
     if not isinstance(given, Policy) or given.rules or given.auto is not None:
         raise OptionError(
-            f"{name} brings its compression along; write {name}(..., compression='onebit') and "
-            "no compression in DistributedOptimizer"
+            f"{name} has its own compression; write {name}(..., compression='onebit'), and pass "
+            "no compression to DistributedOptimizer"
         )
     if op is not Op.AVERAGE or predivide != 1:
         raise OptionError(
@@ -208,13 +205,13 @@ class Gradient(NamedTuple):
 
     name: str
     value: Any
-    """A tensor of the framework, dense or sparse, or None where there is none."""
+    """A dense or sparse framework tensor, or None if there is no gradient."""
     source: Any
-    """A variable, or a tensor."""
+    """The variable or tensor with respect to which the gradient was taken."""
 
 
 def unique_names(names: Sequence[str]) -> list[str]:
-    """Number names that occur more than once."""
+    """Append a number to each repeated name."""
     seen: dict[str, int] = {}
     result = []
     for name in names:
@@ -224,9 +221,9 @@ def unique_names(names: Sequence[str]) -> list[str]:
 
 
 def is_overwritten_by_gradient(source: Any) -> bool:
-    """Tell whether Keras replaces a variable by its gradient.
+    """Return whether Keras replaces a variable with its gradient.
 
-    Such variables are scales of float8 and running maxima. Ranks combine them by their maximum, as
-    Keras combines the passes that it accumulates.
+    Such variables are float8 scales and running maxima. They are reduced by maximum, which is also
+    how Keras accumulates them over backward passes.
     """
     return bool(getattr(source, "overwrite_with_gradient", False))

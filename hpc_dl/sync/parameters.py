@@ -1,4 +1,4 @@
-"""Which variables all ranks train alike, and which each rank trains by itself."""
+"""Compare parameters across ranks, and track the variables that each rank trains locally."""
 
 import json
 import logging
@@ -19,13 +19,13 @@ from hpc_dl.world.process_sets import ProcessSet
 
 log = logging.getLogger("hpc_dl")
 _KERAS_NUMBERS_LAYERS = (
-    ". Keras numbers layers as they are made, and one of these ranks has made others before: give "
-    "layers names, or let BroadcastGlobalVariablesCallback give all ranks the model of one"
+    ". Keras numbers layers as they are created, and one of these ranks created others earlier: "
+    "name the layers, or let BroadcastGlobalVariablesCallback copy one rank's model to all"
 )
 
 
 class ParameterSpec(NamedTuple):
-    """What ranks compare of a parameter."""
+    """The name, shape and dtype of a parameter, which must be equal on all ranks."""
 
     name: str
     shape: tuple[int, ...]
@@ -36,13 +36,10 @@ class ParameterSpec(NamedTuple):
 
 
 def check_parameters(group: Group, parameters: Sequence[ParameterSpec]) -> str:
-    """Compare the names, shapes and types of parameters over the ranks.
-
-    Returns:
-        A digest of them, the same on all ranks.
+    """Compare the names, shapes and dtypes of parameters across ranks, and return their digest.
 
     Raises:
-        MismatchError: on all ranks; names the first parameters that differ, of both ranks.
+        MismatchError: On all ranks; names the first parameter that differs, on two ranks.
     """
     comm, text = group.comm, json.dumps(parameters)
     group.agree(CallSignature("parameters", "parameters"))
@@ -78,51 +75,51 @@ def _difference(first: list[ParameterSpec], second: list[ParameterSpec], rank: i
 
 
 def _without_numbers(parameter: ParameterSpec) -> ParameterSpec:
-    """Return a parameter without the numbers that Keras puts into names."""
+    """Return a parameter without the numeric suffixes that Keras adds to names."""
     return parameter._replace(name=re.sub(r"_\d+(?=[/_]|$)", "", parameter.name))
 
 
 class DeferredReplicaGuard:
-    """Compares the ranks' parameters where only the reduction of gradients is seen, not the step.
+    """A replica guard for adapters that see the gradient reduction but not the optimizer step.
 
-    It compares at the next reduction, when the step before it is complete on all ranks. So the
-    first comparison comes after a broadcast of the initial parameters that follows the first
-    batch, as in Horovod's scripts.
+    It compares parameters at the next reduction, when the previous step is complete on all ranks.
+    The first check therefore comes after a broadcast of the initial parameters that follows the
+    first batch, as in Horovod's scripts.
     """
 
     def __init__(self, group: Group, enabled: bool = True):
-        """Begin to count steps; all ranks of ``group`` make their guards in the same order."""
+        """Start counting steps. All ranks of ``group`` must create guards in the same order."""
         self._group, self._enabled = group, enabled
         self._count = group.counter("reductions")
         self._steps = 0
 
     def due(self) -> bool:
-        """Count a reduction; tell whether to compare the parameters before its step."""
+        """Count a reduction, and return whether to compare the parameters before its step."""
         self._steps = self._count() - 1
         return self._enabled and is_due(self._steps)
 
     def compare(self, named: NamedArrays) -> None:
-        """Compare parameters over the ranks, unless some have joined (run out of batches).
+        """Compare parameters across ranks, unless any rank has joined.
 
         Raises:
-            ReplicaDivergenceError: on all ranks; names the first parameter that differs.
+            ReplicaDivergenceError: On all ranks; names the first parameter that differs.
         """
         if self._group.none_joined():
             check_replicas(self._group.comm, named, self._steps)
 
 
 class LocalVariables:
-    """Variables that each rank trains by itself: their gradients are not combined.
+    """A set of variables that each rank trains locally, without reducing their gradients.
 
-    Frameworks' variables are not hashable, so they are compared by identity.
+    Framework variables are not hashable, so they are compared by identity.
     """
 
     def __init__(self, process_set: ProcessSet, scale: bool):
-        """Begin with none.
+        """Create an empty set.
 
         Args:
-            scale: divide local gradients by the number of ranks, as averaging divides the
-                others, so that both mean the same loss.
+            scale: Whether to divide local gradients by the world size, as averaging does to the
+                others, so that both belong to the same loss.
         """
         self._process_set, self._scale = process_set, scale
         self._members: dict[int, Any] = {}
@@ -140,8 +137,8 @@ class LocalVariables:
         """Return the gradient that the optimizer applies to a local variable.
 
         Args:
-            count_ranks: returns the number of ranks of a set as a divisor of a tensor, for a graph
-                that keeps no number.
+            count_ranks: Returns the size of a process set as a divisor for a tensor, for graphs
+                that must not capture a constant.
         """
         if not self._scale or not self._process_set.included():
             return gradient
@@ -155,13 +152,13 @@ class LocalVariables:
 
 
 def local_weights(layer: Any) -> list[Any]:
-    """Return the variables of a Keras layer that the user has made local.
+    """Return the trainable variables of a Keras layer that the user has declared local.
 
     Raises:
-        OptionError: it is no layer, or is not built: its variables do not exist yet.
+        OptionError: The argument is not a layer, or has not been built.
     """
     if not hasattr(layer, "trainable_weights"):
-        raise OptionError(f"local_layers: {layer!r} is no layer; give Keras layers")
+        raise OptionError(f"local_layers: {layer!r} is not a layer; pass Keras layers")
     if not layer.built:
         raise OptionError(
             f"local_layers: {layer!r} has no variables yet; build it first, with "
@@ -171,13 +168,13 @@ def local_weights(layer: Any) -> list[Any]:
 
 
 def unwrap_variable(variable: Any) -> Any:
-    """Return the framework's variable inside a Keras variable, whose values may be on their way."""
+    """Return the backend variable inside a Keras variable, without waiting for its values."""
     inner = getattr(variable, "_value", None)
     return up_to_date(variable) if inner is None else inner
 
 
 def up_to_date(variable: Any) -> Any:
-    """Return the same to read or to assign it: a sharded optimizer may have to complete it."""
+    """Return the backend variable for reading or assigning, once a sharded update is complete."""
     inner = getattr(variable, "value", None)
     return variable if inner is None or callable(inner) else inner
 
@@ -185,9 +182,9 @@ def up_to_date(variable: Any) -> Any:
 def warn_of_constants(
     names: Sequence[str], before: Sequence[Array], after: Sequence[Array]
 ) -> None:
-    """Warn of Keras layers that a broadcast of their variables does not change.
+    """Warn about Keras layers on which a broadcast of their variables has no effect.
 
-    Normalization computes constants from its variables, and keeps those of the old values.
+    ``Normalization`` derives constants from its variables, and keeps those of the old values.
     """
     paths = [name.removesuffix(":0") for name in names]
     changed = {
@@ -198,8 +195,8 @@ def warn_of_constants(
     for layer in sorted(changed):
         if f"{layer}/count" in paths:
             log.warning(
-                "broadcast_variables() has changed what layer %r had adapted to, and the layer has "
-                "made constants of the old values: call its finalize_state(), or use "
-                "hpc_dl.keras.broadcast_global_variables(root_rank, model), which does",
+                "broadcast_variables() changed the adapted statistics of layer %r, but the layer "
+                "has cached constants from the old values: call its finalize_state(), or use "
+                "hpc_dl.keras.broadcast_global_variables(root_rank, model), which does so",
                 layer,
             )

@@ -1,9 +1,8 @@
-"""Reduce gradients in fusion buckets, each as soon as it is full.
+"""Reduce gradients in fusion buckets, overlapped with the backward pass.
 
-Buckets go out in one fixed order on all ranks, whatever the order in which gradients become ready,
-so ranks can never wait for each other in different buckets.
-
-``make_reducer`` plans the buckets of a set of gradients and makes the reducer that fills them.
+Buckets are reduced in one fixed order on all ranks, regardless of the order in which gradients
+become ready, so two ranks never wait for each other in different buckets. ``make_reducer`` plans
+the buckets of a set of gradients and creates their ``Reducer``.
 """
 
 import functools
@@ -30,10 +29,10 @@ from hpc_dl.world.group import as_elastic
 
 
 class RepeatableStep:
-    """Keeps what a rank adds to a step until all ranks have the step's result.
+    """Repeats the reduction of a step if a rank fails before all ranks have the result.
 
-    Buckets are reduced in place, so this needs as much memory as they do, and the time of a copy.
-    On an accelerator all copies stay on the device, and the host waits once, in ``finish``.
+    Buckets are reduced in place, so this keeps a copy of each, which doubles their memory. On an
+    accelerator the copies stay on the device, and the host waits once, in ``finish``.
     """
 
     def __init__(
@@ -43,32 +42,32 @@ class RepeatableStep:
         compression: BucketCompression | None,
         confirm: Callable[[bool], bool],
     ):
-        """Allocate the copies.
+        """Track the given buckets; their copies are allocated on first use.
 
         Args:
-            buffers: the buckets, flat.
-            confirm: tells whether all ranks have the result of a step, where this one has it or
-                not; the answer is the same on all.
+            buffers: The flat buckets.
+            confirm: Takes whether this rank has the result of a step, and returns whether all ranks
+                have it. The answer is the same on every rank.
         """
         self._comm, self._buffers, self._confirm = comm, buffers, confirm
         self._compression = compression
         self._copies: dict[int, Any] = {}
         self._saved: Any = None
-        """The state of compression before the step."""
+        """The compression state before the step."""
         self._members: tuple[int, ...] = ()
-        """Those with whom the first bucket of the step was reduced."""
+        """The members with which the first bucket of the step was reduced."""
         self._restarted_for = comm.members
-        """Those among whom compression divides its work."""
+        """The members for which the compression's shards were laid out."""
         self._failed = False
 
     def reduce(self, bucket: int, reduce: Callable[[int], None]) -> None:
-        """Reduce a bucket, unless a rank is lost: then ``finish`` does it."""
+        """Reduce a bucket; after a rank failure, ``finish`` reduces it again."""
         if not self._comm.repeats:
             self._comm.attempt(lambda: reduce(bucket))  # without waiting for the device
             return
         if not self._members:
             self._begin()
-        elif self._members != self._comm.members:  # another call has met a loss
+        elif self._members != self._comm.members:  # Another call has detected a rank failure.
             self._failed = True
         self._keep(bucket)
         if not self._failed:
@@ -78,7 +77,7 @@ class RepeatableStep:
                 self._failed = True
 
     def finish(self, reduce: Callable[[int], None]) -> None:
-        """Return when all ranks have the result of the step."""
+        """Block until all ranks have the result of the step, repeating it if necessary."""
         if not self._comm.repeats:
             # An aborted collective leaves garbage, which must not reach the next commit.
             self._comm.complete(lambda: None)
@@ -96,7 +95,7 @@ class RepeatableStep:
         self._members = ()
 
     def _begin(self) -> None:
-        """Keep the state of compression, and fit it to the ranks that there are now."""
+        """Snapshot the compression state, and adapt it to the current members."""
         self._members = self._comm.members
         if self._compression is not None:
             self._saved = self._compression.snapshot()
@@ -116,15 +115,15 @@ class RepeatableStep:
             self._compression.note_gradient(bucket)
 
 
-#: Below this many bytes in all there is nothing to overlap: one reduction at the end of
-#: backward costs less than handing buckets to another thread.
+#: Below this total size there is nothing to overlap: one reduction at the end of backward costs
+#: less than handing buckets to another thread.
 OVERLAP_BYTES = 1 << 20
-#: Nothing is compressed.
+#: The policy that compresses nothing.
 DENSE = Policy(())
 
 
 class Reducer:
-    """Reduces a fixed set of buckets, step after step."""
+    """Reduces a fixed set of fusion buckets in every step."""
 
     def __init__(
         self,
@@ -140,24 +139,24 @@ class Reducer:
         confirm: Callable[[bool], bool] | None = None,
         skip_agreement: Callable[[], bool] = bool,
     ):
-        """Allocate the buckets; all ranks call this alike.
+        """Allocate the buckets. Collective: every rank must call it.
 
         Args:
-            comm: the ranks that reduce together.
-            layout: which parameter lies where.
-            op: how the ranks' values are combined.
-            scale: a factor on the result.
-            buffers: one flat buffer for each bucket, for memory of a GPU; by default NumPy
-                arrays from ``comm.allocate``, in which reduction is fastest.
-            agree: called before each bucket, in the order of the collectives, to check that
-                all ranks are about to reduce it.
-            name: the same on all ranks; Horovod recognises the buckets by it.
-            compression: averages the buckets that it covers.
-            dense_bytes: of the gradients in their own types, for ``traffic``; by default those
-                of the buckets.
-            confirm: as for ``RepeatableStep``, where ranks may be lost.
-            skip_agreement: returns whether a bucket on a device, other than the first of a step,
-                may be reduced without ``agree``.
+            comm: The ranks that reduce together.
+            layout: The position of each parameter in the buckets.
+            op: The reduction operation.
+            scale: A factor applied to the result.
+            buffers: One flat buffer per bucket, for example on a GPU. The default is NumPy arrays
+                from ``comm.allocate``, in which reduction is fastest.
+            agree: Called before each bucket, in the order of the collectives, to check that all
+                ranks are about to reduce it.
+            name: Identifies the buckets to Horovod; must be the same on all ranks.
+            compression: Averages the buckets that it covers.
+            dense_bytes: The size of the gradients in their own dtypes, for ``traffic``. The default
+                is the size of the buckets.
+            confirm: Used in elastic jobs; see ``RepeatableStep``.
+            skip_agreement: Returns whether a device bucket, other than the first of a step, may be
+                reduced without ``agree``.
         """
         self.layout = layout
         self.buffers: list[Any] = (
@@ -212,7 +211,7 @@ class Reducer:
         """Whether the ranks have agreed on a bucket of this step."""
 
     def views(self) -> dict[str, Any]:
-        """Return each parameter's part of its bucket, flat, by name."""
+        """Return each parameter's flat view into its bucket, by name."""
         return {
             parameter.name: buffer[offset : offset + parameter.size]
             for bucket, buffer in zip(self.layout.buckets, self.buffers, strict=True)
@@ -220,9 +219,9 @@ class Reducer:
         }
 
     def can_reduce_in_place(self, bucket: int) -> bool:
-        """Tell whether ``ready`` may take a gradient itself instead of its copy in ``bucket``.
+        """Return whether ``ready`` accepts a gradient itself instead of its copy in ``bucket``.
 
-        Horovod copies what it fuses, so another copy into a bucket gains nothing.
+        Horovod copies the tensors that it fuses, so another copy into a bucket gains nothing.
         """
         alone = len(self.layout.buckets[bucket].parameters) == 1
         return self._comm.negotiates and alone and self._compression_of(bucket) is None
@@ -231,11 +230,11 @@ class Reducer:
 
     @renamed_keywords(instead="gradient")
     def ready(self, bucket: int, gradient: Any = None) -> None:
-        """Count one more gradient of ``bucket`` as ready; start the buckets that are full.
+        """Mark one more gradient of ``bucket`` as ready, and start the buckets that are full.
 
         Args:
-            gradient: reduced in place this time, instead of the bucket: flat, of its type and
-                length. Only where ``can_reduce_in_place`` is true.
+            gradient: A flat tensor of the bucket's dtype and length, which is reduced in place
+                instead of the bucket in this step. Allowed only if ``can_reduce_in_place`` is true.
         """
         self._pending[bucket] -= 1
         compression = self._compression_of(bucket)
@@ -248,9 +247,9 @@ class Reducer:
                 self._start(self._next)
 
     def finish(self) -> None:
-        """Reduce the remaining buckets and wait for all; they then hold the results.
+        """Reduce the remaining buckets, and wait until all of them hold their results.
 
-        A gradient that was not reported ready counts with the values in its place.
+        A gradient that was not marked as ready contributes whatever its view contains.
         """
         begin = time.perf_counter()
         if self._timer is not None:
@@ -288,7 +287,7 @@ class Reducer:
             self.finish()
 
     def reduce_zeros(self) -> None:
-        """Reduce the next bucket with zeros, after ``agree``: for a rank that has joined."""
+        """Contribute zeros to the next bucket, after ``agree``, on a rank that has joined."""
         if self.compression is not None and not self.compression.can_reduce_zeros:
             raise RanksJoinedError(
                 "1-bit optimizers count their own steps, so a rank that has joined cannot take "
@@ -305,7 +304,7 @@ class Reducer:
     serve = reduce_zeros  # its name in the first release
 
     def traffic(self) -> Traffic:
-        """Return steps, bytes sent and seconds waited so far."""
+        """Return the steps, bytes sent and seconds waited so far."""
         buckets = enumerate(self.layout.buckets)
         plain = sum(bucket.nbytes for i, bucket in buckets if self._compression_of(i) is None)
         sent = self._bytes + self._steps * allreduce_bytes(plain, self._comm.size)
@@ -313,7 +312,7 @@ class Reducer:
         return Traffic(self._steps, sent, self._waited, self._steps * dense)
 
     def _compression_of(self, bucket: int) -> BucketCompression | None:
-        """Return the compression of a bucket, None for an all-reduce."""
+        """Return the compression of a bucket, or None if it is all-reduced."""
         if self.compression is not None and self.compression.covers(bucket):
             return self.compression
         return None
@@ -366,20 +365,20 @@ def make_reducer(
     device: Any = None,
     skip_agreement: Callable[[], bool] = bool,
 ) -> Reducer:
-    """Make a reducer; all ranks call this alike.
+    """Plan buckets and create their reducer. Collective: every rank must call it.
 
     Args:
-        parameters: with the types of their gradients, in the order in which these become
+        parameters: The gradients' names, shapes and dtypes, in the order in which they become
             ready.
-        capacity: bytes at which a bucket is closed.
-        policy: which gradients are compressed how; they lie in buckets of their own.
-        groups: names of gradients that are sent together.
-        make_buffers: makes a flat buffer for each bucket of a layout.
-        scale, agree, confirm, name, skip_agreement: as for ``Reducer``.
-        clock, device: as for ``BucketCompression``.
+        capacity: The size in bytes at which a bucket is closed.
+        policy: The compression of each gradient. Compressed gradients get separate buckets.
+        groups: Names of gradients that must share a bucket.
+        make_buffers: Allocates a flat buffer for each bucket of a layout.
+        scale, agree, confirm, name, skip_agreement: See ``Reducer``.
+        clock, device: See ``BucketCompression``.
 
     Raises:
-        OptionError: compression of anything but an average or a sum.
+        OptionError: Compression is combined with an op other than average or sum.
     """
     layout, schemes, _ = plan_buckets(
         parameters, capacity, policy, groups, plain, device is not None
@@ -406,13 +405,9 @@ def make_reducer(
 
 
 def check_op(op: Op) -> None:
-    """Refuse compression of results that are neither averages nor sums.
-
-    Raises:
-        OptionError: another op than AVERAGE and SUM.
-    """
+    """Raise an ``OptionError`` unless ``op`` supports compression, as AVERAGE and SUM do."""
     if op not in (Op.AVERAGE, Op.SUM):
-        raise OptionError(f"compression goes with op=Average or Sum; got op={op.value}")
+        raise OptionError(f"compression requires op=Average or Sum; got op={op.value}")
 
 
 class BucketPlan(NamedTuple):
@@ -420,9 +415,9 @@ class BucketPlan(NamedTuple):
 
     layout: BucketLayout
     schemes: tuple[Scheme | None, ...]
-    """For each bucket; None for an all-reduce."""
+    """The compression of each bucket; None for a plain all-reduce."""
     casts: tuple[bool, ...]
-    """For each bucket, whether any of its gradients has another type than the bucket."""
+    """For each bucket, whether any of its gradients has a different dtype than the bucket."""
 
 
 def plan_buckets(
@@ -433,15 +428,15 @@ def plan_buckets(
     plain: Collection[str] = (),
     overfill: bool = False,
 ) -> BucketPlan:
-    """Decide which gradients are sent together, and how.
+    """Assign gradients to buckets, and choose each bucket's wire format.
 
     Args:
-        parameters: with the types of their gradients, in the order in which these become
+        parameters: The gradients' names, shapes and dtypes, in the order in which they become
             ready.
-        capacity: bytes at which a bucket is closed.
-        groups: names of gradients that are sent together.
-        plain: names of parameters that are sent as they are, whatever the policy.
-        overfill: as for ``hpc_dl.arrays.plan``.
+        capacity: The size in bytes at which a bucket is closed.
+        groups: Names of gradients that must share a bucket.
+        plain: Names of gradients that are never compressed or cast.
+        overfill: See ``hpc_dl.arrays.plan``.
     """
     formats = {
         p.name: WireFormat(p.dtype, None)
@@ -461,20 +456,20 @@ def plan_buckets(
 
 
 def state_of(reducers: Iterable[Reducer]) -> Saved:
-    """Return what compression keeps between steps, by parameter."""
+    """Return the compression state of some reducers, by parameter."""
     compressions = [r.compression for r in reducers if r.compression is not None]
     return {name: state for c in compressions for name, state in c.state_dict().items()}
 
 
 def load_state(reducers: Iterable[Reducer], saved: Saved) -> None:
-    """Restore what ``state_of`` returned."""
+    """Load a compression state that ``state_of`` returned."""
     for reducer in reducers:
         if reducer.compression is not None:
             reducer.compression.load_state_dict(saved)
 
 
 def report_loss(reducers: Iterable[Reducer], loss: float) -> None:
-    """Give this rank's loss to the guard of compression."""
+    """Pass this rank's loss to the compression guards of some reducers."""
     for reducer in reducers:
         if reducer.compression is not None:
             reducer.compression.guard.loss = loss

@@ -1,7 +1,7 @@
-"""The fusion buckets of one optimizer or tape, for adapters that pass lists of gradients.
+"""A cache of reducers for adapters that pass lists of gradients, such as Keras and TensorFlow.
 
-The buckets are planned when a set of gradients first comes. All ranks see it in the same step, or
-learn there which gradient differs.
+Buckets are planned the first time that a set of gradients appears. All ranks must see that set in
+the same step; otherwise they raise an error that names the first gradient that differs.
 """
 
 import time
@@ -22,16 +22,16 @@ from hpc_dl.sync.step_end import StepEnd
 from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.group import Group
 
-#: Bytes at which a bucket is closed.
+#: The bucket size in bytes on the host.
 BUCKET_BYTES = 8 << 20
-#: Bytes at which a bucket on an accelerator is closed: DDP's default.
+#: The bucket size in bytes on an accelerator, which is DDP's default.
 DEVICE_BUCKET_BYTES = 25 << 20
-#: Bytes at which a bucket is closed over Horovod, which fuses small buckets itself.
+#: The bucket size in bytes over Horovod, which fuses small buckets itself.
 BUCKET_BYTES_NEGOTIATED = 256 << 10
 
 
 class ReducerCache:
-    """The reducers of one optimizer or tape: one for each set of gradients so far."""
+    """Holds one ``Reducer`` for each set of gradients that an optimizer or tape has reduced."""
 
     def __init__(
         self,
@@ -42,13 +42,13 @@ class ReducerCache:
         policy: Policy = DENSE,
         every_step: bool = False,
     ):
-        """Begin with none.
+        """Create an empty cache.
 
         Args:
-            label: names the optimizer, the same on all ranks and different for each.
-            scale: a factor on the result.
-            policy: which gradients are compressed how.
-            every_step: ``finish`` ends each training step, which may then be measured.
+            label: Names the optimizer. It must be unique, and the same on all ranks.
+            scale: A factor applied to the result.
+            policy: The compression of each gradient.
+            every_step: Whether ``finish`` ends every training step, so that steps can be recorded.
         """
         self.group, self._given_label = group, label
         self.label = group.name(label, None)
@@ -58,11 +58,11 @@ class ReducerCache:
         self._agreed: set[tuple[Parameter, ...]] = set()
         self._step: int | None = None
         self.compression = Compression(group, policy)
-        """Has the state to save, the traffic, and the guard that takes losses."""
+        """The compression state, traffic counters and compression guard of all reducers."""
         self._end = StepEnd(group, self.compression, records=every_step)
 
     def set_step(self, number: int | None) -> None:
-        """Set the number of the optimizer's step; if never or None, steps are counted here."""
+        """Set the optimizer's step number; with None, the default, steps are counted here."""
         self._step = number
 
     def find(
@@ -72,18 +72,18 @@ class ReducerCache:
         device: Any = None,
         make_buffers: Callable[[BucketLayout], list[Any]] | None = None,
     ) -> "Buckets":
-        """Return the buckets for these gradients; all ranks call this alike.
+        """Return the buckets for a set of gradients. Collective: every rank must call it.
 
         Args:
-            groups: names of gradients that are sent together.
-            device: of torch, on which the gradients are; with ``make_buffers``, buckets are
+            groups: Names of gradients that must share a bucket.
+            device: The ``torch.device`` of the gradients. With ``make_buffers``, buckets are
                 compressed there.
-            make_buffers: makes a flat buffer for each bucket of a layout; by default they
-                are in the memory in which the communicator reduces fastest.
+            make_buffers: Allocates a flat buffer for each bucket of a layout. The default is the
+                host memory in which the communicator reduces fastest.
 
         Raises:
-            MismatchError: on all ranks, the first time that they pass different gradients.
-            OptionError: on all ranks, if any has loaded the state of another model.
+            MismatchError: On all ranks, the first time that they pass different gradients.
+            OptionError: On all ranks, if any has loaded the state of another model.
         """
         self._follow_new_ranks()
         key = (parameters, groups, device)
@@ -94,13 +94,14 @@ class ReducerCache:
         return found
 
     def finish(self, reducer: Reducer, began: float | None = None) -> None:
-        """Reduce what is left in a reducer's buckets, and wait for the results.
+        """Reduce the remaining buckets of a reducer, wait for the results, and end the step.
 
-        With ``compression="auto"`` all reducers are made anew in the step that decides: in the
-        next one some ranks may have joined, which cannot take part in that.
+        With ``compression="auto"``, all reducers are rebuilt in the step that decides. By the next
+        step some ranks may have joined, and could not take part in that.
 
         Args:
-            began: when this rank has come to the reduction, if it has met the others before.
+            began: When this rank reached the reduction, if it has synchronized with the others
+                since.
         """
         compression, device = self.compression, reducer.device
         began = time.perf_counter() if began is None else began
@@ -119,7 +120,7 @@ class ReducerCache:
                 self._known[key] = self._make(*key, buckets.make_buffers)
 
     def _follow_new_ranks(self) -> None:
-        """Make all reducers anew if ranks have joined the job, which have none of these."""
+        """Discard all reducers if new ranks have been admitted, since those have none."""
         admission = self.group.generation
         if admission != self._admission:
             self._admission = admission
@@ -129,10 +130,10 @@ class ReducerCache:
             self._agreed.clear()
 
     def agree(self, parameters: tuple[Parameter, ...]) -> str:
-        """Check that all ranks reduce these gradients; return a digest of them.
+        """Check that all ranks reduce the same gradients, and return a digest of them.
 
         Raises:
-            MismatchError: on all ranks; names the first that differs.
+            MismatchError: On all ranks; names the first gradient that differs.
         """
         self.group.agree(CallSignature("plan", self.label))
         policy = self.compression.policy
@@ -140,10 +141,10 @@ class ReducerCache:
         return check_parameters(self.group, specs)
 
     def agree_once(self, parameters: tuple[Parameter, ...]) -> None:
-        """Like ``agree``, but only the first time; for gradients that need no buckets.
+        """Call ``agree`` the first time only, for gradients that need no buckets.
 
         Raises:
-            OptionError: on all ranks, if any has loaded the state of another model.
+            OptionError: On all ranks, if any has loaded the state of another model.
         """
         self._follow_new_ranks()
         if parameters not in self._agreed:
@@ -187,7 +188,7 @@ class ReducerCache:
 
 
 class BucketView(NamedTuple):
-    """Where a gradient lies: the number of its bucket, and its flat part of it."""
+    """A gradient's bucket number, and its flat view into that bucket."""
 
     bucket: int
     view: Any
@@ -195,7 +196,7 @@ class BucketView(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Buckets:
-    """A reducer, and the places of the gradients it was made for, in their order."""
+    """A reducer, and the views of its gradients in their original order."""
 
     reducer: Reducer
     places: tuple[BucketView, ...]
@@ -203,7 +204,7 @@ class Buckets:
     make_buffers: Callable[[BucketLayout], list[Any]] | None
 
     def reduce_zeros(self) -> None:
-        """Reduce the next bucket with zeros: for a rank that has joined."""
+        """Contribute zeros to the next bucket, on a rank that has joined."""
         self.compression.attach_reducer(self.reducer)
         self.reducer.reduce_zeros()
 
@@ -213,7 +214,9 @@ class Buckets:
 
 
 class BucketedAllReduce(ChunkedReduction):
-    """Copies gradients into buckets; its results are their flat places there, until the next."""
+    """All-reduces one step's gradients in buckets; the results are views, valid until the next
+    step.
+    """
 
     def __init__(
         self,
@@ -223,11 +226,11 @@ class BucketedAllReduce(ChunkedReduction):
         copy: Callable[[Any, Any], object],
         **where: Any,
     ):
-        """Find the buckets; all ranks call this alike.
+        """Find the buckets. Collective: every rank must call it.
 
         Args:
-            copy: writes a gradient, the second argument, to its place.
-            where: further arguments of ``ReducerCache.find``.
+            copy: Called as ``copy(view, gradient)`` to write a gradient into its bucket.
+            where: Further arguments of ``ReducerCache.find``.
         """
         super().__init__(parameters, chunks)
         order = [number for chunk in chunks for number in chunk]

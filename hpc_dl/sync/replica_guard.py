@@ -1,8 +1,8 @@
-"""The replica guard: detect early that replicas which must be equal differ.
+"""The replica guard: detect early that the ranks' parameters have diverged.
 
-An optimizer that is wrapped but does not reduce trains wrongly without an error (Horovod 0.28.1
-does so under Keras 3). The guard compares a hash of all parameters over the ranks after the first
-steps, then after 10, 100, 1000 and each further 1000 steps.
+An optimizer that is wrapped but does not reduce trains incorrectly without any error, as Horovod
+0.28.1 does under Keras 3. The guard compares a hash of all parameters across ranks after steps 1,
+2, 10, 100 and 1000, and then every 1000 steps.
 """
 
 import functools
@@ -28,7 +28,7 @@ NamedArrays = Iterable[tuple[str, Array]]
 
 
 class ReplicaGuard:
-    """Compares replicas after some steps, so that the cost stays far below that of training."""
+    """Compares the replicas after selected steps, at a cost far below that of training."""
 
     @renamed_keywords(all_present="none_joined")
     def __init__(
@@ -39,38 +39,38 @@ class ReplicaGuard:
         none_joined: Callable[[], bool] = lambda: True,
         count: Callable[[], int] | None = None,
     ):
-        """Begin to count steps.
+        """Start counting steps.
 
         Args:
-            named: yields the parameters as (name, host array).
-            none_joined: tells, alike on all ranks, whether none has joined (run out of
-                batches). The parameters of those that have may differ.
-            count: counts steps from 1, on all ranks alike; by default calls are counted.
+            named: Yields the parameters as pairs of name and host array.
+            none_joined: Returns, equally on all ranks, whether no rank has joined. The parameters
+                of joined ranks may differ.
+            count: Counts steps from 1, equally on all ranks. The default counts calls.
         """
         self._count = count or functools.partial(next, itertools.count(1))
         self._comm, self._named, self._none_joined = comm, named, none_joined
         self._enabled = enabled and not stays_alone(comm)
 
     def after_step(self) -> None:
-        """Count a step, and compare if it is due; all ranks call this after each step."""
+        """Count a step, and compare the replicas if a check is due. Collective."""
         step = self._count()
         if self._enabled and is_due(step) and self._none_joined():
             check_replicas(self._comm, self._named(), step)
 
 
 def is_due(step: int) -> bool:
-    """Tell whether replicas are compared after ``step`` steps."""
+    """Return whether the replicas are compared after ``step`` steps."""
     return step in FIRST_CHECKS or (step > 0 and step % FIRST_CHECKS[-1] == 0)
 
 
 def check_replicas(comm: Communicator, named: NamedArrays, when: int | str) -> None:
-    """Compare parameters over the ranks; all ranks call this.
+    """Compare parameters across ranks. Collective: every rank must call it.
 
     Args:
-        when: the last step, or another time in words, for the error message.
+        when: The last step, or a description of the moment, for the error message.
 
     Raises:
-        ReplicaDivergenceError: on all ranks; names the first parameter that differs.
+        ReplicaDivergenceError: On all ranks; names the first parameter that differs.
     """
     names, hashes = hash_parameters(named)
     whole = np.array([xxhash.xxh3_64_intdigest(hashes.tobytes())], np.uint64).view(np.int64)
@@ -95,7 +95,7 @@ def check_replicas(comm: Communicator, named: NamedArrays, when: int | str) -> N
 
 
 def hash_parameters(named: NamedArrays) -> tuple[list[str], Array]:
-    """Hash each parameter: the names, and an int64 array of their xxh3 hashes."""
+    """Return the parameters' names, and an int64 array of their xxh3 hashes."""
     names, hashes = [], []
     for name, array in named:
         data = np.ascontiguousarray(array).reshape(-1).view(np.uint8)

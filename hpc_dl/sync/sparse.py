@@ -1,4 +1,4 @@
-"""Reduce sparse gradients: gather the rows that each rank has changed."""
+"""Reduce sparse gradients by all-gathering the rows that each rank has touched."""
 
 import numpy as np
 
@@ -11,13 +11,10 @@ from hpc_dl.sync.traffic import Traffic
 def reduce_rows(
     comm: Communicator, rows: SparseRows, form: RowFormat, op: Op = Op.AVERAGE
 ) -> tuple[SparseRows, Traffic]:
-    """Combine rows over the ranks; all call this alike, with any rows.
-
-    Args:
-        op: AVERAGE or SUM.
+    """Sum or average sparse rows across ranks, which may pass different rows. Collective.
 
     Returns:
-        The combined rows, the same bytes on all ranks, and the traffic.
+        The combined rows, bit-identical on all ranks, and this rank's traffic.
     """
     payload = form.encode(rows)
     parts = [form.decode(part) for part in comm.allgather(payload)]
@@ -32,11 +29,7 @@ def reduce_rows(
 
 
 def check_sparse_op(op: Op, name: str) -> None:
-    """Refuse reductions that depend on absent rows.
-
-    Raises:
-        UnsupportedError: another op than AVERAGE and SUM.
-    """
+    """Raise ``UnsupportedError`` unless ``op`` is AVERAGE or SUM, which ignore absent rows."""
     if op not in (Op.AVERAGE, Op.SUM):
         raise UnsupportedError(
             f"sparse gradients ({name!r}) can be averaged or summed, not {op.value}; pass "

@@ -1,4 +1,7 @@
-"""Time the phases of a step for ``compression="auto"`` and ``hpc-dl plan --from``."""
+"""The end of a step: the step monitor, pending residuals, ``compression="auto"`` and the recorder.
+
+Every bucketed reduction calls ``StepEnd``, so that these run in the same order on all paths.
+"""
 
 import time
 from collections.abc import Callable, Iterable
@@ -13,7 +16,7 @@ from hpc_dl.world.group import Group
 
 
 class StepPhases(NamedTuple):
-    """When the phases of a step began, as values of ``time.perf_counter``."""
+    """The start times of a step's phases, as values of ``time.perf_counter``."""
 
     first_gradient: float
     end_of_backward: float
@@ -40,7 +43,7 @@ class StepMeter:
             self._first = self._mark()
 
     def end_backward(self) -> None:
-        """Record that backward is over, and that the wait for the gradients begins."""
+        """Record that backward is over, and that the wait for the reduction starts."""
         self._backward = self._mark()
 
     def end_reduction(self) -> StepPhases:
@@ -66,7 +69,7 @@ class StepEnd:
     """Ends each step of a bucketed reduction, for PyTorch, DDP and Keras."""
 
     def __init__(self, group: Group, compression: Compression, records: bool = True):
-        """Collective: every rank must call it.
+        """Start counting steps. Collective: every rank must call it.
 
         Args:
             records: Whether ``HPC_DL_MEASURE_STEPS`` applies to these steps.

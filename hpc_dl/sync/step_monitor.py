@@ -1,7 +1,8 @@
-"""Compare now and then where the time of the ranks' steps goes, and name a rank that is slow.
+"""The step monitor: periodically compare the ranks' step times, and report stragglers and slow
+links.
 
-About every ten seconds the ranks exchange the times of their steps. If all wait for one of them in
-several exchanges in a row, rank 0 says so in the log, and in the folder of the run.
+The ranks exchange their step times about every ten seconds. If all wait for the same rank in
+several consecutive comparisons, rank 0 reports it in the log and in the run directory.
 
 A large group first all-reduces a summary. It gathers every rank's times only if the summary shows a
 possible straggler, or if a link probe or a line of ``step-times.jsonl`` is due.
@@ -47,35 +48,34 @@ from hpc_dl.world import current, is_initialized
 from hpc_dl.world.calls import CallSignature, allgather_text
 from hpc_dl.world.group import Group
 
-#: The fewest and the most bytes that two hosts send each other.
+#: The smallest and largest probe message between two hosts, in bytes.
 FEWEST_BYTES, MOST_BYTES = 1 << 20, 1 << 26
-#: Seconds that this should take: more than processors and full buffers add to it.
+#: The target duration of a probe in seconds, which must exceed CPU and buffering overheads.
 LONG_ENOUGH = 0.025
-#: Seconds that healthy links are timed for each comparison of the ranks, on average: a hundredth of
-#: the time between two. The training waits meanwhile, and longest on the slowest networks.
+#: The average seconds per comparison that may be spent probing healthy links: 1% of the interval.
+#: Training waits during a probe, longest on the slowest networks.
 BUDGET = 0.1
-#: A probe costs each rank CPU time in proportion to the world size. So after healthy links, one
-#: comparison is skipped for every so many ranks.
+#: A probe costs each rank CPU time proportional to the world size. After a healthy probe, one
+#: comparison is therefore skipped per this many ranks.
 RANKS_PER_COMPARISON = 160
 
 
 class ProbeSchedule:
-    """Says at which comparisons of the ranks the links are timed; all ranks tell it the same."""
+    """Decides at which comparisons the links are probed; all ranks must give it the same inputs."""
 
     def __init__(self) -> None:
-        """Begin with the next one."""
         self._left_out, self._on_links = 0, 0.0
 
     def is_due(self, on_links: float) -> bool:
-        """Count a comparison, at which a step has waited so many seconds for the links."""
+        """Count a comparison in which a step spent ``on_links`` seconds on the network."""
         self._left_out -= 1
         return self._left_out < 0 or on_links > MIN_FACTOR * self._on_links
 
     def record(self, seconds: Sequence[float], on_links: float, healthy: bool) -> None:
-        """Leave out comparisons after healthy links, unless steps wait longer for them than now.
+        """Record a probe. After a healthy one, probes are skipped until network time grows.
 
         Args:
-            seconds: what each rank has measured; 0: nothing.
+            seconds: Each rank's measurement; 0 if it made none.
         """
         rounds = len([*neighbour_pairs(sum(each > 0 for each in seconds))])
         skipped = max(int(rounds * max(seconds) / BUDGET), len(seconds) // RANKS_PER_COMPARISON)
@@ -84,11 +84,11 @@ class ProbeSchedule:
 
 
 def next_probe_bytes(nbytes: int, seconds: Sequence[float]) -> int:
-    """Return how many bytes to send next time, the same on all ranks.
+    """Return the size of the next probe, which is the same on all ranks.
 
     Args:
-        nbytes: what was sent this time.
-        seconds: what each rank has measured; 0: nothing.
+        nbytes: The size of the last probe.
+        seconds: Each rank's measurement; 0 if it made none.
     """
     measured = [each for each in seconds if each > 0]
     too_short = bool(measured) and median(measured) < LONG_ENOUGH
@@ -98,19 +98,19 @@ def next_probe_bytes(nbytes: int, seconds: Sequence[float]) -> int:
 def time_links(
     group: Group, leaders: list[int], nbytes: int = FEWEST_BYTES, device: Any = None
 ) -> float:
-    """Return the seconds of an exchange with the better of two neighbours; all ranks call this.
+    """Time an exchange with two neighboring hosts, and return the shorter time. Collective.
 
-    Of a slow link both ends are slow, but only one of them is so with its other neighbour, too. If
-    a rank is lost meanwhile and the others go on, they begin again.
+    Both ends of a slow link measure a long time, but only the faulty host is also slow with its
+    other neighbor. If a rank fails during the probe, the survivors repeat it.
 
     Args:
-        leaders: a rank of each host.
-        nbytes: what two hosts send each other.
-        device: of torch, where gradients lie. Its backend, such as NCCL, may use other network
-            interfaces than the host's, so the probe takes that path.
+        leaders: One rank of each host.
+        nbytes: The bytes that two hosts send each other.
+        device: The ``torch.device`` of the gradients. Its backend, such as NCCL, may use different
+            network interfaces than the host, so the probe takes that path.
 
     Returns:
-        0 on ranks that are no leaders, which only take part in the calls.
+        The seconds on a leader, and 0 on the other ranks, which only take part in the collectives.
     """
     call = CallSignature("step times", "links", (nbytes,))
     seconds: float = group.run(call, lambda: _time_links(group.comm, leaders, nbytes, device))
@@ -137,7 +137,7 @@ def _time_links(comm: Any, leaders: list[int], nbytes: int, device: Any) -> floa
 
 
 def _probe(comm: Any, counts: list[int], device: Any) -> Callable[[], object]:
-    """Return an all-to-all that exchanges so many bytes with each rank."""
+    """Return an all-to-all that exchanges ``counts[i]`` bytes with rank ``i``."""
     if device is None:
         parts = {count: np.zeros(count, np.uint8) for count in set(counts)}
         return functools.partial(comm.alltoall, [parts[count] for count in counts])
@@ -148,21 +148,21 @@ def _probe(comm: Any, counts: list[int], device: Any) -> Callable[[], object]:
 
 log = logging.getLogger("hpc_dl")
 
-#: Seconds between two exchanges; 0: never. All ranks have the same.
+#: The seconds between two comparisons; 0 disables them. It must be equal on all ranks.
 SECONDS = "HPC_DL_STEP_TIMES_SECONDS"
 DEFAULT_SECONDS = 10.0
-#: Steps before the first exchange: the first ones compile, and allocate memory.
+#: The steps before the first comparison, since the first steps compile and allocate memory.
 FIRST_STEPS = 5
-#: Ranks whose times are written each second; more ranks are written less often.
+#: The rate at which ranks' times are recorded, so that larger jobs write lines less often.
 RANKS_PER_SECOND = 16
 
 
 def end_step(group: Group, began: float, device: Any = None) -> None:
-    """Report that the ranks of ``group`` have reduced their gradients; all call this alike.
+    """Report that ``group`` has reduced a step's gradients. Collective: every rank must call it.
 
     Args:
-        began: when backward was over, of ``time.perf_counter``.
-        device: the accelerator that holds the gradients, whose links are then the ones probed.
+        began: The ``time.perf_counter`` value at the end of backward.
+        device: The accelerator that holds the gradients, whose links are then the ones probed.
     """
     clock.end_step(began)
     monitor = monitor_of(group)
@@ -171,10 +171,10 @@ def end_step(group: Group, began: float, device: Any = None) -> None:
 
 
 def monitor_of(group: Group) -> "StepMonitor":
-    """Return what compares the ranks of a group; the first time, all of them call this alike.
+    """Return the step monitor of a group. The first call is collective.
 
-    A rank may join before its first step. So an optimizer whose steps such a rank can take part in
-    calls this when it is made: else that rank would begin to count later than the others.
+    A rank may join before its first step. An optimizer that supports joined ranks therefore calls
+    this when it is created; otherwise that rank would start counting later than the others.
     """
     monitor: StepMonitor | None = group.cache.get(StepMonitor)
     if monitor is None or monitor.admission != group.generation:
@@ -187,7 +187,7 @@ class Summary(NamedTuple):
 
     size: int
     longest: float
-    """Seconds of the longest step."""
+    """The duration of the longest step, in seconds."""
     on_links: float
     """The shortest time after backward, which is that of the last rank to arrive."""
     may_have_straggler: bool
@@ -212,42 +212,42 @@ def summarize(comm: Communicator, mean: StepTimes, is_line_due: bool) -> Summary
 
 
 class StepMonitor:
-    """Compares the ranks of one group."""
+    """Compares the step times of one group's ranks."""
 
     def __init__(self, group: Group):
-        """Begin to count steps; all ranks call this alike.
+        """Start counting steps. Collective: every rank must call it.
 
         Raises:
-            OptionError: a variable has a wrong value.
+            OptionError: An environment variable has an invalid value.
         """
         time_torch_loaders()
         self.admission = group.generation
-        """When ranks have joined the job last; they begin with a monitor of their own."""
+        """The group's generation. New ranks start with a fresh monitor, so all others must too."""
         self.device: Any = None
         self._group, self._count = group, group.counter("step times")
         self._interval = _number(SECONDS, DEFAULT_SECONDS)
-        _number(EXCLUDE_SLOW, 0.0)  # A wrong value is an error now, not when a rank is slow.
+        _number(EXCLUDE_SLOW, 0.0)  # Reject an invalid value now, not when a rank is slow.
         # Ranks that are threads share a clock.
         watches = self._interval > 0 and group.comm.name != "threads"
         self._due: float = FIRST_STEPS if watches else float("inf")
         self._steps, self._before, self._time = -1, StepTimes(), 0.0
-        """Steps of this group since the last exchange, at first since the end of its first step;
-        what the clock showed then, and the time."""
+        """The steps since the last comparison (initially, since the end of the first step), and
+        the step clock's totals and the wall time at that point."""
         self._hosts, self._numbers = tuple[str, ...](), list[int]()
-        """Of each rank: its host, and its number among all ranks of the job."""
+        """Each rank's host name and global rank."""
         self._leaders: list[int] = []
         self._watch, self._probes = SlowRankWatch(()), ProbeSchedule()
         self._next_line, self._probe_bytes = 0.0, FEWEST_BYTES
 
     def end_step(self) -> None:
-        """Count a step, and compare the ranks if it is time."""
+        """Count a step, and compare the ranks if a comparison is due."""
         self._steps += 1
         if self._steps == 0:
             self._before, self._time = clock.times(), time.time()
         step = self._count()
         if step < self._due:
             return
-        # Ranks that have joined have no steps. Until all are back, each step asks again.
+        # Joined ranks take no steps. Retry in every step until all ranks are back.
         if not self._group.none_joined():
             return
         # The clock also counts the steps of other groups, to which perhaps only some ranks belong.
@@ -268,7 +268,7 @@ class StepMonitor:
         ranks = [StepTimes(1, *row) for row in means.tolist()]
         self._schedule(step, float(means.sum(axis=1).max()))
         if len(ranks) != len(self._hosts):
-            self._meet()  # The steps so far were the first, or those of other ranks.
+            self._meet()  # These were the first steps, or the set of ranks has changed.
             self._write(step, mine.steps, ranks, changed=True)
             return
         ranks = separate_waiting(ranks)
@@ -295,7 +295,7 @@ class StepMonitor:
             self._write(step, mine.steps, ranks, changed=False)
 
     def _schedule(self, step: int, seconds: float) -> None:
-        """Set the step of the next comparison, given the seconds of a step."""
+        """Schedule the next comparison, given the duration of a step in seconds."""
         self._due = step + max(1, round(self._interval / max(seconds, 1e-6)))
 
     def _summarize(self, mean: StepTimes) -> Summary:
@@ -335,14 +335,14 @@ class StepMonitor:
         return suspect
 
     def _gather(self, row: np.ndarray) -> np.ndarray:
-        """Return the rows of all ranks."""
+        """All-gather one row from each rank."""
         comm = self._group.comm
         call = CallSignature("step times", "step times", (len(row),))
         table: np.ndarray = self._group.run(call, lambda: comm.allgather_into_array(row))
         return table
 
     def _meet(self) -> None:
-        """Learn which ranks these are, and on which hosts."""
+        """Gather each rank's global rank and host name."""
         comm = self._group.comm
         number = current().comm.rank if is_initialized() else comm.rank
         own = f"{number} {node_name()}"
@@ -364,7 +364,7 @@ class StepMonitor:
         return folder.path
 
     def _write(self, step: int, steps: int, ranks: list[StepTimes], changed: bool) -> None:
-        """Add a line to the file of the run, unless the last one is recent."""
+        """Append a line to ``step-times.jsonl``, unless the last one is recent."""
         folder, now = self._folder(len(ranks)), time.time()
         if folder is not None and (changed or now >= self._next_line):
             self._next_line = now + len(ranks) / RANKS_PER_SECOND
@@ -374,7 +374,7 @@ class StepMonitor:
 
 
 def report_slow_rank(slow: SlowRank | None) -> None:
-    """Say in the log which rank is slow, or that none is; leave out its node if that is wanted."""
+    """Log a straggler, or that there is none anymore, and exclude its node if so configured."""
     if slow is None:
         log.warning("no rank is slow any more")
         return
@@ -385,9 +385,9 @@ def report_slow_rank(slow: SlowRank | None) -> None:
 
 
 def _exclude(node: str) -> bool:
-    """Keep the next start of a job on Slurm off a node; return whether that is possible.
+    """Exclude a node from the next start of a Slurm job, and return whether that was possible.
 
-    It is not among the nodes that have failed: an elastic job goes on without these at once.
+    The node is not listed as failed, because an elastic job would drop a failed node immediately.
     """
     folder = os.environ.get(RUN_DIR)
     with suppress(OSError):

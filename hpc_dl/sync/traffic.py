@@ -1,25 +1,27 @@
-"""Record what reduction has cost: bytes sent, and seconds of waiting."""
+"""Counters of the cost of gradient reduction: bytes sent, and seconds spent waiting."""
 
 from collections.abc import Iterable
 from typing import NamedTuple
 
 
 class Traffic(NamedTuple):
-    """The steps, bytes and seconds of a reducer since it was made.
+    """The steps, bytes and seconds of a reducer since its creation.
 
-    Bytes of an all-reduce follow from its size, as if each rank had a link of its own. Where
-    several ranks share a node, the communicator ``mpi`` reduces inside it first, so less than their
-    sum leaves the node.
+    The bytes of an all-reduce are derived from its size, as if each rank had its own link. Ranks
+    that share a node reduce within it first, so less than their sum leaves the node. Hierarchical
+    compression counts only the bytes between nodes.
     """
 
     steps: int
     bytes_sent: int
-    """Bytes this rank sent: 2 (n - 1) / n of an all-reduced bucket, or what compression sent."""
+    """Bytes this rank sent: 2 (n - 1) / n of an all-reduced bucket, or the compressed payloads."""
     wait_seconds: float
     """Seconds in which the training thread waited for reductions."""
     bytes_dense: int = 0
-    """Bytes for the same gradients without compression: all-reduced, or for sparse ones,
-    all-gathered rows with int64 numbers."""
+    """Bytes that the same gradients would need without compression.
+
+    Dense gradients count as all-reduced, and sparse ones as all-gathered rows with int64 indices.
+    """
 
 
 def sum_traffic(parts: Iterable[Traffic]) -> Traffic:

@@ -1,4 +1,4 @@
-"""Torch tensors as buffers for communicators."""
+"""Expose torch tensors as buffers for communicators, and copy them between device and host."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -34,9 +34,10 @@ def _pinned_like(x: torch.Tensor) -> torch.Tensor:
 
 
 def buffer_of(tensor: torch.Tensor) -> tuple[Any, torch.Tensor]:
-    """Return a buffer with the values of ``tensor``, and a contiguous tensor that shares it.
+    """Return a buffer with the values of ``tensor``, and a contiguous tensor that shares its
+    memory.
 
-    The buffer is a NumPy array, or for a CUDA tensor the tensor itself. Both are copies where
+    The buffer is a NumPy array, or the tensor itself on an accelerator. Both are copies if
     ``tensor`` is not contiguous.
     """
     dense = detach(tensor)
@@ -46,20 +47,20 @@ def buffer_of(tensor: torch.Tensor) -> tuple[Any, torch.Tensor]:
 
 
 def to_dense(gradient: torch.Tensor) -> torch.Tensor:
-    """Return a gradient as a dense tensor, which it may be already."""
+    """Return a gradient as a dense tensor; a dense one is returned unchanged."""
     if not gradient.is_sparse:
         return gradient
     if gradient._values().numel() == 1:
-        # torch 2.13 loses a single number that is expanded, as the gradient of a sum is.
+        # torch 2.13 drops a single expanded value, such as the gradient of a sum.
         gradient = gradient * 1
     return gradient.to_dense()
 
 
 def dense_parts(name: str, tensor: torch.Tensor) -> list[tuple[str, torch.Tensor]]:
-    """Return the dense tensors that hold the content of a tensor, with their names.
+    """Return the named dense tensors that hold a tensor's contents.
 
-    A sparse tensor has indices beside its values; of an expanded one the repeated values are left
-    out. Values of float8, which NumPy does not support, are returned as bytes.
+    A sparse tensor yields its indices and values, and an expanded one omits the repeated values.
+    float8, which NumPy does not support, is returned as bytes.
     """
     tensor = tensor.detach()
     if tensor.layout is torch.sparse_coo:
@@ -78,11 +79,7 @@ def dense_parts(name: str, tensor: torch.Tensor) -> list[tuple[str, torch.Tensor
 
 
 def check_tensor(tensor: Any) -> None:
-    """Refuse what is no tensor, such as the gradient of a parameter that has none.
-
-    Raises:
-        OptionError: names what to pass instead.
-    """
+    """Raise an ``OptionError`` for anything but a tensor, such as a gradient that is None."""
     if not isinstance(tensor, torch.Tensor):
         remedy = (
             "torch.zeros_like(p) for a gradient that is None"
@@ -101,10 +98,10 @@ def detach(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def contiguous_copy(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a contiguous copy without a gradient."""
+    """Return a detached, contiguous copy of a tensor."""
     return detach(tensor).clone(memory_format=torch.contiguous_format)
 
 
 def as_real(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a real view of a tensor; of a complex one as pairs, along a last dimension."""
+    """Return a real view of a tensor; complex values become pairs along a new last dimension."""
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor

@@ -66,7 +66,7 @@ class SharedMomentum(torch.optim.Optimizer, ABC):
         self.policy()
 
     def __getstate__(self) -> State:
-        """Return the attributes of a copy."""
+        """Return the state for copying and pickling."""
         own = {"freeze_step": self.freeze_step, "_compression": self._compression}
         return {**super().__getstate__(), **own}
 
@@ -161,21 +161,21 @@ class SharedMomentum(torch.optim.Optimizer, ABC):
             state["exp_avg_sq"].mul_(beta2).addcmul_(grad, grad, value=1 - beta2)
         self._apply(p, state, group, before)
 
-    #: Whether ``_apply`` needs the momentum of the step before, after the warm-up.
+    #: Whether ``_apply`` needs the previous step's momentum after the warm-up.
     _needs_previous_momentum = False
 
     @abstractmethod
     def _apply(
         self, p: torch.Tensor, state: State, group: Group, before: torch.Tensor | None
     ) -> None:
-        """Update a parameter, whose momentum and variance are those of this step."""
+        """Update a parameter from this step's momentum and variance."""
 
     def _direction(self, state: State, group: Group) -> torch.Tensor:
-        """Return momentum divided by deviation, both bias-corrected.
+        """Return the bias-corrected momentum divided by the bias-corrected standard deviation.
 
-        For a step or two, compression gives entries of little momentum that of their neighbours;
-        divided by a deviation that was frozen near zero, it would be an enormous step. An entry
-        without a deviation does not change.
+        For a step or two, compression gives entries with little momentum the magnitude of their
+        neighbors. Dividing that by a deviation frozen near zero would cause an enormous step, hence
+        the floor. Entries with zero deviation do not change.
         """
         bias1 = 1 - group["betas"][0] ** state["step"]
         deviation = _deviation(state["exp_avg_sq"], state["variance_step"], group)
@@ -320,11 +320,11 @@ class OneBitLamb(SharedMomentum):
         return saved
 
     def _factor(self, state: State, group: Group, before: torch.Tensor, share: Scalar) -> Scalar:
-        """Estimate by what factor the gradient has shrunk since the variance was frozen.
+        """Estimate the factor by which the gradient has shrunk since the variance was frozen.
 
         Args:
-            share: the part of the step that comes from the gradient. The authors' code damps the
-                factor with it; the paper does not mention that.
+            share: The fraction of the update that comes from the gradient. The authors' code damps
+                the factor with it, although the paper does not mention that.
         """
         beta1, beta2 = group["betas"]
         frozen = state["exp_avg_sq"]
@@ -387,7 +387,7 @@ def _check_beta(groups: Sequence[Group]) -> float:
 
 
 def _check_options(options: dict[str, Any]) -> None:
-    """Check the options of groups that both optimizers have."""
+    """Validate the parameter group options that both optimizers share."""
     for name in ("lr", "eps", "weight_decay", "floor"):
         if not options[name] >= 0:
             raise OptionError(f"{name}={options[name]}; give 0 or more")

@@ -1,7 +1,7 @@
-"""Wrap an optimizer so that each step uses gradients combined over the ranks.
+"""``DistributedOptimizer``: wrap a PyTorch optimizer so that it steps with reduced gradients.
 
-``DistributedOptimizer`` checks its options and returns an optimizer with a
-``GradientSynchronizer``, which reduces the gradients.
+The wrapper validates its options, and attaches a ``GradientSynchronizer`` that reduces the
+gradients.
 """
 
 import copy
@@ -122,8 +122,8 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
         check_allreduce_options(chosen, options)
         if shard is not None:
             raise OptionError(
-                f"shard={shard!r} goes with strategy='allreduce': with {chosen.name!r} each rank "
-                "has weights of its own; leave one of them out"
+                f"shard={shard!r} requires strategy='allreduce': with {chosen.name!r} each rank "
+                "has its own weights; remove one of the two options"
             )
         if chosen.travels is Travels.GRADIENT:
             compressor = compatible_compression(traits_of(optimizer), compressor)
@@ -185,7 +185,7 @@ class _Distributed(SharedParamGroups):
         synchronizer.end_step()
         return result
 
-    # torch wraps `step` to run the hooks of the optimizer, and the own step is wrapped already.
+    # torch wraps `step` to run the optimizer's hooks, but the inner step is already wrapped.
     step.hooked = True  # type: ignore[attr-defined]
 
     def _with_reduction(self, closure: Callable[[], Any]) -> Callable[[], Any]:
@@ -251,7 +251,7 @@ class _Distributed(SharedParamGroups):
         self._synchronizer.add_parameters(named)
 
     def _check_momentum(self, momentum: float) -> None:
-        """Refuse parameters with a momentum that the compression is not compatible with."""
+        """Reject a parameter group whose momentum is incompatible with the compression."""
         options, traits = self._synchronizer.options, traits_of(self)
         traits = traits._replace(momentum=max(traits.momentum, momentum))
         compressor = options.compression
@@ -281,14 +281,14 @@ class _Distributed(SharedParamGroups):
         self._load_momentum()
 
     def _share_momentum(self) -> None:
-        """Tell an optimizer that shares its momentum that gradients will be the average of it."""
+        """Inform a 1-bit optimizer that it receives averaged momentum after the warm-up."""
         if isinstance(self, SharedMomentum):
             self.receives_momentum = self._synchronizer.reduction is not None
             self.sparse_as_dense = self._synchronizer.options.sparse_as_dense
             self._load_momentum()
 
     def _load_momentum(self) -> None:
-        """Let compression without a state begin with the momentum in the optimizer's state."""
+        """Initialize a fresh compression state from the momentum in the optimizer's state."""
         buckets = self._synchronizer.buckets
         if isinstance(self, SharedMomentum) and buckets is not None and buckets.is_new:
             momenta = [(name, self.momentum(p)) for name, p in self._synchronizer.named]
@@ -322,7 +322,7 @@ class _Distributed(SharedParamGroups):
         return self.compression_state()
 
     def rank_snapshot(self) -> Callable[[], Saved]:
-        """Return a function that gives the present ``rank_state()``; copies stay on the device."""
+        """Snapshot ``rank_state()`` on the device, and return a function that reads it."""
         buckets = self._synchronizer.buckets
         return dict if buckets is None else buckets.compression_snapshot()
 
@@ -343,7 +343,7 @@ class _Distributed(SharedParamGroups):
                 had its own weights.
         """
         differ = resumes_from_strategy(states)
-        # Of a sharded state each row is on one rank, so the ranks have nothing to agree on.
+        # Each shard of a sharded state is on one rank, so there is nothing to reconcile.
         self._synchronizer.states_differ = differ and self._synchronizer.sharded is None
         op = self._synchronizer.options.op
         if len(states) != size:
@@ -351,19 +351,19 @@ class _Distributed(SharedParamGroups):
         self.load_compression_state({} if differ else state_of_rank(states, rank, size, op))
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "_Distributed":
-        """Return an independent optimizer; ranks need not all make a copy that is not used.
+        """Return an independent copy of the optimizer. This is not collective until it is used.
 
         Raises:
-            UnsupportedError: the ranks have divided this one.
+            UnsupportedError: The optimizer is sharded.
         """
         if self._synchronizer.sharded is not None:
             raise UnsupportedError(
-                "an optimizer that the ranks have divided (shard=...) cannot be copied; wrap a new "
-                "one, on the parameters of a copy of the model, on all ranks"
+                "a sharded optimizer (shard=...) cannot be copied; on all ranks, copy the model "
+                "and wrap a new optimizer for its parameters"
             )
         copied = object.__new__(type(self))
         memo[id(self)] = copied
-        # A schedule has replaced `step`; hooks stay those of the original.
+        # A scheduler may have replaced `step`. Hooks are shared with the original.
         own = {k: v for k, v in vars(self).items() if k not in ("step", "_synchronizer")}
         hooks = {k: copy.copy(own.pop(k)) for k in list(own) if k.endswith("_hooks")}
         copied.__dict__.update(copy.deepcopy(own, memo), **hooks)
@@ -371,11 +371,7 @@ class _Distributed(SharedParamGroups):
         return copied
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Refuse to be pickled.
-
-        Raises:
-            UnsupportedError: always.
-        """
+        """Raise ``UnsupportedError``, because a distributed optimizer cannot be pickled."""
         raise UnsupportedError(
             "a distributed optimizer belongs to this job and cannot be saved as an object; save "
             "optimizer.state_dict(), and load it into a new optimizer"
@@ -385,7 +381,7 @@ class _Distributed(SharedParamGroups):
 
     @property
     def _parameter_names(self) -> dict[torch.Tensor, str]:
-        """The names by which ranks compare gradients, where scripts for Horovod look for them."""
+        """Maps parameters to their names, under the attribute that Horovod scripts read."""
         return {p: name for name, p in self._synchronizer.named}
 
     def traffic(self) -> Traffic:
@@ -430,7 +426,7 @@ def traits_of(optimizer: torch.optim.Optimizer) -> compatibility.OptimizerTraits
 
 
 def _check_plain(named: NamedParameters, process_set: ProcessSet) -> None:
-    """Refuse the parameters of a model that torch has sharded."""
+    """Reject DTensor parameters, whose gradients torch reduces itself."""
     name = next((name for name, p in named if hasattr(p, "device_mesh")), None)
     if name is not None and process_set.included() and not process_set.is_single():
         raise UnsupportedError(

@@ -1,4 +1,4 @@
-"""The parameters of an optimizer: their names, and the options of their groups."""
+"""An optimizer's parameters: their names, their comparison across ranks, and hyperparameters."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -17,26 +17,26 @@ from hpc_dl.sync.parameters import ParameterSpec
 
 
 def from_rank_0(comm: Communicator, row: Array) -> Array:
-    """Return this rank's argument to ``max_over_ranks`` that selects rank 0's non-negative row."""
+    """Return the argument with which ``max_over_ranks`` selects rank 0's non-negative ``row``."""
     return row if comm.rank == 0 else np.zeros_like(row)
 
 
 #: Parameters with the names by which ranks compare them.
 NamedParameters = list[tuple[str, torch.Tensor]]
-#: An attribute of parameters in a pipeline: into how many backward passes each is divided.
+#: The attribute in which a pipeline stores its number of micro-batches on each parameter.
 MICROBATCHES = "_hpc_dl_microbatches"
 
 
 def name_parameters(
     optimizer: torch.optim.Optimizer, named: Iterable[tuple[str, torch.nn.Parameter]] | None
 ) -> NamedParameters:
-    """Return the parameters of an optimizer with their names.
+    """Return an optimizer's parameters with their names.
 
     Args:
-        named: ``model.named_parameters()``; None: names are made up.
+        named: ``model.named_parameters()``, or None to generate names.
 
     Raises:
-        OptionError: no tuples, duplicate names, or parameters without one.
+        OptionError: The entries are not tuples, or names are duplicated or missing.
     """
     own = [
         (f"allreduce.noname.{i}.{j}", p)
@@ -69,38 +69,38 @@ def name_parameters(
 
 
 def count_microbatches(named: NamedParameters) -> int:
-    """Return how many backward passes the step of a pipeline makes; 1 for other models."""
+    """Return the number of backward passes in a pipeline's step, or 1 for other models."""
     return max((getattr(p, MICROBATCHES, 1) for _, p in named), default=1)
 
 
 def describe(named: NamedParameters) -> list[ParameterSpec]:
-    """Return names, shapes and types of parameters, which ``check_parameters`` compares."""
+    """Return the names, shapes and dtypes of parameters, for ``check_parameters``."""
     return [ParameterSpec(name, tuple(p.shape), str(p.dtype)) for name, p in named]
 
 
 class SharedParamGroups(torch.optim.Optimizer):
-    """An optimizer that shares parameters, options and state with the one that it wraps.
+    """A mixin that shares parameters, hyperparameters and state with a wrapped optimizer.
 
-    So schedules of either change both. It is mixed into the class of the wrapped optimizer.
+    A learning rate scheduler of either optimizer therefore affects both.
     """
 
     _given: torch.optim.Optimizer
 
     def _share(self, given: torch.optim.Optimizer) -> None:
-        """Share the attributes of the optimizer that is wrapped."""
-        # A schedule made before has replaced `step` on the instance; ours must not be hidden.
+        """Share the attributes of the wrapped optimizer."""
+        # An existing scheduler has replaced `step` on the instance, which must not hide ours.
         self.__dict__.update({k: v for k, v in vars(given).items() if k != "step"})
         self._given = given
 
     def _notify_schedules(self) -> None:
-        """Notify schedules of the given optimizer that a step has been taken."""
+        """Notify the wrapped optimizer's schedulers that a step has been taken."""
         self._given._opt_called = True  # type: ignore[attr-defined]
 
     def load_state_dict(self, *args: Any, **kwargs: Any) -> None:
         """Load the optimizer's own state."""
         groups = self.param_groups
         super().load_state_dict(*args, **kwargs)
-        # A schedule that was made for the optimizer before it was wrapped changes these groups.
+        # A scheduler that was created before wrapping modifies these same groups.
         for group, loaded in zip(groups, self.param_groups, strict=True):
             group.update(loaded)
         self.param_groups = groups
@@ -108,7 +108,7 @@ class SharedParamGroups(torch.optim.Optimizer):
 
 
 def rates_of(optimizer: Any) -> Array:
-    """Return the numbers among the options of all groups: learning rates, betas and the like.
+    """Return the numeric hyperparameters of all groups, such as learning rates and betas.
 
     They form one flat array, with NaN for None.
     """
@@ -118,12 +118,12 @@ def rates_of(optimizer: Any) -> Array:
 
 
 def change_rates(optimizer: Any, before: Array, after: Array) -> None:
-    """Set the options that differ between two results of ``rates_of``.
+    """Set the hyperparameters that differ between two results of ``rates_of``.
 
-    All others stay as they are: an optimizer may count its steps among its options.
+    All others are left alone, because an optimizer may keep its step count among them.
 
     Args:
-        optimizer: must have groups like those of the optimizer of these rates.
+        optimizer: Its groups must match those of the optimizer from which the rates came.
     """
     changed, at = ~((before == after) | (np.isnan(before) & np.isnan(after))), 0
     for group in optimizer.param_groups:
@@ -141,7 +141,7 @@ def change_rates(optimizer: Any, before: Array, after: Array) -> None:
 
 @contextmanager
 def using_rates(optimizer: Any, rates: Array | None) -> Iterator[None]:
-    """Replace the rates of an optimizer for one step; None keeps its own."""
+    """Temporarily replace an optimizer's hyperparameters for one step; None keeps its own."""
     if rates is None:
         yield
         return
@@ -152,12 +152,12 @@ def using_rates(optimizer: Any, rates: Array | None) -> Iterator[None]:
         yield
     finally:
         for group, mine, theirs in zip(optimizer.param_groups, own, replaced, strict=True):
-            # What the step itself has changed stays.
+            # Keep the changes that the step itself has made.
             group.update({key: mine[key] for key in mine if group[key] is theirs[key]})
 
 
 def _numeric(optimizer: Any) -> list[str]:
-    """Return the options that are numbers, or several of them, such as learning rate and betas."""
+    """Return the names of the hyperparameters that are numbers or sequences of numbers."""
     return [
         key
         for key, value in sorted(optimizer.defaults.items())
@@ -178,7 +178,7 @@ def _is_number(value: Any) -> bool:
 
 
 def _as_type_of(old: Any, new: float) -> Any:
-    """Return a number as the optimizer has it: whole where it counts something."""
+    """Convert a number to the type of the value that it replaces; counters stay integers."""
     if np.isnan(new):
         return None
     if isinstance(old, torch.Tensor):
@@ -187,10 +187,10 @@ def _as_type_of(old: Any, new: float) -> Any:
 
 
 def check_devices(comm: Communicator, named: NamedParameters) -> None:
-    """Refuse a parameter that is on a GPU on some ranks only. Collective: every rank must call it.
+    """Check that each parameter is on a GPU on all ranks or on none. Collective.
 
     Raises:
-        MismatchError: on all ranks.
+        MismatchError: On all ranks, if they differ.
     """
     on_gpu = np.array([is_device_tensor(p) for _, p in named], np.uint8)
     any_gpu, any_cpu = np.split(max_over_ranks(comm, np.concatenate([on_gpu, 1 - on_gpu])), 2)

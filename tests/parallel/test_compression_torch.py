@@ -329,7 +329,7 @@ def test_loading_the_optimizers_state_alone_drops_residuals(caplog):
 
 @pytest.mark.parametrize(
     ("name", "size", "said"),
-    [("hidden.weight", 6, "is none of the 4"), ("0.weight", 6, "6 values")],
+    [("hidden.weight", 6, "not among this optimizer's 4"), ("0.weight", 6, "6 values")],
 )
 @pytest.mark.parametrize("started", [False, True])
 def test_a_state_of_another_model_on_one_rank_is_an_error_on_all(name, size, said, started):

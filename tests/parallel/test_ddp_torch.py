@@ -259,7 +259,7 @@ def test_the_state_of_another_model_is_refused():
     model, optimizer, state = make("onebit")
     state.load_state_dict({"other": {"residual": torch.ones(3)}})
     if hvd.size() > 1:
-        with pytest.raises(OptionError, match=r"'other'.*none of the 4"):
+        with pytest.raises(OptionError, match=r"'other'.*not among this model's 4"):
             take(model, optimizer, [0])
 
 

@@ -318,8 +318,8 @@ def test_sparse_gradients_are_refused_without_sparse_as_dense():
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"compression": "onebit"}, "brings its compression along"),
-        ({"compression": hvd.Compression.fp16}, "brings its compression along"),
+        ({"compression": "onebit"}, "has its own compression"),
+        ({"compression": hvd.Compression.fp16}, "has its own compression"),
         ({"op": hvd.Sum}, "needs averages"),
         ({"gradient_predivide_factor": 2.0}, "needs averages"),
     ],

@@ -341,9 +341,9 @@ def test_other_variables_on_other_ranks_are_named():
 def test_bad_options_are_named():
     with pytest.raises(OptionError, match="GradientTape"):
         hvd.DistributedGradientTape("tape")
-    with pytest.raises(OptionError, match="op=Average only"):
+    with pytest.raises(OptionError, match="requires op=Average"):
         hvd.DistributedGradientTape(tf.GradientTape(), op=hvd.Sum, gradient_predivide_factor=2.0)
     with pytest.raises(OptionError, match="bf16"):
         hvd.DistributedGradientTape(tf.GradientTape(), compression="zip")
-    with pytest.raises(OptionError, match="no layer"):
+    with pytest.raises(OptionError, match="not a layer"):
         hvd.PartialDistributedGradientTape(tf.GradientTape(), local_layers=[1])

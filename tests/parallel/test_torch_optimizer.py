@@ -346,7 +346,7 @@ def test_names_that_are_no_tuples():
     [
         ({"backward_passes_per_step": 0}, "1 or more"),
         ({"op": "median"}, "valid: adasum, average, max"),
-        ({"op": hvd.Sum, "gradient_predivide_factor": 2.0}, "op=Average only"),
+        ({"op": hvd.Sum, "gradient_predivide_factor": 2.0}, "requires op=Average"),
         ({"gradient_predivide_factor": -1.0}, "> 0"),
         ({"compression": "zip"}, "valid: auto, bf16, demo"),
         ({"compression": 3}, "compress"),

@@ -1,5 +1,5 @@
 """Predict the memory use, communication volume and step time of a model on a cluster.
 
-A ``Scenario`` describes the model and the cluster. ``layout`` lists the parallel layouts, and
-``step`` estimates the cost of each with the model that ``compression="auto"`` uses.
+``scenario`` describes the model and the cluster. ``layout`` compares parallel layouts, and
+``measured`` extrapolates a measured run. Both use the cost model of ``compression="auto"``.
 """

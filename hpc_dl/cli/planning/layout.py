@@ -1,4 +1,4 @@
-"""The ways in which a model can lie on the ranks, and the memory that each needs."""
+"""Compare parallel layouts (ZeRO, HSDP and pipelines) by their memory use and step time."""
 
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
@@ -6,25 +6,25 @@ from typing import NamedTuple
 from hpc_dl.cli.planning.scenario import Cluster, ModelSize
 from hpc_dl.sync.auto.cost import LinearCost, Network, Prediction, StepLoad, best
 
-#: Micro-batches for each stage of a pipeline, if their number is not given: at least so many.
+#: The default minimum number of micro-batches per pipeline stage.
 MICROBATCHES_PER_STAGE = 4
-#: Buckets through which gradients go to the ranks that need them, and the most bytes of each.
+#: The number of ZeRO's reduce-scatter buckets, and the size limit of each in bytes.
 BUCKETS, BUCKET_BYTES = 3, 8 << 20
 
 
 class ParallelLayout(NamedTuple):
-    """How a model lies on the ranks."""
+    """The distribution of a model across ranks."""
 
     stages: int = 1
-    """Of a pipeline; 1 for none."""
+    """The number of pipeline stages; 1 without a pipeline."""
     shard: str = ""
-    """What the ranks with the same stage divide: nothing, the ``optimizer``'s state and gradients
-    that are complete, that and all ``gradients``, or on each ``node`` everything, by FSDP."""
+    """The sharding within a stage: none, ``optimizer`` (ZeRO-1), ``gradients`` or ``node`` (HSDP).
+    """
     microbatches: int = 1
 
     @property
     def name(self) -> str:
-        """What asks for it."""
+        """The options that select this layout."""
         parts = []
         if self.stages > 1:
             parts.append(f"pipeline={self.stages}, microbatches={self.microbatches}")
@@ -34,29 +34,29 @@ class ParallelLayout(NamedTuple):
 
     @property
     def idle(self) -> float:
-        """The part of a step in which a stage has no micro-batch."""
+        """The pipeline bubble: the fraction of a step in which a stage is idle."""
         return (self.stages - 1) / (self.microbatches + self.stages - 1)
 
     def passes(self, model: ModelSize) -> int:
-        """Return how many backward passes a step has: those of a pipeline are its micro-batches."""
+        """Return the backward passes per step, which for a pipeline are its micro-batches."""
         return model.passes if self.stages == 1 else self.microbatches
 
     def copies(self, cluster: Cluster) -> int:
-        """Return how many ranks have the same stage."""
+        """Return the number of ranks that hold the same stage."""
         return cluster.ranks // self.stages
 
     def weight_shards(self, cluster: Cluster) -> int:
-        """Return among how many ranks each weight is divided."""
+        """Return the number of ranks across which each weight is sharded."""
         return cluster.per_node if self.shard == "node" else 1
 
 
 def layouts(
     model: ModelSize, cluster: Cluster, microbatches: int | None
 ) -> Iterator[ParallelLayout]:
-    """Yield all layouts, those that change a script least first.
+    """Yield all layouts, starting with those that need the fewest changes to a script.
 
     Args:
-        microbatches: of a pipeline; by default as many as ``MICROBATCHES_PER_STAGE`` asks for.
+        microbatches: The micro-batches of a pipeline; by default, see ``MICROBATCHES_PER_STAGE``.
     """
     for stages in range(1, min(cluster.ranks, model.layers) + 1):
         if cluster.ranks % stages:
@@ -67,14 +67,14 @@ def layouts(
         yield ParallelLayout(stages, "", number)
         if cluster.ranks > stages:
             yield ParallelLayout(stages, "optimizer", number)
-            if model.compression is None:  # which needs whole gradients
+            if model.compression is None:  # Compression needs full gradients.
                 yield ParallelLayout(stages, "gradients", number)
         if stages == 1 and cluster.per_node > 1:
             yield ParallelLayout(stages, "node", number)
 
 
 def _usual_microbatches(model: ModelSize, stages: int) -> int:
-    """Return how many micro-batches a pipeline gets, which has the samples of all its ranks."""
+    """Return the default micro-batch count of a pipeline, which pools its ranks' samples."""
     each = MICROBATCHES_PER_STAGE
     if model.batch is not None:
         samples = model.batch * model.passes
@@ -83,18 +83,18 @@ def _usual_microbatches(model: ModelSize, stages: int) -> int:
 
 
 class MemoryUse(NamedTuple):
-    """Bytes of a rank at the end of backward, when most is in use."""
+    """A rank's memory in bytes at its peak, the end of backward."""
 
     weights: float
     gradients: float
     optimizer: float
     buffers: float
-    """A layer's new gradients and gathered weights, buckets, and what compression keeps."""
+    """One layer's new gradients and gathered weights, the buckets, and the compression state."""
     activations: float
 
     @property
     def total(self) -> float:
-        """All of it."""
+        """The sum of all categories."""
         return sum(self)
 
 
@@ -119,7 +119,7 @@ def memory_use(model: ModelSize, layout: ParallelLayout, cluster: Cluster) -> Me
         buffers += params * model.cast / shards
     activations = model.activations
     if layout.stages > 1:
-        # The first stage has begun so many micro-batches when one comes back.
+        # The first stage has started this many micro-batches when one returns.
         begun = min(layout.stages, layout.microbatches) / layout.microbatches
         activations *= model.passes * begun
     return MemoryUse(
@@ -131,36 +131,36 @@ def memory_use(model: ModelSize, layout: ParallelLayout, cluster: Cluster) -> Me
     )
 
 
-#: Predicts a step in which so many bytes of gradients are reduced over a network.
+#: Predicts a step that reduces the given bytes of gradients over a network.
 PredictReduction = Callable[[float, Network, StepLoad], Prediction]
 
 
 class Scenario(NamedTuple):
-    """What is trained, and where."""
+    """A model, a cluster, and the compute time of a step."""
 
     model: ModelSize
     cluster: Cluster
     load: StepLoad
-    """A step of a rank that has the whole model, and a batch of its own."""
+    """The step of a rank that holds the full model and its own batch."""
 
 
 class _Transfer(NamedTuple):
-    """What a layout sends beside gradients."""
+    """Communication that a layout needs in addition to the gradient reduction."""
 
     nbytes: float
-    """Of a rank."""
+    """The bytes per rank."""
     seconds: float
     hidden: float = 0.0
-    """Seconds of computation during which it is under way."""
+    """The seconds of computation with which it overlaps."""
 
 
 def predict_step(
     scenario: Scenario, layout: ParallelLayout, reduction: PredictReduction
 ) -> Prediction:
-    """Predict a step.
+    """Predict a step with one layout.
 
     Args:
-        reduction: predicts the step of ranks that do nothing but reduce gradients.
+        reduction: Predicts the step of ranks whose only communication is the gradient reduction.
     """
     model, cluster, load = scenario
     copies, shards = layout.copies(cluster), layout.weight_shards(cluster)
@@ -195,7 +195,7 @@ def predict_step(
 
 
 def _gather_in_node(model: ModelSize, cluster: Cluster, load: StepLoad) -> _Transfer:
-    """Gather weights for forward and again for backward, and scatter gradients."""
+    """Model HSDP's all-gathers for forward and backward, and its reduce-scatter."""
     precision, shards = model.precision, cluster.per_node
     each = 2 * (precision.copy or precision.weight) + precision.gradient
     nbytes = model.passes * model.params * each * (shards - 1) / shards
@@ -203,7 +203,7 @@ def _gather_in_node(model: ModelSize, cluster: Cluster, load: StepLoad) -> _Tran
 
 
 def _pass_on(model: ModelSize, layout: ParallelLayout, cluster: Cluster) -> _Transfer:
-    """Send a stage's output to the next one, and the gradient of it back."""
+    """Model sending a stage's activations forward, and their gradients back."""
     precision = model.precision
     output = model.activations / model.layers / precision.kept * precision.weight
     # A pipeline has the batches of all its ranks.
@@ -213,7 +213,7 @@ def _pass_on(model: ModelSize, layout: ParallelLayout, cluster: Cluster) -> _Tra
 
 
 def _halved(network: Network) -> Network:
-    """Return the network with a reduce-scatter in the place of each all-reduce."""
+    """Return the network with each all-reduce replaced by a reduce-scatter."""
 
     def half(cost: LinearCost) -> LinearCost:
         return LinearCost(cost.start / 2, cost.rate / 2)
@@ -227,30 +227,30 @@ MOST_RANKS = 4096
 
 
 class Candidate(NamedTuple):
-    """A layout of a model, and what it needs."""
+    """A layout, with its memory use and predicted step."""
 
     ranks: int
     layout: ParallelLayout
     memory: MemoryUse
-    """Of a rank."""
+    """The memory use per rank."""
     fits: bool
     step: Prediction
 
 
 class Comparison(NamedTuple):
-    """The layouts of a model on some ranks, and which to take."""
+    """The layouts of a model at one world size, and the recommended one."""
 
     ranks: int
     memory: float
-    """Bytes that a rank has."""
+    """The memory available per rank, in bytes."""
     candidates: tuple[Candidate, ...]
-    """Those that change a script least come first."""
+    """The layouts, starting with those that need the fewest changes to a script."""
     chosen: Candidate | None
-    """The fastest that fits; on more ranks if none does on these, None if that does not help."""
+    """The fastest layout that fits, on more ranks if necessary; None if more ranks do not help."""
 
     @property
     def smallest(self) -> Candidate:
-        """The one that needs least memory."""
+        """The candidate that needs the least memory."""
         return min(self.candidates, key=lambda candidate: candidate.memory.total)
 
 
@@ -260,12 +260,12 @@ def compare(
     microbatches: int | None,
     reduction: PredictReduction,
 ) -> Comparison:
-    """Compare all layouts.
+    """Compare all layouts of a model.
 
     Args:
-        scenario: with 0 ranks for as few as the model fits on.
-        memory: bytes that a rank has.
-        microbatches, reduction: as for ``layouts`` and ``predict_step``.
+        scenario: With 0 ranks, the fewest ranks on which the model fits are used.
+        memory: The memory available per rank, in bytes.
+        microbatches, reduction: See ``layouts`` and ``predict_step``.
     """
 
     def on(ranks: int) -> tuple[Candidate, ...]:
@@ -290,7 +290,7 @@ def compare(
 
 
 def _choose(candidates: tuple[Candidate, ...]) -> Candidate | None:
-    """Return the fastest that fits; of nearly equal ones the first."""
+    """Return the fastest candidate that fits, preferring the first of nearly equal ones."""
     fitting = [candidate for candidate in candidates if candidate.fits]
     if not fitting:
         return None

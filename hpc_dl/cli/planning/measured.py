@@ -1,4 +1,7 @@
-"""Predict the steps of a measured run on more ranks, with any strategy and compression."""
+"""Extrapolate a measured run to more ranks, with any strategy and compression.
+
+Strategies that send point-to-point messages are modeled by the link of the busiest node.
+"""
 
 import contextlib
 import importlib
@@ -21,12 +24,7 @@ from hpc_dl.sync.auto.step_recorder import MeasuredStep
 from hpc_dl.sync.bucket_compression import compression_unit
 from hpc_dl.sync.reducer import BucketPlan, plan_buckets
 
-# FOLD IN:
-# How long a rank waits in a step with each strategy, and what its arrays need.
-#
-# Strategies that send messages are priced by the link of the node that carries most.
-
-#: Those that are compared where none is named.
+#: The strategies that are compared by default.
 STRATEGIES = (
     "allreduce",
     "allreduce:delayed=1",
@@ -37,15 +35,15 @@ STRATEGIES = (
 
 
 class Traffic(NamedTuple):
-    """What a model and its ranks mean for the network."""
+    """The message sizes and topology from which a strategy's step time is computed."""
 
     ranks: int
     per_node: int
     links: Links
     weights: float
-    """Bytes of the weights."""
+    """The size of the weights in bytes."""
     payload: float
-    """Bytes of them, or of the gradients, in a message."""
+    """The size of the weights or gradients in a message, after compression."""
     encoding: float
     """Seconds to encode and decode a message."""
     load: StepLoad
@@ -56,10 +54,10 @@ class Traffic(NamedTuple):
         return self.ranks // self.per_node
 
     def messages(self, nbytes: float, ranks: int = 0) -> float:
-        """Return the seconds in which a link carries so many bytes of each of its node's ranks.
+        """Return the seconds in which a node's link carries ``nbytes`` from each sending rank.
 
         Args:
-            ranks: how many send at a time; by default all of a node.
+            ranks: The number of ranks that send at once; the default is all ranks of a node.
         """
         if self.nodes == 1:
             return nbytes / (self.links.node_bandwidth or math.inf)
@@ -67,8 +65,7 @@ class Traffic(NamedTuple):
         return self.links.latency + sent / (self.links.bandwidth or math.inf)
 
 
-#: Returns the seconds of a step with a strategy; the prediction is that of an all-reduce which is
-#: not hidden.
+#: Returns a strategy's step time, given the prediction for an all-reduce without overlap.
 Price = Callable[[Any, Traffic, Prediction], float]
 
 
@@ -83,19 +80,19 @@ def _periodic(strategy: Any, traffic: Traffic, reduced: Prediction) -> float:
 
 
 def _agreement(traffic: Traffic) -> float:
-    """Return the seconds in which ranks exchange their weights in an average, and agree on that."""
+    """Return the latency of agreeing on an average and exchanging its sample weights."""
     return 2 * rounds(traffic.nodes) * traffic.links.latency
 
 
 def _gossip(strategy: Any, traffic: Traffic, reduced: Prediction) -> float:
-    if strategy.kind == "adpsgd":  # which waits for none
+    if strategy.kind == "adpsgd":  # AD-PSGD never waits.
         return traffic.load.compute
     peers = _peers(strategy, traffic.ranks)
     return traffic.load.compute + traffic.messages(peers * traffic.payload) + traffic.encoding
 
 
 def _peers(strategy: Any, ranks: int) -> int:
-    """Return to how many others a rank sends in a step."""
+    """Return the number of peers to which a rank sends in each step."""
     directed = {"torus": 2, "complete": ranks - 1}.get(strategy.topology, 1)
     both_ways = strategy.kind == "dpsgd" and strategy.topology not in ("random", "complete")
     return int(min(ranks - 1, 2 * directed if both_ways else directed))
@@ -105,7 +102,7 @@ def _parameter_server(strategy: Any, traffic: Traffic, reduced: Prediction) -> f
     rules: Rules = strategy.rules()
 
     def exchange(ranks: int) -> float:
-        """Return the seconds in which so many ranks send to the servers of a node, and fetch."""
+        """Return the seconds in which ``ranks`` workers push to and pull from a node's servers."""
         push = traffic.messages(traffic.payload / nodes, ranks) / rules.push_every
         pull = traffic.messages(traffic.weights / nodes, ranks) / rules.pull_every
         return push * rules.push_probability + pull
@@ -114,12 +111,12 @@ def _parameter_server(strategy: Any, traffic: Traffic, reduced: Prediction) -> f
     compute, together = traffic.load.compute, exchange(max(1, traffic.ranks - traffic.per_node))
     if rules.max_lead == 0:
         return compute + together + traffic.encoding
-    # Workers come at different times, until the link of a server is the limit.
+    # Workers are staggered, until a server's link saturates.
     return max(compute + exchange(1) + traffic.encoding, together)
 
 
 def _round_robin(strategy: Any, traffic: Traffic, reduced: Prediction) -> float:
-    # The common model goes on by one rank in each step.
+    # The shared model advances by one rank per step.
     return max(traffic.load.compute, traffic.messages(traffic.payload, 1) + traffic.encoding)
 
 
@@ -127,7 +124,7 @@ def _hogwild(strategy: Any, traffic: Traffic, reduced: Prediction) -> float:
     return traffic.load.compute
 
 
-#: Returns how many float32 arrays as large as the model a strategy keeps on so many ranks.
+#: Returns the number of float32 model copies that a strategy keeps at a given world size.
 Copies = Callable[[Any, int], float]
 
 
@@ -136,7 +133,7 @@ def _fixed(number: float) -> Copies:
 
 
 def _copies_for_peers(strategy: Any, ranks: int) -> float:
-    """Count the weights that a rank keeps of each peer, and those that each peer has of it."""
+    """Count a rank's copies of its peers' weights, and of its own as each peer knows them."""
     distances = max(1, math.ceil(math.log2(ranks)))
     peers = {"exponential": distances, "random": ranks - 1, "ring": 1}
     ways = 1 if strategy.kind == "sgp" else 2
@@ -145,7 +142,7 @@ def _copies_for_peers(strategy: Any, ranks: int) -> float:
 
 
 def _copies_with_servers(strategy: Any, ranks: int) -> float:
-    # Weights, sums and the state of the optimizer lie on the ranks that have a server.
+    # Weights, sums and optimizer state are stored on the ranks that host a server.
     return 3 + 4 / int(strategy.servers)
 
 
@@ -166,10 +163,10 @@ PRICES: Mapping[str, tuple[Price, Copies]] = {
 
 
 def price(strategy: Strategy) -> tuple[Price, Copies]:
-    """Return the seconds of a strategy's steps, and the copies of the model that it keeps.
+    """Return the functions that model a strategy's step time and memory.
 
     Raises:
-        OptionError: one of another package, whose messages are not known.
+        OptionError: The strategy comes from another package, so its communication is unknown.
     """
     if strategy.name not in PRICES:
         raise OptionError(
@@ -178,34 +175,34 @@ def price(strategy: Strategy) -> tuple[Price, Copies]:
     return PRICES[strategy.name]
 
 
-#: How often an exchange is timed: it is for each number of ranks, with which its messages change.
+#: The timed runs per exchange. Messages depend on the world size, so each size is measured.
 RUNS = 3
-#: Flags of the gradients that a rank has, which are sent with them and not compressed.
+#: The name of the presence flags, which travel uncompressed with the gradients.
 FLAGS = "presence flags"
 
-#: (spec of a compression) -> bytes that it keeps for each gradient.
+#: Maps a compression spec to the bytes of state that it keeps per gradient element.
 KeptBytes = Callable[[str], int]
 
 
 class Outlook(NamedTuple):
-    """The predicted step of a run on other ranks."""
+    """The predicted step of a measured run at another world size."""
 
     ranks: int
     strategy: str
     compression: str
     step: float
-    """Seconds."""
+    """The step time in seconds."""
     efficiency: float
-    """The part of a step in which a rank computes: its speed compared with that of one alone."""
+    """The parallel efficiency: the fraction of a step in which a rank computes."""
     memory: float
-    """Most bytes of a rank."""
+    """The peak memory per rank, in bytes."""
 
 
 @contextlib.contextmanager
 def _one_thread() -> Iterator[None]:
-    """Load torch, whose casts are used then, and let it have one thread meanwhile.
+    """Import torch, so that its casts are used, and limit it to one thread within the context.
 
-    On a busy login node threads wait for each other many times as long as they work.
+    On a busy login node, threads spend far longer waiting for each other than working.
     """
     try:
         torch = importlib.import_module("torch")
@@ -221,17 +218,17 @@ def _one_thread() -> Iterator[None]:
 
 
 class Work:
-    """What a rank does beside the network for each compression, measured on this machine."""
+    """The compute costs of each compression, measured on this machine."""
 
     def __init__(self, plans: Sequence[BucketPlan]):
-        """Measure the casts of these plans, which take as long on any number of ranks."""
+        """Measure the casts of these plans, whose cost does not depend on the world size."""
         self._elements, self._schemes = elements_of(plans), schemes_of(plans)
         casts = casts_of(plans)
         with _one_thread() if casts else contextlib.nullcontext():
             self._casts = {name: measure_cast(name, self._elements) for name in casts}
 
     def costs(self, measured: MeasuredStep, ranks: int) -> MeasuredCosts:
-        """Measure the exchanges of so many ranks, and return all costs of their step."""
+        """Measure the exchanges for a world size, and return all costs of a step."""
         elements = self._elements
         network = measured.links.network(ranks, min(ranks, measured.per_node))
         with _one_thread() if self._schemes else contextlib.nullcontext():
@@ -243,7 +240,7 @@ class Work:
 
 
 def plan_of(measured: MeasuredStep, compression: str) -> BucketPlan:
-    """Return the buckets of a run's gradients with some compression."""
+    """Return the bucket plan of a run's gradients with the given compression."""
     policy: Policy = policy_of(make(compression))
     last = measured.parameters[-1]
     flags = Parameter(FLAGS, (len(measured.parameters) + 1,), policy.wire_format(*last).dtype)
@@ -256,19 +253,19 @@ def predict_ranks(
     pairs: Sequence[tuple[str, str]],
     kept: KeptBytes,
 ) -> list[Outlook]:
-    """Predict steps.
+    """Predict the step time and memory at several world sizes.
 
     Args:
-        ranks: for each of these numbers, in full nodes of the measured size.
-        pairs: for each of these strategies and compressions.
-        kept: returns the bytes that a compression keeps for each gradient.
+        ranks: The world sizes, in full nodes of the measured size.
+        pairs: The combinations of strategy and compression.
+        kept: Returns the bytes of state that a compression keeps per gradient element.
 
     Raises:
-        OptionError: an unknown strategy or compression, or one whose messages are not known.
+        OptionError: A strategy or compression is unknown, or cannot be modeled.
     """
     strategies = {name: make_strategy(name) for name, _ in pairs}
     for strategy in strategies.values():
-        price(strategy)  # fails here and now if it has none
+        price(strategy)  # Fail early if it cannot be modeled.
     plans = {spec: plan_of(measured, spec) for _, spec in pairs}
     work = Work([*plans.values()])
     costs = {size: work.costs(measured, size) for size in ranks}
@@ -290,7 +287,7 @@ def _predict(
     if strategy == AllReduce():
         return predict("", plan, load, costs).step, 0.0
     seconds, copies = price(strategy)
-    # Others begin when the step is over.
+    # Other strategies communicate only after the step.
     reduced = predict("", plan, StepLoad(load.compute, 0.0), costs)
     payload = sum(
         bucket.nbytes

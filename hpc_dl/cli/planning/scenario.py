@@ -1,4 +1,4 @@
-"""What is known of a model before it is trained: its size, and what a step keeps of it."""
+"""The inputs of a prediction: the cluster's topology, and the model's size and precision."""
 
 import math
 from typing import NamedTuple
@@ -7,23 +7,24 @@ from hpc_dl.sync.auto.cost import Network, network_of_link
 
 
 class Cluster(NamedTuple):
-    """Ranks in full nodes, each with a link to the others."""
+    """A cluster of identical, fully occupied nodes."""
 
     ranks: int
     per_node: int
     bandwidth: float
-    """Of a node's link, in bytes per second."""
+    """The bandwidth of a node's network link, in bytes/s."""
     latency: float
-    """Seconds of a message between nodes."""
+    """The latency between nodes, in seconds."""
     node_bandwidth: float
-    """Between a rank and the others of its node, in bytes per second."""
+    """The bandwidth between a rank and the rest of its node, in bytes/s."""
 
     def network(self, stages: int = 1, weight_shards: int = 1) -> Network:
         """Return the cost of collectives among the ranks that reduce the same gradients.
 
         Args:
-            stages: of a pipeline, which lies inside a node as far as it fits.
-            weight_shards: ranks of a node that divide the model; each reduces its part.
+            stages: The number of pipeline stages, which share a node as far as they fit.
+            weight_shards: The ranks of a node that shard the model, each of which reduces its
+                shard.
         """
         apart = max(stages, weight_shards)
         local = self.per_node // apart if self.per_node % apart == 0 else 1
@@ -37,75 +38,77 @@ class Cluster(NamedTuple):
         )
 
 
-#: Width of a layer over the number of layers, in a GPT whose shape is not given.
+#: The ratio of width to depth that is assumed for a GPT whose shape is not given.
 ASPECT = 128
 #: Square matrices in a layer of a GPT: four for attention, and two that are four times as wide.
 MATRICES = 12
-#: Tokens that a GPT tells apart.
+#: The assumed vocabulary size of a GPT.
 VOCABULARY = 50_000
 #: Bytes of a token's logits and of their gradients, for each entry of the vocabulary.
 LOGIT_BYTES = 8
 
 
 class Precision(NamedTuple):
-    """Bytes of a parameter, and of what a layer keeps for backward."""
+    """The bytes per element of weights, gradients and saved activations."""
 
     weight: int
     gradient: int
     copy: int
-    """Of the copy that autocast makes of a weight."""
+    """The bytes of the copy that autocast makes of a weight."""
     kept: int
-    """For each token and each value of a layer's width, in a transformer with fused attention."""
+    """Activation bytes per token, layer and unit of width, in a transformer with fused attention.
+    """
 
 
-#: As in ``model``, in ``torch.autocast(dtype=torch.bfloat16)``, and in ``model.bfloat16()``.
+#: The precisions of a plain model, ``torch.autocast(dtype=torch.bfloat16)`` and
+#: ``model.bfloat16()``.
 PRECISIONS = {
     "float32": Precision(4, 4, 0, 64),
     "mixed": Precision(4, 4, 2, 36),
     "bfloat16": Precision(2, 2, 0, 32),
 }
-#: Values that an optimizer keeps for each parameter, of the parameter's type.
+#: The number of state values per parameter, in the parameter's dtype.
 OPTIMIZERS = {"sgd": 0, "momentum": 1, "rmsprop": 1, "adagrad": 1, "adam": 2, "adamw": 2}
 
 
 class ModelSize(NamedTuple):
-    """A model, and how it is trained."""
+    """The size of a model, and the training options that affect its memory use."""
 
     params: float
     layers: int
-    """Equal ones, between which a pipeline may be cut and of which FSDP gathers one at a time."""
+    """The number of equal layers: the units of pipeline splitting and of FSDP's all-gathers."""
     precision: Precision
     states: int
-    """Values that the optimizer keeps for each parameter."""
+    """The number of optimizer state values per parameter."""
     activations: float = 0.0
-    """Bytes that a rank keeps of its batch for backward, with all layers."""
+    """The bytes of activations that a rank saves for backward, over all layers."""
     batch: int | None = None
-    """Samples of a rank, if they are known."""
+    """The per-rank batch size, if it is known."""
     passes: int = 1
-    """Backward passes of a step, whose gradients are added up."""
+    """The number of gradient accumulation steps."""
     cast: int = 0
-    """Bytes of a gradient in the type to which it is cast; 0 if it is not."""
+    """The bytes per gradient element after a cast, or 0 without one."""
     compression: int | None = None
-    """Bytes that compression keeps for each gradient, if there is one beyond a cast."""
+    """The bytes of compression state per gradient element; None without lossy compression."""
 
     @property
     def width(self) -> float:
-        """The width of a layer, if it is that of a GPT."""
+        """The hidden size, assuming that the model is a GPT."""
         return math.sqrt(self.params / MATRICES / self.layers)
 
     def with_tokens(self, batch: int, context: float) -> "ModelSize":
         """Return the model with the activations of a GPT, without activation checkpointing.
 
         Args:
-            batch: sequences of a rank.
-            context: tokens of a sequence.
+            batch: The sequences per rank.
+            context: The tokens per sequence.
         """
         kept = self.layers * self.width * self.precision.kept + VOCABULARY * LOGIT_BYTES
         return self._replace(activations=batch * context * kept, batch=batch)
 
 
 def usual_layers(params: float) -> int:
-    """Return how many layers a GPT of this size has.
+    """Return the typical number of layers of a GPT with this many parameters.
 
     >>> usual_layers(7e9)
     33

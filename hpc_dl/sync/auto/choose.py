@@ -1,14 +1,13 @@
-"""``compression="auto"``: choose a scheme after the first steps, alike on all ranks.
+"""``compression="auto"``: choose a scheme after the first steps, identically on all ranks.
 
-The collectives are measured between these ranks, and the kernels on these machines. The steps
-before the choice show how much time backward leaves for communication. The choice may be not to
-compress: in most data centres float16 is hard to beat (Agarwal et al., "On the utility of gradient
-compression", MLSys 2022).
+Collectives are measured between the job's ranks, and kernels on its machines. The first steps show
+how much communication backward can hide. The choice may be not to compress: in most data centers
+float16 is hard to beat (Agarwal et al., "On the utility of gradient compression", MLSys 2022).
 
-A prediction may be wrong, so the chosen scheme is timed for as many steps, and replaced where
-another one is now expected to be faster. The choice is final when it falls on a scheme that has
-been timed; each is timed at most once. A cast, which hardly changes gradients, is also timed
-wherever it could be faster than the choice, whatever is predicted of it.
+A prediction may be wrong, so the chosen scheme is timed for as many steps, and replaced if another
+is then expected to be faster. Each scheme is timed at most once, and the choice is final when it
+falls on one that has been timed. A cast barely changes gradients, so it is timed whenever it could
+beat the choice, regardless of its prediction.
 """
 
 import itertools
@@ -56,10 +55,10 @@ class Chooser:
     """Measures the first steps, chooses a scheme, and measures the steps with it."""
 
     def __init__(self, auto: Auto, count: Callable[[], int] | None = None):
-        """Start to measure.
+        """Start measuring.
 
         Args:
-            count: counts steps alike on all ranks, also after some have joined.
+            count: Counts steps equally on all ranks, even after some have joined.
         """
         self._auto = auto
         self._count = itertools.count(1).__next__ if count is None else count
@@ -73,7 +72,7 @@ class Chooser:
         self._current = -1
         self._timed: dict[int, float] = {}
         self.is_final = False
-        """Whether no further choice follows; else the caller goes on to record steps."""
+        """Whether the choice is final; until then, the caller keeps recording steps."""
         self._reset()
 
     def _reset(self) -> None:
@@ -84,7 +83,7 @@ class Chooser:
         self._backwards: list[float] = []
 
     def note_gradient(self, when: float | None = None) -> None:
-        """Record that a gradient is ready: with the first of a step, communication can begin."""
+        """Record that a gradient is ready; communication can start with the first of a step."""
         if self._first_gradient is None:
             self._first_gradient = time.perf_counter() if when is None else when
 
@@ -92,8 +91,8 @@ class Chooser:
         """Record a step that has been reduced.
 
         Args:
-            began: when backward was over and waiting began; ``time.perf_counter``.
-            waited: seconds of waiting.
+            began: The ``time.perf_counter`` value at the end of backward.
+            waited: The seconds spent waiting for the reduction.
         """
         self._steps_taken = self._count()
         now = time.perf_counter()
@@ -105,7 +104,7 @@ class Chooser:
         self._ended, self._first_gradient = now, None
 
     def is_due(self) -> bool:
-        """Tell whether enough steps were measured for a choice."""
+        """Return whether enough steps have been measured for a choice."""
         return self._steps_taken > self._next_choice
 
     def choose(
@@ -115,12 +114,12 @@ class Chooser:
         capacity: int,
         device: Any = None,
     ) -> Policy:
-        """Choose a policy; all ranks call this alike.
+        """Choose a policy. Collective: every rank must call it.
 
         Args:
-            parameters: all dense gradients, with their types, in their order.
-            capacity: bytes of a bucket.
-            device: of torch, where gradients lie; by default on the host.
+            parameters: All dense gradients, in the order in which they become ready.
+            capacity: The bucket size in bytes.
+            device: The ``torch.device`` of the gradients; None for the host.
         """
         series = (self._steps, self._waits, self._backwards)
         mine = [statistics.median(each[WARMUP_STEPS:] or each or [0.0]) for each in series]
@@ -162,7 +161,7 @@ class Chooser:
         compute: float,
         backward: float,
     ) -> list[Prediction]:
-        """Measure, and predict a step with each candidate, and at the end without compression."""
+        """Measure the costs, and predict a step with each candidate and, last, uncompressed."""
         policies = [*self._policies, DENSE]
         plans = [
             plan_buckets(parameters, capacity, policy, overfill=device is not None)
@@ -203,7 +202,7 @@ class Chooser:
         return candidate in self._timed or not self._policies[candidate].rules
 
     def _expected(self) -> list[Prediction]:
-        """Return measured steps, and else predictions corrected by the error of the dense one."""
+        """Return measured step times, or predictions corrected by the uncompressed step's error."""
         return [
             p._replace(step=self._timed.get(number, p.step * self._bias))
             for number, p in enumerate(self._predictions)
@@ -218,7 +217,7 @@ class Chooser:
         return None
 
     def _log_choice(self, fastest: int, chosen: int, step: float) -> None:
-        """Log the predictions that the choice was made from, later the measured steps."""
+        """Log the predictions behind the first choice, or the measured times behind a later one."""
         if self._current < 0:
             log.info(
                 "compression=auto: a step takes %.2f ms without compression; predicted:\n%s%s",

@@ -1,9 +1,9 @@
-"""Predict what a training step costs with each compression.
+"""The cost model: predict the time of a training step with each compression.
 
-A collective takes ``start + bytes * rate``: the linear model of Hockney, "The communication
-challenge for MPP" (1994), measured on this cluster (``measure``) or derived from a link. Which
-collectives a compressor needs, and what a rank computes beside them, is measured on the exchange
-itself, among simulated ranks. The time of backward determines how much of the communication is
+A collective takes ``start + bytes * rate``, the linear model of Hockney, "The communication
+challenge for MPP" (1994). Its coefficients are measured on the cluster (``measure``) or derived
+from link speeds. A compressor's collectives and compute time are measured by running its real
+exchange among simulated ranks. The duration of backward determines how much communication is
 hidden.
 """
 
@@ -22,22 +22,22 @@ from hpc_dl.sync.bucket_compression import compression_unit
 from hpc_dl.sync.exchange.hierarchical import prefers_hierarchy, supports_hierarchy
 from hpc_dl.sync.reducer import BucketPlan
 
-#: Messages that a rank sends at a time; as in ``comm.mpi.pairwise``.
+#: The number of concurrent messages per rank, as in ``comm.mpi``.
 CONCURRENT_MESSAGES = 8
-#: Ranks above which a float32 all-reduce is modelled as a ring, as in ``comm.mpi``.
+#: The number of nodes above which a float32 all-reduce is modeled as a ring, as in ``comm.mpi``.
 MAX_DIRECT_RANKS = 32
-#: What the others are compared with in the table, if it is among them.
+#: The baselines with which the table compares every row, if they are present.
 CONTROLS = ("none", "fp16")
 #: Marks the choice in the table.
 MARK = "<-"
 
 
 class LinearCost(NamedTuple):
-    """Seconds of a collective, linear in its bytes."""
+    """The duration of a collective, as a linear function of its bytes."""
 
     start: float
     rate: float
-    """Seconds for each byte; ``Network`` says which bytes count."""
+    """Seconds per byte; ``Network`` defines which bytes count."""
 
     def seconds(self, nbytes: float) -> float:
         """Return the seconds for ``nbytes``."""
@@ -45,31 +45,31 @@ class LinearCost(NamedTuple):
 
 
 class Collective(NamedTuple):
-    """A collective."""
+    """One collective call of an exchange."""
 
     name: str
     """``allreduce``, ``alltoall`` or ``allgather``."""
     nbytes: float
-    """Bytes that this rank reduces, sends to all others together, or contributes."""
+    """The bytes that this rank reduces, sends to all others in total, or contributes."""
     dtype: str
 
 
 class Network(NamedTuple):
-    """The cost of collectives among these ranks."""
+    """The cost of each kind of collective among a group of ranks."""
 
     size: int
     allreduce: LinearCost
-    """By the bytes of the buffer."""
+    """The all-reduce cost, by the size of the buffer."""
     alltoall: LinearCost
-    """By the bytes that a rank sends to all others together."""
+    """The all-to-all cost, by the total bytes that a rank sends to the others."""
     allgather: LinearCost
-    """By the bytes that each rank contributes."""
+    """The all-gather cost, by the bytes that each rank contributes."""
     narrow: tuple[tuple[str, LinearCost], ...] = ()
-    """All-reduce of other types than float32, by name: their sums take another time."""
+    """The all-reduce costs of dtypes other than float32, whose sums take a different time."""
     working: float = 0.0
-    """The part of a collective's time in which the processor works and does not wait."""
+    """The fraction of a collective's time in which the CPU is busy rather than waiting."""
     agreement: float = 0.0
-    """Seconds in which the ranks agree on a bucket, before its first collective."""
+    """The seconds that the ranks need to agree on a bucket, before its first collective."""
     cross: "Network | None" = None
     """With hierarchical compression, the collectives between nodes, among one rank of each."""
     node: LinearCost = LinearCost(0.0, 0.0)
@@ -100,14 +100,14 @@ def network_of_link(
     per_node: int = 1,
     node_bandwidth: float = math.inf,
 ) -> Network:
-    """Derive the cost of collectives from a link, for the algorithms of ``comm``.
+    """Derive the cost of collectives from link speeds, for the algorithms in ``comm``.
 
     Args:
-        size: ranks, in full nodes, each of which has such a link.
-        bandwidth: bytes per second.
-        latency: seconds of a message.
-        per_node: ranks on a node, which share its link.
-        node_bandwidth: bytes per second between a rank and the others of its node.
+        size: The number of ranks, which fill their nodes.
+        bandwidth: The bandwidth of each node's link, in bytes/s.
+        latency: The latency of a message, in seconds.
+        per_node: The ranks per node, which share its link.
+        node_bandwidth: The bandwidth between a rank and the rest of its node, in bytes/s.
     """
     nodes, inside = size // per_node, (per_node - 1) / node_bandwidth
     others, remote = nodes - 1, size - per_node
@@ -128,35 +128,37 @@ def network_of_link(
 
 
 class ExchangeCost(NamedTuple):
-    """What one compressed exchange costs a rank."""
+    """The cost of one compressed exchange for one rank."""
 
     seconds: float
-    """Of encoding, summing and decoding, per byte of float32."""
+    """The time to encode, sum and decode, per byte of float32."""
     calls: tuple[Collective, ...]
     """The collectives, with their bytes per byte of ``payload_bytes``."""
 
 
 class MeasuredCosts(NamedTuple):
-    """All that was measured for a prediction."""
+    """The measurements from which a step is predicted."""
 
     network: Network
     exchanges: Mapping[Scheme, ExchangeCost]
     casts: Mapping[str, float]
-    """By type, seconds of a cast to it and back, per byte of float32."""
+    """The seconds per byte of float32 to cast to each dtype and back."""
 
 
 class StepLoad(NamedTuple):
-    """A training step without the reduction of its gradients."""
+    """The compute time of a training step, without the gradient reduction."""
 
     compute: float
     """Seconds of a step without any communication."""
     backward: float
-    """Seconds of it that can hide communication."""
+    """The seconds of the step that can hide communication."""
     spare_core: bool = True
     """Whether there is a core for communication that the computation does not use."""
     evenly: bool = False
-    """Whether ``backward`` begins with the first gradient, and the others come evenly in it, so
-    that a bucket is not sent before it is full. Else communication may begin at once."""
+    """Whether gradients arrive evenly during ``backward``, which starts with the first one.
+
+    A bucket is then sent only when it is full. Otherwise, communication may start immediately.
+    """
 
 
 class Prediction(NamedTuple):
@@ -168,9 +170,9 @@ class Prediction(NamedTuple):
     network: float
     """Seconds of communication."""
     kernels: float
-    """Seconds of encoding, decoding and casts."""
+    """Seconds spent encoding, decoding and casting."""
     step: float
-    """Seconds of the step."""
+    """The step time in seconds."""
 
 
 class _Cost(NamedTuple):
@@ -198,7 +200,7 @@ def predict(name: str, plan: BucketPlan, load: StepLoad, costs: MeasuredCosts) -
     exposed = _exposed(plan, [cost.network + cost.kernels for cost in each], load)
     stolen = 0.0
     if not load.spare_core:
-        # Work of the processor for communication slows backward down.
+        # CPU time spent on communication slows backward down.
         stolen = min(busy - exposed, total.kernels + costs.network.working * total.network)
     # The training thread casts, as it moves gradients to their buckets and back.
     step = load.compute + total.cast + exposed + max(stolen, 0.0)
@@ -206,7 +208,7 @@ def predict(name: str, plan: BucketPlan, load: StepLoad, costs: MeasuredCosts) -
 
 
 def _exposed(plan: BucketPlan, seconds: Sequence[float], load: StepLoad) -> float:
-    """Return the seconds for which buckets, which take so long, are still sent after backward."""
+    """Return the communication time left after backward, given each bucket's ``seconds``."""
     if not load.evenly:
         # The last bucket is sent when backward is over, so its time is never hidden.
         return max(seconds[-1] if seconds else 0.0, sum(seconds) - load.backward)
@@ -237,19 +239,19 @@ def _unit_cost(scheme: Scheme, unit: Unit, costs: MeasuredCosts) -> _Cost:
 
 
 def best(predictions: Sequence[Prediction], gain: float = 0.03) -> Prediction:
-    """Return the first prediction that no other beats by more than ``gain``, a part of its step.
+    """Return the first prediction that no other beats by more than the fraction ``gain``.
 
     Args:
-        predictions: in the order of how much they change gradients, least first.
+        predictions: Ordered from the least to the most lossy.
     """
     fastest = min(prediction.step for prediction in predictions)
     return next(p for p in predictions if fastest >= p.step * (1 - gain))
 
 
 class SimulatedCommunicator(BaseCommunicator):
-    """Sends nothing and takes no time, and records what would have been sent.
+    """A communicator that records its collectives instead of sending anything.
 
-    All ranks behave like this one, so shards must have the same size on all.
+    Every rank is assumed to behave like this one, so all shards must have the same size.
     """
 
     name = "simulated"
@@ -295,7 +297,7 @@ class SimulatedCommunicator(BaseCommunicator):
     def alltoall_into(
         self, out: Any, x: Any, out_counts: Any = None, in_counts: Any = None
     ) -> None:
-        """Receive what was sent: all parts have the same size."""
+        """Copy ``x`` to ``out``, assuming equal splits."""
         self._record("alltoall", [x[len(x) // self.size :]])
         out.copy_(x)
 
@@ -325,7 +327,7 @@ class SimulatedCommunicator(BaseCommunicator):
 
 
 def render_table(predictions: Sequence[Prediction], chosen: Prediction) -> str:
-    """Return a table of the predictions, with a mark at the chosen one."""
+    """Return a table of the predictions, with the chosen one marked."""
     by_name = {p.name: p for p in predictions}
     controls = [by_name[name] for name in CONTROLS if name in by_name] or [predictions[0]]
     titles = ["compression", "MB sent", "network ms", "kernels ms", "step ms"]
@@ -339,7 +341,7 @@ def render_table(predictions: Sequence[Prediction], chosen: Prediction) -> str:
 
 
 def align_columns(lines: Sequence[Sequence[str]]) -> str:
-    """Return a table of texts and figures; the first line has the titles."""
+    """Format rows as aligned columns: the first left-justified, and the others right-justified."""
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     return "\n".join(
         "  ".join([line[0].ljust(widths[0]), *map(str.rjust, line[1:], widths[1:])])

@@ -1,4 +1,4 @@
-"""Measure the links of a job's nodes, from which the cost of collectives on more nodes follows."""
+"""Measure link bandwidth and latency, to extrapolate the cost of collectives to more nodes."""
 
 import functools
 import math
@@ -10,25 +10,25 @@ from hpc_dl.comm import Communicator, Op
 from hpc_dl.sync.auto.cost import Network, network_of_link
 from hpc_dl.sync.auto.measure import LARGEST, SMALL, is_resident, memory_of, slowest, timed
 
-#: Seconds of an all-reduce from which on a larger one shows nothing new, and how often each is
-#: timed, as the machine may be busy with something else.
+#: The all-reduce duration in seconds beyond which larger messages show nothing new, and the number
+#: of repetitions, since the machine may be busy.
 LONG, REPEATS = 0.1, 3
-#: Small messages that are timed in a row.
+#: The number of small messages that are timed back to back.
 EXCHANGES = 4
 
 
 class Links(NamedTuple):
-    """What connects the ranks of a job; 0 for what was not there to be measured."""
+    """The link speeds of a job; 0 for a link that the job did not have."""
 
     bandwidth: float
-    """Of the link of a node, in bytes per second."""
+    """The bandwidth of a node's network link, in bytes/s."""
     latency: float
-    """Seconds of a message between nodes."""
+    """The latency between nodes, in seconds."""
     node_bandwidth: float
-    """Between a rank and the others of its node, in bytes per second."""
+    """The bandwidth between a rank and the rest of its node, in bytes/s."""
 
     def network(self, size: int, per_node: int) -> Network:
-        """Return the cost of collectives among so many ranks, in full nodes with such links."""
+        """Return the cost of collectives among ``size`` ranks, in full nodes with these links."""
         nodes = size // per_node
         found = network_of_link(
             size,
@@ -37,7 +37,7 @@ class Links(NamedTuple):
             per_node,
             self.node_bandwidth or math.inf,
         )
-        # Before parts of any length are sent, the ranks tell each other how long these are.
+        # Variable-length collectives exchange their sizes first.
         telling = rounds(nodes) * self.latency
         return found._replace(
             alltoall=found.alltoall._replace(start=found.alltoall.start + telling),
@@ -49,15 +49,15 @@ class Links(NamedTuple):
 
 
 def rounds(nodes: int) -> int:
-    """Return after how many messages in a row each node has heard of all others."""
+    """Return the number of message rounds after which every node has heard from all others."""
     return math.ceil(math.log2(nodes))
 
 
 def measure_links(comm: Communicator, device: Any = None) -> Links:
-    """Measure the links of the nodes; all ranks call this alike, and get the same figures.
+    """Measure the link speeds. Collective: every rank must call it, and gets the same result.
 
     Args:
-        device: of torch, where buckets lie.
+        device: The ``torch.device`` of the buckets; None for the host.
     """
     latency = node_rate = 0.0
     nodes, per_node = comm.cross_size, comm.local_size
@@ -87,19 +87,19 @@ def _seconds_of_small_collective(comm: Communicator, device: Any) -> float:
     collective: Any = comm.allgather_into_array if device is None else comm.allreduce
 
     def exchange() -> None:
-        for _ in range(EXCHANGES):  # in one alone, the last rank to come would not wait
+        for _ in range(EXCHANGES):  # In a single one, the last rank to arrive would not wait.
             collective(row)
 
     return min(timed(comm, exchange, device) for _ in range(REPEATS)) / EXCHANGES
 
 
 def _inverse(rate: float, share: float) -> float:
-    """Return bytes a second over a link that carries so many for each byte of a buffer."""
+    """Convert seconds per buffer byte to the bandwidth of a link that carries ``share`` of them."""
     return share / rate if rate > 0 else 0.0
 
 
 def _seconds_per_byte(comm: Communicator, device: Any) -> float:
-    """Return by how much an all-reduce of float32 takes longer for each byte of the buffer."""
+    """Return the marginal seconds per byte of a float32 all-reduce."""
     memory = memory_of(device)
 
     def seconds(nbytes: int) -> float:

@@ -1,4 +1,4 @@
-"""Measure collectives between the ranks, and exchanges on this machine, for predictions.
+"""Measure collectives and compression kernels, as input for the cost model.
 
 On an accelerator, calls only enqueue work, so they are timed with device events.
 """
@@ -23,22 +23,22 @@ from hpc_dl.sync.exchange.base import Memory
 from hpc_dl.sync.exchange.hierarchical import find_node_split
 from hpc_dl.sync.reducer import BucketPlan
 
-#: A collective is measured with the first number of bytes, and with more up to the second.
+#: The smallest and largest message with which a collective is measured, in bytes.
 SMALL, LARGEST = 4 << 10, 16 << 20
-#: Seconds of a collective from which on larger messages show nothing new.
+#: The duration in seconds beyond which larger messages show nothing new.
 ENOUGH = 0.02
-#: How often a short collective is timed, as the machine may be busy with something else.
+#: The repetitions of a short collective, since the machine may be busy.
 REPEATS = 8
-#: About the number of elements on which exchanges are measured, more than caches hold.
+#: The approximate number of elements on which exchanges are measured, which exceeds the caches.
 ELEMENTS = 1 << 22
-#: How often exchanges are timed.
+#: The number of times that an exchange is timed.
 RUNS = 5
 #: A step after all warm-ups and ramps of compressors.
 LATE = 1 << 20
-#: Compressors that send all entries above a threshold are measured with one of so many above it.
+#: Threshold compressors are measured with one entry in this many above the threshold.
 RARE = 100
 
-#: Prepares a collective of so many bytes; returns the call, which alone is timed.
+#: Prepares a collective of the given size in bytes, and returns the call to time.
 Prepare = Callable[[int], Callable[[], object]]
 
 
@@ -47,11 +47,11 @@ def _no_barrier() -> None:
 
 
 def measure_network(comm: Communicator, narrow: Iterable[str] = (), device: Any = None) -> Network:
-    """Measure the collectives; all ranks call this alike, and get the same figures.
+    """Measure the cost of collectives. Collective: every rank must call it.
 
     Args:
-        narrow: names of types of which all-reduce is measured beside that of float32.
-        device: of torch, where buckets lie.
+        narrow: The dtypes other than float32 whose all-reduce is also measured.
+        device: The ``torch.device`` of the buckets; None for the host.
     """
     memory, others = memory_of(device), max(1, comm.size - 1)
     on_device = is_resident(comm, device)
@@ -74,7 +74,7 @@ def measure_network(comm: Communicator, narrow: Iterable[str] = (), device: Any 
         return lambda: comm.alltoall(parts)
 
     def allgather(nbytes: int) -> Callable[[], object]:
-        # The ranks share the bytes, so that many ranks need no more memory than few.
+        # Split the bytes among the ranks, so that memory does not grow with the world size.
         if on_device:
             x = memory.zeros(max(1, nbytes // comm.size // 4))
             return functools.partial(into.allgather_into, memory.zeros(len(x) * comm.size), x)
@@ -119,17 +119,17 @@ def _fit_cost(comm: Communicator, prepare: Prepare, device: Any = None) -> Linea
 
 
 def timed(comm: Communicator, call: Callable[[], object], device: Any = None) -> float:
-    """Return the seconds of a collective on the slowest rank: the shortest of a few.
+    """Return the seconds of a collective on the slowest rank, as the best of a few runs.
 
     Args:
-        device: of torch, in whose current stream the collective runs; None for the host.
+        device: The ``torch.device`` in whose current stream the collective runs; None for the host.
     """
     call()
     shortest = np.inf
     for _ in range(REPEATS):
         comm.barrier()
         shortest = min(shortest, seconds_of(call, device))
-        if slowest(comm, shortest)[0] > ENOUGH:  # so long that noise does not matter
+        if slowest(comm, shortest)[0] > ENOUGH:  # Noise does not matter at this duration.
             break
     return slowest(comm, shortest)[0]
 
@@ -150,7 +150,7 @@ def seconds_of(call: Callable[[], object], device: Any = None) -> float:
 
 
 def slowest(comm: Communicator, *seconds: float) -> list[float]:
-    """Return the maximum of each figure over the ranks."""
+    """Return the maximum of each value across ranks."""
     figures: list[float] = comm.allreduce(np.array(seconds, np.float64), Op.MAX).tolist()
     return figures
 
@@ -162,7 +162,7 @@ def schemes_of(plans: Iterable[BucketPlan]) -> list[Scheme]:
 
 
 def casts_of(plans: Iterable[BucketPlan]) -> list[str]:
-    """Return the types of buckets that gradients are cast to, each once."""
+    """Return the distinct dtypes to which gradients are cast."""
     return list(
         dict.fromkeys(
             str(bucket.dtype)
@@ -174,7 +174,7 @@ def casts_of(plans: Iterable[BucketPlan]) -> list[str]:
 
 
 def elements_of(plans: Iterable[BucketPlan]) -> int:
-    """Return on how many elements to measure: those of the largest bucket, within a limit."""
+    """Return the number of elements to measure on: the largest bucket's, up to ``ELEMENTS``."""
     sizes = (bucket.size for plan in plans for bucket in plan.layout.buckets)
     return min(ELEMENTS, max(sizes, default=1))
 
@@ -188,19 +188,19 @@ def measure_work(
     runs: int = RUNS,
     resident: bool = False,
 ) -> ExchangeCost:
-    """Measure the work of a rank in an exchange of one bucket, on this machine.
+    """Measure one rank's work in the exchange of one bucket, on this machine.
 
-    The exchange is the real one, with its residuals and sums, in a ``SimulatedCommunicator``.
+    The real exchange runs, with its residuals and sums, over a ``SimulatedCommunicator``.
 
     Args:
-        size: of the simulated world.
-        elements: about the size of the bucket.
-        device: of torch, where gradients lie; compressors without kernels for it work on the
-            host, and copies to the host and back count.
-        barrier: called before each run, so that all ranks of a machine work at the same time, as
-            they do in training.
-        runs: how often it is timed.
-        resident: whether the real communicator keeps payloads on the device; see ``is_resident``.
+        size: The simulated world size.
+        elements: The approximate size of the bucket.
+        device: The ``torch.device`` of the gradients. Compressors without kernels for it run on the
+            host, and the copies in both directions count.
+        barrier: Called before each run, so that all ranks of a machine work at once, as in
+            training.
+        runs: The number of timed runs.
+        resident: Whether the real communicator keeps payloads on the device; see ``is_resident``.
     """
     unit = _unit(scheme, size, elements)
     gradient = _gradient(scheme, unit.size)
@@ -240,7 +240,7 @@ def measure_cast(
     device: Any = None,
     barrier: Callable[[], object] = _no_barrier,
 ) -> float:
-    """Return the seconds of a cast of float32 and back, per byte."""
+    """Return the seconds per byte to cast float32 to ``dtype`` and back."""
     memory = memory_of(device)
     x = memory.from_host(_normal(elements))
     kept = memory.copy(x)
@@ -254,7 +254,7 @@ def measure_cast(
 def _seconds(
     call: Callable[[], object], prepare: Callable[[], object], runs: int, device: Any
 ) -> float:
-    """Return the seconds of a call: the median of a few, after a first one that may compile."""
+    """Return the median duration of a call, excluding a first run that may compile."""
     taken = []
     for _ in range(runs + 1):
         prepare()
@@ -263,7 +263,7 @@ def _seconds(
 
 
 def _unit(scheme: Scheme, size: int, elements: int) -> Unit:
-    """Make a matrix that divides into equal shards, almost a square if there are few."""
+    """Create a matrix that splits into equal shards, and is nearly square if there are few."""
     align = scheme.compressor.align if isinstance(scheme.compressor, Codec) else 1
     side = max(1, round(elements**0.5))
     width = -(-side // align) * align
@@ -283,7 +283,7 @@ def _normal(size: int) -> np.ndarray[Any, np.dtype[np.float32]]:
 
 
 def memory_of(device: Any) -> Memory:
-    """Return the operations on buckets of a device of torch; None: of the host."""
+    """Return the ``Memory`` of a ``torch.device``, or the host's for None."""
     if device is None:
         return Memory()
     module = importlib.import_module("hpc_dl.sync.exchange.device")  # loads torch

@@ -1,4 +1,4 @@
-"""What ``compression="auto"`` has chosen: the same on all ranks, and in a run that is resumed."""
+"""Keep the choice of ``compression="auto"`` equal on all ranks and across resumed runs."""
 
 import logging
 from collections.abc import Iterable
@@ -22,9 +22,9 @@ class CompressionSelector:
     """The compression policy of one optimizer; ``auto`` replaces it by one of its candidates."""
 
     def __init__(self, group: Group, policy: Policy):
-        """Start to watch steps if there is a choice to make; all ranks call this alike."""
+        """Start measuring steps if there is a choice to make. Collective."""
         self.policy = policy
-        """Which gradients are compressed how, at present."""
+        """The compression policy currently in effect."""
         self._group, self._auto = group, policy.auto
         self._chosen: str | None = None
         self._loaded: str | None = None
@@ -41,7 +41,7 @@ class CompressionSelector:
 
     @property
     def deciding(self) -> bool:
-        """Whether ``auto`` still watches steps, to choose or to choose again."""
+        """Whether ``auto`` is still measuring steps, to make or revise its choice."""
         return self._chooser is not None
 
     def note_gradient(self, when: float | None = None) -> None:
@@ -57,21 +57,22 @@ class CompressionSelector:
         capacity: int,
         device: Any = None,
     ) -> bool:
-        """Record a step that has been reduced, and choose if it is time; all ranks call this alike.
+        """Record a reduced step, and choose a policy if a choice is due. Collective.
 
         Args:
-            began: when backward was over and waiting began; ``time.perf_counter``.
-            waited: seconds of waiting.
-            parameters: all dense gradients, in their order.
-            capacity: bytes of a bucket.
-            device: of torch, where gradients lie; by default on the host.
+            began: The ``time.perf_counter`` value at the end of backward.
+            waited: The seconds spent waiting for the reduction.
+            parameters: All dense gradients, in the order in which they become ready.
+            capacity: The bucket size in bytes.
+            device: The ``torch.device`` of the gradients; None for the host.
 
         Returns:
-            True if the caller must detach its reducers and make new ones: the policy has changed,
-            or was chosen for the first time, and loaded states can be attached only now.
+            True if the caller must detach its reducers and create new ones: either the policy has
+            changed, or it was chosen for the first time, and loaded states can only now be
+            attached.
 
         Raises:
-            MismatchError: on all ranks, which have loaded states with different choices.
+            MismatchError: On all ranks, if they have loaded states with different choices.
         """
         self._seen_steps = True
         chooser = self._chooser
@@ -90,7 +91,7 @@ class CompressionSelector:
         return before.auto is not None or self.policy.rules != before.rules
 
     def state_dict(self) -> Saved:
-        """Return the choice, as an entry of a saved state; nothing if there is none."""
+        """Return the choice as an entry of a saved state, or an empty dict before any choice."""
         chosen = self._chosen or self._loaded
         return {} if chosen is None else {CHOICE_KEY: {"chosen": np.array(chosen)}}
 
@@ -102,7 +103,7 @@ class CompressionSelector:
         if loaded not in self._candidates:
             log.warning(
                 "the state of compression=auto was saved with the choice %s, which is not among "
-                "the candidates now (%s); it is chosen anew",
+                "the current candidates (%s); choosing again",
                 loaded,
                 "; ".join(self._candidates),
             )
@@ -110,7 +111,7 @@ class CompressionSelector:
             if loaded != self._chosen:
                 log.warning(
                     "the state of compression=auto was saved with the choice %s; this run has "
-                    "chosen %s before, and goes on with that",
+                    "already chosen %s, and keeps it",
                     loaded,
                     self._chosen,
                 )

@@ -1,4 +1,4 @@
-"""Measure the steps of a run once, for ``hpc-dl plan --from``."""
+"""Record a run's step times and link speeds once, as input for ``hpc-dl plan --from``."""
 
 import json
 import logging
@@ -21,30 +21,30 @@ from hpc_dl.sync.auto.links import Links, measure_links
 from hpc_dl.sync.auto.measure import slowest
 from hpc_dl.world.group import Group
 
-#: The file in the folder of a run.
+#: The name of the file in the run directory.
 FILE = "measured_step.json"
 
 
 class MeasuredStep(NamedTuple):
-    """The steps of a run whose ranks all-reduce gradients; times are those of the slowest rank."""
+    """The measurements of a run that all-reduces gradients; times are the slowest rank's."""
 
     ranks: int
     per_node: int
     step: float
-    """Seconds of a step."""
+    """The step time in seconds."""
     compute: float
-    """Seconds of it without waiting for other ranks."""
+    """The step time without waiting for other ranks."""
     backward: float
     """Seconds from the first gradient of a step to the last."""
     parameters: tuple[Parameter, ...]
     """The gradients, in the order in which they become ready."""
     memory: int
-    """Most bytes that a rank has used so far: of its GPU, else of the host."""
+    """A rank's peak memory in bytes: on its GPU if it has one, otherwise on the host."""
     spare_core: bool
     links: Links
 
     def write(self, folder: Path) -> None:
-        """Write it into the folder of the run."""
+        """Write the measurements to the run directory."""
         values = self._asdict()
         values["parameters"] = [[p.name, p.shape, str(p.dtype)] for p in self.parameters]
         values["links"] = self.links._asdict()
@@ -54,10 +54,10 @@ class MeasuredStep(NamedTuple):
 
     @classmethod
     def read(cls, path: Path) -> "MeasuredStep":
-        """Read such a file.
+        """Read a file that ``write`` created.
 
         Raises:
-            DataError: it is damaged, or of another version.
+            DataError: The file is corrupt, or from an incompatible version.
         """
         try:
             values: dict[str, Any] = json.loads(path.read_text())
@@ -71,26 +71,25 @@ class MeasuredStep(NamedTuple):
 
 
 log = logging.getLogger("hpc_dl")
-#: Asks for it, with any value but 0.
+#: Any value but 0 enables recording.
 VARIABLE = "HPC_DL_MEASURE_STEPS"
-#: Steps that are left out, as they allocate and compile, and those that are measured.
+#: The steps that are skipped, since they allocate and compile, and those that are measured.
 WARMUP, STEPS = 4, 20
 
 
 class StepRecorder:
-    """Measures steps and links, and writes the result into the folder of the run."""
+    """Measures steps and links, and writes the result to the run directory."""
 
     def __init__(self, group: Group):
-        """Begin; all ranks call this alike."""
         self._group, self._count = group, group.counter("step recorder")
         self._first_gradient: float | None = None
         self._ended = 0.0
         self._steps: list[tuple[float, float, float]] = []
-        """Seconds of each step, those without waiting, and those of backward."""
+        """The total, compute and backward seconds of each step."""
 
     @classmethod
     def make(cls, group: Group) -> "StepRecorder | None":
-        """Return one if the user asks for it, in a job of several ranks; else None."""
+        """Return a recorder if recording is enabled and there are several ranks, otherwise None."""
         wanted = os.environ.get(VARIABLE, "0") not in ("", "0") and group.comm.size > 1
         return cls(group) if wanted else None
 
@@ -106,16 +105,16 @@ class StepRecorder:
         parameters: Callable[[], Iterable[Parameter]],
         device: Callable[[], Any],
     ) -> bool:
-        """Record a step that has been reduced; all ranks call this alike.
+        """Record a step that has been reduced. Collective: every rank must call it.
 
         Args:
-            began: when backward was over and waiting began; ``time.perf_counter``.
-            waited: seconds of waiting.
-            parameters: returns all dense gradients, in the order in which they become ready.
-            device: returns the device of torch where they lie; None: on the host.
+            began: The ``time.perf_counter`` value at the end of backward.
+            waited: The seconds spent waiting for the reduction.
+            parameters: Returns all dense gradients, in the order in which they become ready.
+            device: Returns their ``torch.device``, or None for the host.
 
         Returns:
-            Whether all has been measured, so that no further step is needed.
+            Whether recording is complete.
         """
         now = time.perf_counter()
         first = began if self._first_gradient is None else self._first_gradient
@@ -140,7 +139,7 @@ class StepRecorder:
             return
         if folder is None:
             log.warning(
-                "%s is set, but this run has no folder for the result: set HPC_DL_RUN_DIR to one",
+                "%s is set, but this run has no directory for the result: set HPC_DL_RUN_DIR",
                 VARIABLE,
             )
             return
@@ -154,7 +153,7 @@ class StepRecorder:
 
 
 def _most_memory(device: Any) -> int:
-    """Return the most bytes that this rank has used so far, of its GPU or else of the host."""
+    """Return this rank's peak memory in bytes: on its GPU if it has one, otherwise on the host."""
     if device is not None:
         gpus: Any = gpu_module(device)
         if hasattr(gpus, "max_memory_allocated"):

@@ -1,4 +1,4 @@
-"""Average a compressed bucket: the compressor's reduction class decides by which collectives."""
+"""Exchanges: the collectives that average a compressed bucket, chosen by the compressor's class."""
 
 import functools
 import importlib
@@ -30,11 +30,11 @@ def make_exchange(
     device: Any = None,
     levels: NodeSplit | None = None,
 ) -> Exchange:
-    """Make the exchange for a scheme's compressor.
+    """Create the exchange for a compression scheme.
 
     Args:
-        device: of torch, where buckets are tensors; the compressor must have kernels for them
-            (``hpc_dl.compress.device.has_kernels``). By default they are arrays of the host.
+        device: The ``torch.device`` of the buckets, for which the compressor must have kernels
+            (``hpc_dl.compress.device.has_kernels``). By default, buckets are NumPy arrays.
         levels: The result of ``find_node_split``, for hierarchical compression.
     """
     if levels is not None and unit.size and supports_hierarchy(scheme):
@@ -50,7 +50,7 @@ def make_exchange(
         return exchange
     batched = comm.size > BATCHED_RANKS and isinstance(comm, BaseCommunicator)
     kind: type[Exchange] = BatchedGatherExchange if batched else GatherExchange
-    # Not a subclass, which may have rounds of its own.
+    # Subclasses are excluded, because they may define their own rounds.
     if type(scheme.compressor) is PowerSgd and scheme.residual == "fp32":
         kind = LowRankExchange
     elif isinstance(scheme.compressor, AllReduced):

@@ -1,10 +1,10 @@
-"""One step of a compressed average: what is common to all kinds of exchange.
+"""The base class of exchanges: error feedback, momentum, warm-up and non-finite steps.
 
-A step works on a copy of all that is kept between steps, ``StepState``, and commits it at the end.
-If anything was not finite on any rank it is dropped, so the step leaves no trace.
+A step works on a copy of the persistent state, ``StepState``, and commits it at the end. If any
+rank's values are not finite, the copy is dropped, so the step leaves no trace.
 
-Exchanges are written once for NumPy arrays and for tensors of torch: slices, ``+=`` and the like
-mean the same for both, and ``Memory`` has the few operations that do not.
+Exchanges are written once for NumPy arrays and torch tensors. Slicing and in-place arithmetic mean
+the same for both, and ``Memory`` provides the few operations that differ.
 """
 
 from abc import ABC, abstractmethod
@@ -25,17 +25,17 @@ from hpc_dl.sync.traffic import allreduce_bytes
 
 
 class Health(NamedTuple):
-    """How compression changed a gradient in one step, on this rank: squared norms, a product."""
+    """Statistics of one step's compression error on this rank: squared norms and a dot product."""
 
     gradient: float
     corrected: float
     """The squared norm of the gradient plus the residual of earlier steps."""
     product: float
-    """The dot product of the corrected gradient and what was sent of it."""
+    """The dot product of the corrected gradient and its compressed form."""
     sent: float
     residual: float
     not_finite: float
-    """1 where the gradient was not finite, which leaves all others 0."""
+    """1 if the gradient was not finite, in which case all other fields are 0."""
 
     @property
     def whole(self) -> float:
@@ -53,14 +53,14 @@ Health.__new__ = renamed_keywords(whole="corrected", left="residual")(Health.__n
 
 
 class StepState(NamedTuple):
-    """Copies of what a rank keeps between steps: changed by a step, and kept if it counts."""
+    """A working copy of a rank's persistent state, which is committed only if the step counts."""
 
     residual: Floats | None
-    """What was not sent; None without error feedback, or where it is zero."""
+    """The unsent remainder; None without error feedback, or if it is known to be zero."""
     server_residual: Floats | None
-    """What was not sent of the sum of this rank's shard, where ranks sum shards."""
+    """The unsent remainder of the shard that this rank sums, in two-phase exchanges."""
     momentum: Floats | None
-    """The momentum that is taken before compression."""
+    """The momentum that is applied before compression."""
     compressor: State
 
 
@@ -77,7 +77,7 @@ class Attempt(NamedTuple):
 
 
 class Exchange(ABC):
-    """Averages one bucket over the ranks, compressed, step after step."""
+    """Averages one bucket across ranks in every step, with compression."""
 
     #: Whether this is a ``ResidentExchange``, whose steps never wait for the device.
     is_resident = False
@@ -90,23 +90,23 @@ class Exchange(ABC):
         seed: int = 0,
         memory: "Memory | None" = None,
     ):
-        """Begin with no residual; all ranks call this alike.
+        """Start with a zero residual. Collective: every rank must call it.
 
         Args:
-            memory: where buckets lie; by default on the host.
+            memory: The memory that holds the buckets; the default is the host's.
         """
         self.comm, self.unit, self.scheme, self.seed = comm, unit, scheme, seed
         self.memory = memory or Memory()
         self.ranks = comm.size
         """The number of gradients in the average; more if each bucket holds the sum of a node."""
-        #: A factor on the result.
+        #: A factor applied to the result.
         self.factor = np.float32(1)
         self.state: State = scheme.compressor.init(unit)
         self.residual = self.memory.residual(scheme.residual, unit.size)
         self.momentum = self.memory.zeros(unit.size) if scheme.momentum else None
         self.shared = self.memory.zeros(unit.size) if scheme.shared_momentum else None
         self.health: Health | None = None
-        """Of the last step, if it was measured."""
+        """The statistics of the last step, if it was measured."""
         self._gaps = _gaps(unit)
         self._gap_places = self.memory.from_host(self._gaps)
         self._has_residual = False
@@ -119,21 +119,21 @@ class Exchange(ABC):
         measure: bool = False,
         wire: np.dtype[Any] | None = None,
     ) -> int:
-        """Replace a gradient by its average over the ranks, as compression conveys it.
+        """Replace a gradient with the compressed estimate of its average across ranks.
 
-        Where the gradient of any rank is not finite, or the sum is not, the result is NaN on all
-        ranks, and the step leaves no trace on any: residuals, momentum and the compressor's state
-        are as before. All gradients of that step are dropped, as they are where an optimizer skips
-        a step without compression.
+        If any rank's gradient or the sum is not finite, the result is NaN on all ranks, and
+        residuals, momentum and the compressor's state stay unchanged everywhere. All gradients of
+        that step are dropped, as when an optimizer skips a step without compression.
 
         Args:
-            bucket: flat, float32.
-            number: the step, from 0.
-            measure: set ``health``.
-            wire: send everything in this type, with the residuals, instead of compressing it.
+            bucket: A flat float32 array.
+            number: The step number, counted from 0.
+            measure: Whether to set ``health``.
+            wire: If given, send the gradient and the residuals in this dtype instead of
+                compressing.
 
         Returns:
-            Bytes that this rank sent.
+            The bytes that this rank sent.
         """
         if self.unit.size == 0:
             return 0
@@ -179,7 +179,7 @@ class Exchange(ABC):
     # --- the parts of a step --------------------------------------------------------
 
     def _copy_state(self) -> StepState:
-        """Copy what is kept, except the residuals."""
+        """Copy the persistent state, except for the residuals."""
         momentum = None if self.momentum is None else self.memory.copy(self.momentum)
         compressor = {key: value.copy() for key, value in self.state.items()}
         return StepState(None, None, momentum, compressor)
@@ -189,11 +189,11 @@ class Exchange(ABC):
         return new if self.residual is None else new._replace(residual=self.residual.load())
 
     def _with_input(self, bucket: Floats, new: StepState) -> StepState:
-        """Add what ``_average`` reads beside the bucket: the residuals."""
+        """Add the residuals in the form in which ``_average`` reads them."""
         return self._with_residuals(new)
 
     def _prepare(self, bucket: Floats, new: StepState, warming: bool) -> None:
-        """Let the compressor change a gradient, and apply momentum."""
+        """Apply the compressor's preprocessing and the momentum to a gradient."""
         self.scheme.compressor.prepare(bucket, self.comm.size)
         if new.momentum is not None:
             momentum = new.momentum
@@ -235,19 +235,19 @@ class Exchange(ABC):
     def _average(
         self, bucket: Floats, new: StepState, step: Step, finite: bool
     ) -> tuple[int, bool]:
-        """Average a bucket, and leave in ``new`` what was not sent.
+        """Average a bucket, and leave the unsent remainder in ``new``.
 
         Args:
-            finite: else ``bucket`` holds NaN or infinity.
+            finite: False if ``bucket`` holds NaN or infinity.
 
         Returns:
-            The bytes sent, and whether the step counts, which is the same on all ranks: not if
-            the gradient of any is not finite, or any result. Then the contents of ``bucket`` and
-            ``new`` do not matter.
+            The bytes sent, and whether the step counts, which is the same on all ranks. It does not
+            count if any rank's gradient or any result is not finite; ``bucket`` and ``new`` are
+            then undefined.
         """
 
     def _commit(self, new: StepState) -> None:
-        """Keep the state of a step that counts."""
+        """Store the state of a step that counts."""
         if self.residual is not None and new.residual is not None:
             self.residual.store(new.residual)
         self.momentum, self.state = new.momentum, new.compressor
@@ -279,7 +279,7 @@ class Exchange(ABC):
     # --- measuring ------------------------------------------------------------------
 
     def _corrected(self, bucket: Floats, residual: Floats | None) -> Floats:
-        """Return a copy of the gradient with the residual, before ``_average``."""
+        """Return a copy of the gradient plus the residual, before ``_average`` runs."""
         return self.memory.copy(bucket) if residual is None else bucket + residual
 
     def _measure(
@@ -296,12 +296,12 @@ class Exchange(ABC):
 
     @abstractmethod
     def _decoded(self, x: Floats, step: Step) -> Floats:
-        """Encode and decode a gradient: what is sent of it, where no residual shows that."""
+        """Encode and decode a gradient, to measure the error when there is no residual."""
 
     # --- saving and loading ---------------------------------------------------------
 
     def arrays(self) -> dict[str, Array]:
-        """Return what must be saved: flat arrays over the unit, and the compressor's state."""
+        """Return the state to save: flat arrays of the unit's size, and the compressor's state."""
         with self.memory.in_stream():
             return self._arrays()
 
@@ -310,7 +310,7 @@ class Exchange(ABC):
         return self.arrays()
 
     def arrays_of(self, clones: Any) -> dict[str, Array]:
-        """Convert the result of ``clone_state`` to what ``arrays`` would have returned then."""
+        """Convert the result of ``clone_state`` to the format of ``arrays``."""
         arrays: dict[str, Array] = clones
         return arrays
 
@@ -325,7 +325,7 @@ class Exchange(ABC):
         return saved
 
     def load_arrays(self, saved: dict[str, Array]) -> None:
-        """Restore what ``arrays`` returned."""
+        """Load the result of ``arrays``."""
         with self.memory.in_stream():
             self._load(saved)
 
@@ -351,39 +351,39 @@ def _gaps(unit: Unit) -> Array:
 
 
 class Memory:
-    """The memory of the host; ``device.DeviceMemory`` has the same operations for a GPU's."""
+    """Array operations in host memory; ``DeviceMemory`` implements them for accelerators."""
 
     def record_event(self) -> None:
-        """Let the next exchange wait for all that the caller has started so far."""
+        """Make the next exchange wait for all work that the caller has enqueued so far."""
 
     @contextmanager
     def in_stream(self) -> Iterator[None]:
-        """Run operations on arrays; they are complete when the context ends."""
+        """Enter the context for array operations, which are complete when it exits."""
         yield
 
     def zeros(self, size: int) -> Any:
-        """Make a flat array."""
+        """Return a flat float32 array of zeros."""
         return np.zeros(size, np.float32)
 
     def residual(self, kind: str, size: int) -> Residual | None:
-        """Make a residual of zeros; None for ``off``."""
+        """Create a zero residual, or return None if ``kind`` is ``off``."""
         return make_residual(kind, size)
 
     def copy(self, x: Any) -> Any:
-        """Return a copy."""
+        """Return a copy of ``x``."""
         return x.copy()
 
     def to_host(self, x: Any) -> Floats:
-        """Return a copy on the host."""
+        """Return a copy of ``x`` on the host."""
         values: Floats = x.copy()
         return values
 
     def from_host(self, x: Array) -> Any:
-        """Return an array that may share the memory of one on the host."""
+        """Move a host array to this memory, without a copy if possible."""
         return x
 
     def is_finite(self, x: Any) -> bool:
-        """Tell whether no value is, or is near to, infinity."""
+        """Return whether all values are finite and not close to overflow."""
         return is_finite(x)
 
     def fill_nan_unless(self, flag: Any, x: Any) -> None:
@@ -392,12 +392,12 @@ class Memory:
             x[:] = np.nan
 
     def dot(self, x: Any, y: Any) -> float:
-        """Return the dot product; not finite where it overflows."""
+        """Return the dot product, which is not finite if it overflows."""
         with np.errstate(over="ignore", invalid="ignore"):
             return float(np.dot(x, y))
 
     def narrow(self, x: Any, dtype: np.dtype[Any]) -> Any:
-        """Return ``x`` in another type."""
+        """Cast ``x`` to a narrower dtype."""
         return narrow(x, dtype)
 
     def widen(self, x: Any, out: Any) -> None:
@@ -405,7 +405,7 @@ class Memory:
         widen(x, out)
 
     def allreduce(self, comm: Communicator, x: Any, op: Op) -> None:
-        """Combine an array over the ranks, in place."""
+        """All-reduce an array in place."""
         comm.allreduce(x, op)
 
     def alltoall(self, comm: Communicator, payloads: Sequence[Any]) -> list[Any]:

@@ -1,8 +1,7 @@
-"""Exchanges of buckets on an accelerator.
+"""Exchanges of device buckets over communicators without device streams, such as MPI.
 
-Over NCCL and its kin they are those of ``resident``. The ones here serve the communicators that
-know no streams, such as MPI: they encode on the device, and copy only the encodings
-to the host. They have the wire format of the exchanges on the host.
+They encode on the device and copy only the payloads to the host, in the wire format of the host's
+exchanges. NCCL and similar backends use the exchanges of ``resident`` instead.
 """
 
 from typing import Any
@@ -30,7 +29,7 @@ from hpc_dl.sync.exchange.resident import (
 from hpc_dl.sync.exchange.rounds import RoundsExchange
 from hpc_dl.sync.exchange.two_phase import TwoPhaseExchange
 
-#: By the first class of which the compressor is an instance.
+#: The resident exchange for the first class of which the compressor is an instance.
 _RESIDENT: dict[type, type[Exchange]] = {
     Codec: ResidentTwoPhaseExchange,
     Threshold: ResidentThresholdExchange,
@@ -51,7 +50,7 @@ class DeviceTwoPhaseExchange(TwoPhaseExchange):
         lo, hi = self._lo, self._hi
         if hi - lo == self.unit.size:
             return
-        # With this rank's own shard there are fewer, if larger, operations.
+        # Including this rank's own shard makes for fewer, if larger, kernels.
         own = None if residual is None else residual[lo:hi].clone()
         shards = [(owner, a, b) for owner, (a, b) in enumerate(self._shards) if b > a]
         pieces = [Shard(a, b, self._key(step, owner)) for owner, a, b in shards]
@@ -92,7 +91,7 @@ class DeviceGatherExchange(GatherExchange):
         return select_largest(mine, residual, count, False, step)
 
     def _add(self, part: Array, out: Any) -> None:
-        # There are no two entries at one place.
+        # The indices within one payload are unique.
         entries = unpack_entries(part)
         out[self.memory.from_host(entries.indices)] += self.memory.from_host(entries.values)
 
@@ -101,7 +100,7 @@ class DeviceGatherExchange(GatherExchange):
 
 
 class DeviceRoundsExchange(RoundsExchange):
-    """Makes buffers on the device; the compressor's state is on the host."""
+    """All-reduces buffers computed on the device; the compressor's state is on the host."""
 
     def _rounds(self, x: Any, out: Any, residual: Any, state: State, step: Step) -> Any:
         kernels = kernels_of(self.scheme.compressor)
@@ -111,7 +110,7 @@ class DeviceRoundsExchange(RoundsExchange):
 def make_device_exchange(
     comm: Communicator, unit: Unit, scheme: Scheme, seed: int, device: torch.device
 ) -> Exchange:
-    """Make the exchange of a scheme whose compressor has kernels for tensors."""
+    """Create the exchange for a scheme whose compressor has device kernels."""
     compressor = scheme.compressor
     if has_device_streams(comm):
         kind = next(kind for base, kind in _RESIDENT.items() if isinstance(compressor, base))

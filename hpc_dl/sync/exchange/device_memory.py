@@ -21,10 +21,10 @@ from hpc_dl.sync.exchange.base import Memory
 
 
 class DeviceMemory(Memory):
-    """Device memory for communicators that know no streams, such as MPI.
+    """Device memory for communicators without device streams, such as MPI.
 
-    Exchanges run on the communication thread and in a stream of their own, so that encoding does
-    not wait for all of backward, which is queued in another.
+    Exchanges run on the communication thread and in their own stream, so that encoding does not
+    wait for the rest of backward, which is queued in another stream.
     """
 
     def __init__(self, device: torch.device):
@@ -44,7 +44,7 @@ class DeviceMemory(Memory):
 
     @contextmanager
     def in_stream(self) -> Iterator[None]:
-        """Enter the stream, after the recorded events, or if there are none, after all work."""
+        """Enter the exchange stream, after the recorded events or, if there are none, all work."""
         if self._stream is None or self._depth:
             yield
             return
@@ -62,37 +62,37 @@ class DeviceMemory(Memory):
             self._stream.synchronize()
 
     def zeros(self, size: int) -> Any:
-        """Make a flat tensor."""
+        """Return a flat float32 tensor of zeros."""
         with self.in_stream():
             return torch.zeros(size, device=self.device)
 
     def residual(self, kind: str, size: int) -> Residual | None:
-        """Make a residual of zeros; None for ``off``."""
+        """Create a zero residual, or return None if ``kind`` is ``off``."""
         with self.in_stream():
             return make_residual(kind, size, self.device)
 
     def copy(self, x: Any) -> Any:
-        """Return a copy."""
+        """Return a copy of ``x``."""
         return x.clone()
 
     def to_host(self, x: Any) -> Floats:
-        """Return a copy on the host."""
+        """Return a copy of ``x`` on the host."""
         return np.array(host_view(x.cpu()))
 
     def from_host(self, x: Array) -> Any:
-        """Return a tensor of an array's values."""
+        """Copy a host array to the device."""
         return torch_view(x).to(self.device)
 
     def is_finite(self, x: Any) -> bool:
-        """Tell whether no value is, or is near to, infinity; a NaN is larger than all."""
+        """Return whether all values are finite and far from overflow; ``amax`` keeps NaN."""
         return len(x) == 0 or bool(x.abs().amax() < float(INFINITE_FROM))
 
     def dot(self, x: Any, y: Any) -> float:
-        """Return the dot product; not finite where it overflows. The host rounds otherwise."""
+        """Return the dot product, which may overflow; the host rounds it differently."""
         return float(torch.dot(x, y))
 
     def narrow(self, x: Any, dtype: np.dtype[Any]) -> Any:
-        """Return ``x`` in another type; NaNs may have other bits than on the host."""
+        """Cast ``x`` to a narrower dtype; NaNs may have different bits than on the host."""
         return x.to(_torch_type(dtype))
 
     def widen(self, x: Any, out: Any) -> None:
@@ -100,7 +100,7 @@ class DeviceMemory(Memory):
         out.copy_(x)
 
     def allreduce(self, comm: Communicator, x: Any, op: Op) -> None:
-        """Combine a tensor over the ranks; through the host, unless ``comm`` takes it."""
+        """All-reduce a tensor in place, through the host unless ``comm`` supports its device."""
         if is_device_tensor(x):
             try:
                 comm.check_device(x)
@@ -162,7 +162,7 @@ class ResidentMemory(DeviceMemory):
 
 @functools.cache
 def _stream(device: torch.device) -> Any:
-    """Return the one stream of all exchanges: torch caches free memory for each stream."""
+    """Return the stream that all exchanges share, because torch caches free memory per stream."""
     return gpu_module(device).Stream(device)
 
 

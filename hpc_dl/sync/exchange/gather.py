@@ -1,8 +1,9 @@
-"""Average selected entries: by all-gather, or in two phases where there are many ranks.
+"""Sparse exchanges: average selected entries by all-gather or, with many ranks, in two phases.
 
-All-gather costs (n - 1) times the entries of one rank. Where that is more than a float16
-all-reduce, entries go to the rank that sums their shard. It selects again, keeps a server residual,
-and sends its selection to all (after Li and Hoefler, "Near-optimal sparse allreduce", PPoPP 2022).
+An all-gather costs n - 1 times the entries of one rank. If that exceeds a float16 all-reduce,
+entries are instead sent to the rank that sums their shard. That rank selects again, keeps a server
+residual, and sends its selection to all (after Li and Hoefler, "Near-optimal sparse allreduce",
+PPoPP 2022).
 """
 
 import functools
@@ -17,12 +18,13 @@ from hpc_dl.compress.topk import scatter_add, select_largest
 from hpc_dl.sync.exchange.base import StepState
 from hpc_dl.sync.exchange.two_phase import EMPTY, ShardedExchange
 
-#: Ranks times density above which gathering costs more than a float16 all-reduce.
+#: The product of world size and density above which an all-gather costs more than a float16
+#: all-reduce.
 DENSE_ABOVE = 0.5
 
 
 class GatherExchange(ShardedExchange):
-    """Averages the entries that ranks select."""
+    """Averages the entries that a sparsifier selects on each rank."""
 
     def __init__(self, *args: Any, **options: Any):
         super().__init__(*args, **options)
@@ -53,7 +55,7 @@ class GatherExchange(ShardedExchange):
         return sent, True
 
     def _density(self, chosen: Sparse | None, step: Step) -> float:
-        """Return the part of the entries that a rank sends, the same on all ranks."""
+        """Return the fraction of entries that a rank sends, which is the same on all ranks."""
         if self._sparsifier.fixed:
             return self._sparsifier.density(self.unit, step)
         count = np.array([0 if chosen is None else len(chosen.indices)], np.int64)
@@ -74,7 +76,7 @@ class GatherExchange(ShardedExchange):
         return (self.comm.size - 1) * len(payload), complete
 
     def _merge_server_residual(self, new: StepState) -> None:
-        """Make the server residual part of the residual: entries that are gathered have none."""
+        """Fold the server residual into the residual, since an all-gather step does not use it."""
         server = new.server_residual
         if self._has_server_residual and new.residual is not None and server is not None:
             self._add_server_residual(new.residual, server, slice(self._lo, self._hi))
@@ -95,7 +97,7 @@ class GatherExchange(ShardedExchange):
         return sent, complete
 
     def _split(self, chosen: Sparse | None) -> list[Array]:
-        """Return the selected entries by the rank that sums them, with indices in its shard."""
+        """Split the selected entries by the rank that sums them, with shard-relative indices."""
         if chosen is None:
             return [EMPTY] * self.comm.size
         parts = []
@@ -108,9 +110,9 @@ class GatherExchange(ShardedExchange):
     def _sum(
         self, mine: Floats, residual: Floats | None, step: Step, received: list[Array]
     ) -> Array:
-        """Average the entries of this rank's shard, and select of them; ``mine`` stays zero.
+        """Average the entries of this rank's shard, and select from the result.
 
-        About as many are selected as one rank sent for the shard.
+        It selects about as many entries as one rank sent for the shard, and leaves ``mine`` zero.
         """
         for part in received:
             self._add(part, mine)
@@ -125,10 +127,10 @@ class GatherExchange(ShardedExchange):
 
     def _load(self, saved: dict[str, Array]) -> None:
         super()._load(saved)
-        self._has_server_residual = True  # The state may be of a run that summed shards.
+        self._has_server_residual = True  # The state may come from a run that summed shards.
 
     def _add_server_residual(self, bucket: Floats, residual: Floats, place: slice) -> None:
-        """Add a residual of the average, which may be of coefficients, as selected entries are."""
+        """Add a server residual, which may hold transform coefficients, to a gradient."""
         total, gradient = self.memory.zeros(len(bucket)), self.memory.zeros(len(bucket))
         total[place] = residual * np.float32(self.ranks)
         self._restore(total, gradient)
@@ -212,14 +214,14 @@ def _from_rows(rows: Array) -> Sparse:
 
 
 def pack_entries(entries: Sparse) -> Array:
-    """Return the bytes of entries: their number, indices and values."""
+    """Serialize sparse entries as their count, indices and values."""
     count = np.array([len(entries.indices)], np.int32)
     parts = [count.view(np.uint8), entries.indices.view(np.uint8), entries.values.view(np.uint8)]
     return np.concatenate(parts)
 
 
 def unpack_entries(payload: Array) -> Sparse:
-    """Return the entries of ``pack_entries``."""
+    """Deserialize the result of ``pack_entries``."""
     count = int(payload[:4].view(np.int32)[0])
     return Sparse(
         payload[4 : 4 + 4 * count].view(np.int32), payload[4 + 4 * count :].view(np.float32)

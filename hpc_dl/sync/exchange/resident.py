@@ -3,6 +3,9 @@
 The host never learns whether a step was finite. Every rank runs the same kernels either way, and
 ``torch.where`` keeps or discards the new state. That state is overwritten in place, so no memory
 that another stream allocated is freed while the step runs.
+
+All ranks know every payload's size in advance, so no sizes are exchanged. Each rank's contribution
+to the final all-gather carries a flag that says whether its values were finite.
 """
 
 from abc import abstractmethod
@@ -30,8 +33,8 @@ from hpc_dl.sync.exchange.hierarchical import HierarchicalExchange
 from hpc_dl.sync.exchange.two_phase import ShardedExchange
 from hpc_dl.sync.traffic import allreduce_bytes
 
-#: Up to this many ranks, their contributions are added one by one, which gives the bits that the
-#: host gives. Beyond it the kernel launches would cost too much, and one reduction adds them all.
+#: Up to this many ranks, contributions are added one by one, which reproduces the host's bits.
+#: Beyond that, the kernel launches would cost too much, and one reduction adds them all.
 ORDERED_RANKS = 8
 
 Tensors = dict[str, torch.Tensor]
@@ -57,7 +60,7 @@ class ResidentExchange(Exchange):
         super().__init__(*args)
         self.device = self.memory.device
         self.statistics: torch.Tensor | None = None
-        """In place of ``health``: its fields, and 1 if the result was not finite, as float64."""
+        """Replaces ``health``: its fields, and then 1 if the result was not finite, as float64."""
         self._tensors: Tensors = {}
         """The compressor's state."""
 
@@ -123,7 +126,7 @@ class ResidentExchange(Exchange):
         """See ``Exchange._decoded``."""
 
     def sum_later(self, rows: Sequence[Any], tail: Sequence[float]) -> Callable[[], Array]:
-        """Start to sum ``statistics`` over buckets and ranks. Collective.
+        """Start summing ``statistics`` over buckets and ranks. Collective.
 
         Args:
             rows: The ``statistics`` of this rank's buckets.
@@ -184,7 +187,7 @@ class ResidentExchange(Exchange):
         return self.arrays_of(self.clone_state())
 
     def restore_state(self, clones: Tensors, flags: Mapping[Segment, Any] | None = None) -> None:
-        """Restore what ``clone_state`` returned.
+        """Restore the result of ``clone_state``.
 
         Args:
             flags: Restore only these parameters, each if its flag is true. A flag is ``True`` or a
@@ -205,7 +208,7 @@ class ResidentExchange(Exchange):
             self._store_if(torch.ones((), dtype=torch.bool, device=self.device), values)
 
     def _place_of(self, key: str, segment: Segment) -> slice:
-        """Return a parameter's part of an entry of ``clone_state``."""
+        """Return a parameter's slice of an entry of ``clone_state``."""
         return slice(segment.offset, segment.stop)
 
 
@@ -254,7 +257,7 @@ class ResidentLowRankExchange(ResidentRoundsExchange):
         return self._kernels.place_of(segment) if key == "q" else super()._place_of(key, segment)
 
     def arrays_of(self, clones: Tensors) -> dict[str, Array]:
-        """Split Q by parameter."""
+        """Copy the state to the host, with Q split by parameter."""
         arrays = super().arrays_of(clones)
         state = self._kernels.state_of(arrays.pop("q")) if "q" in arrays else {}
         return {f"state.{key}": value for key, value in state.items()} | arrays
@@ -272,12 +275,6 @@ def _zero_at(x: torch.Tensor, indices: torch.Tensor) -> None:
     if len(indices):
         x.index_fill_(0, indices, 0)
 
-
-# FOLD IN:
-# Device-resident exchanges of encoded shards and of selected entries.
-#
-# Every payload has a size that all ranks know beforehand, so no sizes are exchanged. Each rank's
-# part of the final all-gather carries a flag that says whether its values were finite.
 
 Tensor = torch.Tensor
 
@@ -306,7 +303,7 @@ class ResidentShardedExchange(ResidentExchange, ShardedExchange):
         super()._commit_if(flag, new)
 
     def arrays_of(self, clones: dict[str, Tensor]) -> dict[str, Array]:
-        """Put the server residual at its shard's place in a flat array."""
+        """Copy the state to the host, with the server residual padded to the unit's size."""
         arrays = super().arrays_of(clones)
         if "server" in arrays:
             arrays["server"] = np.pad(arrays["server"], (self._lo, self.unit.size - self._hi))
@@ -399,7 +396,7 @@ class ResidentGatherExchange(ResidentShardedExchange):
         self._has_server_residual = False
 
     def _corrected_input(self, bucket: Tensor, new: StepState, finite: Tensor) -> Tensor:
-        """Return the gradient plus the residual; what is left in it becomes the new residual."""
+        """Return the gradient plus the residual; its unsent remainder becomes the new residual."""
         bucket.masked_fill_(~finite, 0)  # NaN has no order, and selection needs one.
         return bucket.clone() if new.residual is None else cast(Tensor, new.residual).add_(bucket)
 
@@ -429,7 +426,7 @@ class ResidentTopKExchange(ResidentGatherExchange):
     """Exchanges a fixed number of entries, by all-gather or, among many ranks, in two phases.
 
     In two phases a rank selects equally many entries from every shard, whereas on the host it
-    selects from the whole bucket: the sizes of the all-to-all would depend on the data.
+    selects from the full bucket: the sizes of the all-to-all would depend on the data.
     """
 
     def __init__(self, *args: Any):

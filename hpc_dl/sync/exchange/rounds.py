@@ -1,4 +1,4 @@
-"""All-reduce of the buffers that a compressor yields: LINEAR, GLOBAL_SCALE and MULTI_ROUND."""
+"""Exchanges for compressors whose encodings are all-reduced, such as casts and PowerSGD."""
 
 from collections.abc import Iterator
 from typing import cast
@@ -14,10 +14,10 @@ from hpc_dl.sync.traffic import allreduce_bytes
 
 
 class RoundsExchange(Exchange):
-    """Combines each buffer over the ranks, and gives it back to the compressor.
+    """All-reduces each buffer that the compressor yields, and hands it back.
 
-    The compressor reads the corrected gradient where it leaves the residual: new memory is what a
-    step takes most time for.
+    The compressor reads the corrected gradient from the array in which it leaves the residual,
+    because allocating memory would take most of a step's time.
     """
 
     _input: Floats | None = None
@@ -34,12 +34,12 @@ class RoundsExchange(Exchange):
     ) -> tuple[int, bool]:
         x = self._copy(bucket) if new.residual is None else new.residual
         if not finite:
-            x[:] = np.nan  # This rank takes part in all rounds all the same.
+            x[:] = np.nan  # This rank must still take part in every round.
         sent = self._combine(self._rounds(x, bucket, new.residual, new.compressor, step))
         return sent, self.memory.is_finite(bucket)
 
     def _combine(self, rounds: Iterator[Round]) -> int:
-        """Combine the buffer of each round over the ranks; return the bytes sent."""
+        """All-reduce the buffer of each round, and return the bytes sent."""
         sent = 0
         with np.errstate(all="ignore"):
             for wanted in rounds:
@@ -48,14 +48,14 @@ class RoundsExchange(Exchange):
         return sent
 
     def _copy(self, bucket: Floats) -> Floats:
-        """Return a copy in memory that is used again, as new memory costs more than the copy."""
+        """Copy a bucket into a reused buffer, since allocating costs more than copying."""
         if self._input is None:
             self._input = self.memory.zeros(len(bucket))
         self._input[:] = bucket
         return self._input
 
     def _decoded(self, x: Floats, step: Step) -> Floats:
-        """Return the result in a world of one rank."""
+        """Return the result that a single rank would get."""
         out: Floats = self.memory.zeros(len(x))
         state = {key: value.copy() for key, value in self.state.items()}
         with np.errstate(all="ignore"):
@@ -71,9 +71,9 @@ class RoundsExchange(Exchange):
 
 
 class LowRankExchange(RoundsExchange):
-    """Gives the bytes of a ``RoundsExchange`` with fewer passes over the memory, and no new one.
+    """PowerSGD on the host, in place: the bits of ``RoundsExchange`` with fewer memory passes.
 
-    The factors tell whether a step counts before the residual is written, so that needs no copy.
+    The factors show whether a step counts before the residual is written, so it needs no copy.
     """
 
     def _with_input(self, bucket: Floats, new: StepState) -> StepState:

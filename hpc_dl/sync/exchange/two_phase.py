@@ -1,8 +1,7 @@
-"""All-to-all and all-gather of encoded shards: each rank sums one shard of the bucket.
+"""Two-phase exchanges: all-to-all of encoded shards, a local sum, and all-gather of the sums.
 
-It costs 2 (n - 1) / n of the encoded bytes on each rank, like a ring, however many ranks there are.
-The sum is encoded too, so the summing rank keeps a server residual of it (Tang et al.,
-"DoubleSqueeze", ICML 2019). A shard that is not finite is sent as no bytes at all.
+Each rank sends 2 (n - 1) / n of the encoded bytes, like a ring all-reduce. The sum is encoded too,
+so the summing rank keeps a server residual (Tang et al., "DoubleSqueeze", ICML 2019).
 """
 
 import functools
@@ -22,7 +21,7 @@ from hpc_dl.compress.residual import Residual
 from hpc_dl.compress.signs import OneBit, SignSgd
 from hpc_dl.sync.exchange.base import Exchange, StepState
 
-#: What a rank sends where it has nothing, or values that are not finite: no bytes at all.
+#: The payload of an empty shard, or of one that is not finite.
 EMPTY = np.empty(0, np.uint8)
 #: Above this many ranks, the host handles all shards in one call instead of looping over them.
 BATCHED_RANKS = 64
@@ -41,7 +40,7 @@ _RECORD_VALUES = 1024
 
 
 class ShardedExchange(Exchange):
-    """An exchange in which each rank sums one shard, and keeps what it did not send of the sum."""
+    """An exchange in which each rank sums one shard, and keeps a server residual for it."""
 
     _shards: list[tuple[int, int]]
     _server: Residual | None
@@ -57,15 +56,16 @@ class ShardedExchange(Exchange):
     def _in_two_phases(
         self, parts: list[Array], finite: bool, reduce: Callable[[list[Array]], Array]
     ) -> tuple[list[Array], int, bool]:
-        """Send each rank its part, and then all ranks the sum of the parts that came here.
+        """Send each rank its shard, and then all-gather the sum of the shards received here.
 
         Args:
-            parts: by rank; this rank's own may be ``EMPTY``. If not ``finite``, all are.
-            reduce: makes the encoded sum of the received parts; is called only if no other rank
-                has sent ``EMPTY``, and returns ``EMPTY`` for a sum that is not finite.
+            parts: The payloads by rank. This rank's own may be ``EMPTY``; all are if not
+                ``finite``.
+            reduce: Returns the encoded sum of the received payloads, or ``EMPTY`` if the sum is not
+                finite. It is called only if no other rank has sent ``EMPTY``.
 
         Returns:
-            The sums by rank, the bytes sent, and whether all sums are there.
+            The sums by rank, the bytes sent, and whether all sums are present.
         """
         rank = self.comm.rank
         received = self.memory.alltoall(self.comm, parts)
@@ -93,7 +93,7 @@ class ShardedExchange(Exchange):
             new.server_residual[:] = 0
 
     def _add_server_residual(self, bucket: Floats, residual: Floats, place: slice) -> None:
-        """Add a residual of the average to a gradient, which is one of ``size`` averaged ones."""
+        """Add a residual of the average to a gradient, scaled up to survive the averaging."""
         bucket[place] += residual * np.float32(self.ranks)
 
     def _arrays(self) -> dict[str, Array]:
@@ -105,7 +105,7 @@ class ShardedExchange(Exchange):
         return saved
 
     def _load(self, saved: dict[str, Array]) -> None:
-        """Restore a state; server residuals of shards that other ranks sum now become residuals."""
+        """Load a state; server residuals outside this rank's shard become ordinary residuals."""
         super()._load(saved)
         if self._server is None or self.residual is None or "server" not in saved:
             return
@@ -119,7 +119,7 @@ class ShardedExchange(Exchange):
             self.residual.store(residual)
 
     def own_part(self, offset: int, values: Array) -> Array:
-        """Return server residuals at ``offset`` of the unit, zero in the shards of other ranks."""
+        """Return the server residuals at ``offset``, zeroed outside this rank's shard."""
         places = np.arange(offset, offset + len(values))
         return np.where((self._lo <= places) & (places < self._hi), values, 0)
 
@@ -152,7 +152,7 @@ class TwoPhaseExchange(ShardedExchange):
     def _sum(self, bucket: Floats, new: StepState, step: Step, received: list[Array]) -> Array:
         """Average the received shards with this rank's own, and encode the result.
 
-        The own shard needs no encoding, except for a majority vote.
+        This rank's own shard is not encoded first, except for a majority vote.
         """
         mine = bucket[self._lo : self._hi]
         residual = None if new.residual is None else new.residual[self._lo : self._hi]
@@ -206,7 +206,7 @@ class TwoPhaseExchange(ShardedExchange):
         self._codec.decode_add(payload, out)
 
     def _key(self, step: Step, owner: int) -> int:
-        """Return the key of the random choices in an encoding."""
+        """Return the random key for encoding one shard."""
         return key_of(step.seed, self.unit.label, step.number, step.rank, owner)
 
 

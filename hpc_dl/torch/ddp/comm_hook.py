@@ -1,4 +1,4 @@
-"""Compress gradients under torch's DistributedDataParallel, by a communication hook.
+"""A communication hook that compresses gradients under ``DistributedDataParallel`` and FSDP2.
 
 model = torch.nn.parallel.DistributedDataParallel(model)
 model.register_comm_hook(*hvd.comm_hook(compression="powersgd:rank=4"))
@@ -38,30 +38,30 @@ _MARK = "of shards"
 
 
 class Shards(NamedTuple):
-    """The shards of this rank, and the ranks that have copies of them."""
+    """Identifies this rank's FSDP shards, to which a saved compression state is tied."""
 
     digest: str
-    """Of their names, shapes and places in the whole tensors."""
+    """A hash of the shards' names, shapes and positions in the full tensors."""
     first: bool
-    """Whether no rank before this one has other shards of this copy."""
+    """Whether this is the first rank of its shard group."""
     copy: int
-    """The number of this copy."""
+    """The index of this rank's replica."""
     copies: int
 
 
 def mark_state(saved: Saved, shards: Shards | None) -> Saved:
-    """Return a state that tells of which shards it is."""
+    """Return a state that is marked with the shards to which it belongs."""
     if shards is None or not saved:
         return saved
     return {**saved, _MARK: {"digest": np.frombuffer(bytes.fromhex(shards.digest), np.uint8)}}
 
 
 def states_of_copies(states: Sequence[Saved], shards: Shards | None) -> list[Saved]:
-    """Return the states of the ranks that had this rank's shards, without their marks.
+    """Return the states of the ranks that held this rank's shards, without their marks.
 
     Args:
-        states: of all ranks that saved, by rank.
-        shards: None: each rank has the whole model.
+        states: The saved states, by rank.
+        shards: None if every rank holds the full model.
     """
     own = "" if shards is None else shards.digest
     return [
@@ -102,7 +102,7 @@ def comm_hook(compression: Any = "none", guard: bool = True) -> tuple["CommHookS
 
 
 def reduce_bucket(state: "CommHookState", bucket: GradBucket) -> Result:
-    """Start to average a bucket of gradients over the ranks, in place."""
+    """Start averaging a bucket of gradients across ranks, in place."""
     return state.reduction(bucket).start(bucket)
 
 
@@ -128,8 +128,8 @@ class CommHookState:
         if not isinstance(policy, Policy):
             raise OptionError(
                 f"compression={compression!r}: a communication hook takes the names, rules and "
-                "objects of docs/slow-networks.md; classes with compress() and decompress() go "
-                "with hvd.DistributedOptimizer"
+                "objects of docs/slow-networks.md; classes with compress() and decompress() are "
+                "supported only by hvd.DistributedOptimizer"
             )
         compatibility.check_error_feedback(policy)
         self._policy, self._guard = policy, guard
@@ -272,8 +272,8 @@ class CommHookState:
         copies = states_of_copies(states, self._shards)
         if rank == 0 and any(states) and not copies:
             log.warning(
-                "the model was divided over the ranks in another way when it was saved, so "
-                "compression begins anew, without the residuals of the last step"
+                "the model was sharded differently when it was saved, so compression restarts "
+                "without the residuals of the last step"
             )
         if self._shards is not None:
             rank, size = self._shards.copy, self._shards.copies
@@ -287,7 +287,7 @@ class CommHookState:
         """Load the replicated state, which is empty."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Let copies of the model have a state of their own."""
+        """Give each copy of the model its own state."""
         return type(self), (self._policy, self._guard, self._state())
 
     # --- record ---------------------------------------------------------------------
@@ -312,14 +312,14 @@ def _excludes_joined(reference: Callable[[], Any]) -> bool:
 
 
 class Owners(NamedTuple):
-    """The objects that have a parameter."""
+    """The DDP models and optimizers that own a parameter."""
 
     models: list[DistributedDataParallel]
     optimizers: list[torch.optim.Optimizer]
 
 
 def _find_owners(p: torch.Tensor) -> Owners:
-    """Search all objects of the process, once: DDP tells its hooks neither model nor optimizer."""
+    """Search all live objects once, because DDP passes its hooks neither model nor optimizer."""
     gc.collect()
     objects = gc.get_objects()
     return Owners(
@@ -335,8 +335,8 @@ def _find_owners(p: torch.Tensor) -> Owners:
 def _instances(kind: type, objects: Sequence[Any]) -> Iterable[Any]:
     """Select the instances of a class.
 
-    This is no closure: among ``objects`` would be what refers to them, so they would all stay until
-    the garbage collector runs.
+    This must not be a closure: ``objects`` would include the cell that refers to it, and the cycle
+    would keep every object alive until the garbage collector runs.
     """
     types = list(map(type, objects))
     kinds = {each for each in set(types) if issubclass(each, kind)}
@@ -350,10 +350,10 @@ def _has(parameters: Iterable[torch.Tensor], p: torch.Tensor) -> bool:
 def _compatible(
     policy: Policy, optimizers: Iterable[torch.optim.Optimizer], speaks: bool
 ) -> Policy:
-    """Return the compression adapted to a model's optimizers; warn if it may not converge.
+    """Adapt the compression to a model's optimizers, and warn if it may not converge.
 
     Args:
-        speaks: whether this is the rank that warns.
+        speaks: Whether this rank logs the warnings.
     """
     for optimizer in optimizers:
         policy, warnings = compatibility.check_optimizer(traits_of(optimizer), policy)

@@ -1,6 +1,6 @@
-"""Hook the gradients of models that torch's ``fully_shard`` (FSDP2) has divided over some ranks.
+"""Hook the gradients of models that ``fully_shard`` (FSDP2) has sharded.
 
-This is imported when it is needed: it loads much of torch.
+This module is imported lazily, because it loads much of torch.
 """
 
 import sys
@@ -17,7 +17,7 @@ from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.parameters import ParameterSpec
 from hpc_dl.torch.sync.buckets import described
 
-#: Averages the gradients of some shards, which lie one after the other in a flat tensor, in place.
+#: Averages, in place, the gradients of some shards, which are concatenated in a flat tensor.
 AverageShards = Callable[[Sequence[Parameter], torch.Tensor], None]
 
 
@@ -26,23 +26,23 @@ class ShardGroup(NamedTuple):
 
     module: FSDPModule
     fsdp: Any
-    """Torch's own description of them."""
+    """FSDP's own parameter group."""
     names: tuple[str, ...]
 
     @property
     def shards(self) -> list[DTensor]:
-        """What this rank has of each parameter."""
+        """This rank's shard of each parameter."""
         return [p.sharded_param for p in self.fsdp.fsdp_params]
 
     @property
     def ranks(self) -> list[int]:
-        """The ranks over which they are divided, of the whole job."""
+        """The global ranks across which the parameters are sharded."""
         ranks: list[int] = self.fsdp.mesh_info.mesh.mesh.flatten().tolist()
         return ranks
 
     @property
     def is_replicated(self) -> bool:
-        """Whether torch itself reduces the gradients between copies of the shards."""
+        """Whether FSDP itself reduces the gradients across the replicas of the shards."""
         return getattr(self.fsdp.mesh_info, "replicate_mesh_dim", None) is not None
 
     def unused(self, used: Sequence[Any]) -> list[str]:
@@ -52,7 +52,7 @@ class ShardGroup(NamedTuple):
         return [name for name, p in pairs if p.sharded_param.requires_grad and id(p) not in ids]
 
     def trained(self) -> list[Parameter]:
-        """Describe this rank's gradients of a step, with the padding that all ranks have."""
+        """Describe this rank's gradient shards, padded to the size that all ranks have."""
         return [
             described(name, p.sharded_param)._replace(shape=tuple(p.padded_sharded_param_size))
             for name, p in zip(self.names, self.fsdp.fsdp_params, strict=True)
@@ -61,15 +61,15 @@ class ShardGroup(NamedTuple):
 
 
 def shard_groups(model: torch.nn.Module) -> list[ShardGroup]:
-    """Return the groups of a model's parameters that ``fully_shard`` has made.
+    """Return the parameter groups that ``fully_shard`` has created in a model.
 
     Raises:
-        UnsupportedError: it has made none, or a module has several.
+        UnsupportedError: The model has no groups, or a module has several.
     """
     found: dict[int, ShardGroup] = {}
     sharded = [module for module in model.modules() if isinstance(module, FSDPModule)]
     for module in sharded:
-        module.reshard()  # else the model has whole parameters in the place of some shards
+        module.reshard()  # Otherwise the model holds unsharded parameters in place of some shards.
     names = {id(p): name for name, p in model.named_parameters()}
     for module in sharded:
         groups = list(_groups_of_torch(module))
@@ -96,16 +96,16 @@ def _groups_of_torch(module: FSDPModule) -> Iterator[Any]:
 def hook_shards(
     model: torch.nn.Module, copies: Sequence[int], average: AverageShards
 ) -> list[tuple[str, DTensor]]:
-    """Have ``average`` called with this rank's gradients of each module, during backward.
+    """Call ``average`` during backward with this rank's gradient shards of each module.
 
     Args:
-        copies: the ranks of the whole job that have the same shards as this one.
+        copies: The global ranks that hold the same shards as this one.
 
     Returns:
-        The shards of all these modules.
+        The named shards of all hooked modules.
 
     Raises:
-        UnsupportedError: the model is not sharded, or torch reduces its gradients among ``copies``.
+        UnsupportedError: The model is not sharded, or FSDP already reduces across ``copies``.
     """
     if not hasattr(FSDPModule, "set_all_reduce_hook"):
         raise UnsupportedError(
@@ -122,7 +122,7 @@ def hook_shards(
 
 
 def describe_shards(model: torch.nn.Module) -> list[ParameterSpec]:
-    """Describe what this rank has of a model, for a comparison with those that have a copy."""
+    """Describe this rank's shards of a model, for comparison with their replicas."""
     return [
         ParameterSpec(name, tuple(p.to_local().shape), f"{p.dtype}, {_place(p.device_mesh)}")
         for group in shard_groups(model)
@@ -131,7 +131,7 @@ def describe_shards(model: torch.nn.Module) -> list[ParameterSpec]:
 
 
 def _place(mesh: DeviceMesh) -> str:
-    """Tell which part of a tensor this rank has."""
+    """Describe which shard of a tensor this rank holds."""
     coordinates = mesh.get_coordinate() or ()
     return " x ".join(f"part {at} of {n}" for at, n in zip(coordinates, mesh.shape, strict=True))
 
@@ -148,12 +148,12 @@ def _check_copies(group: ShardGroup, copies: Sequence[int]) -> None:
 
 
 class _Hook:
-    """What FSDP calls with the gradients that it has reduced among the ranks of one mesh."""
+    """The hook that FSDP calls with the gradients that it has reduce-scattered within one mesh."""
 
     def __init__(self, group: ShardGroup, average: AverageShards):
         self._group, self._average = group, average
         self._kept: torch.Tensor | None = None
-        """The sum of gradients that were not to be averaged yet."""
+        """The gradients accumulated while all-reduce was disabled."""
 
     def __call__(self, gradients: torch.Tensor) -> None:
         if not getattr(self._group.fsdp, "all_reduce_grads", True):

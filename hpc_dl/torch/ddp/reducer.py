@@ -1,4 +1,9 @@
-"""Reduce the buckets of a model in torch's DistributedDataParallel through a communicator."""
+"""Reduce and compress the gradient buckets of ``DistributedDataParallel`` over a communicator.
+
+DDP packs a bucket's gradients back to back. If gradients that share one scheme make up most of the
+bucket, they are compressed in place. The others, such as biases, are copied to small buffers and
+back.
+"""
 
 import sys
 import time
@@ -31,27 +36,20 @@ from hpc_dl.torch.sync.buckets import as_tensor, described, device_buffer
 from hpc_dl.torch.sync.reduction import allreduce_sparse
 from hpc_dl.world import CallSignature, Group
 
-# FOLD IN:
-# Compress a bucket of torch's DistributedDataParallel where it lies.
-#
-# DDP packs the gradients of a bucket one after the other. Those that have one scheme in common are
-# compressed there, without a copy, if they are most of the bucket. The others, such as biases, are
-# copied into small buffers, and back.
-
-#: Gaps in a buffer are compressed and sent, too: they may be at most this part of it.
+#: The largest fraction of gaps in a buffer that is compressed in place, since gaps are sent too.
 MOST_GAPS = 0.1
 
 
 class Copied(NamedTuple):
-    """A gradient that is reduced in a buffer of its own."""
+    """A gradient that is copied to a separate buffer for its reduction."""
 
     place: slice
-    """In the bucket of DDP."""
+    """The gradient's slice of DDP's bucket."""
     own: torch.Tensor
 
 
 class DdpBucket:
-    """Averages the gradients that DDP has put into one bucket, step after step."""
+    """Averages the gradients of one DDP bucket in every step."""
 
     def __init__(
         self,
@@ -60,15 +58,15 @@ class DdpBucket:
         parameters: Sequence[Parameter],
         device: torch.device,
     ):
-        """Agree with the other ranks on the bucket; all of them call this.
+        """Agree with the other ranks on the bucket. Collective: every rank must call it.
 
         Args:
-            parameters: in the order of their gradients, with the type that these have there.
-            device: of the bucket.
+            parameters: The gradients, in their order and dtype within the bucket.
+            device: The bucket's device.
 
         Raises:
-            MismatchError: on all ranks, if they have different parameters or compression.
-            OptionError: on all ranks, if any has loaded the state of another model.
+            MismatchError: On all ranks, if their parameters or compression differ.
+            OptionError: On all ranks, if any has loaded the state of another model.
         """
         policy = compression.policy
         specs = [ParameterSpec(p.name, p.shape, policy.describe_type(p.dtype)) for p in parameters]
@@ -84,7 +82,7 @@ class DdpBucket:
         self._whole = None if on_host and device.type != "cpu" else _most(plan, parameters)
         layout = plan.layout if self._whole is None else self._in_place(plan.layout, self._whole)
         buffers: list[Any] = [
-            np.empty(0, bucket.dtype)  # the bucket of DDP takes its place in each step
+            np.empty(0, bucket.dtype)  # DDP's bucket replaces it in every step.
             if number == self._whole
             else group.comm.allocate(bucket.nbytes).view(bucket.dtype)[: bucket.size]
             if on_host
@@ -119,7 +117,7 @@ class DdpBucket:
         compression.add_reducer(self.name, self.reducer)
 
     def _in_place(self, layout: BucketLayout, number: int) -> BucketLayout:
-        """Let one bucket of a layout be that of DDP."""
+        """Return a layout in which bucket ``number`` is DDP's own bucket."""
         buckets = list(layout.buckets)
         dtype, parameters, _, _ = buckets[number]
         offsets = tuple(self._places[p.name].start for p in parameters)
@@ -127,26 +125,26 @@ class DdpBucket:
         return BucketLayout(tuple(buckets))
 
     def agree(self) -> None:
-        """Check that the ranks have states of the same step, of this model.
+        """Check that all ranks have compression states of this model and the same step.
 
         Raises:
-            MismatchError: on all ranks, if they differ.
-            OptionError: on all ranks, if any has loaded the state of another model.
+            MismatchError: On all ranks, if the states differ.
+            OptionError: On all ranks, if any has loaded the state of another model.
         """
         self._compression.agree(self._call)
 
     def reduce(self, bucket: torch.Tensor, may_lack: bool = False) -> None:
-        """Average the gradients over the ranks, in place.
+        """Average the gradients across ranks, in place.
 
         Args:
-            bucket: of DDP, flat.
-            may_lack: no rank may have some of the gradients, which are then zeros.
+            bucket: DDP's flat bucket.
+            may_lack: Whether some gradients may be missing on all ranks, and so be zeros.
         """
         compression = self.reducer.compression
         if not may_lack or compression is None:
             self._reduce(bucket)
             return
-        # DDP ignores what comes of a gradient that no rank has, so its residual must stay.
+        # DDP discards the result for a gradient that no rank has, so its residual must not change.
         names = list(compression.schemes)
         gradients = [bucket[self._places[name]] for name in names]
         flags: dict[str, Any]
@@ -182,7 +180,7 @@ class DdpBucket:
 
 
 def _copy(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
-    """Copy tensors, in one kernel if all have the same type and device."""
+    """Copy tensors, in one kernel if they all have the same dtype and device."""
     if len({(x.dtype, x.device) for x in (*targets, *sources)}) == 1:
         torch._foreach_copy_(targets, sources)
         return
@@ -196,7 +194,7 @@ def _places(parameters: Sequence[Parameter]) -> dict[str, slice]:
 
 
 def _most(plan: BucketPlan, parameters: Sequence[Parameter]) -> int | None:
-    """Return the number of the bucket that has nearly all gradients, in their own type."""
+    """Return the index of the bucket that holds nearly all gradients in their own dtype, if any."""
     size = sum(p.size for p in parameters)
     for number, bucket in enumerate(plan.layout.buckets):
         covered = sum(p.size for p in bucket.parameters)
@@ -210,17 +208,17 @@ if TYPE_CHECKING:
 else:  # A torch without torch.distributed trains over the other communicators.
     GradBucket = getattr(dist, "GradBucket", None)
 
-#: Bytes at which DDP closes a bucket, unless it is told otherwise.
+#: DDP's default bucket size, in bytes.
 BUCKET_BYTES = 25 << 20
-#: By process group. All models of a group share one: its threads and ports last as long as the job.
-#: So must the group: a model that is its last owner ends its threads, and has Python's lock
-#: meanwhile, for which a thread of gloo may wait.
+#: One communicator per process group, shared by its models, whose threads and ports last for the
+#: job. The group is kept alive too: a model that was its last owner would join its threads while
+#: holding the GIL, for which a gloo thread may be waiting.
 _communicators: dict[Any, Communicator] = {}
 Result = torch.futures.Future[torch.Tensor]
 
 
 def connect(process_group: dist.ProcessGroup) -> Communicator:
-    """Connect the ranks of a process group once more: DDP uses its own at the same time."""
+    """Return a separate communicator for a process group's ranks, since DDP uses the group."""
     if process_group not in _communicators:
         if process_group.size() == 1:
             _communicators[process_group] = SerialCommunicator()
@@ -234,8 +232,8 @@ def connect(process_group: dist.ProcessGroup) -> Communicator:
 class DdpReduction:
     """Averages the gradients of one model, bucket by bucket.
 
-    After the first step DDP puts the gradients into other buckets, in the order in which they were
-    complete. The state of compression moves with them.
+    After the first step, DDP rebuilds its buckets in the order in which gradients became ready. The
+    compression state moves with the gradients.
     """
 
     def __init__(
@@ -247,12 +245,12 @@ class DdpReduction:
         may_lack: bool = False,
         excludes_joined: Callable[[], bool] = lambda: False,
     ):
-        """Connect the ranks of the model; all of them call this in their first step.
+        """Connect the model's ranks. Collective: every rank calls it in its first step.
 
         Args:
-            guard: compare the parameters of the ranks now and then.
-            may_lack: a step may leave parameters without a gradient on all ranks.
-            excludes_joined: returns whether averages leave out the ranks that have run out of
+            guard: Whether to check periodically that the replicas are equal.
+            may_lack: Whether a step may leave parameters without a gradient on all ranks.
+            excludes_joined: Returns whether averages exclude the ranks that have run out of
                 batches, as in ``join(divide_by_initial_world_size=False)``.
         """
         self._named, self._names = named, {id(p): name for name, p in named}
@@ -264,7 +262,7 @@ class DdpReduction:
         """The number of ranks over which this step's gradients are averaged."""
         self._reduces = process_group.size() > 1 or policy.takes_momentum
         self._buckets: dict[str, DdpBucket] = {}
-        """By parameter, the bucket that has its gradient."""
+        """Maps each parameter to the bucket that holds its gradient."""
         self._averaged: set[str] = set()
         """The first parameters of the modules that this step has averaged."""
         self._steps, self._waited, self._cast = 0, 0.0, Traffic(0, 0, 0.0)
@@ -276,11 +274,11 @@ class DdpReduction:
             self._timer = DeviceTimer(device)
 
     def start(self, bucket: GradBucket) -> Result:
-        """Start to average a bucket in place.
+        """Start averaging a bucket in place.
 
         Raises:
-            ReplicaDivergenceError: on all ranks, if their parameters differ.
-            MismatchError: on all ranks, if they have different models or compression.
+            ReplicaDivergenceError: On all ranks, if their parameters have diverged.
+            MismatchError: On all ranks, if their models or compression differ.
         """
         began, gradients, parameters = time.perf_counter(), bucket.buffer(), bucket.parameters()
         if bucket.index() == 0:
@@ -309,14 +307,14 @@ class DdpReduction:
         return self._start(lambda: self._finish(reduce(), last), gradients.device)
 
     def average(self, parameters: Sequence[Parameter], gradients: torch.Tensor) -> None:
-        """Average gradients in place, and wait for that.
+        """Average the gradients of one FSDP module in place, synchronously.
 
         Args:
-            parameters: those of one module; its next gradients begin the next step.
-            gradients: flat, one after the other.
+            parameters: The module's parameters. When they appear again, a new step has begun.
+            gradients: Their gradients, concatenated.
 
         Raises:
-            ReplicaDivergenceError: on all ranks, if their parameters differ.
+            ReplicaDivergenceError: On all ranks, if their parameters have diverged.
         """
         if parameters[0].name in self._averaged or not self._steps:
             self._averaged.clear()
@@ -363,7 +361,7 @@ class DdpReduction:
         return int(self._group.comm.allreduce(joined, Op.SUM)[0])
 
     def _values(self) -> Iterator[tuple[str, Any]]:
-        """Yield what this rank has of each parameter."""
+        """Yield this rank's local values of each parameter."""
         for name, p in self._named:
             local = getattr(p, "to_local", p.detach)()  # a shard is a DTensor
             yield name, host_view(local.detach().cpu())
@@ -371,7 +369,7 @@ class DdpReduction:
     # --- one bucket -----------------------------------------------------------------
 
     def _start_cast(self, gradients: torch.Tensor, wire: torch.dtype | None) -> Result:
-        """Let the model's own process group reduce a bucket, cast to another type or not."""
+        """All-reduce a bucket over the model's own process group, cast to ``wire`` if given."""
         size = self._process_group.size()
         sent = gradients if wire is None else gradients.to(wire)
         sent.div_(self._divisor)
@@ -384,7 +382,7 @@ class DdpReduction:
         return result
 
     def _start(self, reduce: Callable[[], torch.Tensor], device: torch.device) -> Result:
-        """Start to reduce a bucket, after what this thread has enqueued.
+        """Start reducing a bucket, after the work that this thread has enqueued.
 
         On an accelerator this thread issues the collectives itself, so that they have the same
         order on all ranks relative to those of other process groups, such as SyncBatchNorm's.
@@ -411,7 +409,7 @@ class DdpReduction:
     ) -> torch.Tensor:
         compression = self._compression
         compression.attach_reducer(bucket.reducer)
-        if first:  # of this step: DDP itself keeps the buckets in one order on all ranks.
+        if first:  # Once per step is enough: DDP keeps the buckets in one order on all ranks.
             bucket.agree()
         bucket.reduce(gradients, self._may_lack)
         if compression.has_pending_residuals:
@@ -426,10 +424,10 @@ class DdpReduction:
         return result
 
     def _finish(self, result: torch.Tensor, last: float | None) -> torch.Tensor:
-        """End a step after its last bucket; ``compression="auto"`` may choose then.
+        """Return a bucket's result, and end the step if it was the last bucket.
 
         Args:
-            last: when backward was over, in the last bucket.
+            last: For the last bucket, the time at which backward ended; otherwise None.
         """
         if last is not None:
             compression, waited = self._compression, time.perf_counter() - last
@@ -447,7 +445,7 @@ class DdpReduction:
     # --- the buckets of DDP ---------------------------------------------------------
 
     def _find(self, parameters: Sequence[Parameter], device: torch.device) -> DdpBucket:
-        """Return the reduction of these gradients; in their first step the ranks agree on it."""
+        """Return the ``DdpBucket`` of these gradients; the ranks agree on it on first use."""
         found = self._buckets.get(parameters[0].name)
         if found is None or found.parameters != tuple(parameters):
             found = self._group.comm.run(partial(self._make, parameters, device))
@@ -460,7 +458,7 @@ class DdpReduction:
         return made
 
     def _assign(self, names: Sequence[str], bucket: DdpBucket | None) -> None:
-        """Let a bucket have these gradients, or none, and free those that have none left."""
+        """Assign gradients to a bucket, or to none, and free the buckets that become empty."""
         before = self._different()
         for name in names:
             if bucket is None:
@@ -479,24 +477,24 @@ class DdpReduction:
     # --- state and record -----------------------------------------------------------
 
     def state(self) -> Saved:
-        """Return what compression keeps between steps on this rank, by parameter."""
+        """Return this rank's compression state, by parameter."""
         return self._compression.state_dict()
 
     def load(self, saved: Saved) -> None:
-        """Replace that by what ``state`` returned; that of another model fails in the next step."""
+        """Load the compression state; a state of another model makes the next step fail."""
         known = {name for name, _ in self._named} | {CHOICE_KEY}
         other = next((name for name in saved if name not in known), None)
         if other is not None:
             self._compression.reject_state(
-                f"the state of compression is of a parameter {other!r}, which is none of the "
-                f"{len(self._named)} here (first: {self._named[0][0]!r}); load that of the same "
-                "model"
+                f"the compression state includes a parameter {other!r}, which is not among this "
+                f"model's {len(self._named)} parameters (first: {self._named[0][0]!r}); load the "
+                "state of the same model"
             )
         else:
             self._compression.load_state_dict(saved)
 
     def report_loss(self, loss: float) -> None:
-        """Report this rank's loss to the guard of compression."""
+        """Pass this rank's loss to the compression guard."""
         self._compression.report_loss(loss)
 
     def traffic(self) -> Traffic:

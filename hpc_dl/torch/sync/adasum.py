@@ -1,8 +1,7 @@
-"""Adasum: combine the ranks' steps instead of their gradients.
+"""Adasum: combine the ranks' parameter updates instead of their gradients.
 
-Maleki et al., "Scaling Distributed Training with Adaptive Summation" (MLSys 2021). Each rank
-takes the optimizer's step on its own gradients; the changes are combined by Adasum, which
-adds orthogonal ones and averages parallel ones.
+Each rank runs the optimizer on its own gradients. Adasum then adds orthogonal updates and averages
+parallel ones (Maleki et al., "Scaling Distributed Training with Adaptive Summation", MLSys 2021).
 """
 
 from collections.abc import Callable
@@ -20,26 +19,26 @@ from hpc_dl.world import CallSignature, Group
 
 
 class AdasumReduction:
-    """Combines the steps of one optimizer over the ranks."""
+    """Combines one optimizer's updates across ranks with Adasum."""
 
     def __init__(self, named: NamedParameters, group: Group, compressor: Any):
-        """Compare the parameters over the ranks.
+        """Compare the parameters across ranks. Collective: every rank must call it.
 
         Raises:
-            UnsupportedError: the number of ranks is no power of two.
-            MismatchError: on all ranks, if names, shapes or types differ.
+            UnsupportedError: The world size is not a power of two.
+            MismatchError: On all ranks, if names, shapes or dtypes differ.
         """
         check_size(group.comm.size)
         self._named, self._group, self._compressor = named, group, compressor
         self._steps, self._bytes = 0, 0
         self._trained: set[torch.Tensor] = set()
-        """Parameters that have needed gradients; momentum may still move them."""
+        """Parameters that have ever required gradients; momentum may still move them."""
         check_parameters(group, describe(named))
         self._label = group.name("gradients", None)
 
     @torch.no_grad()
     def step(self, own_step: Callable[[], Any]) -> Any:
-        """Take the optimizer's own step and combine the changes of all ranks."""
+        """Run the wrapped optimizer's step, and combine the updates of all ranks."""
         named = [(name, p) for name, p in self._named if p.requires_grad or p in self._trained]
         self._trained.update(p for _, p in named)
         starts = [p.detach().clone() for _, p in named]
@@ -60,5 +59,5 @@ class AdasumReduction:
         return result
 
     def traffic(self) -> Traffic:
-        """Return steps and bytes so far; the time of waiting is not measured."""
+        """Return the steps and bytes so far; waiting time is not measured."""
         return Traffic(self._steps, self._bytes, 0.0)

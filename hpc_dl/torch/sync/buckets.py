@@ -1,8 +1,8 @@
-"""Reduce a model's gradients in fusion buckets while backward runs.
+"""Reduce a model's gradients in fusion buckets, on the host or on GPUs, while backward runs.
 
-The buckets are planned in the first step, when it is known in which order gradients become
-complete and which of them are sparse; that first step is reduced after backward. From then on
-complete gradients move into their buckets during backward, and full buckets are sent.
+Buckets are planned in the first step, which reveals the order in which gradients become complete
+and which of them are sparse; that step is reduced after backward. From then on, complete gradients
+move into their buckets during backward, and full buckets are sent.
 """
 
 import weakref
@@ -45,16 +45,16 @@ from hpc_dl.torch.sync.reduction import Gradients, Reduction, UnfusedReduction
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.calls import CALLS, row_of
 
-#: Takes part in the layout of a bucket under this name, which no parameter has.
+#: The name of the presence flags in a bucket's layout, which no parameter has.
 PRESENCE = "presence flags"
-#: Bytes from which a gradient moves into its bucket at once, while it is in cache.
+#: A gradient of at least this many bytes moves into its bucket at once, while it is in the cache.
 LARGE_BYTES = 64 * 1024
-#: The numbers for True and False with which a reduction shows whether any flag is True.
+#: The encodings of True and False with which each op reveals whether any rank's flag is True.
 _FLAG_VALUES = {Op.MIN: (-1.0, 0.0), Op.PRODUCT: (0.0, 1.0)}
 
 
 class BucketOptions(NamedTuple):
-    """How gradients are reduced in buckets."""
+    """The options of a bucketed reduction."""
 
     op: Op
     policy: Policy
@@ -62,16 +62,17 @@ class BucketOptions(NamedTuple):
     groups: tuple[Names, ...]
     sparse_as_dense: bool
     clock: Clock | None = None
-    """Returns the optimizer's step, where it must be that of the compression."""
+    """Returns the optimizer's step number, if the compression must follow it."""
     rates: Callable[[], str] = str
-    """Returns the learning rates, where they must be the same on all ranks."""
+    """Returns the learning rates, if they must be the same on all ranks."""
 
     @classmethod
     def of(
         cls, options: GradientOptions, optimizer: torch.optim.Optimizer, named: NamedParameters
     ) -> "BucketOptions":
-        """Derive them from the options of ``DistributedOptimizer``."""
-        # A number of groups divides what learns now; lists may name what is thawed later.
+        """Derive the bucket options from those of ``DistributedOptimizer``."""
+        # A number of groups splits the parameters that are trainable now; lists may also name
+        # parameters that are unfrozen later.
         counted = isinstance(options.groups, int)
         members = [(name, p) for name, p in named if p.requires_grad or not counted]
         return cls(
@@ -86,7 +87,7 @@ class BucketOptions(NamedTuple):
 
 
 def _learning_rates(reference: "weakref.ref[torch.optim.Optimizer]") -> str:
-    """Return an optimizer's learning rates as text, without those on GPUs: reading them waits."""
+    """Return an optimizer's learning rates as text, omitting tensors, whose reading would block."""
     optimizer = reference()
     groups = [] if optimizer is None else optimizer.param_groups
     rates = [group.get("lr") for group in groups]
@@ -94,7 +95,7 @@ def _learning_rates(reference: "weakref.ref[torch.optim.Optimizer]") -> str:
 
 
 class Buckets:
-    """The reducers of dense gradients, and the slot of each gradient in them."""
+    """The reducers of the dense gradients, and each gradient's slot in them."""
 
     def __init__(
         self,
@@ -105,19 +106,19 @@ class Buckets:
         call: CallSignature,
         capacity: int,
     ):
-        """Make a reducer for each device; all ranks must call this.
+        """Create a reducer for each device. Collective: every rank must call it.
 
         Args:
-            named: parameters in the order in which their gradients become complete.
-            call: what ranks agree on before each bucket.
-            capacity: bytes at which a bucket is closed.
+            named: The parameters, in the order in which their gradients become complete.
+            call: The signature that the ranks agree on before each bucket.
+            capacity: The size in bytes at which a bucket is closed.
         """
         self._group, self._options, self._compression = group, options, compression
         self._call, self._capacity = call, capacity
         self.reducers: list[Reducer] = []
         self.slots: dict[torch.Tensor, GradientSlot] = {}
         self.presence: PresenceFlags | None = None
-        """Flags of all gradients, in the order of ``slots``."""
+        """The presence flags of all gradients, in the order of ``slots``."""
         device_of = {p: self._device(name, p) for name, p in named}
         devices = list(dict.fromkeys(device_of.values()))
         for device in devices:
@@ -125,7 +126,7 @@ class Buckets:
             self._add(device, members, len(named) if device == devices[-1] else None)
         self.slots = {p: self.slots[p] for _, p in named}
         self.batches = self._plan_batches()
-        """For each gradient, how many from it on move into their buckets together."""
+        """For each gradient, the number of gradients, starting with it, that move together."""
 
     def _plan_batches(self) -> list[int]:
         last = {(id(slot.reducer), slot.bucket): p for p, slot in self.slots.items()}
@@ -145,10 +146,10 @@ class Buckets:
         return torch.device("cpu")
 
     def _add(self, device: torch.device, named: NamedParameters, flags: int | None) -> None:
-        """Make the buckets on one device.
+        """Create the buckets on one device.
 
         Args:
-            flags: the number of all gradients, if this device has their presence flags.
+            flags: The total number of gradients, if this device holds the presence flags.
         """
         options, policy = self._options, self._compression.policy
         parameters = [described(name, p) for name, p in named]
@@ -208,12 +209,12 @@ class Buckets:
 
 @dataclass(slots=True, eq=False)
 class GradientSlot:
-    """The part of a bucket that belongs to one gradient."""
+    """One gradient's slice of a bucket."""
 
     reducer: Reducer
     bucket: int
     buffer: Any
-    """Flat: a NumPy array, or a tensor on a GPU."""
+    """The flat slice: a NumPy array, or a tensor on a GPU."""
     view: torch.Tensor
     """The buffer in the parameter's shape; the script never gets this tensor."""
     shared: torch.Tensor
@@ -222,11 +223,11 @@ class GradientSlot:
     """The strides of both views, or None if they are contiguous."""
     bucket_type: tuple[torch.dtype, torch.device]
     address: int
-    """Of the buffer."""
+    """The buffer's data pointer."""
     alone: bool
     """Whether the gradient may be reduced in its own memory instead."""
     parameter_type: tuple[torch.dtype, torch.device]
-    """Of the parameter when the slot was made."""
+    """The parameter's dtype and device when the slot was created."""
 
     @classmethod
     def of(
@@ -237,7 +238,7 @@ class GradientSlot:
         p: torch.Tensor,
         strides: tuple[int, ...] | None = None,
     ) -> "GradientSlot":
-        """Make the slot of a parameter's gradient: contiguous, unless ``strides`` are given."""
+        """Create the slot of a parameter's gradient, contiguous unless ``strides`` are given."""
         view = _view(buffer, p, strides)
         return cls(
             reducer=reducer,
@@ -253,7 +254,7 @@ class GradientSlot:
         )
 
     def share(self, p: torch.Tensor) -> torch.Tensor | None:
-        """Return the slot as a tensor that may be the parameter's gradient, else None.
+        """Return the slot as a tensor that can serve as ``p.grad``, or None if it cannot.
 
         Optimizers expect a gradient to have its parameter's strides.
         """
@@ -265,7 +266,7 @@ class GradientSlot:
         return self.shared
 
     def is_outdated(self, p: torch.Tensor) -> bool:
-        """Return whether the parameter was converted to another type or device since."""
+        """Return whether the parameter's dtype or device has changed since the slot was created."""
         now = p.dtype, p.device
         return now not in (self.parameter_type, self.bucket_type)
 
@@ -280,13 +281,13 @@ def _view(buffer: Any, p: torch.Tensor, strides: tuple[int, ...] | None) -> torc
 
 
 class PresenceFlags:
-    """Flags in a bucket: which gradients a rank has, and whether it lacks backward passes."""
+    """Flags in a bucket that mark a rank's gradients, and whether it expects more passes."""
 
     def __init__(self, op: Op, buffer: Any):
-        """Take a part of a bucket.
+        """Use a slice of a bucket for the flags.
 
         Args:
-            buffer: flat, one longer than there are gradients: an array, or a tensor on a GPU.
+            buffer: A flat array or device tensor, with one more element than there are gradients.
         """
         self._view = as_tensor(buffer)
         self._yes, self._no = _FLAG_VALUES.get(op, (1.0, 0.0))
@@ -297,8 +298,8 @@ class PresenceFlags:
         """Write this rank's flags before the reduction.
 
         Args:
-            absent: numbers of the gradients that this rank lacks.
-            incomplete: whether backward may give it more.
+            absent: The indices of the gradients that this rank lacks.
+            incomplete: Whether further backward passes may add gradients.
         """
         self._view.copy_(self._usual)
         if absent:
@@ -318,17 +319,17 @@ class PresenceFlags:
         return not complete, [number for number, flag in enumerate(absent) if flag]
 
     def incomplete(self) -> bool:
-        """Return the first part of ``read``, which is quicker."""
+        """Return whether any rank is incomplete; this is faster than ``read``."""
         return bool(self._view[-1].item() != self._no)
 
 
 def described(name: str, p: torch.Tensor) -> Parameter:
-    """Return name, shape and NumPy type of a parameter."""
+    """Return a parameter's name, shape and NumPy dtype."""
     return Parameter(name, tuple(p.shape), _numpy_dtype(p.dtype))
 
 
 def _numpy_dtype(dtype: torch.dtype) -> np.dtype[np.generic]:
-    """Return the NumPy type with the same values."""
+    """Return the NumPy equivalent of a torch dtype."""
     if dtype is torch.bfloat16:
         return bfloat16()
     return torch.empty(0, dtype=dtype, device="cpu").numpy().dtype
@@ -340,7 +341,7 @@ def device_buffers(device: torch.device, layout: BucketLayout) -> list[torch.Ten
 
 
 def as_tensor(buffer: Any) -> torch.Tensor:
-    """Return a buffer, an array or a tensor on a GPU, as a tensor."""
+    """Return a buffer, which is an array or a device tensor, as a tensor."""
     tensor: torch.Tensor = torch_view(buffer) if isinstance(buffer, np.ndarray) else buffer
     return tensor
 
@@ -355,13 +356,13 @@ class BucketReduction(Reduction):
     """Reduces the gradients of one optimizer in fusion buckets."""
 
     def __init__(self, named: NamedParameters, group: Group, options: BucketOptions):
-        """Compare the parameters over the ranks.
+        """Compare the parameters across ranks. Collective: every rank must call it.
 
         Args:
-            named: all parameters, in the same order on all ranks.
+            named: All parameters, in the same order on all ranks.
 
         Raises:
-            MismatchError: on all ranks, if names, shapes or types differ.
+            MismatchError: On all ranks, if names, shapes or dtypes differ.
         """
         self._named, self._group, self._options = list(named), group, options
         self._names = {p: name for name, p in named}
@@ -428,16 +429,16 @@ class BucketReduction(Reduction):
 
     @torch.no_grad()
     def _move(self, parameters: list[torch.Tensor]) -> None:
-        """Move gradients into their buckets; for one that is missing the bucket gets zeros.
+        """Move gradients into their buckets, and write zeros for missing ones.
 
-        Sparse gradients have no bucket. One call of torch copies all others of a type: for a small
-        one the call takes longer than the copy.
+        Sparse gradients have no bucket. All others of one dtype are copied in a single call,
+        because for a small gradient the call takes longer than the copy.
         """
         if not self._moved:
             # Ranks may send buckets before or after the script has changed the learning rates.
             self._compression.rates = self._options.rates()
         filled: list[GradientSlot] = []
-        # By type: on GPUs older versions of torch mix several up (pytorch #173383).
+        # Grouped by dtype, because older versions of torch mix up dtypes on GPUs (pytorch #173383).
         views = defaultdict[torch.dtype, list[torch.Tensor]](list)
         grads = defaultdict[torch.dtype, list[torch.Tensor]](list)
         for p in parameters:
@@ -480,13 +481,13 @@ class BucketReduction(Reduction):
 
     @property
     def has_begun(self) -> bool:
-        """Whether gradients of this step may be on their way."""
+        """Whether gradients of this step may be in flight."""
         return bool(self._moved)
 
     # --- at the end of backward -----------------------------------------------------
 
     def reduce(self, hooked: Collection[torch.Tensor], incomplete: bool) -> bool:
-        """Reduce what has not been reduced, wait, and leave the results in the gradients."""
+        """Reduce the remaining gradients, wait, and leave the results in ``p.grad``."""
         self._follow_new_ranks()
         if not self._planned:
             self._plan(hooked)
@@ -528,7 +529,7 @@ class BucketReduction(Reduction):
         return any_incomplete
 
     def _write_presence(self, absent: set[torch.Tensor], incomplete: bool) -> None:
-        """Write into the last bucket which gradients this rank has."""
+        """Mark in the last bucket which gradients this rank has."""
         if self._presence is not None:
             numbers = [i for i, p in enumerate(self._slots) if p in absent] if absent else []
             self._presence.write(numbers, incomplete)
@@ -559,7 +560,7 @@ class BucketReduction(Reduction):
         self._tracks_incomplete = False
 
     def _states_of(self, absent: set[torch.Tensor]) -> list[tuple[BucketCompression, Snapshot]]:
-        """Return the compression state of gradients that perhaps no rank has."""
+        """Snapshot the compression state of gradients that may be missing on all ranks."""
         states = []
         for reducer in self._reducers if absent else ():
             names = {self._names[p] for p in absent}.intersection(compressed_names(reducer))
@@ -572,7 +573,7 @@ class BucketReduction(Reduction):
             yield described(self._names[p], p)
 
     def _common_device(self) -> torch.device | None:
-        """Return the GPU that has all gradients, if there is one."""
+        """Return the accelerator that holds all gradients, if there is one."""
         devices = {p.device for p in self._slots}
         device = devices.pop() if len(devices) == 1 else None
         return device if device is not None and not is_host_device(device) else None
@@ -583,7 +584,7 @@ class BucketReduction(Reduction):
         return DEVICE_BUCKET_BYTES if is_device_tensor(self._named[0][1]) else BUCKET_BYTES
 
     def _flush_residuals(self, unused: set[torch.Tensor]) -> None:
-        """Add the residuals of parameters that are not compressed any more."""
+        """Add the residuals of parameters that are no longer compressed."""
         results = {
             self._names[p]: p.grad if p in self._in_place else slot.view
             for p, slot in self._slots.items()
@@ -592,10 +593,10 @@ class BucketReduction(Reduction):
         self._compression.flush_residuals(results, self._options.op, self._options.predivide)
 
     def _write_gradients(self, from_others: set[torch.Tensor]) -> None:
-        """Write results into the gradients that do not share the memory of their bucket.
+        """Copy results into the gradients that do not share their bucket's memory.
 
         Args:
-            from_others: parameters whose gradients only other ranks had.
+            from_others: Parameters for which only other ranks had a gradient.
         """
         for p in self._copied:
             view = self._slots[p].view
@@ -613,7 +614,7 @@ class BucketReduction(Reduction):
                 p.grad = torch.empty_like(p).copy_(slot.view) if shared is None else shared
 
     def _reduce_thawed(self, hooked: Collection[torch.Tensor]) -> list[torch.Tensor]:
-        """Reduce gradients that are not planned yet; return those that get a place in buckets."""
+        """Reduce the gradients of newly unfrozen parameters, and return the dense ones."""
         if len(hooked) == len(self._slots) + len(self._sparse):
             return []
         planned = {*self._slots, *self._sparse}
@@ -623,10 +624,10 @@ class BucketReduction(Reduction):
             p.grad = results.get(p)
         dense = [p for p, result in results.items() if not result.is_sparse]
         self._sparse += [p for p, result in results.items() if result.is_sparse]
-        return dense[::-1]  # Backward begins with the last ones.
+        return dense[::-1]  # Backward starts with the last parameters.
 
     def abandon(self) -> None:
-        """Wait for the buckets that have been sent in this step, and forget it."""
+        """Wait for the buckets that are in flight, and discard the step."""
         self._follow_new_ranks()
         if self._moved:
             for reducer in self._reducers:
@@ -639,7 +640,7 @@ class BucketReduction(Reduction):
         self._copied.clear()
 
     def _follow_new_ranks(self) -> None:
-        """Plan again, as in a first step, if ranks have joined or begun again since the last."""
+        """Plan again, as in a first step, after an admission of new ranks or a restart."""
         admission = self._group.generation
         if admission == self._admission:
             return
@@ -653,10 +654,10 @@ class BucketReduction(Reduction):
     # --- the plan -------------------------------------------------------------------
 
     def _check_parameters(self) -> None:
-        """Compare the parameters that need gradients over the ranks, and name their reduction.
+        """Compare the trainable parameters across ranks, and name their reduction.
 
         Raises:
-            MismatchError: on all ranks, if names, shapes or types differ.
+            MismatchError: On all ranks, if names, shapes or dtypes differ.
         """
         policy = self._compression.policy
         learning = [
@@ -668,7 +669,7 @@ class BucketReduction(Reduction):
         self._call = CallSignature("reduce", f"{self._label}.{digest}", op=self._options.op.value)
 
     def _plan(self, hooked: Collection[torch.Tensor]) -> None:
-        """Agree with all ranks on the order of gradients in buckets, and on the sparse ones."""
+        """Agree with all ranks on the order of the gradients, and on which are sparse."""
         by_name = {name: p for name, p in self._named if p in hooked}
         names = list(by_name)
         gathers = not self._options.sparse_as_dense
@@ -677,7 +678,7 @@ class BucketReduction(Reduction):
         seen = {name: number for number, name in enumerate(self._order)}
         order = [seen.get(name, len(names)) for name in names]
         self._group.agree(CallSignature("plan", self._call.name))
-        if self._options.policy.auto is not None:  # A loaded state may have chosen.
+        if self._options.policy.auto is not None:  # A loaded state may have fixed the choice.
             self._check_parameters()
         check_devices(self._group.comm, list(by_name.items()))
         comm = self._group.comm
@@ -689,7 +690,7 @@ class BucketReduction(Reduction):
         self._planned = True
 
     def _lay_out(self, dense: list[str]) -> None:
-        """Make the buckets of dense gradients, in this order."""
+        """Create the buckets for the dense gradients, in the given order."""
         by_name = dict(self._named)
         self._generation += 1
         buckets = Buckets(
@@ -709,11 +710,11 @@ class BucketReduction(Reduction):
     # --- state and record -----------------------------------------------------------
 
     def traffic(self) -> Traffic:
-        """Return steps, bytes sent and seconds waited so far."""
+        """Return the steps, bytes sent and seconds waited so far."""
         return sum_traffic([self._compression.traffic(), self._unfused.traffic()])
 
     def compression_state(self) -> Saved:
-        """Return what compression keeps between steps, by parameter."""
+        """Return the compression state, by parameter."""
         return self._compression.state_dict()
 
     def compression_snapshot(self) -> Callable[[], Saved]:
@@ -721,14 +722,14 @@ class BucketReduction(Reduction):
         return self._compression.snapshot()
 
     def load_compression_state(self, saved: Saved) -> None:
-        """Replace that by what ``compression_state`` returned; see ``Compression.reject_state``."""
+        """Load the compression state; see ``Compression.reject_state`` for invalid ones."""
         known = {name for name, _ in self._named}
         other = next((name for name in saved if name not in known and name != CHOICE_KEY), None)
         if other is not None:
             self._compression.reject_state(
-                f"the state of compression is of a parameter {other!r}, which is none of the "
-                f"{len(known)} here that need gradients (first: {self._named[0][0]!r}); load that "
-                "of the same model, or leave out what does not learn any more"
+                f"the compression state includes a parameter {other!r}, which is not among this "
+                f"optimizer's {len(known)} parameters (first: {self._named[0][0]!r}); load the "
+                "state of the same model, or remove the parameters that are no longer trained"
             )
         else:
             self.begin_from(saved)
@@ -740,22 +741,20 @@ class BucketReduction(Reduction):
         return not self._stepped and not self._loaded
 
     def begin_from(self, saved: Saved) -> None:
-        """Begin with a state that follows from the optimizer's own."""
+        """Load a compression state, which may be derived from the optimizer's own state."""
         self._compression.load_state_dict(saved)
         for reducer in self._reducers:
             self._compression.attach_reducer(reducer)
 
     def take_over(self, other: "BucketReduction") -> None:
-        """Continue another reduction, which had some of these parameters."""
+        """Continue from another reduction, which covered a subset of these parameters."""
         self._compression.continue_from(other._compression, [name for name, _ in self._named])
         self._unfused.add_traffic(other._unfused.traffic())
         self._stepped, self._loaded = other._stepped, other._loaded
 
     def discard_residuals(self) -> bool:
-        """Discard the residuals of the steps taken since a state was loaded.
-
-        Returns:
-            Whether any was not zero.
+        """Discard the residuals accumulated since the last load, and return whether any was
+        nonzero.
         """
         if not self._stepped:
             return False
@@ -769,5 +768,5 @@ class BucketReduction(Reduction):
         return dropped
 
     def report_loss(self, loss: float) -> None:
-        """Report this rank's loss to the guard of compression."""
+        """Pass this rank's loss to the compression guard."""
         self._compression.report_loss(loss)

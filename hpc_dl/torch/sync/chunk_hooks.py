@@ -1,4 +1,4 @@
-"""Pass on the gradients of a backward pass chunk by chunk, as soon as torch has computed them."""
+"""Autograd hooks that hand over each chunk of gradients as soon as backward has computed it."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -13,12 +13,14 @@ Gradients = Sequence[torch.Tensor | None]
 
 
 def can_hook(parameters: Sequence[torch.Tensor]) -> bool:
-    """Return whether all get gradients, in one order: autograd has a thread for each device."""
+    """Return whether all parameters require gradients and share a device, and so an autograd
+    thread.
+    """
     return all(p.requires_grad and p.device == parameters[0].device for p in parameters)
 
 
 class ChunkHooks:
-    """Hooks parameters for one step."""
+    """Hooks parameters for one step, and sends their gradients chunk by chunk."""
 
     def __init__(
         self,
@@ -27,22 +29,22 @@ class ChunkHooks:
         send: Callable[[int, Gradients], bool],
         on_gradient: Callable[[], None] = lambda: None,
     ):
-        """Add the hooks, until ``remove``.
+        """Register the hooks, which stay until ``remove`` is called.
 
         Args:
-            send: takes the number of a chunk and its gradients, in the order of the chunks, and
-                returns whether the parameters are to lose them.
-            on_gradient: is called before that, for each.
+            send: Called in chunk order with a chunk's number and gradients. It returns whether to
+                set those parameters' gradients to None.
+            on_gradient: Called for each gradient, before ``send``.
         """
         self._parameters, self._chunks = parameters, chunks
         self._send, self._on_gradient = send, on_gradient
         self._missing = [set(chunk) for chunk in chunks]
         self.sent = 0
-        """The number of chunks."""
+        """The number of chunks sent so far."""
         self.present = [False] * len(parameters)
-        """Whether each has had a gradient when its chunk was sent."""
+        """Whether each parameter had a gradient when its chunk was sent."""
         self._left: dict[int, tuple[torch.Tensor | None, int]] = {}
-        """The gradient that each had after that, and its version."""
+        """Each parameter's gradient after its chunk was sent, and that gradient's version."""
         self._stream: Any = None
         """The stream of the last hook, on an accelerator."""
         self._has_streams = bool(parameters) and has_streams(parameters[0].device)
@@ -89,7 +91,7 @@ class ChunkHooks:
             self._left[number] = left, 0 if left is None else left._version
 
     def first_changed(self, gradients: Gradients) -> int | None:
-        """Return the number of one that was replaced or changed since its chunk was sent."""
+        """Return the index of a gradient that has changed since it was sent, or None."""
         for number, (left, version) in self._left.items():
             if gradients[number] is not left or (left is not None and left._version != version):
                 return number

@@ -1,4 +1,4 @@
-"""Reduce gradients without fusion buckets, each by itself."""
+"""The ``Reduction`` protocol, and the unfused reduction of single dense or sparse gradients."""
 
 import math
 from abc import abstractmethod
@@ -117,17 +117,16 @@ class UnfusedReduction(Reduction):
         row_policy: Callable[[], Policy] = lambda: DENSE,
         compare: bool = True,
     ):
-        """Compare the parameters over the ranks.
+        """Compare the parameters across ranks. Collective: every rank must call it.
 
         Args:
-            named: all parameters, in the same order on all ranks; also those that need no
-                gradient yet.
-            sparse_as_dense: leave dense gradients in the place of sparse ones.
+            named: All parameters, including frozen ones, in the same order on all ranks.
+            sparse_as_dense: Whether to replace sparse gradients with dense ones.
             row_policy: Returns the compression of the rows of sparse gradients.
             compare: False if the caller compares the parameters itself.
 
         Raises:
-            MismatchError: on all ranks, if names, shapes or types differ.
+            MismatchError: On all ranks, if names, shapes or dtypes differ.
         """
         self._named, self._group, self._op = list(named), group, op
         self._names = {p: name for name, p in named}
@@ -158,17 +157,13 @@ class UnfusedReduction(Reduction):
         return self.any_rank([incomplete])[0]
 
     def traffic(self) -> Traffic:
-        """Return steps and bytes so far; the time of waiting is not measured."""
+        """Return the steps and bytes so far; waiting time is not measured."""
         return self._unfused._replace(steps=self._steps)
 
     # --- one gradient -----------------------------------------------------------------
 
     def combine(self, gradients: Gradients) -> dict[torch.Tensor, torch.Tensor]:
-        """Return the combined gradients, without those that no rank has.
-
-        Args:
-            gradients: of the same parameters on all ranks; None where this rank has none.
-        """
+        """Reduce gradients one at a time; see ``Reduction.combine``."""
         given = [(p, self._converted(grad)) for p, grad in gradients.items()]
         present = [grad is not None for _, grad in given]
         sparse = [grad is not None and grad.is_sparse for _, grad in given]
@@ -181,17 +176,17 @@ class UnfusedReduction(Reduction):
         }
 
     def _converted(self, grad: torch.Tensor | None) -> torch.Tensor | None:
-        """Return a gradient as dense if it is to be reduced so."""
+        """Return a gradient, densified if ``sparse_as_dense`` is set."""
         return grad if grad is None or not self._sparse_as_dense else to_dense(grad)
 
     def any_rank(self, flags: Iterable[bool]) -> list[bool]:
-        """Return for each flag whether it is set on any rank; all ranks call this."""
+        """Return for each flag whether it is set on any rank. Collective."""
         values = np.array([*flags], np.float32)
         self._allreduce(values, tuple(values.shape), Op.MAX, "flags")
         return [bool(value) for value in values.tolist()]
 
     def _combine_dense(self, p: torch.Tensor, grad: torch.Tensor | None) -> torch.Tensor:
-        """Return the combined gradient; one that this rank lacks counts as zeros."""
+        """Return the reduced gradient; a missing local gradient counts as zeros."""
         name, size = self._names[p], self._group.comm.size
         grad = torch.zeros_like(p) if grad is None else to_dense(grad)
         sent, context = self._compressor.compress(grad)
@@ -207,7 +202,7 @@ class UnfusedReduction(Reduction):
         self._group.run(call, lambda: self._group.comm.allreduce(buffer, op, name=name))
 
     def combine_rows(self, p: torch.Tensor, grad: torch.Tensor | None) -> torch.Tensor:
-        """Return the combined gradient of an embedding: the rows that any rank has used."""
+        """Return the reduced sparse gradient, which has the rows that any rank has used."""
         policy = self._row_policy()
         result, sent = allreduce_sparse(p, grad, self._op, policy, self._names[p], self._group)
         self.add_traffic(sent)
@@ -217,19 +212,19 @@ class UnfusedReduction(Reduction):
 def allreduce_sparse(
     p: torch.Tensor, grad: torch.Tensor | None, op: Op, policy: Policy, name: str, group: Group
 ) -> tuple[torch.Tensor, Traffic]:
-    """Combine a sparse COO gradient over the ranks by gathering the rows that each has used.
+    """Reduce a sparse COO gradient by all-gathering the rows that each rank has used.
 
     Args:
-        p: the parameter; it gives shape and type.
-        grad: sparse, dense, or None where this rank has none.
+        p: The parameter, which provides the shape and dtype.
+        grad: A sparse or dense gradient, or None if this rank has none.
         op: AVERAGE or SUM.
-        policy: how rows are compressed; see ``row_format``.
+        policy: The compression of the rows; see ``row_format``.
 
     Returns:
-        The combined gradient, sparse and coalesced, and what this rank sent.
+        The reduced gradient, sparse and coalesced, and this rank's traffic.
 
     Raises:
-        UnsupportedError: another op.
+        UnsupportedError: ``op`` is neither AVERAGE nor SUM.
     """
     check_sparse_op(op, name)
     if is_device_tensor(p):

@@ -1,14 +1,14 @@
-"""Decide when the gradients of a wrapped optimizer are reduced: during backward, or in ``step()``.
+"""Hook a wrapped optimizer's gradients, and decide when they are reduced.
 
-Hooks count the backward passes that have given each parameter a gradient. As soon as the last
-pass of a step is over, the gradients are reduced: so scripts find final gradients after
-``backward()``, as under PyTorch's DDP, and may clip them.
+Hooks count the backward passes that have given each parameter a gradient. The gradients are reduced
+as soon as the last pass of a step ends, so scripts see final gradients after ``backward()``, as
+under DDP, and may clip them.
 
-Which parameters have gradients may differ between ranks, and one step may take several calls of
-``backward()``. What a further call adds after the reduction is reduced in ``step()``. From the next
-step on ``step()`` reduces all gradients, and it is an error to change them before. A step that has
+Ranks may have gradients for different parameters, and one step may call ``backward()`` several
+times. Gradients that a further call adds after the reduction are reduced in ``step()``. From the
+next step on, ``step()`` reduces all gradients, and changing them earlier is an error. A step with
 fewer passes than ``backward_passes_per_step`` is also reduced in ``step()``; changing its local
-gradients first is only a warning, because scaling them is correct.
+gradients first only warns, because scaling them is correct.
 
 With ``shard="gradients"`` and several passes per step, every call of ``backward()`` is reduced.
 """
@@ -53,18 +53,19 @@ from hpc_dl.world.collectives import allreduce_start
 
 
 class ReadyGradients(list[torch.Tensor]):
-    """Parameters that backward has given a gradient, until a synchronizer takes them.
+    """Queues the parameters whose gradients are ready, until the synchronizer takes them.
 
-    It takes many at a time, as for a small layer its code takes longer than the gradient.
+    The synchronizer takes them in batches, because its bookkeeping takes longer than a small
+    layer's backward pass.
     """
 
     def __init__(self, on_batch: Callable[[], None]):
-        """Begin with none.
+        """Create an empty queue.
 
         Args:
-            on_batch: a method, called when there are as many as ``batch``. It is not kept alive:
-                the garbage collector does not see what a parameter's hooks keep, so the parameters
-                and their synchronizer would keep each other for ever.
+            on_batch: A method that is called when ``batch`` parameters are queued. It is referenced
+                weakly: the garbage collector cannot see through a parameter's hooks, so the
+                parameters and their synchronizer would keep each other alive forever.
         """
         self.batch: float = 1
         self._streams: dict[torch.device, Any] = {}
@@ -73,7 +74,7 @@ class ReadyGradients(list[torch.Tensor]):
         weakref.finalize(on_batch.__self__, self.reset)  # type: ignore[attr-defined]
 
     def add(self, p: torch.Tensor) -> None:
-        """Add a parameter; this is its hook."""
+        """Queue a parameter; this is its post-accumulate hook."""
         if not p.is_cpu:
             self._follow_stream(p.device)
         self.append(p)
@@ -85,7 +86,7 @@ class ReadyGradients(list[torch.Tensor]):
                 on_batch()
 
     def take(self) -> list[torch.Tensor]:
-        """Remove and return all."""
+        """Remove and return all queued parameters."""
         for device in list(self._streams):
             self._follow_stream(device)
         taken = self[:]
@@ -110,7 +111,7 @@ class ReadyGradients(list[torch.Tensor]):
         self._streams[device] = stream
 
     def reset(self) -> None:
-        """Forget all, and wait for the next one."""
+        """Empty the queue, and call back on the next gradient."""
         self.clear()
         self._streams.clear()
         self.batch = 1
@@ -127,10 +128,13 @@ def _stream_query(device: torch.device) -> Any:
 
 
 class DeviceClock:
-    """Corrects the host's step times by the device's, which are known a few steps later."""
+    """Corrects the host's step times with the device's, which are known a few steps later.
+
+    On an accelerator, backward returns before the device has run it.
+    """
 
     def __init__(self, device: torch.device):
-        """Time the work on ``device``; on the CPU the host's times are right already."""
+        """Time the work on ``device``; on the CPU, the host's times need no correction."""
         self._timers = (DeviceTimer(device), DeviceTimer(device)) if has_streams(device) else None
         """One timer runs from the start of a step to the end of backward, the other while the
         device is idle because the host waits for other ranks."""
@@ -140,7 +144,7 @@ class DeviceClock:
         """Report that the host has enqueued all of backward.
 
         Args:
-            seconds: from the last reduction until now, as the host sees it.
+            seconds: The time since the last reduction, as measured on the host.
         """
         if self._timers is not None:
             self._timers[0].stop((clock.times().steps, seconds))
@@ -169,10 +173,10 @@ class DeviceClock:
 
 
 class SampleWeights:
-    """Makes the average over the ranks one over their samples.
+    """Weights each rank's gradients by its number of samples, without delaying the reduction.
 
-    A gradient is multiplied by this rank's samples, divided by the mean over the ranks, before it
-    is sent. That mean is of the step before: the present one arrives with the gradients, which are
+    Before a gradient is sent, it is multiplied by this rank's sample count over the mean count.
+    That mean is the previous step's. The current one arrives with the gradients, which are
     corrected if it has changed.
     """
 
@@ -180,22 +184,22 @@ class SampleWeights:
         """Give all ranks the same weight until ``count`` is called."""
         self._process_set, self._name = process_set, ""
         self._since: tuple[int, int] | None = None
-        """Since when all ranks know the same mean."""
+        """The join count and generation since which all ranks have known the same mean."""
         self._own = self._mean = 0.0
         self._result = np.zeros(1)
-        """This rank's samples, and then their mean over the ranks."""
+        """This rank's sample count, which the all-reduce replaces with the mean."""
         self._work: Work | None = None
         self._scaled = set[torch.Tensor]()
-        """Parameters whose gradients of this step are multiplied already."""
+        """Parameters whose gradients have already been scaled in this step."""
 
     def count(self, number: float, is_late: bool) -> None:
-        """Set this rank's samples in this and later steps; all ranks call it before the same one.
+        """Set this rank's sample count from this step on. All ranks must start in the same step.
 
         Args:
-            is_late: gradients of this step are reduced already.
+            is_late: Whether this step's gradients have already been reduced.
 
         Raises:
-            OptionError: no samples, or another number than that of gradients which were sent.
+            OptionError: The count is not positive, or differs from that of gradients already sent.
         """
         if not number > 0:
             raise OptionError(f"count_samples({number}); give a number above 0")
@@ -207,14 +211,14 @@ class SampleWeights:
         self._own = float(number)
 
     def begin_like(self, other: "SampleWeights") -> None:
-        """Have the samples of another optimizer."""
+        """Copy the sample count of another optimizer."""
         self._own = other._own
 
     def scale(self, parameters: Iterable[torch.Tensor], wait: bool) -> None:
-        """Multiply gradients that are about to be sent; all ranks call this in each step.
+        """Scale gradients that are about to be sent. Every rank must call it in each step.
 
         Args:
-            wait: for the samples of the other ranks, where results cannot be corrected later.
+            wait: Whether to wait for the current mean, because results cannot be corrected later.
         """
         if not self._own:
             return
@@ -224,7 +228,8 @@ class SampleWeights:
                 self._since, self._mean = since, 0.0
                 self._name = group.name("samples", None)
             self._result[0] = self._own
-            # Not the sum: where a rank is lost, some know sooner than others by what to divide it.
+            # Not the sum: after a rank failure, some ranks learn the new divisor sooner than
+            # others.
             self._work = allreduce_start(
                 self._result, Op.AVERAGE, 1.0, self._name, self._process_set
             )
@@ -235,7 +240,7 @@ class SampleWeights:
         _multiply(new, self._own / self._mean)
 
     def correct(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Correct the results of a step; all ranks call this."""
+        """Correct the reduced gradients if the mean has changed. Every rank must call it."""
         if self._work is not None:
             mean = self._new_mean()
             _multiply([p for p in parameters if p.grad is not None], self._mean / mean)
@@ -243,13 +248,13 @@ class SampleWeights:
             self.forget()
 
     def scaled(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Return a gradient that is reduced by itself, after the others of its step."""
+        """Return a late gradient, which is reduced after the others of its step, scaled."""
         return gradient * (self._own / self._mean) if self._own else gradient
 
     def forget(self) -> None:
-        """Forget the gradients of a step."""
+        """Reset the per-step state."""
         if self._work is not None:
-            with suppress(PeerFailedError):  # which has ended the step, under `hvd.elastic.run`
+            with suppress(PeerFailedError):  # Under `hvd.elastic.run`, it has ended the step.
                 self._work.wait()
         self._work = None
         self._scaled.clear()
@@ -269,7 +274,7 @@ def _multiply(parameters: list[torch.Tensor], factor: float) -> None:
 
 
 class GradientSynchronizer:
-    """Reduces the gradients of a wrapped optimizer, and has all that wrapping adds to its state."""
+    """Reduces the gradients of a wrapped optimizer, and holds all state that wrapping adds."""
 
     def __init__(
         self,
@@ -279,13 +284,13 @@ class GradientSynchronizer:
         passes: int,
         sharded: ShardedParameters | None = None,
     ):
-        """Prepare; ``start`` agrees with the other ranks.
+        """Store the configuration; nothing is communicated before ``start``.
 
         Args:
-            named: the parameters of the optimizer, in the same order on all ranks; also those
-                that need no gradient yet.
-            passes: backward passes of one step.
-            sharded: the same parameters, if the ranks have divided them.
+            named: The optimizer's parameters, including frozen ones, in the same order on all
+                ranks.
+            passes: The number of backward passes per step.
+            sharded: The sharding of these parameters, with ZeRO.
         """
         self._optimizer = weakref.ref(optimizer)
         self.named, self.options, self.passes = named, options, passes
@@ -295,21 +300,21 @@ class GradientSynchronizer:
         self.synchronized = False
         """Whether the script has called ``synchronize()`` in this step."""
         self.states_differ = False
-        """Whether ranks have loaded optimizer states of their own."""
+        """Whether the ranks have loaded different optimizer states."""
         self._adasum: AdasumReduction | None = None
-        """Combines the ranks' steps, and then gradients are not reduced."""
+        """Combines the ranks' updates, in which case gradients are not reduced."""
         self._reduction: Reduction | None = None
-        """A ``BucketReduction``, unless the compression is a class with Horovod's interface."""
+        """The reduction: bucketed, sharded, or unfused for a Horovod-style compressor."""
         device = named[0][1].device if named else torch.device("cpu")
         self._device = None if device.type == "cpu" else device
         self._device_clock = DeviceClock(device)
         self._guard: ReplicaGuard | None = None
         self._saved: Saved = {}
-        """The compression state with which ``start`` begins."""
+        """The compression state that ``start`` loads."""
         self._hooks = list[Any]()
-        """Handles that remove the hooks of parameters."""
+        """The handles of the parameters' hooks."""
         self._unhooked = list[torch.Tensor]()
-        """Parameters that have not needed a gradient yet."""
+        """Parameters that have been frozen so far."""
         self._passes_done: dict[torch.Tensor, int] = {}
         """How many passes of this step have given each hooked parameter a gradient."""
         self._completed = 0
@@ -318,9 +323,11 @@ class GradientSynchronizer:
         self._in_hook = threading.RLock()
         self._ready = ReadyGradients(self._on_gradients)
         self._reduced: tuple[torch.Tensor, torch.Tensor | None] | None = None
-        """After the reduction: a parameter and its gradient; another gradient means a new step."""
+        """After the reduction, one parameter and its gradient; a different gradient means a new
+        step.
+        """
         self._incomplete = False
-        """Whether backward may give any rank more after the reduction."""
+        """Whether backward may add gradients on any rank after the reduction."""
         self._unreduced: list[tuple[torch.Tensor, torch.Tensor, int]] = []
         """Gradients that the script can see before they are reduced, and their versions."""
         self._accumulated: list[tuple[torch.Tensor, torch.Tensor, int]] = []
@@ -333,7 +340,7 @@ class GradientSynchronizer:
         self._from_others: dict[torch.Tensor, torch.Tensor] = {}
         """Reduced gradients of parameters for which this rank may compute more."""
         self._late: dict[torch.Tensor, torch.Tensor] = {}
-        """What backward has added after the reduction."""
+        """The gradients that backward has added after the reduction."""
         self._reduces_late = False
         """Whether a step takes several calls of ``backward()``, so that ``step`` reduces."""
         self._samples = SampleWeights(options.process_set)
@@ -341,7 +348,7 @@ class GradientSynchronizer:
     # --- start, copy, grow --------------------------------------------------------------
 
     def start(self) -> None:
-        """Compare the parameters over the ranks and hook them; all ranks must call this."""
+        """Compare the parameters across ranks, and hook them. Collective."""
         current().optimizers.add(self)
         self._make_reduction()
         process_set = self.options.process_set
@@ -389,9 +396,9 @@ class GradientSynchronizer:
 
     @property
     def reduction(self) -> Reduction | None:
-        """The reduction of the gradients; None where there is nothing to reduce.
+        """The reduction of the gradients, or None if there is nothing to reduce.
 
-        A copy of an optimizer starts when it is first used, which must happen on all ranks.
+        A copied optimizer starts on first use, which must happen on all ranks.
         """
         if self._guard is None:
             self.start()
@@ -399,7 +406,7 @@ class GradientSynchronizer:
 
     @property
     def combines(self) -> bool:
-        """Whether this rank combines gradients or steps with others."""
+        """Whether this rank combines its gradients or updates with other ranks'."""
         return self.reduction is not None or self._adasum is not None
 
     @property
@@ -411,10 +418,10 @@ class GradientSynchronizer:
     def copy_for(
         self, optimizer: torch.optim.Optimizer, memo: dict[int, Any]
     ) -> "GradientSynchronizer":
-        """Return a copy for a copy of the optimizer; it has not started.
+        """Return a synchronizer, not yet started, for a copy of the optimizer.
 
         Args:
-            memo: of ``copy.deepcopy``; has the copies of the parameters.
+            memo: The memo of ``copy.deepcopy``, which holds the copied parameters.
         """
         options = self.options._replace(groups=copy.deepcopy(self.options.groups, memo))
         named = copy.deepcopy(self.named, memo)
@@ -425,7 +432,7 @@ class GradientSynchronizer:
         return copied
 
     def add_parameters(self, named: NamedParameters) -> None:
-        """Reduce the gradients of further parameters, too; all ranks must call this."""
+        """Add parameters to the reduction. Collective: every rank must call it."""
         before = self.reduction
         self.named = [*self.named, *named]
         self._make_reduction()
@@ -439,7 +446,7 @@ class GradientSynchronizer:
     # --- during backward ----------------------------------------------------------------
 
     def _hook_parameters(self) -> None:
-        """Hook the gradients of parameters that need them by now."""
+        """Hook the parameters that have started to require gradients."""
         thawed = [p for p in self._unhooked if p.requires_grad]
         if thawed:
             for p in thawed:
@@ -448,8 +455,8 @@ class GradientSynchronizer:
             self._unhooked = [p for p in self._unhooked if not p.requires_grad]
 
     def _on_gradients(self) -> None:
-        """Handle gradients during backward, and have those that follow handled at its end."""
-        if self._optimizer() is None:  # It was replaced, and the garbage collector has yet to come.
+        """Handle a batch of gradients during backward, and queue the final callback."""
+        if self._optimizer() is None:  # It was replaced, but has not been collected yet.
             self._ready.reset()
             return
         with self._in_hook:  # Autograd has a thread for the CPU and one for each device.
@@ -469,15 +476,16 @@ class GradientSynchronizer:
                 self.begin_step()
 
     def _count_passes(self, in_hook: bool = False) -> None:
-        """Count a backward pass of parameters; have gradients reduced after the last one.
+        """Count a backward pass for the queued parameters, and pass on complete gradients.
 
         Args:
-            in_hook: this is called by a hook of the last parameter. If the script has added others,
-                which may change the gradient, that one waits for the next call.
+            in_hook: Whether the last parameter's hook is the caller. If the script has added
+                further hooks, which may change the gradient, that parameter waits for the next
+                call.
         """
         parameters, complete = self._ready.take(), []
         late = self._reduced is not None and self._is_same_step(*self._reduced)
-        # None are left where the thread of another device has taken them.
+        # The queue is empty if another device's thread has taken them.
         if in_hook and parameters and len(parameters[-1]._post_accumulate_grad_hooks) > 1:
             self._ready.append(parameters.pop())
         for p in parameters:
@@ -540,7 +548,7 @@ class GradientSynchronizer:
 
     @torch.no_grad()
     def _reduce(self) -> None:
-        """Reduce all gradients; all ranks must call this."""
+        """Reduce all gradients. Collective: every rank must call it."""
         self._hook_parameters()
         incomplete: list[torch.Tensor] = []
         if self._completed < len(self._passes_done) and not self._reduces_each_pass:
@@ -557,13 +565,13 @@ class GradientSynchronizer:
             if p.grad is not None and not isinstance(p.grad, ShardedGradient):
                 self._from_others[p], p.grad = p.grad, p.grad.clone()
         if self.sharded is not None and self.sharded.has_whole_gradients:
-            self.sharded.set_gradients({p: p.grad for p in incomplete})  # which scripts clip
+            self.sharded.set_gradients({p: p.grad for p in incomplete})  # Scripts clip these.
         elif self.sharded is not None:
             self._open.open(incomplete)
 
     @property
     def _reduces_each_pass(self) -> bool:
-        """Whether each pass of a step is reduced, as this rank keeps no gradients of others."""
+        """Whether every pass is reduced, because this rank keeps only its own gradient shards."""
         return self.sharded is not None and self.sharded.keeps_rows_only and self.passes > 1
 
     def _needs_passes(self, p: torch.Tensor) -> bool:
@@ -573,9 +581,10 @@ class GradientSynchronizer:
     # --- gradients after the reduction --------------------------------------------------
 
     def _is_same_step(self, p: torch.Tensor, grad: torch.Tensor | None) -> bool:
-        """Return whether gradients were kept since the reduction; else begin a new step.
+        """Return whether the gradients are still those that were reduced; if not, start a new step.
 
-        A script may drop a step, by ``zero_grad()`` of the model or as a GradScaler does.
+        A script may drop a step by calling the model's ``zero_grad()``, and so may a
+        ``GradScaler``.
         """
         if p.grad is grad:
             return True
@@ -583,7 +592,7 @@ class GradientSynchronizer:
         return False
 
     def _collect_late(self, p: torch.Tensor) -> None:
-        """Keep what backward has added after the reduction, to reduce it by itself."""
+        """Set aside a gradient that backward added after the reduction, to reduce it separately."""
         assert p.grad is not None
         reduced = self._from_others.get(p)
         new = p.grad.detach() if reduced is None else p.grad.detach() - reduced
@@ -591,7 +600,7 @@ class GradientSynchronizer:
         p.grad = None if reduced is None else reduced.clone()
 
     def _reduce_late(self, reduction: Reduction) -> None:
-        """Reduce the late gradients of any rank; all ranks call this."""
+        """Reduce the late gradients of all ranks. Collective: every rank must call it."""
         try:
             self._reduces_late = reduction.any_rank([bool(self._late)])[0]
         except MismatchError as error:
@@ -602,7 +611,7 @@ class GradientSynchronizer:
                 "often on all ranks"
             )
             raise
-        if not self._reduces_late:  # the usual case, where a parameter is not used
+        if not self._reduces_late:  # The usual case: a parameter is unused.
             return
         reduction.stop_tracking_passes()
         late = {p: self._samples.scaled(gradient) for p, gradient in self._late.items()}
@@ -611,10 +620,10 @@ class GradientSynchronizer:
     # --- in the methods of the optimizer ------------------------------------------------
 
     def count_samples(self, number: float) -> None:
-        """Weight the gradients of this and later steps by the samples of each rank.
+        """Weight the gradients of this and later steps by each rank's number of samples.
 
         Raises:
-            OptionError: gradients are not averaged, or are on their way.
+            OptionError: Gradients are not averaged, or are already in flight.
         """
         if self.options.op is not Op.AVERAGE:
             raise OptionError(
@@ -625,7 +634,7 @@ class GradientSynchronizer:
         self._samples.count(number, is_late)
 
     def finish(self) -> None:
-        """Reduce what has not been reduced; the gradients are then final."""
+        """Reduce any remaining gradients, which makes them final."""
         reduction = self.reduction
         if reduction is not None:
             if self._ready:  # An exception has ended backward().
@@ -645,7 +654,7 @@ class GradientSynchronizer:
                 end_step(self._group, time.perf_counter())
 
     def _check_unreduced(self) -> None:
-        """Refuse gradients that were changed before they were reduced."""
+        """Raise if a gradient was changed before it was reduced."""
         for p, grad, version in self._unreduced:
             if p.grad is not grad or grad._version != version:
                 raise HpcDlError(
@@ -671,26 +680,26 @@ class GradientSynchronizer:
                 return
 
     def has_gradients(self) -> bool:
-        """Return whether backward has computed any since the last step."""
+        """Return whether backward has computed any gradient since the last step."""
         return self.reduction is not None and any(self._passes_done.values())
 
     def take_step(self, own_step: Callable[[], Any]) -> Any:
-        """Take the optimizer's own step; with Adasum, combine those of all ranks."""
+        """Run the wrapped optimizer's step; with Adasum, combine the updates of all ranks."""
         if self._guard is None:
             self.start()
         return own_step() if self._adasum is None else self._adasum.step(own_step)
 
     def end_step(self) -> None:
-        """Compare the replicas after a step of the optimizer if it is due."""
+        """Run the replica guard after an optimizer step, if a check is due."""
         self.synchronized = False
         if self._guard is not None:
             self._guard.after_step()
 
     def clear(self) -> None:
-        """Forget the gradients of this step.
+        """Discard the gradients of this step.
 
         Raises:
-            HpcDlError: they are being reduced.
+            HpcDlError: A reduction is in progress.
         """
         reduction = self.reduction
         if reduction is not None:
@@ -704,17 +713,17 @@ class GradientSynchronizer:
         self.synchronized = False
 
     def abandon(self) -> None:
-        """Forget a step that has begun; all ranks must call this."""
+        """Discard a step in progress. Collective: every rank must call it."""
         if self.reduction is not None:
             self.reduction.abandon()
             self.begin_step()
         self.synchronized = False
 
     def discard_step(self) -> None:
-        """Forget a step that has begun, and its gradients; all ranks must call this.
+        """Discard a step in progress and its gradients. Collective: every rank must call it.
 
-        If the process set has ended, as its ranks have changed, so does this: the script makes
-        another set, and another optimizer.
+        If a membership change has invalidated the process set, the hooks are removed for good, and
+        the script must create a new set and optimizer.
         """
         if self.options.process_set.process_set_id is None:
             while self._hooks:
@@ -725,7 +734,7 @@ class GradientSynchronizer:
             p.grad = None
 
     def begin_step(self) -> None:
-        """Forget what is known of the gradients of the step before."""
+        """Reset the per-step bookkeeping."""
         self._ready.reset()
         self._passes_done = dict.fromkeys(self._passes_done, 0)
         self._completed = 0
@@ -742,13 +751,13 @@ class GradientSynchronizer:
     # --- state and record ---------------------------------------------------------------
 
     def compression_state(self) -> Saved:
-        """Return what compression keeps between steps on this rank, by parameter."""
+        """Return this rank's compression state, by parameter."""
         if self._guard is None:
             return self._saved
         return {} if self.buckets is None else self.buckets.compression_state()
 
     def load_compression_state(self, saved: Saved) -> None:
-        """Replace that by what ``compression_state`` returned."""
+        """Load the compression state."""
         if self.buckets is None:
             warn_of_unused_state(saved)
         else:

@@ -33,7 +33,7 @@ def options(**changed):
     [
         ({"op": "mean"}, "average"),
         ({"predivide": 0}, "> 0"),
-        ({"predivide": 2.0, "op": Op.SUM}, "op=Average only"),
+        ({"predivide": 2.0, "op": Op.SUM}, "requires op=Average"),
         ({"groups": -1}, "number of groups"),
         ({"groups": [1, 2]}, "list of lists"),
         ({"groups": [["kernel"]]}, "not of their names"),
