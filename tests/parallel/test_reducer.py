@@ -8,8 +8,10 @@ import pytest
 
 from hpc_dl.arrays import BucketLayout, Parameter, plan
 from hpc_dl.comm import Communicator, Op, make
+from hpc_dl.compress import make as make_scheme
 from hpc_dl.errors import ReplicaDivergenceError
 from hpc_dl.reduce import Reducer
+from hpc_dl.sync.bucket_compression import BucketCompression
 from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.world import CallSignature, Group
 
@@ -97,3 +99,26 @@ def test_divergence_is_found(comm: Communicator) -> None:
         ReplicaDivergenceError, match=rf"first 'second', on rank\(s\) {comm.size - 1} against"
     ):
         check_replicas(comm, weights.items(), 1)
+
+
+@pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.4"])
+def test_batched_compression_between_nodes_loses_nothing(
+    comm: Any, spec: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Pairs of ranks stand for nodes; with fewer than four ranks the exchange is flat."""
+    monkeypatch.setenv("HPC_DL_HIERARCHICAL_COMPRESSION", "1")
+    monkeypatch.setattr("hpc_dl.sync.exchange.BATCHED_RANKS", 1)
+    group = comm.split(0, comm.rank)
+    if group.size % 2 == 0:
+        group.cross_rank, group.local_rank = divmod(group.rank, 2)
+        group.cross_size, group.local_size = group.size // 2, 2
+    layout = plan([Parameter("p0", (5000,), np.dtype(np.float32))], 1 << 20)
+    compression = BucketCompression(group, layout, [make_scheme(spec)])
+    x = np.zeros(layout.buckets[0].size, np.float32)
+    x[:5000] = _gradient("p0", 5000, comm.rank, 0)
+    wanted = comm.allreduce(x.copy(), Op.AVERAGE)
+    compression.run(0, x)
+    state = compression.state_dict()["p0"]
+    owed = comm.allreduce(state["residual"] / np.float32(comm.size) + state["server"])
+    group.close()
+    np.testing.assert_allclose(x[:5000] + owed, wanted[:5000], atol=1e-5)

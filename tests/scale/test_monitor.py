@@ -49,6 +49,14 @@ def test_comparing_step_times_costs_the_same_at_every_size(role):
     assert len(costs) == 1
 
 
+def test_only_rank_0_works_on_the_times_that_it_records(monkeypatch):
+    summarize = step_monitor.summarize
+    monkeypatch.setattr(step_monitor, "summarize", lambda *args: summarize(*args[:2], True))
+    comms, usages = zip(*(compare_steps(size, size - 1, lines=True) for size in SIZES), strict=True)
+    assert all(comm.calls["allgather"] == 1 for comm in comms)
+    assert len({usage.lines for usage in usages}) == 1
+
+
 def test_the_summary_never_hides_a_straggler():
     rng = np.random.default_rng(0)
     jobs = [
