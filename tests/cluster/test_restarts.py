@@ -71,7 +71,7 @@ def test_a_spare_node_steps_in(disturbed: Disturbed) -> None:
     run = disturbed.folder / "elastic"
     second, first = disturbed.lost.result(2 * TIMEOUT)["elastic"]
     wait_for_the_end(run)
-    before, after = log_of(run).split(f"lost {second}; continues on the others")
+    before, after = log_of(run).split(f"lost {second}; continuing on the other nodes")
     assert before.count("hpc-dl: started on") == 1
     goes_on, _ = after.split("hpc-dl: started on", 1)
     assert "begins at step" in goes_on

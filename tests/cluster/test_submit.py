@@ -122,7 +122,7 @@ def test_a_node_that_is_not_fit_is_left_out(cluster: Cluster, tmp_path: Path) ->
     )
     log = (tmp_path / "run" / "job.log").read_text()
     assert done.returncode == 0, done.stderr + log
-    assert "h2 is not fit: cannot import fitness: out of order" in log
+    assert "h2 is unhealthy: cannot import fitness: out of order" in log
     (_, *others) = re.findall(r"hpc-dl: started on (\S+)", log)
     assert others
     assert all("2" not in nodes for nodes in others)

@@ -60,7 +60,7 @@ def test_one_waits_for_another_and_both_are_cancelled(cluster: Cluster, tmp_path
     start(cluster, tmp_path, "b", "--after", "a")
     assert reaches(cluster, tmp_path, "a", "running")
     waiting = status(cluster, tmp_path, "b")
-    assert (waiting["state"], waiting["said"]) == ("pending", "waits for another job")
+    assert (waiting["state"], waiting["said"]) == ("pending", "waiting for another job")
     for run in ("a", "b"):
         assert cluster.hpc_dl(tmp_path, "cancel", run).returncode == 0
         assert reaches(cluster, tmp_path, run, "cancelled")
@@ -110,7 +110,7 @@ def test_the_controller_goes_away_and_comes_back(cluster: Cluster, tmp_path: Pat
     try:
         done = cluster.hpc_dl(tmp_path, "status", "run")
         assert done.returncode == 1
-        assert "`scontrol ping` shows when it is back" in done.stderr
+        assert "check it with `scontrol ping`" in done.stderr
         (tmp_path / "go").touch()
         assert wait_until(lambda: "gone" in log.read_text(), TIMEOUT)
     finally:

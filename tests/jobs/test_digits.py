@@ -142,7 +142,7 @@ def test_a_run_folder_that_cannot_be_written_ends_the_job_before_training(
     run = run_job("digits", ranks=ranks, folder=in_the_way / "results")
     assert run.code == 2
     said = run.out + run.err
-    assert said.count("cannot make the run folder") == 1
+    assert said.count("cannot create the run directory") == 1
     assert "epoch" not in said
     assert "Traceback" not in said
 

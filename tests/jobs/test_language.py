@@ -140,10 +140,10 @@ def test_a_pretrained_model_by_name_computes_what_transformers_does() -> None:
     ("options", "said"),
     [
         (["--framework", "keras"], "'keras' is not 'torch'"),
-        (["--encoding", "utf-9"], "'utf-9'; give utf-8, cp1252"),
-        (["--width", "10"], "--width 10 cannot be shared by --heads 4"),
+        (["--encoding", "utf-9"], "'utf-9' is not a known encoding"),
+        (["--width", "10"], "--width 10 is not divisible by --heads 4"),
         (["--data", "missing.txt"], "missing.txt: cannot be read"),
-        (["--data", "short.txt"], "has 0 pieces of 128 for 1 ranks; give more text"),
+        (["--data", "short.txt"], "has 0 sequences of 128 tokens for 1 ranks; use more text"),
         (["--pretrained", "."], "config.json does not describe a model"),
     ],
 )

@@ -103,7 +103,7 @@ def test_a_packed_set_is_learned_and_tested(
     assert right == pytest.approx(round(right))
     assert "train: 10 images in 2 classes, 1 shard" in run.out
     assert "val: 3 images in 2 classes" in run.out
-    assert "left out when it was packed: 1, such as" in run.out
+    assert "skipped during packing: 1, such as" in run.out
     assert json.loads((run.folder / "classes.json").read_text()) == ["cat", "dog"]
 
 

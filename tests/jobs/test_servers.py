@@ -30,7 +30,7 @@ def test_a_lost_server_changes_nothing(run_job: RunJob) -> None:
     undisturbed = run(run_job, "slow=1@0:0").summary
     lost = run(run_job, "kill@4:20")
     assert lost.summary["weights_digest"] == undisturbed["weights_digest"]
-    assert "server 4 is lost (its connection broke); the others go on" in lost.err
+    assert "server 4 is lost (its connection broke); continuing without it" in lost.err
 
 
 @pytest.mark.timeout(2 * TIMEOUT)
@@ -47,7 +47,7 @@ def test_the_other_workers_train_on_the_data_of_lost_ones(
     done = run(run_job, faults, "--framework", framework)
     assert done.summary["world_size"] == RANKS - 1
     assert done.summary["test_accuracy"] >= 0.96
-    assert "1 of 3 ranks are lost; the others go on" in done.err
+    assert "1 of 3 ranks are lost; the others continue" in done.err
 
 
 def hpc_dl(*words: object) -> list[str]:
@@ -102,7 +102,7 @@ def test_a_server_joins_and_another_leaves(tmp_path: Path) -> None:
 def test_without_any_server_the_workers_save(run_job: RunJob) -> None:
     stopped = run(run_job, "kill@3:20,kill@4:20")
     assert stopped.code == os.EX_TEMPFAIL, stopped.out + stopped.err
-    assert "all servers are lost: saving what the workers have" in stopped.err
+    assert "all servers are lost: saving the workers' weights" in stopped.err
     again = run(run_job, "slow=1@0:0", folder=stopped.folder)
     assert "resumes after" in again.out
     assert again.summary["test_accuracy"] >= 0.96

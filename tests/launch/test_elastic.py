@@ -24,7 +24,7 @@ HERE = Path(__file__).parent
 BEFORE
 world.init_framework()
 comm, step = world.current().comm, np.zeros(1, np.int64)
-if comm.is_joining:
+if comm.is_new:
     enter_job(comm)
     comm.broadcast(step)
 world.current().unfinished["last"] = comm.barrier  # not for ranks that were told to leave
@@ -206,7 +206,7 @@ def test_a_host_that_was_cut_off_is_used_again(three: Hosts, write: Callable[[st
         out, rest = job.communicate(timeout=TIMEOUT)
     assert job.returncode == 0, "".join(said) + rest
     assert "rank 1 (h2) is lost: " in said[-1]
-    assert re.search(r"3 ranks.*: rank \d+ \(h2\) has joined", rest)
+    assert re.search(r"3 ranks.*: rank \d+ \(h2\) was admitted", rest)
     assert len(ends(out)) == 3
 
 
@@ -238,5 +238,5 @@ if RANK == 1 and step[0] == 20 and not mark.exists():
     done = launch_elastic(steps(hook, before=before), *options, ranks=2)
     assert done.code == 0, done.err
     assert "there were fewer than 2 rank(s) for 1.5 s" in done.err
-    assert "starts again (1 of 1)" in done.err
+    assert "restarting (1 of 1)" in done.err
     assert ends(done.out) == [(0, 50, 2), (1, 50, 2)]

@@ -111,18 +111,18 @@ def test_a_failed_job_is_restarted(launch: Launch, tmp_path: Path) -> None:
     done = launch(FAILS_AT_FIRST, tmp_path / "mark", options=("--max-restarts", 2))
     assert done.code == 0, done.err
     assert done.out.count("[0] went well") == 1
-    assert done.err.count("starts again") == 1
+    assert done.err.count("restarting") == 1
 
 
 def test_the_number_of_restarts_is_limited(launch: Launch) -> None:
     done = launch("sys.exit(3)", ranks=1, options=("--max-restarts", 1))
     assert done.code == 3
-    assert done.err.count("starts again (1 of 1)") == 1
+    assert done.err.count("restarting (1 of 1)") == 1
 
 
 def test_there_is_no_restart_after_an_error_in_the_options(launch: Launch) -> None:
     done = launch("sys.exit(2)", ranks=1, options=("--max-restarts", 5))
-    assert (done.code, done.err.count("starts again")) == (2, 0)
+    assert (done.code, done.err.count("restarting")) == (2, 0)
 
 
 @pytest.mark.parametrize("hosts", ["", ":2", "a:0", "a:x", "-a"])

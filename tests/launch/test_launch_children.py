@@ -113,4 +113,4 @@ def test_a_rank_is_lost_even_if_its_child_still_runs(launch: Launch) -> None:
         f"if RANK == 1:\n    if os.fork() == 0: time.sleep(1000)\n    os._exit(0)\n{WAIT_FOR_EVER}"
     )
     assert done.code == 1
-    assert "rank 1 left without finishing the script" in done.err
+    assert "rank 1 exited without finishing the script" in done.err

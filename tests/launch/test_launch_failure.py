@@ -117,7 +117,7 @@ def test_a_rank_killed_by_a_signal_gives_128_plus_its_number(launch: Launch, num
     script = f"if RANK == 1: os.kill(os.getpid(), {int(number)})\n{WAIT_FOR_EVER}"
     done = launch(script, change=WAIT_FOR_MPIRUN)
     assert done.code == 128 + number, done.err
-    assert f"rank 1 was ended by signal {int(number)}" in done.err
+    assert f"rank 1 was killed by signal {int(number)}" in done.err
 
 
 def test_a_crash_in_c_shows_where_python_was(launch: Launch) -> None:
@@ -133,7 +133,7 @@ def test_a_crash_in_c_shows_where_python_was(launch: Launch) -> None:
 def test_a_rank_that_exits_early_without_a_report_has_failed(launch: Launch) -> None:
     done = launch("if RANK == 1: os._exit(0)\ntime.sleep(1)")
     assert done.code == 1
-    assert "rank 1 left without finishing the script" in done.err
+    assert "rank 1 exited without finishing the script" in done.err
 
 
 def test_a_rank_that_ignores_sigterm_is_killed(launch: Launch) -> None:
@@ -213,7 +213,7 @@ def test_sigkill_while_the_others_wait_in_a_collective(launch: Launch) -> None:
         change=WAIT_FOR_MPIRUN,
     )
     assert done.code == 128 + signal.SIGKILL, done.err
-    assert "rank 1 was ended by signal 9" in done.err
+    assert "rank 1 was killed by signal 9" in done.err
 
 
 def test_a_wrong_mpi_world_is_an_error_also_after_sys_exit(launch: Launch) -> None:
@@ -243,7 +243,7 @@ def test_a_rank_on_another_machine_cannot_reach_the_launcher(
         check=False,
     )
     assert done.returncode == 1
-    assert "serves one machine" in done.stderr
+    assert "for several machines" in done.stderr
     assert "never" not in done.stdout
 
 

@@ -73,7 +73,7 @@ def test_a_failure_on_sigterm_is_shown(start: Start) -> None:
     _, err = job.communicate(timeout=TIMEOUT)
     assert job.returncode == 128 + signal.SIGTERM
     assert "[1] OSError: disk full while saving" in err
-    assert "ended by SIGTERM" in err
+    assert "interrupted by SIGTERM" in err
 
 
 def test_a_second_signal_kills(start: Start) -> None:

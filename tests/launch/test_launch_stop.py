@@ -99,7 +99,7 @@ def test_a_save_that_fails_on_one_rank_ends_all(start: Start) -> None:
     job.send_signal(signal.SIGTERM)
     _, err = job.communicate(timeout=TIMEOUT)
     assert job.returncode == 128 + signal.SIGTERM
-    assert "rank 1 failed meanwhile: OSError: disk full" in err
+    assert "rank 1 failed during shutdown: OSError: disk full" in err
 
 
 def test_ranks_that_never_finish_saving_are_ended(start: Start) -> None:
@@ -113,5 +113,5 @@ def test_ranks_that_never_finish_saving_are_ended(start: Start) -> None:
     job.send_signal(signal.SIGTERM)
     _, err = job.communicate(timeout=TIMEOUT)
     assert job.returncode == 128 + signal.SIGTERM
-    assert "SIGTERM: ranks may save for 1 s; a second one ends them" in err
+    assert "SIGTERM: ranks may save for 1 s; a second signal kills them" in err
     assert not any(map(alive, pids))

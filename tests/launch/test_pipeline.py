@@ -58,7 +58,7 @@ print("from step", first, "with", *stage.state_dict())
 def test_a_lost_rank_is_named_and_the_training_goes_on(launch: Launch, tmp_path: Path) -> None:
     done = launch(SCRIPT, tmp_path / "saved", tmp_path / "mark", options=("--max-restarts", 1))
     assert done.code == 0, done.err
-    assert "rank 1 was ended by signal 9 (SIGKILL)" in done.err
+    assert "rank 1 was killed by signal 9 (SIGKILL)" in done.err
     for stage in ("0.weight 0.bias 1.weight 1.bias", "2.weight 2.bias 3.weight 3.bias"):
         assert f"from step 3 with {stage}\n" in done.out
 

@@ -210,7 +210,7 @@ def test_of_one_rank():
         (FAILING, r"test_of_one_rank\[2\] on rank 1 of 2: AssertionError: the error of rank 1"),
         # Whichever is first.
         ("import no_such_module", r"on rank [01] of 2: E ModuleNotFoundError"),
-        ("import os; os.kill(os.getpid(), 9)", "was ended by signal 9"),
+        ("import os; os.kill(os.getpid(), 9)", "was killed by signal 9"),
     ],
     ids=["a test", "a file", "a rank"],
 )

@@ -100,7 +100,7 @@ def test_doctor_fails_exactly_when_something_is_broken(
         assert report["healthy"] is ("broken" not in states)
         assert [item["state"] for item in report["findings"]] == list(states)
     else:
-        assert ("all that is installed works" in done.stdout) is ("broken" not in states)
+        assert ("all installed components work" in done.stdout) is ("broken" not in states)
         # What looks like markup in a remedy (extras, for instance) is printed as it is.
         assert "[repair] it" in done.stdout
 

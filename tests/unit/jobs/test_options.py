@@ -34,5 +34,5 @@ def test_the_learning_rate_grows_with_the_batch_of_a_step(strategy: str, expecte
 def test_ranks_keep_the_batch_of_a_step_only_if_they_share_it() -> None:
     assert not parse().keeps_batch
     assert parse("--keep-batch").keeps_batch
-    with pytest.raises(OptionError, match="--strategy parameter_server: only with allreduce"):
+    with pytest.raises(OptionError, match="--strategy parameter_server: only allreduce"):
         assert parse("--keep-batch", "--strategy", "parameter_server").keeps_batch

@@ -71,7 +71,7 @@ def test_the_folder_of_a_running_job_stays_as_it_is(tmp_path: Path) -> None:
 def test_an_extended_run_is_complete_only_at_its_new_end(tmp_path: Path) -> None:
     mine, longer = begin(tmp_path / "mine"), {**OPTIONS, "epochs": 9}
     (mine / "summary.json").write_text("{}")
-    with pytest.raises(OptionError, match=r"--resume 7: .* there are: 1$"):
+    with pytest.raises(OptionError, match=r"--resume 7: .* available: 1$"):
         find_run_folder("job", longer, mine, "7")
     assert find_run_folder("job", OPTIONS, mine).complete
     assert not find_run_folder("job", longer, mine, "1").complete

@@ -132,7 +132,7 @@ def test_no_test_images_give_no_test_batches() -> None:
 
 
 def test_more_ranks_than_images_are_refused() -> None:
-    with pytest.raises(OptionError, match="3 images cannot be shared by 4 ranks"):
+    with pytest.raises(OptionError, match="3 images are too few for 4 ranks"):
         plans(3, 4, 1)
 
 
@@ -152,7 +152,7 @@ def test_the_learning_rate_rises_then_falls(steps: int, data: st.DataObject) -> 
 
 @pytest.mark.parametrize(("warmup", "start"), [(31, 0.5), (-1, 0.5), (3, 0), (3, 1.5)])
 def test_an_invalid_warmup_is_refused(warmup: int, start: float) -> None:
-    with pytest.raises(OptionError, match="a third of all steps"):
+    with pytest.raises(OptionError, match="first third of the run"):
         WarmupSteps(90, warmup, start)
 
 

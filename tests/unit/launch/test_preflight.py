@@ -34,9 +34,9 @@ def report_of(node: str, **other: object) -> RankReport:
     ("other", "message"),
     [
         ({"versions": {"numpy": "1.9"}}, "numpy 1.9, elsewhere 2.0"),
-        ({"free_bytes": 1e8}, "only 0.1 GB are free"),
+        ({"free_bytes": 1e8}, "only 0.1 GB free"),
         ({"problems": ["cannot import torch: x"]}, "cannot import torch: x"),
-        ({"gpus": []}, "0 GPUs are there, 1 were requested"),
+        ({"gpus": []}, "found 0 GPUs, but 1 were requested"),
         ({"gpus": [Gpu("GPU-2", "H200", 3)]}, "3 memory errors"),
     ],
 )
@@ -102,7 +102,7 @@ def test_no_gpus_differ_from_gpus_that_cannot_be_listed(
     gpus, problems = find_gpus("no-such-program", tmp_path, tmp_path)
     assert (gpus, problems) == ([], [])
     ((message,),) = check_reports([report_of("a", gpus=gpus)], 4).values()
-    assert message.startswith("0 GPUs are there, 4 were requested; a container shows them with")
+    assert message.startswith("found 0 GPUs, but 4 were requested; in a container, pass")
     (tmp_path / "dri").mkdir()
     (tmp_path / "dri" / "renderD128").touch()
     assert find_gpus("no-such-program", tmp_path, tmp_path) == (None, [])

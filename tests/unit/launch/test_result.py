@@ -89,7 +89,7 @@ def test_a_signal_gives_128_plus_its_number(output: str, code: int, number: int,
     result = result_of(2, {}, code, mpirun_output=output)
     assert result.code == 128 + number
     assert result.message.startswith(
-        f"{who} was ended by signal {number} ({signal.Signals(number).name})"
+        f"{who} was killed by signal {number} ({signal.Signals(number).name})"
     )
 
 
@@ -132,7 +132,7 @@ def test_signals_of_the_launcher_are_no_cause(number: int) -> None:
     output = f"YOUR APPLICATION TERMINATED WITH THE EXIT STRING: Ended (signal {number})"
     result = result_of(2, {}, number, mpirun_output=output, lost=(1,), forced=True)
     assert result.code == 1
-    assert result.message.startswith("rank 1 left without finishing the script")
+    assert result.message.startswith("rank 1 exited without finishing the script")
     crash = result_of(2, {}, 11, mpirun_output=HYDRA_SIGNAL, lost=(1,), forced=True)
     assert crash.code == 139
 
@@ -144,7 +144,7 @@ def test_a_slow_mpirun_still_explains_the_loss_of_a_rank(code: int) -> None:
     )
     result = result_of(2, {}, code, mpirun_output=output, lost=(1, 0), forced=True)
     assert result.code == 137
-    assert result.message.startswith("rank 1 was ended by signal 9")
+    assert result.message.startswith("rank 1 was killed by signal 9")
     assert result_of(2, {}, code, mpirun_output=output, lost=(0, 1), forced=True).code == 1
 
 
@@ -215,7 +215,7 @@ def test_a_failure_while_the_job_ends_is_shown(ended: dict[str, object], code: i
     result = result_of(2, {0: ExitReport(130, "KeyboardInterrupt"), 1: end}, 1, **ended)
     assert result.code == code
     assert (result.failed_rank, result.traceback) == (1, "the traceback")
-    assert "rank 1 failed meanwhile: OSError: disk full" in result.message
+    assert "rank 1 failed during shutdown: OSError: disk full" in result.message
     assert result.interrupted
 
 

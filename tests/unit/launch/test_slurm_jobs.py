@@ -67,7 +67,7 @@ def test_a_refusal_is_explained(slurm: Path, words: str, kind: type, remedy: str
 
 
 def test_reasons_are_words() -> None:
-    assert explain_reason("(Resources)") == "waits for nodes to become free"
+    assert explain_reason("(Resources)") == "waiting for free nodes"
     assert explain_reason("None") == ""
     for reason in (
         *("JobHoldMaxRequeue", "QOSNotAllowed", "AccountNotAllowed", "JobLaunchFailure"),

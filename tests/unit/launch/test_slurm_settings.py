@@ -18,15 +18,15 @@ from hpc_dl.launch.slurm.settings import Settings, check, merge, read
     ("given", "message"),
     [
         ({"nodez": 1}, "unknown setting in here 'nodez'; valid: .*nodes"),
-        ({"nodes": "two"}, "give a whole number"),
-        ({"nodes": True}, "give a whole number"),
+        ({"nodes": "two"}, "expected an integer"),
+        ({"nodes": True}, "expected an integer"),
         ({"nodes": 0}, "must be 1 or more"),
         ({"preflight": "yes"}, "give true or false"),
-        ({"modules": "gcc"}, "give a list of strings"),
+        ({"modules": "gcc"}, "expected a list of strings"),
         ({"launcher": "ssh"}, "valid: srun, mpirun"),
-        ({"environment": {"A-B": 1}}, "cannot be the name of a variable"),
-        ({"environment": "A=1"}, "give a table of variables"),
-        ({"gpus_per_node": "four"}, "write a number"),
+        ({"environment": {"A-B": 1}}, "not a valid variable name"),
+        ({"environment": "A=1"}, "expected a table of variables"),
+        ({"gpus_per_node": "four"}, "expected a number"),
         ({"gpus-per-nod": 4}, "did you mean 'gpus_per_node'"),
         ({"time": 1.5}, "give a string"),
         ({"nodes": 1, "NODES": 2}, "nodes is given twice, once as 'NODES'"),
@@ -82,7 +82,7 @@ def test_ones_own_site_comes_first(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     with pytest.raises(OptionError, match=r"other\.toml 'partitoin'; valid: .*partition"):
         site.load("other")
     (own / "other.toml").write_text("partition = ")
-    with pytest.raises(OptionError, match=r"other\.toml is no TOML"):
+    with pytest.raises(OptionError, match=r"other\.toml is not valid TOML"):
         site.load(str(own / "other.toml"))
     with pytest.raises(OptionError, match=r"unknown site 'none'; valid: .*generic-gpu"):
         site.load("none")
@@ -123,7 +123,7 @@ def test_a_profile_is_read_as_editors_save_it(encoding: str, tmp_path: Path) -> 
             "partition is below the line .environment., where",
         ),
         (b"[environment]\ngpus-per-node = 4", "move it above that line"),
-        (b"nodes = 1\npartition = main", "line 2.*'partition = main'; text stands in quotes"),
+        (b"nodes = 1\npartition = main", "line 2.*'partition = main'; strings need quotes"),
         (b"partition = 'gr\xf6\xdfe'", "save it as UTF-8"),
     ],
 )

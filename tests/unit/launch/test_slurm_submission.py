@@ -101,7 +101,7 @@ def test_scaling_divides_a_global_batch_among_the_ranks_of_all_nodes(here: Path)
     scaling = ("scaling", "train.py", "--nodes", "1,2", "--tasks-per-node", "4", "--run-dir", "all")
     refused = hpc_dl(*scaling, "--global-batch", "12")
     assert refused.exit_code != 0
-    assert "--global-batch 12 does not divide among 8 ranks" in refused.output
+    assert "--global-batch 12 is not divisible by 8 ranks" in refused.output
     assert not (here / "calls").exists(), "nor is the size submitted that it fits"
     assert not (here / "all").exists()
     done = hpc_dl(*scaling, "--global-batch", "24")
@@ -176,7 +176,7 @@ def test_an_id_of_two_clusters_is_refused(here: Path) -> None:
         hpc_dl("submit", "train.py", "--run-dir", f"runs/{cluster}")
     (here / "7").write_text("RUNNING\n")
     for command in ("cancel", "status"):
-        assert "several clusters belong to" in hpc_dl(command, "7").output
+        assert "exists on several clusters" in hpc_dl(command, "7").output
     assert hpc_dl("cancel", "7;beta").exit_code == 0
     assert (here / "asked").read_text().splitlines()[-1] == "scancel --clusters=beta 7"
 
@@ -196,12 +196,12 @@ def test_only_a_timeout_suggests_to_check_the_queue(here: Path) -> None:
     )
     refused = hpc_dl("submit", "train.py")
     assert message in refused.output
-    assert "queued all the same" not in refused.output
+    assert "queued anyway" not in refused.output
     message = "Socket timed out on send/recv operation"
     (here / "bin" / "sbatch").write_text(
         f"#!/bin/sh\necho 'sbatch: error: {message}' >&2; exit 1\n"
     )
-    assert "queued all the same" in hpc_dl("submit", "train.py").output
+    assert "queued anyway" in hpc_dl("submit", "train.py").output
 
 
 def test_a_missing_mpi_plugin_is_reported_at_once(here: Path) -> None:
@@ -210,7 +210,7 @@ def test_a_missing_mpi_plugin_is_reported_at_once(here: Path) -> None:
     program.chmod(0o755)
     told = hpc_dl("submit", "train.py")
     assert told.exit_code == 0  # the nodes may have it
-    assert "no MPI plugin 'pmix' here, but 'none', 'pmi2'. " in told.output
+    assert "no MPI plugin 'pmix' on this machine, only 'none', 'pmi2'. " in told.output
     for works in ("mpi=pmi2", "launcher=mpirun"):
         assert "no MPI plugin" not in hpc_dl("submit", "train.py", "--set", works).output
     program.write_text(
@@ -221,9 +221,7 @@ def test_a_missing_mpi_plugin_is_reported_at_once(here: Path) -> None:
 
 def test_a_short_time_limit_is_reported(here: Path) -> None:
     short = hpc_dl("submit", "train.py", "--time", "3")
-    assert (
-        "--time 3 is short: the job may get the signal to save 30 s after its start" in short.output
-    )
+    assert "--time 3 is short: the job may be signaled to save 30 s after it starts" in short.output
     assert "is short" not in hpc_dl("submit", "train.py", "--time", "10").output
 
 
@@ -293,7 +291,7 @@ def test_a_chain_that_is_queued_in_part_is_reported(here: Path) -> None:
 def test_an_elastic_job_to_which_no_nodes_will_be_added_is_reported(here: Path) -> None:
     (here / "bin" / "sbatch").write_text(SBATCH + "[ $number -lt 2 ] || exit 1\n")
     done = hpc_dl("submit", "train.py", "--grow", "2", "--run-dir", "run")
-    assert "job 101 is queued, but not the one that adds nodes to it" in done.output
+    assert "job 101 is queued, but the job that adds nodes to it is not" in done.output
 
 
 def test_a_directory_in_use_is_refused(here: Path) -> None:
@@ -316,7 +314,7 @@ def test_the_id_is_found_among_what_a_wrapper_prints(here: Path) -> None:
     assert "submitted job 4711;" in hpc_dl("submit", "train.py").output
     program.write_text("#!/bin/sh\necho 'Welcome to cluster 9!'\n")
     done = hpc_dl("submit", "train.py")
-    assert "did not print the job's id" in done.output
+    assert "instead of a job ID" in done.output
     assert "squeue --me" in done.output
 
 
@@ -413,7 +411,7 @@ def test_a_job_that_slurm_cuts_off_can_be_resumed(here: Path) -> None:
     write_history(here / "run", "", "started on n1")
     (here / "101").write_text("PREEMPTED\n")
     (status,) = watch.job_statuses(here / "run")
-    assert status.message.startswith("another job took its nodes")
+    assert status.message.startswith("it was preempted")
     assert status.message.endswith(f"`hpc-dl resume {here}/run` continues it")
 
 
@@ -501,4 +499,4 @@ def test_options_of_the_script_stand_after_dashes(here: Path) -> None:
     done = hpc_dl("submit", "train.py", "--epochs", "3")
     assert done.exit_code == 2
     assert "No such option" in done.output
-    assert "comes after `--`" in done.output
+    assert "options after `--`" in done.output

@@ -35,7 +35,7 @@ def job(tmp_path: Path) -> Job:
         (1, "", None, True, STOPPED),
         (1, "", ["n2"], False, "lost n2"),
         (0, "", ["n1", "n2"], False, "lost n1, n2"),  # mpirun returns 0 then
-        (69, "unfit", [], False, "not every node is fit for training"),
+        (69, "unfit", [], False, "a node failed the preflight check"),
         (69, "unfit", ["n2"], False, "lost n2"),
         (1, "requeue too few nodes are left", None, False, "too few nodes are left"),
     ],
@@ -67,10 +67,18 @@ def test_a_job_ends_with_its_script(
     ("restarts", "action", "reason"),
     [
         (Restarts(unsaved=4), REQUEUE, "lost n2"),
-        (Restarts(unsaved=5), END, "lost n2; five starts in a row have saved nothing"),
+        (
+            Restarts(unsaved=5),
+            END,
+            "lost n2; giving up after five starts in a row without a checkpoint",
+        ),
         (Restarts(used=2, allowed=3), REQUEUE, "lost n2"),
-        (Restarts(used=3, allowed=3), END, "lost n2; not started again, after 3 times"),
-        (Restarts(in_place=True), RESTART, "lost n2; continues on the others"),
+        (
+            Restarts(used=3, allowed=3),
+            END,
+            "lost n2; not requeued, because the limit is 3 restarts",
+        ),
+        (Restarts(in_place=True), RESTART, "lost n2; continuing on the other nodes"),
     ],
 )
 def test_restarts_have_limits(restarts: Restarts, action: str, reason: str) -> None:
@@ -145,7 +153,7 @@ exec "$@\""""
 def test_a_finished_run_does_not_run_again(job: Job) -> None:
     assert job.start(ranks("finished", 3))[:2] == (3, "failed with exit code 3")
     assert job.start(ranks("finished"))[:2] == (0, "finished")  # it may be tried again
-    nothing = "nothing to do: the run has finished; for another one take another folder"
+    nothing = "nothing to do: the run has finished; use a different run directory for a new one"
     assert job.start("exit 9")[:2] == (0, nothing)
     (job.run / "slurm" / "nodes").write_text("n[1-3]")  # the supervisor did not come to its end
     assert job.start("exit 9")[:2] == (9, "failed with exit code 9")
@@ -191,7 +199,10 @@ def test_a_job_that_could_not_save_in_time_is_requeued(job: Job) -> None:
         ended = job.start(f'printf finished >"$HPC_DL_OUTCOME"; {IGNORES_SIGNALS}')
         assert ended.reason == "reached its time limit before it had saved; requeued"
         assert "scontrol requeue 7" in ended.calls
-    assert "five starts in a row have saved nothing" in job.start(IGNORES_SIGNALS).reason
+    assert (
+        "giving up after five starts in a row without a checkpoint"
+        in job.start(IGNORES_SIGNALS).reason
+    )
 
 
 @pytest.mark.parametrize("file", ["run/last.pt", "model/weights.h5"])
@@ -288,7 +299,7 @@ def test_a_chain_under_a_name_that_others_may_have_is_refused(job: Job) -> None:
     job.name = "train"
     code, reason, calls = job.start("exit 1", "chain")
     assert code == 2
-    assert "leave out --job-name" in reason
+    assert "remove --job-name" in reason
     assert "scancel" not in calls
 
 
@@ -303,7 +314,7 @@ def test_a_chain_goes_on_with_its_next_job(job: Job) -> None:
     (job.bin / "pending").write_text("")
     ended = job.start(ranks("saved"), "chain")
     assert ended.code == 75
-    assert "no job of the chain is left: hpc-dl resume" in ended.reason
+    assert "no job of the chain is left, so run `hpc-dl resume`" in ended.reason
 
 
 @pytest.mark.parametrize("template", ["elastic", "released"])

@@ -108,7 +108,7 @@ def test_a_template_stages_or_says_why_not(template: str, option: dict[str, obje
     needed = {"array": {"array": "0-1"}, "container": {"image": "a.sif"}}.get(template, {})
     arguments = (["train.py"], load("generic-cpu"), {**option, **needed}, template, None, (), False)
     if template == "container":
-        with pytest.raises(OptionError, match=r"container .* leave out --stage-"):
+        with pytest.raises(OptionError, match=r"container.* remove --stage-"):
             prepare(*arguments)
         return
     lines = [line for line in prepare(*arguments).script.splitlines() if line[:1] != "#"]

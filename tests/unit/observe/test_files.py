@@ -132,7 +132,7 @@ def test_a_damaged_line_is_named(line: str, said: str, tmp_path: Path) -> None:
 
 
 def test_metrics_that_cannot_be_opened_are_named(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="cannot be opened to append"):
+    with pytest.raises(DataError, match="cannot be opened for appending"):
         MetricsWriter(tmp_path / "nothing" / "metrics.jsonl")
     with pytest.raises(DataError, match="cannot be read"):
         read_metrics(tmp_path / "metrics.jsonl")
@@ -246,14 +246,14 @@ def test_a_run_does_not_overwrite_another(name: str, tmp_path: Path) -> None:
 def test_an_invalid_run_folder_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "runs").touch()
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(OptionError, match="cannot make the run folder runs/job-"):
+    with pytest.raises(OptionError, match="cannot create the run directory runs/job-"):
         make_run_folder(None, "job")
-    with pytest.raises(OptionError, match="cannot make the run folder"):
+    with pytest.raises(OptionError, match="cannot create the run directory"):
         make_run_folder(tmp_path / "runs" / "mine", "job")
 
 
 def test_a_run_folder_without_permission_is_refused() -> None:
-    with pytest.raises(OptionError, match="the run folder /proc"):
+    with pytest.raises(OptionError, match="the run directory /proc"):
         make_run_folder("/proc/self/fd", "job")
 
 
