@@ -3,17 +3,11 @@
 Training scripts use ``Checkpointer``. ``Store`` reads and manages a checkpoint directory.
 """
 
-# Where to find what:
-#   checkpointer                    the entry point
-#   save_scheduler, stop            when to save
-#   tracked, parts                  the state of models, optimizers and RNGs
-#   divergence, finiteness          NaN and infinity in the parameters
-#   saver, writer, save, restore    collective writing and reading
-#   run_folder, store, lock         the checkpoint directory
-#   levels                          node-local copies
-#   device_state                    comparing and copying tensors on accelerators
-#   elastic, state_transfer         membership changes, and the state for new ranks
-#   tree, tensors, shards, manifest the file format
+# A save goes through checkpointer, writer (with snapshot), save and planner, down to format/. A
+# restore goes through restore and, in large jobs, collective_read. tracked and parts/ get and set
+# the state of objects; save_scheduler and stop decide when to save; store and lock manage the
+# directory; node_local/ keeps copies on the nodes; membership and state_transfer serve elastic
+# jobs; divergence watches for NaN; coordination connects the ranks.
 
 from hpc_dl.checkpoint.checkpointer import Checkpointer
 from hpc_dl.checkpoint.parts import Part

@@ -1,4 +1,4 @@
-"""Save while training, stop in good order, and resume."""
+"""`Checkpointer`: periodic checkpoints, graceful stops, and resuming from the latest checkpoint."""
 
 import json
 import logging
@@ -203,7 +203,7 @@ class Checkpointer:
             self._step(step, synchronised)
 
     def _step_deferred(self) -> None:
-        """Do what ``step`` has deferred to the end of an epoch."""
+        """Run the part of ``step`` that was deferred past the end of an epoch."""
         deferred, self._deferred = self._deferred, None
         if deferred is not None:
             self._step(*deferred)
@@ -214,7 +214,7 @@ class Checkpointer:
             current().state_saver = self
             if is_changed:
                 count = self._scheduler.start if is_new else self._scheduler.follow_ranks
-                count(step - 1)  # All exchange after this step.
+                count(step - 1)  # All ranks exchange their status after this step.
         writer, scheduler = self._writer, self._scheduler
         if writer.last_complete is not None and step < writer.last_complete:
             # After a step back, or on more ranks, this step has not been saved.
@@ -276,7 +276,7 @@ class Checkpointer:
             self._repeat_last_save(is_last)
 
     def _save_now(self, step: int, tidy: bool = True) -> None:
-        """Save while the ranks wait; if one is lost meanwhile, the others save again."""
+        """Save synchronously. If a rank fails meanwhile, the survivors save again."""
 
         def save() -> None:
             self._membership.reshard(self._tracked)
@@ -286,23 +286,24 @@ class Checkpointer:
             self._follow_losses()
 
     def _finish_save(self, ranks_changed: bool = False) -> bool:
-        """Wait for the save that is being written; tell whether it was lost with a rank.
+        """Wait for the pending save, and return whether a rank failure aborted it.
 
-        Only an error that all present ranks get is raised: one rank alone would leave the others
-        waiting. A loss is not noticed by all in the same save, and the next collective finds it.
+        Only errors that all current ranks get are raised, because a single rank that raised would
+        leave the others waiting. Ranks may notice a failure in different saves; the next collective
+        reports it to all.
 
         Args:
-            ranks_changed: the folder is yet to be opened with others than those that save.
+            ranks_changed: The membership has changed since the save began.
 
         Raises:
-            CheckpointError: on all ranks: the save has failed.
+            CheckpointError: The save failed. Raised on every rank.
         """
         ranks_changed = ranks_changed or self._writer.began_with_other_ranks
         try:
             self._writer.finish()
         except PeerFailedError:
             report = log.warning if self._group.comm.rank == 0 else log.debug
-            report("a save was not complete when a rank was lost; older ones are")
+            report("checkpoint aborted by a rank failure; earlier checkpoints are intact")
             return True
         except Exception as error:
             if not ranks_changed:
@@ -312,25 +313,25 @@ class Checkpointer:
 
     @property
     def _is_saving_last_step(self) -> bool:
-        """Whether the state is still that which is being saved, so that it can be saved again."""
+        """Whether the pending save is of the current state, so that it can be repeated."""
         return self._writer.step_under_way == self._last_step
 
     def _repeat_last_save(self, is_lost: bool) -> None:
-        """Save again if the last save was lost with a rank, as far as any other knows."""
+        """Save again if any rank reports that a rank failure aborted the last save."""
         if self._membership.must_save_again(is_lost):
             self._save_now(self._last_step)
 
     def _stop(self, step: int, reason: Reason, save_again: bool) -> NoReturn:
-        """Save, unless this step is saved, and end the program; signals stay watched until then.
+        """Save unless this step is saved, then exit. Signals are handled until the exit.
 
         Args:
-            save_again: also if the step is saved: ranks that do not wait for each other are not all
-                at ``step``, and have trained since.
+            save_again: Save even if this step is saved. Under an asynchronous strategy, ranks may
+                have trained past ``step``.
 
         Raises:
-            Interrupted: names the step that is saved, which is an older one if this save fails.
-            CheckpointError: there is no checkpoint at all.
-            TrainingDivergedError: the parameters are not finite.
+            Interrupted: Names the last saved step, which is an older one if this save fails.
+            CheckpointError: There is no checkpoint at all.
+            TrainingDivergedError: The parameters are not finite.
         """
         writer, self.stopping = self._writer, True
         report = log.warning if self._ranks.rank == 0 else log.debug
@@ -367,7 +368,7 @@ class Checkpointer:
         continues bit for bit as if it had not been interrupted. With another world size, each
         object decides how to redistribute its per-rank state.
 
-        In an elastic job, a rank that was started later joins the others here and receives their
+        In an elastic job, a rank that was started later is admitted here and receives the others'
         state after one of their next steps. If the script uses ``hvd.elastic.run``, that function
         does so instead, and this method returns None.
 
@@ -382,15 +383,15 @@ class Checkpointer:
                 intact, or there is none for ``step``. Raised on every rank.
         """
         if self._membership.is_new:
-            if has_elastic_functions():  # Their states come from the others when they begin.
+            if has_elastic_functions():  # ``hvd.elastic.run`` sends the state instead.
                 return None
             if (resumed := self._enter_job()) is not None:
                 return resumed
         try:
             self._finish_save()
-        except CheckpointError as error:  # there are older ones
+        except CheckpointError as error:  # Earlier checkpoints are intact.
             log.warning("%s", error)
-        while True:  # If a rank is lost meanwhile, the others begin again.
+        while True:  # If a rank fails meanwhile, the survivors start over.
             with suppress(_RankLostError):
                 return self._restore(step)
 
@@ -420,18 +421,19 @@ class Checkpointer:
             self.monitor.reset(self._last_step)
             return None
         self._deferred = None
-        # A rank that gets back its own state alone is like a job of one rank.
+        # A rank that receives only its own state loads it like a single-rank job.
         place = (0, 1) if found.own else (ranks.rank, ranks.size)
         what, tracked = f"loading step {found.step}", self._tracked
         run = partial(self._on_all_ranks, ranks.run_and_reduce, what)
         first = tracked.merge(found.states[0], found.union, found.own)
-        # Where each rank has some of the layers, the others know the rest of the names.
+        # In a pipeline, names that this rank does not know may belong to other stages.
         elsewhere = run(
-            lambda: {json.dumps(tracked.unknown_names(first)): None},  # most ranks have the same
+            # A dict, to merge duplicates.
+            lambda: {json.dumps(tracked.unknown_names(first)): None},
             operator.ior,
             lambda distinct: known_to_some_rank(list(map(json.loads, distinct))),
         )
-        # All ranks begin to load, or none: objects may make collective calls.
+        # All ranks load or none does, because objects may make collective calls.
         run(lambda: tracked.load([first, *found.states[1:]], *place, elsewhere, found.rank_states))
         has_nan = run(lambda: self.monitor.reset(found.step), operator.or_)
         self._scheduler.start(found.step)
@@ -441,10 +443,10 @@ class Checkpointer:
         return found.step, has_nan
 
     def _on_all_ranks(self, call: Callable[..., T], *arguments: Any) -> T:
-        """Make a call in which the ranks send each other messages; return its result.
+        """Make a call in which the ranks exchange messages, and return its result.
 
         Raises:
-            _RankLostError: on all ranks of an elastic job: one was lost meanwhile.
+            _RankLostError: A rank of an elastic job failed meanwhile. Raised on every survivor.
         """
         results: list[T] = []
         if self._membership.is_interrupted(lambda: results.append(call(*arguments))):
@@ -454,10 +456,10 @@ class Checkpointer:
     # --- opening and closing --------------------------------------------------------------
 
     def _start(self, is_new: bool = False) -> None:
-        """Open the folder, and watch for signals to stop.
+        """Open the directory and install the signal handlers.
 
         Args:
-            joins: the other ranks have opened it before, and do so again.
+            is_new: This rank has just been admitted, and the others are reopening the directory.
         """
         try:
             destination = self._open(again=is_new)
@@ -470,25 +472,25 @@ class Checkpointer:
         self._watcher = StopWatcher(self._folder.deadline).__enter__()
 
     def _open(self, again: bool) -> Destination:
-        """Open the folder with the present ranks; ``again``: others have opened it before."""
+        """Open the directory with the current ranks; ``again`` if the job has opened it before."""
         destination = self._membership.open(partial(self._open_with, again=again))
-        # Only now: after an error the next call must see that the folder is to be opened again.
+        # Assigned last, so that the next call retries after an error.
         self._ranks = destination.ranks
         return destination
 
     def _open_with(self, comm: Communicator, again: bool) -> Destination:
-        """Try to open the folder; ranks that have changed may be on too few nodes for copies."""
+        """Open the directory, without redundancy if too few nodes are left for it."""
         try:
             return self._folder.open(comm)
         except OptionError as error:
             if not again and not self._membership.has_lost_ranks:
                 raise
             report = log.warning if comm.rank == 0 else log.debug
-            report("the nodes that there are now keep no copies of each other's files: %s", error)
+            report("redundancy is disabled on the current nodes: %s", error)
             return self._folder.open(comm, redundant=False)
 
     def _reopen(self) -> None:
-        """Go on to save with other ranks than before."""
+        """Reopen the directory after a membership change."""
         self._writer.destination = self._open(again=True)
         self._scheduler.nodes = len(self._folder.hosts)
 
@@ -500,7 +502,7 @@ class Checkpointer:
         """
         if not self._closed:
             try:
-                self.keeps_ranks = True  # Who joins now would have nothing to do.
+                self.keeps_ranks = True  # A rank admitted now would have nothing to do.
                 self._step_deferred()
                 self.wait()
                 self._report_last_steps()
@@ -520,19 +522,19 @@ class Checkpointer:
             self.monitor.agree(self._last_step)
 
     def _close_communicator(self) -> None:
-        """Close the communicator of the writers, and wait until all ranks have.
+        """Close the checkpoint communicator, and wait until all ranks have done so.
 
-        The first rank that leaves the program may end MPI for all, as Horovod does.
+        The first rank to exit may finalize MPI for all, as Horovod does.
         """
         self._ranks.close()
         if self._ranks.size > 1:
             self._group.comm.barrier()
 
     def _release(self) -> None:
-        """Release the folder without the other ranks."""
+        """Release the directory without involving the other ranks."""
         self._closed = True
         lock = self._folder.lock
-        if lock is not None and not self._writer.busy:  # else at the end of the process
+        if lock is not None and not self._writer.busy:  # Otherwise it is released at exit.
             lock.release()
 
     def __enter__(self) -> Self:
@@ -563,17 +565,17 @@ class Checkpointer:
         return any(isinstance(x, FollowsMembers) for x in self._tracked.by_name.values())
 
     def _follow_losses(self) -> tuple[bool, bool]:
-        """Open the folder again if the job has other ranks than at the last call.
+        """Reopen the directory if the membership has changed since the last call.
 
         Returns:
-            Whether this rank opens it for the first time, and whether the ranks have changed.
+            Whether this rank has opened it for the first time, and whether the ranks have changed.
         """
         if self._membership.is_new:
             raise CheckpointError(
-                "this rank has joined a running job, and does not have its state yet; call "
-                "restore() before the first step"
+                "this rank is new in a running job and has not received the training state yet; "
+                "call restore() before the first step"
             )
-        if not self._membership.have_opened:  # ``hvd.elastic.run`` has taken this rank in.
+        if not self._membership.have_opened:  # ``hvd.elastic.run`` has admitted this rank.
             self._start(is_new=True)
             self._repeat_last_save(False)
             return True, True
@@ -598,12 +600,12 @@ class Checkpointer:
             self._change_ranks(step, self.elastic)
 
     def _change_ranks(self, step: int, elastic: ElasticRanks) -> None:
-        """Take in ranks that wait, and send them the state; wait while there are too few."""
+        """Admit waiting ranks and send them the state; block while there are too few ranks."""
         if elastic.are_too_few:
             self._writer.last_complete = elastic.last_saved(self._writer.last_complete)
             if self._writer.last_complete != step:
                 self.save(step)
-        if self._tracked.replicated:  # Who leaves may have a part and the copy of another.
+        if self._tracked.replicated:  # The leaving ranks may hold both a shard and its replica.
             self._tracked.follow_ranks(elastic.leaving())
         try:
             admitted = elastic.update(lambda: self.stop_requested)
@@ -611,7 +613,7 @@ class Checkpointer:
             log.warning("%s", error)
             self._follow_losses()
             self._stop(step, Reason.RANKS, save_again=False)
-        except SystemExit:  # This rank is to leave; the others need its part of the last save.
+        except SystemExit:  # This rank is leaving, but the pending save needs its shard.
             self._finish_save(ranks_changed=True)
             raise
         elastic.follow(self._tracked.by_name.values())
@@ -637,7 +639,7 @@ class Checkpointer:
         self._stop(self._last_step, Reason.RANKS, save_again=True)
 
     def _enter_job(self) -> int | None:
-        """Join the others, and load their state; return their step, or None if none is left."""
+        """Enter the job and load its state; return the step, or None if no rank has a state."""
         elastic = self.elastic
         assert elastic is not None
         try:
@@ -658,11 +660,11 @@ class Checkpointer:
 
 
 class _RankLostError(Exception):
-    """Unlike ``PeerFailedError``, all ranks that are left get it, and can go on at once."""
+    """A rank failed. Unlike ``PeerFailedError``, all survivors get it and can retry at once."""
 
 
 class RunFolder:
-    """The folder, which may be opened again by the ranks that are left, or with new ones."""
+    """A run's checkpoint directory, which rank 0 locks; it is reopened when the ranks change."""
 
     def __init__(
         self,
@@ -670,33 +672,32 @@ class RunFolder:
         node_local: str | os.PathLike[str] | None,
         redundancy: str | None,
     ):
-        """Remember the options of ``Checkpointer``."""
         self.root, self._redundancy = Path(root), redundancy
         self.lock: Lock | None = None
-        """That of this process, which the first rank has."""
+        """The directory's lock, on rank 0."""
         self.hosts: list[str] = []
         self.deadline: float | None = None
-        """When the job will be ended, in seconds since 1970."""
+        """The job's time limit, as a Unix time."""
         self._node_local, self._owner = node_local, ""
-        # This asks git. When the folder is opened again, all ranks would wait for that.
+        # This runs git, so do it once: all ranks would wait for it at every reopening.
         self._facts = facts()
 
     def open(self, comm: Communicator, redundant: bool = True) -> Destination:
-        """Open it with all ranks of ``comm``, which all call this.
+        """Open the directory. Collective: every rank of ``comm`` must call it.
 
         Args:
-            redundant: False: nodes keep no copies of each other's files, whatever the option.
+            redundant: If False, ignore the ``redundancy`` option.
 
         Raises:
-            OptionError: an unknown redundancy, or too few nodes for it.
-            MissingComponentError: ``redundancy`` needs a library.
-            CheckpointError: on all ranks: it cannot be written, or another job uses it.
+            OptionError: The redundancy scheme is unknown or needs more nodes.
+            MissingComponentError: The scheme needs a library that is not installed.
+            CheckpointError: The directory is not writable or is in use. Raised on every rank.
         """
         ranks = ranks_of(comm)
 
         def lock() -> tuple[str, str, float | None]:
             if ranks.rank == 0 and self.lock is None:
-                # If a rank of this job has locked it, that one is lost.
+                # If another rank of this job holds the lock, that rank has failed.
                 self.lock = Lock(self.root, *scheduled_job(), lost=self._owner)
             if ranks.rank == 0 and self.deadline is None:
                 self.deadline = find_deadline(time.time())

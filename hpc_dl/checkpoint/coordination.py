@@ -1,7 +1,7 @@
-"""Run each part of a save or restore on all ranks, and raise an error of one rank on all.
+"""Collective execution of the phases of a save or restore; an error on one rank is raised on all.
 
-Checkpoints are written on threads beside the training. A thread that waits in MPI spins, and would
-take a core from the training for as long as the slowest disk writes. These calls poll for their
+Checkpoints are written on threads in the background. A thread that waits in MPI spins, and would
+take a core from training for as long as the slowest disk writes. These calls poll for their
 messages instead, and sleep in between. Messages travel along a spanning tree, so a rank has a
 bounded number of peers in a job of any size.
 """
@@ -47,17 +47,17 @@ def either(first: Any, second: Any) -> Any:
 
 
 class Ranks(ABC):
-    """All ranks of the job, for the writers of checkpoints; values are JSON.
+    """The collectives that coordinate a save or restore. Values are JSON.
 
-    All ranks make the same calls in the same order.
+    Every rank must make the same calls in the same order.
     """
 
     rank: int
     size: int
     concurrent: bool
-    """Whether a thread beside the training may make these calls."""
+    """Whether a background thread may make these calls during training."""
     comm: Communicator | None
-    """What these calls go through; None where there is one rank."""
+    """The underlying communicator, or None for a single rank."""
 
     @abstractmethod
     def gather(self, value: Any) -> list[Any]:
@@ -69,7 +69,7 @@ class Ranks(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Free the communicator. All ranks call it."""
+        """Free the communicator. Collective: every rank must call it."""
 
     def reduce(self, value: Any, combine: Combine) -> Any:
         """Return the combined values of all ranks on rank 0, and None on the others."""
@@ -189,7 +189,7 @@ class Ranks(ABC):
 
 
 def job_group() -> Group:
-    """Return the ranks of the job; without ``init()`` there must be only one."""
+    """Return the job's group. Without ``init()``, the job must have a single rank."""
     if is_initialized():
         return current().group
     launcher = find_launcher()
@@ -219,10 +219,10 @@ def all_maxima(group: Group, name: str, row: Sequence[float]) -> list[float]:
 
 
 def ranks_of(comm: Communicator) -> Ranks:
-    """Return the ranks of ``comm`` for writers of checkpoints. All ranks call it.
+    """Create the checkpoint collectives for ``comm``. Collective: every rank must call it.
 
-    Horovod has no messages between two ranks, so beside it they go over plain MPI. Where there
-    is none, or one that serves a single thread only, the collectives of the training are used.
+    Horovod has no point-to-point messages, so plain MPI is used alongside it. If MPI is missing or
+    single-threaded, the training's own collectives are used.
     """
     if comm.size == 1:
         return RanksOverMessages(None)
@@ -250,7 +250,7 @@ def _has_plain_mpi(comm: Communicator) -> bool:
 
 
 class RanksOverMessages(Ranks):
-    """Ranks that exchange messages along a tree, also beside the training.
+    """Collectives over a tree of point-to-point messages, usable from a background thread.
 
     Args:
         comm: A communicator that nothing else uses meanwhile, or None for a single rank.
@@ -316,9 +316,9 @@ class RanksOverMessages(Ranks):
         self._finish_sends()
 
     def _finish_sends(self) -> None:
-        """Wait until the messages have left, because MPI may send them only during its calls.
+        """Wait for pending sends, because MPI may make progress only inside its own calls.
 
-        What follows may wait for the other ranks in another library, as a step of a pipeline does.
+        The caller may next block in another library, as a pipeline step does.
         """
         while self._pending_sends:
             wait_polling(self._pending_sends.pop(0))
@@ -359,7 +359,7 @@ def wait_polling(work: Work) -> Any:
 
 
 class RanksOverCollectives(Ranks):
-    """Ranks that use the collectives of the training, and so save between its steps."""
+    """A fallback that uses the training's collectives, and therefore saves synchronously."""
 
     concurrent = False
 

@@ -1,4 +1,7 @@
-"""Find the step at which the parameters stop being finite, and report it once for all ranks."""
+"""Divergence detection: scan the parameters for NaN and infinity, and report the first bad step.
+
+Scans do not wait for the accelerator, and the ranks agree on one report.
+"""
 
 import logging
 import math
@@ -161,7 +164,7 @@ def _is_finite(values: Any) -> bool:
 
 
 class Health(IntEnum):
-    """What a rank knows about its parameters. The ranks agree on the largest value."""
+    """The condition of a rank's parameters. The ranks agree on the largest value."""
 
     FINITE = 0
     DIVERGED = 1
@@ -192,9 +195,9 @@ class DivergenceMonitor:
         run = os.environ.get(RUN_DIR) or os.environ.get(NEW_RUN_DIR)
         self.folders = [*folders, *([Path(run)] if run else [])]
         self.local: Divergence | None = None
-        """What this rank has found in its own parameters."""
+        """The divergence in this rank's own parameters, if any."""
         self.agreed: Divergence | None = None
-        """What the ranks have agreed on."""
+        """The divergence that the ranks have agreed on, if any."""
         self._pending = deque[tuple[int, Scan]]()
         self._intended = set[Finding]()
         self._finite_step, self._next_scan = 0, 0.0

@@ -1,8 +1,8 @@
-"""Lock a folder of checkpoints, so that two jobs never write to it.
+"""A lease-based lock that keeps two jobs from writing to one checkpoint directory.
 
-``lock.7/owner.json`` names the folder's 7th owner. A job that finds this owner gone creates
-``lock.8`` by renaming a complete folder, in which only one job can succeed. Numbers never go down:
-an owner that was suspended finds a higher one, and stops.
+``lock.7/owner.json`` names the directory's 7th owner. A job that finds this owner dead creates
+``lock.8`` with an atomic rename, which only one job can win. Numbers never decrease, so an owner
+that was suspended finds a higher one and stops.
 """
 
 import atexit
@@ -34,30 +34,30 @@ from hpc_dl.errors import CheckpointError
 log = logging.getLogger("hpc_dl.checkpoint")
 #: Seconds between an owner's heartbeats, and after which one on another host counts as dead.
 HEARTBEAT, LEASE = 5.0, 30.0
-#: Seconds by which the clocks of hosts may differ.
+#: The assumed maximum clock skew between hosts, in seconds.
 SKEW = 120.0
-#: Content of the file when its owner has released the folder.
+#: Content of the file when its owner has released the directory.
 RELEASED = b"{}"
 _FILE = "owner.json"
-#: A file that each save creates if it is missing, and each new owner removes first: where a killed
-#: save has filled the disk, this leaves room for the lock, and the new owner can free the rest.
+#: A placeholder that each save creates and each new owner removes first. If an aborted save has
+#: filled the disk, this frees enough space for the lock, so that the new owner can clean up.
 RESERVE, RESERVE_BYTES = "room", 1 << 16
 _FOLDER = re.compile(r"lock\.(\d+)")
 
 
 class Lock:
-    """The right to change a folder of checkpoints; a thread sends heartbeats until it is released.
+    """Exclusive write access to a checkpoint directory, renewed by a heartbeat thread.
 
     Args:
-        root: the folder; it is created if necessary.
-        job: the scheduler's name of this job, if there is one.
-        restart: how often the scheduler has started this job before.
-        heartbeat: seconds between heartbeats.
-        lease: seconds without one after which an owner on another host counts as dead.
-        lost: the token of an owner that is known to be dead.
+        root: The directory, which is created if necessary.
+        job: The scheduler's ID of this job, if any.
+        restart: The number of times that the scheduler has restarted this job.
+        heartbeat: Seconds between heartbeats.
+        lease: Seconds without a heartbeat after which an owner on another host counts as dead.
+        lost: The token of an owner that is known to be dead.
 
     Raises:
-        CheckpointError: another job uses the folder, or it cannot be written.
+        CheckpointError: The directory is in use or is not writable.
     """
 
     def __init__(
@@ -80,10 +80,10 @@ class Lock:
         atexit.register(self.release)
 
     def check(self) -> None:
-        """Check that the folder still belongs to this job, before it is changed.
+        """Verify that this job still holds the lock. Call it before every change.
 
         Raises:
-            CheckpointError: another job has taken it, as this one sent no heartbeat.
+            CheckpointError: Another job took over after this job's heartbeats stopped.
         """
         with suppress(OSError):
             touch(self._path)
@@ -91,11 +91,11 @@ class Lock:
         if not latest.is_of(self.owner):
             raise CheckpointError(
                 f"{self._root} is no longer this job's: {latest.owner or 'someone'} has taken it, "
-                "as this job sent no heartbeat; end one of the two, or give each its own folder"
+                "as this job sent no heartbeat; stop one of them, or use separate directories"
             )
 
     def release(self) -> None:
-        """Release the folder; does nothing the second time, and in a forked process."""
+        """Release the lock. A second call, or one in a forked process, does nothing."""
         if self._released.is_set() or os.getpid() != self.owner.pid:
             return
         self._released.set()
@@ -120,19 +120,18 @@ class Lock:
 
 
 class Owner(NamedTuple):
-    """A process that uses a folder.
+    """The process that holds a lock.
 
     Attributes:
-        host: the name of its host.
-        machine: where equal process numbers mean the same process: the boot of a kernel, and the
-            namespace of process numbers; "" where that is not known.
-        pid: its number.
-        started: when, in ticks since the boot; numbers are used again.
-        user: the user who runs it.
-        job: of the scheduler, if it is known.
-        restart: how often that job was started before.
-        since: when it took the folder, in UTC.
-        token: differs for every owner.
+        host: Its host name.
+        machine: The boot ID and PID namespace, within which PIDs are unique; "" if unknown.
+        pid: Its process ID.
+        started: Its start time in ticks since boot, because PIDs are reused.
+        user: The user who runs it.
+        job: The scheduler's job ID, if known.
+        restart: The job's restart count.
+        since: When it took the lock, in UTC.
+        token: A random string that identifies this owner.
     """
 
     host: str
@@ -160,7 +159,7 @@ class Owner(NamedTuple):
 
     @classmethod
     def decode(cls, text: bytes) -> "Owner | None":
-        """Return the owner that a file names; None: nobody, or the file is incomplete."""
+        """Parse an owner file; return None if it is released or incomplete."""
         try:
             return cls(**json.loads(text.decode()))
         except (ValueError, TypeError):
@@ -171,9 +170,9 @@ class Owner(NamedTuple):
         return json.dumps(self._asdict(), indent=1).encode()
 
     def is_alive(self, new: "Owner") -> bool | None:
-        """Return whether it still runs; None: the process ``new`` cannot know."""
+        """Return whether this owner is running, or None if the process ``new`` cannot find out."""
         if self.job and self.job == new.job and self.restart < new.restart:
-            return False  # a scheduler starts a job again when all its processes have ended
+            return False  # A job is restarted only after all its processes have ended.
         if self.machine and self.machine == new.machine:
             return _start_time(self.pid) == self.started
         return None
@@ -184,11 +183,11 @@ class Owner(NamedTuple):
 
 
 class LockState(NamedTuple):
-    """The latest lock of a folder."""
+    """The most recent lock of a directory."""
 
     number: int
     owner: Owner | None = None
-    """None: nobody."""
+    """None if the lock is free."""
     heartbeat: float = 0.0
     """When the owner sent its last heartbeat, in seconds since 1970."""
 
@@ -198,7 +197,7 @@ class LockState(NamedTuple):
 
 
 def _acquire(root: Path, owner: Owner, lease: float, lost: str) -> Path:
-    """Create the lock of a new owner; return its folder."""
+    """Take the lock, and return its directory."""
     make_folder(root)
     while True:
         number = _latest_abandoned(root, owner, lease, lost)
@@ -230,7 +229,7 @@ def _latest_abandoned(root: Path, new: Owner, lease: float, lost: str) -> int:
                 continue
             alive = latest != before
         if alive:
-            raise CheckpointError(f"{root} is used by {owner}; wait for its end, or name another")
+            raise CheckpointError(f"{root} is used by {owner}; wait for it, or use another one")
         break
     return latest.number
 
@@ -276,7 +275,7 @@ def _machine_id() -> str:
 
 
 def _start_time(pid: int) -> str | None:
-    """Return when a process of this machine was started; None: it is gone."""
+    """Return the start time of a local process, or None if it has exited."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text()
     except OSError:

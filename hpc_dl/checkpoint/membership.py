@@ -1,4 +1,4 @@
-"""The ranks of a job that goes on when some are lost and takes in others, for a `Checkpointer`."""
+"""The job's membership as a `Checkpointer` sees it: `ElasticRanks` or `FixedRanks`."""
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Protocol, Self, TypeVar, runtime_checkable
@@ -21,17 +21,17 @@ T = TypeVar("T")
 
 @runtime_checkable
 class FollowsMembers(Protocol):
-    """An object that is told about each change of the ranks, such as a ``ShardedSampler``."""
+    """An object that is notified of membership changes, such as a ``ShardedSampler``."""
 
     def follow_members(
         self, members: Sequence[int], own: int, trained: Collection[int] | None = None
     ) -> None:
-        """Go on with these ranks.
+        """Continue with the given members.
 
         Args:
-            members: the ranks, by numbers that they keep.
-            own: that of this rank.
-            trained: the ranks whose gradients are in the step that is complete; None: no step is.
+            members: The current ranks' member numbers, which are stable throughout the job.
+            own: This rank's member number.
+            trained: The members that contributed to the completed step, or None within a step.
         """
 
 
@@ -79,19 +79,21 @@ class FixedRanks:
 
 
 class ElasticRanks:
-    """The ranks, as they are after the last step that all of them have completed."""
+    """The membership of an elastic job, as of the last step that all ranks have completed."""
 
     def __init__(self, comm: ElasticCommunicator):
         self.comm = comm
         self._opened_by: tuple[int, ...] = ()
-        """Those that were there when ``open`` was called last."""
+        """The members at the last call of `open`."""
         self._steps = comm.confirmed_steps
         self.is_between_steps = True
-        """Whether all ranks have the same weights now, and no gradients: others cannot join while
-        these accumulate, or between two averages of local steps. The same on all ranks."""
+        """Whether all ranks have equal weights and no pending gradients. New ranks cannot be
+        admitted during gradient accumulation or between two averages of local SGD. Equal on all
+        ranks.
+        """
         self._reduced = self.reduces_in_steps = False
-        """Whether all ranks have reduced gradients in the last two steps, and so will in the next:
-        with local steps they do not in each."""
+        """Whether gradients were reduced in the last two steps, and so will be in the next one.
+        With local SGD they are not."""
 
     @classmethod
     def of(cls, comm: Communicator) -> Self | None:
@@ -101,19 +103,19 @@ class ElasticRanks:
 
     @property
     def members(self) -> tuple[int, ...]:
-        """Their numbers as members of the job, which are the same on all after the same calls."""
+        """The current member numbers, which are equal on all ranks after the same calls."""
         members: tuple[int, ...] = self.comm.run(lambda: self.comm.agreed_members)
         return members
 
     def open(self, call: Callable[[Communicator], T]) -> T:
-        """Make a call that prepares to save with the present ranks; all of them do so."""
+        """Run a collective call that prepares to save with the current ranks."""
         result = self.comm.complete(lambda: call(self.comm))
         self._opened_by = self.members
         return result
 
     @property
     def have_changed(self) -> bool:
-        """Whether there are others than when ``open`` was called last."""
+        """Whether the membership has changed since the last call of `open`."""
         return self.members != self._opened_by
 
     def differs_from(self, ranks: Ranks) -> bool:
@@ -135,27 +137,26 @@ class ElasticRanks:
         return self.any_rank(is_lost)
 
     def any_rank(self, flag: bool) -> bool:
-        """Tell whether a flag is set on any rank; all of them call this."""
+        """Return whether ``flag`` is set on any rank. Collective."""
         return bool(self.comm.allgather_into_array(np.array([flag], np.int64)).any())
 
     def latest(self, step: int) -> int:
-        """Return the highest of the ranks' steps; all of them call this."""
+        """Return the highest ``step`` of all ranks. Collective."""
         return int(self.comm.allgather_into_array(np.array([step], np.int64)).max())
 
     def last_saved(self, step: int | None) -> int | None:
-        """Return the last step that any rank knows to be saved; all of them call this.
+        """Return the last step that any rank knows to be saved. Collective.
 
-        Some learn later than others that a checkpoint is complete, and those that have joined since
-        know of none.
+        Ranks learn at different times that a checkpoint is complete, and new ranks know of none.
         """
         latest = self.latest(-1 if step is None else step)
         return None if latest < 0 else latest
 
     def is_interrupted(self, call: Callable[[], object]) -> bool:
-        """Make a call in which all ranks save or restore; tell whether one was lost meanwhile.
+        """Run a collective save or restore, and return whether a rank failure interrupted it.
 
         Raises:
-            CheckpointError: the call has failed for another reason.
+            CheckpointError: The call failed for another reason.
         """
         lost, failure = False, None
         try:
@@ -187,13 +188,14 @@ class ElasticRanks:
         tracked.follow_ranks()
 
     def begin(self, things: Iterable[object]) -> None:
-        """Tell objects who the ranks are."""
+        """Report the initial membership to newly tracked objects."""
         members, number = self.members, self.comm.member.number
         earlier = list[tuple[int, ...]]()
-        if self.comm.is_new:  # As it will be; the numbers of the others do not matter yet.
+        # Anticipate the admission; the other members' numbers do not matter yet.
+        if self.comm.is_new:
             members = tuple(range(-self.comm.size, 0))
             members = (*members[: self.comm.rank], number, *members[self.comm.rank + 1 :])
-        elif not self.comm.confirmed_steps:  # Some may be lost since an object was made for all.
+        elif not self.comm.confirmed_steps:  # Ranks may have failed since an object was created.
             lost = self.comm.view().lost
             earlier = [tuple(sorted({*members, *lost[first:]})) for first in range(len(lost))]
         for thing in things:
@@ -202,7 +204,7 @@ class ElasticRanks:
                     thing.follow_members(ranks, number)
 
     def end_step(self, things: Iterable[object], step: int | None = None) -> None:
-        """Note the end of a step, and tell objects whose gradients are in it."""
+        """Record the end of a step, and report to the objects which ranks contributed to it."""
         if step is not None:
             self.comm.steps = step
         steps, before = self.comm.confirmed_steps, self._steps
@@ -214,7 +216,7 @@ class ElasticRanks:
         self.follow(things, trained if self.is_between_steps else None)
 
     def follow(self, things: Iterable[object], trained: Collection[int] | None = None) -> None:
-        """Tell objects who is left; ``trained`` is as for ``follow_members``."""
+        """Report the current members to the objects; see ``follow_members`` for ``trained``."""
         for thing in things:
             if isinstance(thing, FollowsMembers):
                 thing.follow_members(self.members, self.comm.member.number, trained)
@@ -223,40 +225,40 @@ class ElasticRanks:
 
     @property
     def changes_here(self) -> bool:
-        """Whether ranks join and leave between two steps; else ``hvd.elastic.run`` lets them."""
+        """Whether the checkpointer applies membership changes, rather than ``hvd.elastic.run``."""
         return self.comm.repeats
 
     @property
     def change_is_due(self) -> bool:
-        """Whether ranks wait to join, are to leave, or are too few; the same on all ranks."""
+        """Whether ranks are waiting, leaving, or too few. Equal on all ranks."""
         return (self.changes_here and self.is_between_steps) and bool(
             self.comm.run(lambda: self.comm.is_change_due or has_too_few(self.comm))
         )
 
     @property
     def are_too_few(self) -> bool:
-        """Whether the job needs more; the same on all ranks."""
+        """Whether the job is below its minimum size. Equal on all ranks."""
         return bool(self.comm.run(lambda: has_too_few(self.comm)))
 
     def leaving(self) -> set[int]:
-        """Return the ranks that are about to leave; all of them call this."""
+        """Return the ranks that are about to leave. Collective."""
         return leaving_members(self.comm)
 
     def update(self, stop: Callable[[], bool]) -> set[int]:
-        """Take in the ranks that wait, and let those leave that are to; return the new ones.
+        """Admit waiting ranks and release leaving ones; return the new members.
 
         Args:
-            stop: ends the wait for more ranks.
+            stop: Returns True to stop waiting for more ranks.
         """
         before = set(self.members)
         update_members(self.comm, stop)
         return set(self.members) - before
 
     def join(self) -> None:
-        """Join the others, on a rank that was started later."""
+        """On a new rank, wait until the job admits it."""
         enter_job(self.comm)
         self._steps = self.comm.confirmed_steps
 
     def withdraw(self, error: BaseException) -> None:
-        """End this process without the others, as it could not join them."""
+        """Withdraw this new rank after an error, without affecting the others."""
         self.comm.member.withdraw(f"it could not join the others: {error}")

@@ -1,4 +1,4 @@
-"""What a run knows of its model besides the weights, for the header of an exported file."""
+"""Model metadata, such as class names, for the header of an exported safetensors file."""
 
 import json
 from collections.abc import Sequence
@@ -7,18 +7,18 @@ from pathlib import Path
 from hpc_dl.core.files import replace_file
 from hpc_dl.errors import CheckpointError
 
-#: In the folder of a run: a JSON list with the name of each class, by its label.
+#: A file in the run directory: a JSON list of class names, indexed by label.
 CLASSES = "classes.json"
 
 
 def write_classes(run: Path, names: Sequence[str]) -> None:
-    """Write the class names into the folder of a run.
+    """Write the class names to the run directory.
 
     Raises:
         CheckpointError: it cannot be written.
     """
     text = json.dumps(list(names), indent=0, ensure_ascii=False)
-    try:  # Bytes of a folder's name that are not UTF-8 become escapes of JSON.
+    try:  # Bytes of a directory name that are not UTF-8 become JSON escapes.
         replace_file(run / CLASSES, [text.encode(errors="backslashreplace"), b"\n"])
     except OSError as error:
         raise CheckpointError(
@@ -28,13 +28,13 @@ def write_classes(run: Path, names: Sequence[str]) -> None:
 
 
 def model_metadata(checkpoints: Path) -> dict[str, str]:
-    """Return texts for the header of a safetensors file: ``classes``, a JSON list, if it is known.
+    """Return safetensors metadata: ``classes`` as a JSON list, if the run recorded them.
 
     Args:
-        checkpoints: the folder of that name in the folder of a run.
+        checkpoints: The ``checkpoints`` directory of a run.
 
     Raises:
-        CheckpointError: the file of the class names is damaged.
+        CheckpointError: The file of class names is corrupt.
     """
     folder = checkpoints.resolve()
     path = folder.parent / CLASSES

@@ -1,4 +1,4 @@
-"""Decide which rank writes what, and keep that plan from one save to the next.
+"""The save planner: it decides which rank writes what, and caches that plan between saves.
 
 A tensor, or a box of a sharded tensor, that is equal on several ranks is written once, and its
 holders share the work. The plan depends only on shapes and on which tensors are equal. Every save
@@ -29,12 +29,12 @@ from hpc_dl.errors import CheckpointError
 
 
 class Division(NamedTuple):
-    """The tensors that ranks share, and who writes which of their pieces."""
+    """The replicated and sharded tensors of a checkpoint, and the writers of their pieces."""
 
     equal: Mapping[str, TensorRecord]
-    """Whole ones, equal on all ranks that have them."""
+    """The replicated tensors."""
     divided: Mapping[str, DividedRecord]
-    """Those of which ranks have parts."""
+    """The sharded tensors."""
     union: Json = None
     """The structure with the entries of all ranks, if these differ; see `Manifest`."""
 
@@ -67,7 +67,7 @@ def entries_digest(structure: Json) -> str:
 
 
 def _items(node: Json) -> dict[str, list[Json]] | None:
-    """Return the items of a dict by a text of their keys; None: it is something else."""
+    """Return a dict node's items by the JSON of their keys, or None for other nodes."""
     if isinstance(node, dict) and "dict" in node:
         return {json.dumps(item[0], sort_keys=True): item for item in node["dict"]}
     return None
@@ -80,7 +80,7 @@ def _without_rank(structure: Json) -> Json:
 
 
 def _merged(first: Json, other: Json) -> Json:
-    """Merge dicts by key; of other values the first stays."""
+    """Merge dict nodes by key; for other values, ``first`` wins."""
     own, more = _items(first), _items(other)
     if own is None or more is None:
         return first
@@ -349,7 +349,7 @@ def _merge_checks(first: list[Any], second: list[Any]) -> list[Any]:
 
 
 class _Sharding:
-    """The boxes of a tensor and their holders. Tensors that are sharded alike share one object.
+    """The boxes of a tensor and their holders. Equally sharded tensors share one object.
 
     Args:
         ranks: The ranks that have the tensor.
@@ -410,7 +410,7 @@ class _JobPlan:
     """The plan for all ranks.
 
     Args:
-        groups: Ranks for which `_describe` gives the same tensors: those, the ranks and their rows.
+        groups: For each distinct tensor list from `_describe`: the list, its ranks and their rows.
     """
 
     def __init__(self, groups: list[Any]):
@@ -453,7 +453,7 @@ class _JobPlan:
         return _Sharding(path, shape, ranks, np.concatenate(boxes))
 
     def messages(self, size: int) -> tuple[Any, list[Any]]:
-        """Return what all ranks need to know of the plan, and what each rank does."""
+        """Return the part of the plan that all ranks need, and each rank's own part."""
         pieces: list[dict[str, Any]] = [{} for _ in range(size)]
         for path, record in self.equal.items():
             for file, first, elements in record.pieces:

@@ -1,4 +1,4 @@
-"""Find the newest checkpoint whose files are intact, and read it."""
+"""Restoring: find the newest intact checkpoint, verify it, and open it on all ranks."""
 
 import logging
 from collections.abc import Callable, Container, Sequence
@@ -26,11 +26,11 @@ log = logging.getLogger("hpc_dl.checkpoint")
 
 
 class Restored(NamedTuple):
-    """The state that was saved after a step."""
+    """The state that was read from a checkpoint."""
 
     step: int
     own: bool
-    """As many ranks saved as there are now."""
+    """Whether the world size is unchanged, so that each rank gets its own state."""
     states: list[Any]
     """This rank's own state, or those of all ranks that saved. Tensors may still be in files."""
     union: Any = None
@@ -47,21 +47,21 @@ def restore(
     skip: Container[int] = (),
     needs: Callable[[], Needs] = Needs,
 ) -> Restored | None:
-    """Read the newest intact checkpoint with finite parameters; all ranks read the same one.
+    """Read the newest intact checkpoint with finite parameters. Collective.
 
     Args:
-        store: the folder of checkpoints that all ranks see.
-        ranks: those that restore together.
-        step: read only a checkpoint of this step, even if it has diverged.
-        level: the nodes' own disks, which are read first if they have the checkpoint, too.
-        skip: steps that are known to have diverged, although their manifests do not say so.
-        needs: describes the objects that will load the state; called only in large jobs.
+        store: The shared checkpoint directory.
+        ranks: The ranks that restore.
+        step: Read only a checkpoint of this step, even if it has diverged.
+        level: The node-local disks, which are preferred if they have the checkpoint too.
+        skip: Steps that are known to have diverged, although their manifests do not say so.
+        needs: Describes the objects that will load the state. It is called only in large jobs.
 
     Returns:
         None if there is no checkpoint with finite parameters.
 
     Raises:
-        CheckpointError: on all ranks: there are some, and none is intact; or none of ``step``.
+        CheckpointError: No checkpoint is intact, or none is of ``step``. Raised on every rank.
     """
 
     def list_on_node() -> list[NodeCheckpoint]:
@@ -85,7 +85,7 @@ def restore(
     if candidates:
         raise CheckpointError(
             f"none of the {len(candidates)} checkpoints in {store.root} is intact (the reasons are "
-            "above); begin a new run in another folder"
+            "above); start a new run in another directory"
         )
     return None
 
@@ -100,13 +100,10 @@ class _Candidate(NamedTuple):
 def _candidates(
     store: Store, step: int | None, by_rank: list[list[Any]], skip: Container[int]
 ) -> list[str | NodeCheckpoint]:
-    """Return the newest first: a folder of ``store``, or, preferred, the same one on the nodes.
+    """List the checkpoints to try, newest first; a node-local copy precedes the shared one.
 
-    Args:
-        store: the folder of checkpoints that all ranks see.
-        step: return only checkpoints of this step.
-        by_rank: what `checkpoints_on_node` returned on each rank.
-        skip: see `restore`.
+    ``by_rank`` is each rank's result of `checkpoints_on_node`; see `restore` for the other
+    arguments.
     """
     found = store.contents()
     for error in found.unreadable.values():
@@ -119,7 +116,7 @@ def _candidates(
     if on_nodes and not any(found):
         log.warning(
             "%s is empty, and the run resumes from the checkpoints on its nodes; for a new run "
-            "give another folder",
+            "use another directory",
             store.root,
         )
     every = [_Candidate(c.attempt, c.step, c.diverged, c) for c in on_nodes.values()]
@@ -145,8 +142,8 @@ def _candidates(
         )
     if found.unreadable and not wanted:
         raise CheckpointError(
-            f"no checkpoint in {store.root} can be read (the reasons are above); begin a new run "
-            "in another folder"
+            f"no checkpoint in {store.root} can be read (the reasons are above); start a new run "
+            "in another directory"
         )
     return [candidate.where for candidate in wanted]
 
@@ -175,7 +172,7 @@ def _is_large(manifest: Manifest, ranks: Ranks) -> bool:
 
 
 def _verify(store: Store, ranks: Ranks, folder: Path) -> tuple[Entry, CheckpointFiles]:
-    """Compare all files of a checkpoint with their hashes, each on one of the ranks."""
+    """Verify the checksums of a checkpoint; each file is read by one rank."""
     what, found = f"reading {folder.name}", list[tuple[Entry, CheckpointFiles]]()
 
     def read_manifest(_: object) -> str:

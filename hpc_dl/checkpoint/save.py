@@ -1,7 +1,8 @@
-"""Write one checkpoint with all ranks together.
+"""The collective write of one checkpoint.
 
-`save` shows the steps: compare the ranks' states, divide what is equal among the ranks, write a
-file from each, and complete the checkpoint by its manifest.
+`Destination.save` compares the ranks' states, divides replicated tensors among their holders,
+writes one shard per rank, and commits the checkpoint by writing its manifest. With node-local
+storage, it writes there first and then copies the files to the shared directory.
 """
 
 import base64
@@ -36,7 +37,7 @@ log = logging.getLogger("hpc_dl.checkpoint")
 SMALL_SHARD = 1 << 20
 #: A pack is written as soon as this many bytes have accumulated.
 PACK_BYTES = 8 << 20
-#: Steps whose checkpoints are kept on the nodes, besides the one that is being written.
+#: The number of complete checkpoints to keep on the nodes.
 KEEP = 1
 
 
@@ -51,24 +52,24 @@ class Saved(NamedTuple):
 
 
 class Retention(NamedTuple):
-    """Which checkpoints are kept."""
+    """The policy for keeping old checkpoints."""
 
     newest: int | None
-    """Those of so many steps; None: of all."""
+    """The number of most recent steps to keep, or None for all."""
     every: int | None
-    """Those of multiples of so many steps are never removed."""
+    """Checkpoints at multiples of this many steps are never removed."""
 
 
 class Destination(NamedTuple):
-    """Where some ranks write together."""
+    """The directories to which a group of ranks writes checkpoints."""
 
     store: Store
-    """The folder that all of them see."""
+    """The shared checkpoint directory."""
     ranks: Ranks
     facts: Mapping[str, Any]
-    """What manifests say of the run."""
+    """The provenance to record in manifests."""
     level: Level | None = None
-    """The nodes' own disks, which are written first."""
+    """The node-local disks, which are written first."""
     planner: Planner | None = None
     """Keeps the plan from one save to the next."""
 
@@ -114,22 +115,22 @@ def write_to_store(
     attempt: int = 0,
     planner: Planner | None = None,
 ) -> Saved:
-    """Write one checkpoint. All ranks call it.
+    """Write one checkpoint to the shared directory. Collective: every rank must call it.
 
-    Tensors that are equal, bit for bit, on all ranks are written once, each rank writing a part.
+    Tensors that are bitwise equal on several ranks are written once, each rank writing a piece.
 
     Args:
-        step: training steps that are complete.
-        state: returns this rank's, in memory that does not change meanwhile. If it raises an error,
-            all ranks fail.
-        store: the folder of checkpoints that all ranks see.
-        ranks: those that save together.
-        facts: what the manifest says of the run.
-        attempt: the number of the save; 0: the next one.
-        planner: that of the previous save with these ranks, whose plan may still be valid.
+        step: The number of completed training steps.
+        state: Returns this rank's state, which must not change meanwhile. If it raises, all ranks
+            fail.
+        store: The shared checkpoint directory.
+        ranks: The ranks that save.
+        facts: The provenance to record in the manifest.
+        attempt: The sequence number of the save, or 0 for the next one.
+        planner: The planner of the previous save, whose plan may still be valid.
 
     Raises:
-        CheckpointError: on all ranks, if it failed on any. What was there before is untouched.
+        CheckpointError: The save failed. Raised on every rank; earlier checkpoints are intact.
     """
     share, begun = divide_state(state, ranks, lambda: str(store.begin(step, attempt)), planner)
     folder = Path(begun)
@@ -148,7 +149,7 @@ class RankShare(NamedTuple):
     """The part of a state that one rank writes."""
 
     state: Flat
-    """The whole state of this rank."""
+    """This rank's full state."""
     assignment: Assignment
     division: Division | None
     """On rank 0, which rank writes which piece."""
@@ -203,19 +204,15 @@ def write_checkpoint(
     write: Callable[[], FileRecord | bytes],
     describe: Callable[[Sequence[FileRecord], Sequence[int | None]], Manifest],
 ) -> Saved:
-    """Write the files of all ranks and then the manifest; all ranks call it.
+    """Write all shards and then the manifest. Collective: every rank must call it.
 
     Args:
-        step: training steps that are complete.
-        folder: what ``store.begin`` has created on rank 0.
-        store: the folder of checkpoints that all ranks see.
-        ranks: those that save together.
-        write: see `write_shards`.
-        describe: returns the manifest for the shards of all ranks and their offsets; called on
-            rank 0.
+        folder: The directory that ``store.begin`` has created on rank 0.
+        write: See `write_shards`.
+        describe: Called on rank 0 with the shards and their offsets; returns the manifest.
 
     Raises:
-        CheckpointError: on all ranks, if it failed on any; ``folder`` is removed.
+        CheckpointError: The save failed, and ``folder`` is removed. Raised on every rank.
     """
 
     def commit(files: Sequence[FileRecord], offsets: Sequence[int | None]) -> None:
@@ -239,7 +236,9 @@ def write_shards(
 ) -> list[FileRecord]:
     """Write the shards of all ranks, and return the files that this rank wrote.
 
-    Collective: every rank must call it.
+    Thousands of tiny files overload the metadata server of a parallel file system. Small shards
+    therefore travel towards rank 0, and the rank at which enough have accumulated writes them as
+    one pack. Collective: every rank must call it.
 
     Args:
         what: Describes the work in errors.
@@ -333,12 +332,13 @@ def write_to_nodes_first(
     level: Level,
     planner: Planner | None = None,
 ) -> Saved:
-    """Write one checkpoint to ``level``, then copy it to ``store``; otherwise like `save`.
+    """Like `write_to_store`, but write to ``level`` first and then copy to ``store``.
 
-    If the nodes have no room it goes to ``store`` only, with a warning.
+    If the node-local disks are full, it warns and writes only to ``store``.
 
     Raises:
-        CheckpointError: on all ranks: it is not in ``store``. It may be on the nodes.
+        CheckpointError: The copy in ``store`` failed. Raised on every rank; the node-local copy may
+            be complete.
     """
     attempt = next(level.attempts)
     try:
@@ -422,7 +422,7 @@ def _copy_to_shared(
     ranks: Ranks,
     level: Level,
 ) -> Saved:
-    """Copy a checkpoint from the nodes to the folder that all ranks see."""
+    """Copy a checkpoint from the nodes to the shared directory."""
     source = level.store.folder(step, attempt) / own.name
 
     def prune() -> None:

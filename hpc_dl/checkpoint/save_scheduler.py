@@ -1,8 +1,8 @@
-"""Decide after which training steps a `Checkpointer` saves.
+"""The save schedule of a `Checkpointer`.
 
-How often is an `Interval`: so many steps, so many seconds, or what the measured cost of a save and
-the failure rate of the nodes suggest. All ranks must save after the same step, so every second or
-so they exchange a `RankStatus`, from which each `SaveScheduler` computes the same answer.
+An `Interval` is a number of steps or seconds, or follows from the measured cost of a save and the
+nodes' failure rate. All ranks must save after the same step, so about once per second they exchange
+a `RankStatus`, from which each `SaveScheduler` computes the same decision.
 """
 
 import math
@@ -19,9 +19,9 @@ from hpc_dl.checkpoint.stop import Reason
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.world import CallSignature, Group
 
-#: Mean seconds between two failures of one node. Clusters for machine learning saw 2.3 and 6.5
-#: failures in 1000 days of a node (Kokolis et al. 2025, "Revisiting Reliability in Large-Scale
-#: Machine Learning Research Clusters"); this is the worse of the two.
+#: A node's mean time between failures. ML clusters saw 2.3 and 6.5 failures per 1000 node-days
+#: (Kokolis et al. 2025, "Revisiting Reliability in Large-Scale Machine Learning Research
+#: Clusters"); this is the worse of the two.
 NODE_FAILURE_SECONDS = 150 * 86400.0
 #: The longest computed interval: at most half an hour of work is lost, however reliable the nodes.
 LONGEST_INTERVAL = 1800.0
@@ -30,9 +30,9 @@ FIRST_SAVE_SECONDS = 60.0
 
 #: Seconds between two exchanges, where steps are shorter: how soon a stop signal is noticed.
 EXCHANGE_SECONDS = 1.0
-#: The part of the run's time that exchanges may take.
+#: The largest fraction of the run time to spend on exchanges.
 EXCHANGE_OVERHEAD = 0.001
-#: How many of the latest steps the medians are taken over.
+#: The window of the median step times.
 _LATEST_STEPS = 33
 
 
@@ -41,14 +41,13 @@ class Interval:
     """How often to save.
 
     Args:
-        every_steps: after each multiple of so many steps.
-        every_seconds: so many seconds after the last save.
-        overhead: without those, as a failure rate and the measured cost of a save suggest, but
-            never so often that saves take a larger part of the run than this.
-        node_failure_seconds: mean time between two failures of one node.
+        every_steps: Save at every multiple of this many steps.
+        every_seconds: Save this many seconds after the previous save.
+        overhead: If neither is given, the largest fraction of the run time to spend on saving.
+        node_failure_seconds: A node's mean time between failures.
 
     Raises:
-        OptionError: both are given, or a number is out of range.
+        OptionError: Both intervals are given, or a number is out of range.
     """
 
     every_steps: int | None = None
@@ -77,7 +76,7 @@ class Interval:
             )
 
     def seconds(self, measured: "MeasuredTimes", nodes: int) -> float:
-        """Return the seconds from the begin of one save to the next, unless steps decide."""
+        """Return the time between the starts of two saves, unless ``every_steps`` is set."""
         if self.every_seconds is not None:
             return self.every_seconds
         if measured.save == 0:
@@ -88,7 +87,7 @@ class Interval:
         return max(min(best, LONGEST_INTERVAL), affordable, measured.save)
 
     def next_multiple(self, step: int) -> int | None:
-        """Return the next step after which to save, where steps decide."""
+        """Return the next step to save after, or None without ``every_steps``."""
         if self.every_steps is None:
             return None
         return step - step % self.every_steps + self.every_steps
@@ -99,25 +98,24 @@ class Interval:
         """Return whether to save after ``step``.
 
         Args:
-            step: the step that is complete.
-            previous: the step for which this was asked last, or where the run began.
-            elapsed: seconds since the last save began, or since the start.
-            measured: what steps and saves take. The ranks agree on it, and on ``elapsed``.
-            nodes: how many machines the job runs on; each of them may fail.
+            previous: The step of the previous call, or the run's first step.
+            elapsed: Seconds since the last save began, or since the start.
+            measured: Step and save times. The ranks must agree on these and on ``elapsed``.
+            nodes: The number of nodes, any of which may fail.
         """
         multiple = self.next_multiple(previous)
         return elapsed >= self.seconds(measured, nodes) if multiple is None else step >= multiple
 
 
 def optimal_interval(cost: float, between_failures: float) -> float:
-    """Return the seconds from one save to the next that lose the least to saves and failures.
+    """Return the checkpoint interval that minimizes the time lost to saves and failures.
 
-    Daly 2006, "A higher order estimate of the optimum checkpoint interval for restart dumps"; its
-    first term is Young's of 1974. There the save itself is not part of the interval; here it is.
+    See Daly 2006, "A higher order estimate of the optimum checkpoint interval for restart dumps",
+    whose first term is Young's (1974). Unlike theirs, this interval includes the save.
 
     Args:
-        cost: seconds that a save takes from the training.
-        between_failures: mean seconds between two failures of the job.
+        cost: The training time that one save costs, in seconds.
+        between_failures: The job's mean time between failures, in seconds.
     """
     if cost >= 2 * between_failures:
         return between_failures + cost
@@ -134,13 +132,7 @@ class SaveScheduler:
     """
 
     def __init__(self, interval: Interval, nodes: int, now: Callable[[], float] = time.monotonic):
-        """Begin to measure.
-
-        Args:
-            interval: how often to save.
-            nodes: how many machines may fail.
-            now: the clock, in seconds.
-        """
+        """Start timing with the clock ``now``; ``nodes`` is the number of nodes that may fail."""
         self._interval, self.nodes, self._now = interval, nodes, now
         self._timings = Timings()
         self._step_began = self._save_began = self._exchanged_at = now()
@@ -151,24 +143,24 @@ class SaveScheduler:
         self._exchanged_step = self._next_exchange = 0
 
     def start(self, step: int) -> None:
-        """Count from here: so many steps are complete, and saved."""
+        """Restart the schedule from a completed and saved ``step``."""
         self._step = self._exchanged_step = self._next_exchange = step
         self._step_began = self._save_began = self._exchanged_at = self._now()
 
     def follow_ranks(self, step: int) -> None:
-        """Go on with ranks that have joined after a step: all exchange after the next one."""
+        """Schedule an exchange after the next step, because new ranks were admitted."""
         self._step = self._exchanged_step = self._next_exchange = step
 
     def end_step(self, step: int, writing: bool, synchronised: bool = False) -> bool:
-        """Note the end of a step; return whether the ranks exchange their status now.
+        """Record the end of a step; return whether the ranks exchange their status now.
 
-        If ``step`` is lower than before, counting starts again: on more ranks an epoch has fewer
-        steps.
+        If ``step`` has decreased, counting restarts, because an epoch has fewer steps on more
+        ranks.
 
         Args:
-            step: how many are complete.
-            writing: a save is being written in the background.
-            synchronised: the ranks are waiting for each other, and exchange in any case.
+            step: The number of completed steps.
+            writing: Whether a save is running in the background.
+            synchronised: The ranks are already synchronized, so they always exchange.
         """
         now = self._now()
         if self._step is None or step <= self._step:
@@ -190,14 +182,14 @@ class SaveScheduler:
     def status(
         self, reason: int, failed: bool, stall: float, write: float, health: int = 0
     ) -> "RankStatus":
-        """Return the status of this rank.
+        """Return this rank's status.
 
         Args:
-            reason: why to stop; 0: no reason.
-            failed: its last save has failed.
-            stall: seconds that its last save kept the training waiting.
-            write: seconds that this save then took in the background.
-            health: the ``Health`` of its parameters.
+            reason: The ``Reason`` to stop, or 0.
+            failed: Whether the last save failed.
+            stall: Seconds for which the last save blocked training.
+            write: Seconds that it then took in the background.
+            health: The ``Health`` of the parameters.
         """
         assert self._step is not None
         self._timings = self._timings.with_save(stall, write)
@@ -230,13 +222,13 @@ class SaveScheduler:
 
 
 def steps_to_next_exchange(step_seconds: float, exchange_seconds: float, last: int) -> int:
-    """Return after how many steps the ranks exchange again; equal arguments give equal results.
+    """Return the number of steps until the next exchange. The result is deterministic.
 
     Args:
-        step_seconds: what a step takes; 0: not known yet.
-        exchange_seconds: what an exchange takes, without waiting for the slowest rank.
-        last: the number of steps between the last two exchanges; 0: there was none. The next may
-            be twice as many, so that a few quick steps do not lead to one long gap.
+        step_seconds: The step time, or 0 if it is unknown.
+        exchange_seconds: The time of an exchange, excluding the wait for stragglers.
+        last: The previous interval in steps, or 0. The next is at most twice as long, so that a few
+            fast steps do not cause one long gap.
     """
     if step_seconds <= 0:
         return 1
@@ -246,26 +238,26 @@ def steps_to_next_exchange(step_seconds: float, exchange_seconds: float, last: i
 
 
 class RankStatus(NamedTuple):
-    """The status of one rank, or what all have agreed on: the largest of each number."""
+    """The status of one rank, or the elementwise maximum over all ranks."""
 
     step: int
     reason: int
-    """Why to stop (a ``Reason``); 0: no reason."""
+    """The ``Reason`` to stop, or 0."""
     failed: bool
     """A save has failed."""
     elapsed: float
     """Seconds since the last save began, or since the start."""
     exchange_seconds: float
-    """What the last exchange took; the ranks agree on the shortest, which waited for nobody."""
+    """The time of the last exchange. The ranks agree on the minimum, which includes no waiting."""
     measured: "MeasuredTimes"
     health: int = 0
     """The ``Health`` of the parameters; 0 if they are finite."""
 
     def agree(self, group: Group) -> "RankStatus":
-        """Exchange the status of all ranks and combine it. All ranks call it after the same step.
+        """Combine the status of all ranks. Collective: every rank must call it after the same step.
 
         Raises:
-            MismatchError: on all ranks: they are not at the same step.
+            MismatchError: The ranks are at different steps. Raised on every rank.
         """
         if group.comm.size == 1:
             return self
@@ -295,49 +287,49 @@ class RankStatus(NamedTuple):
 
     @property
     def stop(self) -> Reason | None:
-        """Why to stop."""
+        """The reason to stop, if any."""
         return Reason(self.reason) if self.reason else None
 
 
 class Timings(NamedTuple):
-    """What one rank has measured, in seconds; a new tuple after each measurement."""
+    """One rank's recent step and save times, in seconds."""
 
     undisturbed: tuple[float, ...] = ()
-    """Its latest steps while nothing was being written."""
+    """The latest step times without a background save."""
     disturbed: tuple[float, ...] = ()
-    """Its latest steps while a save was being written in the background."""
+    """The latest step times during a background save."""
     stall: float = 0.0
     """How long the latest save kept the training waiting."""
     write: float = 0.0
     """How long it then took until the save was complete."""
 
     def with_step(self, seconds: float, writing: bool) -> "Timings":
-        """Add a step, without what a save made it wait."""
+        """Return a copy with another step time, which excludes stalls for saving."""
         if writing:
             return self._replace(disturbed=(*self.disturbed, seconds)[-_LATEST_STEPS:])
         return self._replace(undisturbed=(*self.undisturbed, seconds)[-_LATEST_STEPS:])
 
     def with_save(self, stall: float, write: float) -> "Timings":
-        """Replace what the latest save took."""
+        """Return a copy with the times of the latest save."""
         return self._replace(stall=stall, write=write)
 
     def summary(self) -> "MeasuredTimes":
-        """Return the medians, which a step that compiles or waits for a disk does not move."""
+        """Return the medians, which are robust to steps that compile or wait for a disk."""
         step = median(self.undisturbed or self.disturbed or (0.0,))
         return MeasuredTimes(step, median(self.disturbed or (step,)), self.stall, self.write)
 
 
 class MeasuredTimes(NamedTuple):
-    """What steps and saves take, in seconds. Ranks agree on the largest of each number."""
+    """Typical step and save times, in seconds. The ranks agree on the maximum of each."""
 
     step: float
-    """A step while nothing is being written; 0: not known yet."""
+    """The step time without a background save, or 0 if it is unknown."""
     step_writing: float
     """A step while a save is being written."""
     stall: float
     """How long a save keeps the training waiting."""
     write: float
-    """From there until the save is complete; with the stall 0: there was none yet."""
+    """The background time of a save. It and ``stall`` are 0 before the first save."""
 
     @property
     def save(self) -> float:
@@ -346,10 +338,9 @@ class MeasuredTimes(NamedTuple):
 
     @property
     def cost(self) -> float:
-        """How much later the training ends for one save.
+        """The delay that one save adds to the run.
 
-        While it is written, ``write / step_writing`` steps are made, which would have taken
-        ``step`` each.
+        The ``write / step_writing`` steps during the save would otherwise take ``step`` each.
         """
         if self.step_writing <= self.step:
             return self.stall

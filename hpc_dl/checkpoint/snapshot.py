@@ -1,8 +1,8 @@
-"""Copy only the pieces of a checkpoint that this rank writes from the accelerator to the host.
+"""Snapshots of the training state in host memory, for asynchronous saves.
 
-Replicated tensors are written once, with each rank writing a piece. To find them without copying
-everything, each rank hashes its tensors on the device. The ranks compare the hashes, and each
-then copies its own pieces.
+`HostBuffer` copies host tensors in full. From an accelerator, a rank copies only the pieces that it
+writes: replicated tensors are written once, so the ranks first hash them on the device and compare
+the hashes.
 """
 
 import functools
@@ -256,7 +256,7 @@ class HostBuffer:
         return self._memory.nbytes
 
     def reserve(self, tensors: Mapping[str, Any]) -> None:
-        """Allocate memory for tensors like these."""
+        """Allocate enough memory to copy these tensors."""
         self._allocate_for(list(map(memory_of, tensors.values())))
 
     def copy(self, flat: Flat) -> Flat:
@@ -282,7 +282,7 @@ class HostBuffer:
         sources = list(sources)
         needed = sum(_aligned(int(source.nbytes)) for source in sources)
         if needed > self._memory.nbytes:
-            self._memory = np.empty(0, np.uint8)  # never two of them at once
+            self._memory = np.empty(0, np.uint8)  # Free the old buffer first.
             self._memory = _allocate(needed, pinned=any(map(is_device_tensor, sources)))
 
 
@@ -325,11 +325,11 @@ def _aligned(nbytes: int) -> int:
 
 
 def _allocate(nbytes: int, *, pinned: bool) -> Array:
-    if pinned:  # accelerators copy into pinned memory by themselves
+    if pinned:  # Devices copy to pinned memory asynchronously.
         torch = sys.modules["torch"]
         return np.asarray(torch.zeros(nbytes, dtype=torch.uint8, pin_memory=True).numpy())
     memory = np.empty(nbytes, np.uint8)
-    memory.fill(0)  # the system hands out pages when they are first written to
+    memory.fill(0)  # Fault the pages in now, not during the first save.
     return memory
 
 

@@ -1,8 +1,7 @@
-"""Send the state of a training from the ranks that have it to those that join.
+"""Transfer of the training state to the new ranks of an elastic job.
 
-Each rank sends a part, at the same time as the others: from a copy and on a thread, so that it goes
-on with the next step meanwhile. First all ranks exchange an `Offer`, from which they compute alike
-who sends what.
+The ranks exchange an `Offer`, from which all compute the same plan. Each then sends its slices from
+a copy, on a background thread, while it continues with the next step.
 """
 
 import itertools
@@ -23,14 +22,14 @@ from hpc_dl.comm.mailbox import Receive
 from hpc_dl.core.arrays import gpu_module, is_device_tensor
 from hpc_dl.world.calls import allgather_text
 
-#: Bytes of a message: between two of them others, such as gradients, get through.
+#: The message size; other traffic, such as gradients, can pass between two messages.
 MESSAGE_BYTES = 4 << 20
 #: Elements of each tensor that ranks compare, to find out whether they have the same state.
 _COMPARED_ELEMENTS = 64
 
 
 class Description(NamedTuple):
-    """A flat state without the numbers in its tensors."""
+    """The structure, dtypes and shapes of a flattened state."""
 
     structure: Json
     tensors: dict[str, tuple[str, Sequence[int]]]
@@ -50,26 +49,26 @@ class Description(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """What a rank tells about the state that it can send."""
+    """A rank's description of the state that it can send."""
 
     member: int
     step: int
     """The steps that are complete."""
     shared: Description
-    """What all ranks have in common."""
+    """The replicated state."""
     own: Description
-    """What this rank has for itself."""
+    """The per-rank state."""
     sample: str
-    """A hash of some of the shared numbers."""
+    """A hash of a sample of the replicated values."""
 
 
 class ReceivedState(NamedTuple):
-    """The state of a training that has run without this rank."""
+    """The training state that a new rank has received."""
 
     step: int
     """The steps that are complete."""
     states: list[dict[str, Any]]
-    """Those of the other ranks; only the first has what they have in common."""
+    """The states of the other ranks. Only the first includes the replicated state."""
 
 
 class TransferSlice(NamedTuple):
@@ -88,14 +87,14 @@ def send_state(
     admitted: Collection[int],
     constant: Iterable[Any] = (),
 ) -> None:
-    """Offer the state of this rank, and start to send its part to the members that have joined.
+    """Offer this rank's state, and start sending its slices to the admitted members.
 
     Args:
-        comm: all ranks, also those that have joined: they make a ``StateReceiver``.
-        step: how many are complete.
-        state: as ``TrackedObjects.state`` returns it.
-        constant: tensors that do not change before all have taken part in the next step, for which
-            those that have joined need them: large ones are not copied.
+        comm: All ranks, including the new ones, which create a `StateReceiver`.
+        step: The number of completed steps.
+        state: The result of ``TrackedObjects.state``.
+        constant: Tensors that cannot change until the new ranks have taken part in the next step.
+            Large ones are sent without a copy.
     """
     of_rank = flatten(state.pop(OF_RANK))
     flat = flatten(state)
@@ -128,7 +127,7 @@ def send_state(
 
 
 class StateReceiver:
-    """Receives the state of the others, on a rank that has joined them."""
+    """Receives the training state on a newly admitted rank."""
 
     def __init__(self, comm: ElasticCommunicator):
         """Begin to receive; the others call ``send_state``."""
@@ -148,7 +147,7 @@ class StateReceiver:
         self.remove_members(set(member.view.lost))
 
     def _targets(self, source: int, parts: Sequence[TransferSlice]) -> Iterator[Array]:
-        """Yield where the parts of a member go."""
+        """Yield the arrays that receive a member's slices."""
         for part in parts:
             array = (self._own[source] if part.own else self._shared)[part.path]
             yield array.reshape(-1)[part.first : part.first + part.elements]
@@ -161,10 +160,10 @@ class StateReceiver:
             )
 
     def wait(self) -> ReceivedState | None:
-        """Return the state; None if no rank is left that has it.
+        """Return the state, or None if no remaining rank has one.
 
         Raises:
-            PeerFailedError: a rank is lost that has not sent its part.
+            PeerFailedError: A rank failed before it had sent its slices.
         """
         for receive in self._receives:
             receive.wait()
@@ -183,10 +182,10 @@ class StateReceiver:
 
 
 def parts_of(offers: Sequence[Offer]) -> dict[int, list[TransferSlice]]:
-    """Return what each member sends.
+    """Return the slices that each member sends.
 
-    Large tensors are divided among all if these have the same numbers in them; the first member
-    sends all others.
+    Large tensors are split among all members if their values are equal. The first member sends the
+    rest.
     """
     parts: dict[int, list[TransferSlice]] = {offer.member: [] for offer in offers}
     if not offers:

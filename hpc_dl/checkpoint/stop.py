@@ -1,4 +1,4 @@
-"""Notice that this process is to stop: a signal came, or the time of the job is nearly over."""
+"""Graceful stops: watch for stop signals and for the job's time limit."""
 
 import logging
 import math
@@ -16,15 +16,15 @@ from hpc_dl.errors import Interrupted
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
-#: Within so many seconds the same signal again is a copy: a batch system signals both the launcher,
-#: which passes it on, and the ranks.
+#: A repeated signal within this time is a duplicate: the scheduler signals both the ranks and the
+#: launcher, which forwards it.
 SAME_SIGNAL_SECONDS = 1.0
-#: Seconds that a job needs besides the save, to end in good order.
+#: The time that a clean shutdown needs, in addition to the save.
 SHUTDOWN_SECONDS = 10.0
 
 
 class Reason(IntEnum):
-    """Why to stop. Ranks agree on the largest; 0 stands for no reason."""
+    """A reason to stop. The ranks agree on the largest, and 0 means none."""
 
     SIGHUP = signal.SIGHUP
     SIGINT = signal.SIGINT
@@ -46,17 +46,16 @@ SIGNALS = tuple(signal.Signals(reason) for reason in Reason if reason not in _EX
 
 
 class StopWatcher:
-    """Records signals to stop between ``with`` and its end, so that they do not end the process.
+    """A context manager that records stop signals instead of letting them kill the process.
 
-    The first signal of a kind is only recorded; the same signal again has its usual effect. A
-    signal that is ignored stays ignored. In forked processes, such as the workers of a data loader,
-    SIGTERM has its usual effect; other signals, which reach them when the whole process group is
-    signalled (Ctrl-C at a terminal), leave them running, as this process needs them until it has
-    saved.
+    The first signal of each kind is only recorded; a second one has its usual effect. Ignored
+    signals stay ignored. In forked processes, such as data loader workers, SIGTERM has its usual
+    effect. Other signals reach them only through the process group (Ctrl-C), and leave them running
+    until this process has saved.
 
     Args:
-        deadline: when the job will be ended, in seconds since 1970; None: never.
-        now: the clock.
+        deadline: The job's time limit as a Unix time, or None.
+        now: The clock.
     """
 
     def __init__(self, deadline: float | None = None, now: Callable[[], float] = time.time) -> None:
@@ -106,12 +105,12 @@ class StopWatcher:
             self._restore_handler(number)
 
     def reason_to_stop(self, save_seconds: float, next_check: float = 0.0) -> Reason | None:
-        """Return why to save and stop now; None: go on.
+        """Return the reason to save and stop now, or None to continue.
 
         Args:
-            save_seconds: what a save takes from beginning to end. Twice as much, and
-                `SHUTDOWN_SECONDS`, must be left: disks are slow when many jobs save.
-            next_check: seconds until this can be called again.
+            save_seconds: The duration of a save. Twice this plus `SHUTDOWN_SECONDS` must remain,
+                because disks are slow when many jobs save.
+            next_check: Seconds until the next call.
         """
         if self._reason is not None or self._deadline is None:
             return self._reason
@@ -157,10 +156,10 @@ class StopWatcher:
 
 
 def exit_after_save(step: int, reason: Reason, rank: int) -> NoReturn:
-    """End this rank, which has saved; all ranks call it after the same step.
+    """Exit after the final save. Every rank must call it after the same step.
 
     Raises:
-        Interrupted: always; Python ends with exit code 75.
+        Interrupted: Always. Python exits with code 75.
     """
     message = f"saved at step {step} {reason}; run the same command again to go on"
     launcher = find_launcher()

@@ -1,12 +1,11 @@
-"""A folder of checkpoints: list, create, verify, read and remove them.
+"""`Store`: list, create, verify, read and remove the checkpoints in a directory.
 
-A checkpoint is a folder ``step-000000120.7``: the 7th save, after 120 steps. Each rank writes a
-file into it; the manifest, written last, completes the checkpoint, and is removed first. No folder
-is written a second time: a step that is saved again has two.
+A checkpoint is a directory such as ``step-000000120.7``, the 7th save, after 120 steps. Each rank
+writes a shard into it. The manifest commits the checkpoint: it is written last and removed first.
+Directories are never rewritten, so a step that is saved twice has two.
 
-The assumptions about the file system hold for local ones, NFS, Lustre and GPFS: a rename or a mkdir
-is atomic for all hosts, data survive a power cut after ``fsync`` has returned, and a process that
-opens a file after another host has closed it sees all of its content.
+We assume what local file systems, NFS, Lustre and GPFS provide: rename and mkdir are atomic across
+hosts, data survives a power failure after ``fsync``, and close-to-open consistency.
 """
 
 import logging
@@ -40,7 +39,7 @@ _FOLDER = re.compile(r"step-(\d+)\.(\d+)")
 
 
 class Entry(NamedTuple):
-    """A complete checkpoint; ``attempt`` counts the saves into this folder of checkpoints."""
+    """A complete checkpoint; ``attempt`` is the sequence number of its save."""
 
     step: int
     attempt: int
@@ -49,12 +48,12 @@ class Entry(NamedTuple):
 
 
 class Contents(NamedTuple):
-    """The content of a folder of checkpoints, newest first.
+    """The contents of a checkpoint directory, newest first.
 
     Attributes:
-        complete: those with a manifest; their files may still be damaged, see `Store.verify`.
-        unreadable: folders whose manifest is damaged or too new, and what is wrong.
-        unfinished: folders of saves that are running, or were killed.
+        complete: Checkpoints with a manifest. Their files may be corrupt; see `Store.verify`.
+        unreadable: Directories whose manifest is corrupt or too new, with the error.
+        unfinished: Directories of running or aborted saves.
     """
 
     complete: list[Entry]
@@ -105,11 +104,12 @@ class Store:
                 self._clear(folder)
         if not (self.root / RESERVE).exists():
             write_durably(self.root / RESERVE, [bytes(RESERVE_BYTES)])
-        # The number of a killed save is not used again: a rank may still write into its folder.
+        # An aborted save's number is not reused, because a rank may still be writing to its
+        # directory.
         last = max((attempt for attempt, _, _ in found), default=0)
         folder = self.folder(step, attempt or last + 1)
         if not make_folder(folder):
-            raise CheckpointError(f"another job has just made {folder}; give each its own folder")
+            raise CheckpointError(f"another job has just made {folder}; use separate directories")
         self._writing.add(folder)
         return folder
 
@@ -143,7 +143,7 @@ class Store:
         """Read the manifests of all checkpoints.
 
         Raises:
-            CheckpointError: the folder cannot be read.
+            CheckpointError: the directory cannot be read.
         """
         found = Contents([], {}, [])
         for _, _, folder in self._folders():
@@ -172,7 +172,7 @@ class Store:
         """Return the complete checkpoints, newest first.
 
         Raises:
-            CheckpointError: the folder cannot be read.
+            CheckpointError: the directory cannot be read.
         """
         return self.contents().complete
 
@@ -294,7 +294,7 @@ class Store:
             self._lock.check()
 
     def _folders(self) -> list[tuple[int, int, Path]]:
-        """Return (attempt, step, folder) of all there are, newest first."""
+        """Return (attempt, step, directory) for every checkpoint, newest first."""
         try:
             folders = [path for path in self.root.iterdir() if _FOLDER.fullmatch(path.name)]
         except FileNotFoundError:
@@ -335,8 +335,8 @@ def _is_multiple(step: int, of: int | None) -> bool:
 
 
 def _numbers(folder: Path) -> tuple[int, int]:
-    """Return (attempt, step) from a folder's name."""
+    """Parse (attempt, step) from a directory name."""
     match = _FOLDER.fullmatch(folder.name)
     if match is None:
-        raise CheckpointError(f"{folder} is no folder of a checkpoint: step-STEP.NUMBER")
+        raise CheckpointError(f"{folder} is not named like a checkpoint, step-STEP.NUMBER")
     return int(match[2]), int(match[1])

@@ -1,4 +1,4 @@
-"""The objects of a training that are saved together, by name."""
+"""The objects that a `Checkpointer` tracks, and the share of a saved state that each one loads."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
@@ -21,7 +21,7 @@ from hpc_dl.errors import OptionError, UnsupportedError
 
 
 class TrackedObjects:
-    """Gives the state of all objects, and loads it again."""
+    """Collects and loads the state of named objects."""
 
     def __init__(self) -> None:
         self.by_name: dict[str, object] = {}
@@ -63,10 +63,10 @@ class TrackedObjects:
         return Needs(boxes, averaged)
 
     def check_whole(self) -> None:
-        """Check that each rank has all that the ranks have in common, as those that join need it.
+        """Check that each rank has the full replicated state, which new ranks need.
 
         Raises:
-            UnsupportedError: a rank has only parts of tensors.
+            UnsupportedError: A tracked object is sharded without replicas.
         """
         for name, part in leaves_of(self._part()):
             if reads_parts(part) and flatten(state_for_new_rank(part)).places:
@@ -78,15 +78,11 @@ class TrackedObjects:
 
     @property
     def replicated(self) -> list[Any]:
-        """The objects whose state the ranks have divided, with copies on others."""
+        """The objects whose state is sharded, with replicas on other ranks."""
         return replicated_objects(self._part())
 
     def follow_ranks(self, leaving: Collection[int] = ()) -> None:
-        """Let the present ranks divide such objects anew, if they have changed; all call this.
-
-        Args:
-            leaving: ranks that are about to leave.
-        """
+        """Reshard the `replicated` objects over the ranks that are not ``leaving``. Collective."""
         for thing in self.replicated:
             thing.follow_ranks(leaving)
 
@@ -96,12 +92,12 @@ class TrackedObjects:
         return {**part.state(), OF_RANK: part.rank_state()}
 
     def state_for_new_rank(self) -> dict[str, Any]:
-        """Return the state that a rank needs which joins a running job."""
+        """Return the state to send to a newly admitted rank."""
         part = self._part()
         return {**part.state_for_new_rank(), OF_RANK: part.rank_state()}
 
     def constant_tensors(self) -> list[Any]:
-        """Return those that nothing changes before all ranks take part in the next step."""
+        """Return the tensors that cannot change before all ranks take part in the next step."""
         return list(self._part().constant_tensors())
 
     def load(
@@ -112,15 +108,14 @@ class TrackedObjects:
         elsewhere: Mapping[str, Collection[str]] = MappingProxyType({}),
         rank_states: Sequence[Any] | None = None,
     ) -> None:
-        """Load the states of the ranks that had them; only the first needs what all share.
+        """Load saved states. Only the first needs to include the replicated state.
 
         Args:
-            states: from ``TrackedObjects.state``; the first may be one from ``merge``.
-            rank: the number of this rank.
-            size: the number of ranks.
-            elsewhere: by object the names in the first state that some ranks do not know, and
-                others do.
-            rank_states: the per-rank states of all ranks, if ``states`` has only the first.
+            states: Results of `state`; the first may come from `merge`.
+            rank: This rank.
+            size: The world size.
+            elsewhere: By object, the names in the first state that only some ranks know.
+            rank_states: The per-rank states of all ranks, if ``states`` has only the first.
         """
         own = [state.pop(OF_RANK) for state in states]
         if rank_states is None:
@@ -136,12 +131,12 @@ class TrackedObjects:
         part.load_rank_states(rank_states, rank, size)
 
     def merge(self, own: dict[str, Any], union: Any, alike: bool) -> dict[str, Any]:
-        """Return the state of one rank with what the objects need from other ranks.
+        """Complete one rank's state with the entries that the objects need from other ranks.
 
         Args:
-            own: the state of this rank, or of the first.
-            union: that with the entries of all ranks; None: they have the same.
-            alike: ``own`` is of this rank, and as many ranks saved as there are now.
+            own: The state of this rank, or of rank 0.
+            union: The state with the entries of all ranks, or None if all have the same.
+            alike: Whether ``own`` is this rank's, and the world size is unchanged.
         """
         if union is None:
             return own
@@ -170,28 +165,21 @@ class HasNames(Protocol):
 
 
 def state_for(part: Part, own: Any, union: Any, alike: bool) -> Any:
-    """Return the state that a part gets.
-
-    Args:
-        part: the object that is loaded.
-        own: what this rank has saved, or the first one.
-        union: the same with the entries of all ranks.
-        alike: ``own`` is of this rank, and as many ranks saved as there are now.
-    """
+    """Return the state that ``part`` loads; see `TrackedObjects.merge` for the arguments."""
     if isinstance(part, NamedParts) and isinstance(own, dict) and isinstance(union, dict):
         found = dict(own)
         for key, inner in part.parts.items():
             if key in union:
                 found[key] = state_for(inner, own.get(key), union[key], alike)
         return found
-    # An object without parts of tensors may have entries for each rank by their meaning.
+    # An unsharded object's entries may differ between ranks on purpose.
     if alike and own is not None and not reads_parts(part) and not _has_parts(union):
         return own
     return _merged(own, union)
 
 
 def _merged(own: Any, union: Any) -> Any:
-    """Merge dicts by key; of other values that of ``own`` stays."""
+    """Merge dicts by key; for other values, ``own`` wins."""
     if isinstance(own, dict) and isinstance(union, dict):
         more = {key: value for key, value in union.items() if key not in own}
         return {key: _merged(value, union.get(key)) for key, value in own.items()} | more
@@ -222,11 +210,7 @@ def _named(
 
 
 def known_to_some_rank(found: Iterable[Mapping[str, list[str]]]) -> dict[str, list[str]]:
-    """Return by place the names that some ranks do not know, and others do.
-
-    Args:
-        found: from `unknown_names`, by rank.
-    """
+    """Return the names that only some ranks know, given each rank's `unknown_names`."""
     by_place: dict[str, list[set[str]]] = {}
     for of_rank in found:
         for place, names in of_rank.items():

@@ -1,8 +1,8 @@
-"""Save in the background: the training waits for one copy of the state in memory, and goes on.
+"""Asynchronous saves: training blocks only while the state is copied to host memory.
 
-Hashing, comparing and writing are done from that copy on a thread (Mohan et al., "CheckFreq",
-FAST 2021; Nicolae et al., "DeepFreeze", CCGrid 2020). Tensors on accelerators are compared first,
-so that each rank copies only the pieces that it writes; see ``device_state``.
+A background thread hashes, compares and writes that snapshot (Mohan et al., "CheckFreq", FAST 2021;
+Nicolae et al., "DeepFreeze", CCGrid 2020). Device tensors are compared first, so that each rank
+copies only the pieces that it writes; see ``snapshot``.
 """
 
 import atexit
@@ -34,7 +34,7 @@ WARN_AFTER = 60.0
 
 
 class Writer:
-    """Writes the checkpoints of this rank, one at a time; all ranks make the same calls."""
+    """Runs this rank's saves, one at a time. Every rank must make the same calls."""
 
     def __init__(
         self,
@@ -43,19 +43,19 @@ class Writer:
         background: bool,
         monitor: DivergenceMonitor | None = None,
     ):
-        """Prepare to write.
+        """Create a writer.
 
         Args:
-            destination: may be replaced between two saves, also while one is being written.
-            retention: which older checkpoints are kept.
-            background: copy the state and write it while the training goes on, if the ranks can.
-            monitor: checks the parameters that are saved.
+            destination: It may be replaced at any time, and then applies to the next save.
+            retention: The policy for keeping old checkpoints.
+            background: Save asynchronously, if the ranks support it.
+            monitor: Checks the saved parameters for NaN and infinity.
         """
         self.destination, self._monitor = destination, monitor
         self.divergence: Divergence | None = None
         """Set if the last checkpoint has non-finite parameters."""
         self.last_complete: int | None = None
-        """The step of the last checkpoint that is complete, as far as is known."""
+        """The step of the last checkpoint that is known to be complete."""
         self.stall = self.write = 0.0
         """Seconds that the last save kept the training waiting, and that it then took."""
         self._retention, self._background = retention, background
@@ -71,7 +71,7 @@ class Writer:
 
     @property
     def save_seconds(self) -> float:
-        """What the last save took from beginning to end."""
+        """The total duration of the last save."""
         return self.stall + self.write
 
     @property
@@ -95,12 +95,13 @@ class Writer:
         return self._task is not None and not self.busy and self._task.error is not None
 
     def begin(self, step: int, state: Callable[[], Any]) -> None:
-        """Save the nested state of a step, in the background if possible.
+        """Start saving a step's state, in the background if possible.
 
-        If a save is still being written, this waits for it: there is memory for one copy only.
+        It first waits for a pending save, because there is memory for only one snapshot.
 
         Raises:
-            CheckpointError: on all ranks: the save before failed, or this one without a background.
+            CheckpointError: The previous save failed, or this synchronous one did. Raised on every
+                rank.
         """
         self.finish()
         if not self.background:
@@ -141,16 +142,16 @@ class Writer:
         return flat._replace(tensors={path: both[path] for path in flat.tensors})
 
     def save_now(self, step: int, state: Callable[[], Any], tidy: bool = True) -> None:
-        """Save and return when the checkpoint is complete; nothing is copied.
+        """Save synchronously, without a snapshot.
 
         Args:
-            step: how many are complete.
-            state: returns the nested state.
-            tidy: also read it back and remove old checkpoints, for which a job that is about to be
-                killed has no time.
+            step: The number of completed steps.
+            state: Returns the nested state.
+            tidy: Also verify the files and prune old checkpoints. A job that is about to be killed
+                has no time for that.
 
         Raises:
-            CheckpointError: on all ranks.
+            CheckpointError: The save failed. Raised on every rank.
         """
         self.finish()
         start = time.monotonic()
@@ -184,10 +185,10 @@ class Writer:
         self._task = SaveTask(0, allocate)
 
     def finish(self) -> None:
-        """Wait until nothing is being written.
+        """Wait for the pending save.
 
         Raises:
-            CheckpointError: on all ranks: the last save has failed. It is raised once.
+            CheckpointError: It failed. Raised once, on every rank.
         """
         task, self._task = self._task, None
         if task is not None:
@@ -229,10 +230,9 @@ def _defer_error(prepare: Callable[[], Flat]) -> Callable[[], Flat]:
 
 
 class SaveTask:
-    """A save on a thread of its own; a program that ends earlier waits for it."""
+    """A save on a background thread, which the process waits for at exit."""
 
     def __init__(self, step: int, call: Callable[[], None]):
-        """Start the thread."""
         self.step, self._call = step, call
         self.error: Exception | None = None
         self._thread = threading.Thread(target=self._run, name="hpc_dl.checkpoint", daemon=True)

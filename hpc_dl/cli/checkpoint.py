@@ -1,4 +1,4 @@
-"""``hpc-dl checkpoint``."""
+"""``hpc-dl checkpoint``: list, verify, inspect, prune and export checkpoints."""
 
 import json
 from pathlib import Path
@@ -233,19 +233,19 @@ def _weights(tensors: dict[tuple[str, ...], TensorInFiles]) -> dict[str, TensorI
 
 
 def _root(folder: Path) -> Path:
-    """Return the folder of checkpoints that ``folder`` is, contains, or lies in."""
+    """Return the checkpoint directory that ``folder`` is, contains or is inside."""
     if (folder / MANIFEST).exists():
         return folder.parent
     root = folder / "checkpoints" if (folder / "checkpoints").is_dir() else folder
     if not root.is_dir():
         raise OptionError(
-            f"there is no folder {folder}; pass a run directory or a checkpoint directory"
+            f"there is no directory {folder}; pass a run directory or a checkpoint directory"
         )
     return root
 
 
 def _open_store(folder: Path) -> tuple[Store, Contents]:
-    """Return the content of the folder; only the checkpoint itself if ``folder`` is one."""
+    """Return the content of the directory; only the checkpoint itself if ``folder`` is one."""
     store = Store(_root(folder))
     found = store.contents()
     if (folder / MANIFEST).exists():

@@ -1,4 +1,4 @@
-"""``hpc-dl data``."""
+"""``hpc-dl data``: pack, list, verify and inspect datasets."""
 
 import io
 import json
@@ -25,7 +25,7 @@ from hpc_dl.errors import DataError, OptionError
 #: DIR in all commands; it need not exist, so that the error is ours.
 _folder = click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
 _json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-#: So many samples are shown unless some are named, and so many characters of a value.
+#: The default number of samples to show, and the maximum length of a value.
 _SAMPLES, _CHARACTERS = 5, 100
 
 
@@ -109,7 +109,7 @@ def verify_command(folder: Path, as_json: bool) -> None:
     elif not wrong:
         click.echo(f"{counted(len(shards), 'shard')}: every file matches its checksum")
     if wrong:
-        raise DataError("\n".join([*wrong, "Copy these files again, or pack the data set again"]))
+        raise DataError("\n".join([*wrong, "Copy these files again, or pack the dataset again"]))
 
 
 @command.command("show")

@@ -1,4 +1,4 @@
-"""What the commands of ``hpc-dl data`` print: sizes, columns, progress and notes."""
+"""Console output of the ``hpc-dl data`` commands: sizes, columns, progress and log messages."""
 
 import logging
 import time
@@ -37,10 +37,7 @@ def column_text(column: Column) -> str:
 
 @contextmanager
 def progress() -> Iterator[Callable[[str, int, int], None]]:
-    """Yield a function that takes a stage, what is done of it, and all of it.
-
-    It draws a bar on a terminal, and else prints a line now and then.
-    """
+    """Yield a callback ``(stage, done, total)`` that draws a bar, or prints lines without a TTY."""
     bar, last = make_bar(Console(stderr=True)), time.monotonic()
     bar.live.transient = True
     task = bar.add_task("", metrics="")

@@ -1,4 +1,4 @@
-"""``hpc-dl data pack``."""
+"""``hpc-dl data pack``: the command's options and its report."""
 
 import time
 from collections import Counter
@@ -19,7 +19,7 @@ from hpc_dl.data.text.files import read_text
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm.jobs import duration
 
-#: Workers unless more are asked for: others work on a login node, too.
+#: The default limit on workers, because login nodes are shared.
 _MOST_WORKERS = 16
 _PATH, _POSITIVE = click.Path(path_type=Path), click.IntRange(min=1)
 

@@ -1,7 +1,7 @@
-"""Make batches of a rank's samples, and keep the batches of loaders reproducible.
+"""Batching and prefetching of a rank's samples, and helpers that keep data loaders reproducible.
 
-Other loaders may yield batches out of order, and draw a random number when a loop begins:
-`keep_order` and `generator_reset` prevent what that would change in a resumed run.
+A loader may yield batches out of order, or draw a random number when iteration starts. `keep_order`
+and `generator_reset` keep either from changing a resumed run.
 """
 
 import logging
@@ -78,14 +78,14 @@ def prefetched(
 
 
 def keep_order(loader: Iterable[T], warn: bool) -> Iterable[T]:
-    """Turn off the option of a ``DataLoader`` or ``tf.data.Dataset`` that allows another order.
+    """Disable out-of-order loading in a ``DataLoader`` or ``tf.data.Dataset``.
 
-    A resumed run knows how many batches were trained on, not which: out of order it would
-    have some a second time and others never.
+    A resumed run knows only how many batches were consumed, so it would repeat some and skip
+    others.
 
     Args:
-        loader: any iterable; a loader that another object wraps is not found.
-        warn: log a warning if the option was set.
+        loader: Any iterable. A loader that is wrapped in another object is not detected.
+        warn: Log a warning if the option was set.
     """
     given: Any = loader
     tf = sys.modules.get("tensorflow")

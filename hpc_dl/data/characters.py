@@ -1,4 +1,4 @@
-"""A text to train language models on that every Python installation has: its own help."""
+"""A character-level language modeling dataset that needs no download: Python's built-in help."""
 
 from typing import NamedTuple
 
@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from hpc_dl.data.sampling.order import Purpose, random_bits
 
-#: The part of the text that is used for the test: its end.
+#: The fraction of the text, at its end, that is held out.
 TEST_PART = 0.1
 
 

@@ -19,7 +19,7 @@ _DECOMPRESSORS: dict[bytes, Callable[[IO[bytes]], Any]] = {
 }
 _ZSTD = b"\x28\xb5\x2f\xfd"
 
-#: Returns the bytes of a file, as it is stored, that have been read.
+#: Returns the current position in the compressed file.
 Position = Callable[[], int]
 
 

@@ -17,7 +17,7 @@ from hpc_dl.errors import MissingComponentError
 #: Number of test images, and the seed that selects them: the same in every run.
 TEST_IMAGES = 360
 SPLIT_SEED = 0
-#: Where scikit-learn keeps them, which it does not promise.
+#: The data file's location in scikit-learn, which is not a public interface.
 FILE = "datasets/data/digits.csv.gz"
 
 

@@ -1,4 +1,4 @@
-"""Decode an image file into 8-bit RGB, and choose the part of it that a network sees."""
+"""Decoding of image files to 8-bit RGB, and center and random crops."""
 
 import io
 import math
@@ -18,15 +18,15 @@ if TYPE_CHECKING:
 #: Pillow's ``Transpose`` that turns the image upright.
 ORIENTATION = 0x0112
 UPRIGHT = {2: 0, 3: 3, 4: 1, 5: 5, 6: 4, 7: 6, 8: 2}
-#: What Pillow's decoders raise on damaged files, besides its own errors.
+#: The exceptions that Pillow's decoders raise for corrupt files, besides its own.
 DAMAGED = (OSError, SyntaxError, ValueError, TypeError, IndexError, EOFError, struct.error)
 #: (left, top, right, bottom) in pixels.
 Box = tuple[float, float, float, float]
-#: Side of the centre crop, as a part of the shorter side: 224 of 256.
+#: The side of the center crop, as a fraction of the shorter side.
 CENTRE_PART = 224 / 256
-#: Marker and length of a segment of a JPEG file (ITU-T T.81, annex B). The markers: the header of a
-#: baseline, extended or progressive frame; the begin of the pixels; and segments that need no look:
-#: Huffman and quantisation tables, restart interval, JFIF, colour profile, comment.
+#: The marker and length of a JPEG segment (ITU-T T.81, annex B). The markers below are the
+#: baseline, extended and progressive frame headers; the start of scan; and segments that can be
+#: skipped: Huffman and quantization tables, restart interval, JFIF, color profile and comment.
 _JPEG_SEGMENT = struct.Struct(">HH")
 _JPEG_FRAMES, _JPEG_SCAN = (0xFFC0, 0xFFC1, 0xFFC2), 0xFFDA
 _JPEG_OTHERS = frozenset((0xFFC4, 0xFFDB, 0xFFDD, 0xFFE0, 0xFFE2, 0xFFFE))
@@ -46,7 +46,7 @@ def require_pillow() -> None:
 def decode_image(path: str | os.PathLike[str]) -> "Image.Image":
     """Decode an image into RGB: upright, and on a white background where it is transparent.
 
-    Grey values of more than 8 bits are scaled to 8.
+    Gray values of more than 8 bits are scaled to 8.
 
     Raises:
         DataError: it cannot be read or decoded; names it.
@@ -89,7 +89,7 @@ def decode_image_bytes(content: bytes) -> "Image.Image":
 
     size = _plain_jpeg_size(content)
     if size is not None and 0 < size[0] * size[1] <= (Image.MAX_IMAGE_PIXELS or math.inf):
-        # For a small picture Image.open takes half as long as the decoder, and holds the GIL.
+        # For a small image, Image.open takes half as long as decoding, and holds the GIL.
         try:
             return Image.frombytes("RGB", size, content, "jpeg", "RGB", "")
         except DAMAGED:
@@ -137,10 +137,10 @@ def _to_rgb(image: "Image.Image") -> "Image.Image":
 
 
 def _scale_grey(values: NDArray[np.generic], format: str | None) -> NDArray[np.uint8]:
-    """Scale grey values to 0..255.
+    """Scale gray values to 0..255.
 
-    The files of TIFF and PFM do not say which value is white: it is taken to be the smallest of 1
-    (for floats), 255 and 65535 that no value exceeds.
+    TIFF and PFM files do not specify the white point, so it is taken to be the smallest of 1 (for
+    floats), 255 and 65535 that no value exceeds.
     """
     lowest, highest = float(values.min()), float(values.max())
     whites = [65535.0]
@@ -151,14 +151,14 @@ def _scale_grey(values: NDArray[np.generic], format: str | None) -> NDArray[np.u
     white = next((white for white in whites if highest <= white), None)
     if white is None or not lowest >= 0:
         raise ValueError(
-            f"grey values from {lowest:g} to {highest:g}; save them as 0 to {whites[0]:g}"
+            f"gray values from {lowest:g} to {highest:g}; save them as 0 to {whites[0]:g}"
         )
     scaled: NDArray[np.uint8] = np.rint(values.astype(np.float32) * (255 / white)).astype(np.uint8)
     return scaled
 
 
 def centre_crop(width: int, height: int) -> Box:
-    """Return the square in the middle, 7/8 of the shorter side."""
+    """Return the central square whose side is 7/8 of the shorter side."""
     side = CENTRE_PART * min(width, height)
     left, top = (width - side) / 2, (height - side) / 2
     return left, top, left + side, top + side

@@ -1,4 +1,4 @@
-"""Images in one folder per class, like ImageNet; they are decoded when a batch needs them."""
+"""An ImageNet-style dataset with one directory per class, decoded on demand."""
 
 import logging
 import os
@@ -23,19 +23,19 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("hpc_dl")
 
-#: Pillow's number for it.
+#: The value of Pillow's ``Resampling.BILINEAR``.
 BILINEAR = 2
 
 #: Mean and deviation of ImageNet's red, green and blue, scaled to 0..1.
 MEAN = np.array([0.485, 0.456, 0.406], np.float32)
 DEVIATION = np.array([0.229, 0.224, 0.225], np.float32)
 
-#: So many images, and one in a hundred, may be undecodable before the data set counts as damaged.
+#: This many images, plus 1%, may be undecodable before the dataset counts as corrupt.
 BROKEN = 10
 
 
 class DecodedImages(ABC):
-    """Labelled images that a thread pool decodes, crops and normalizes on demand."""
+    """Labeled images that a thread pool decodes, crops and normalizes on demand."""
 
     size: int
     augment: bool
@@ -48,7 +48,7 @@ class DecodedImages(ABC):
 
     @abstractmethod
     def _decode(self, index: int) -> "tuple[Image.Image, int] | DataError":
-        """Return an image and its label, or why another one has to take its place."""
+        """Return an image and its label, or the error that prevents decoding it."""
 
     def batch(self, indices: Indices, epoch: int = 0) -> Batch:
         """Decode images into a normalized float32 batch of shape (batch, 3, size, size).
@@ -102,7 +102,7 @@ class DecodedImages(ABC):
         return {name: value for name, value in self.__dict__.items() if name != "_threads"}
 
     def _load(self, index: int, epoch: int) -> tuple[NDArray[np.uint8], int]:
-        """Return an image and its label: those of the next one if this one is broken."""
+        """Return an image and its label, or the next intact image if this one is corrupt."""
         found = index
         while True:
             decoded = self._decode(found)
@@ -133,7 +133,7 @@ class DecodedImages(ABC):
 
 @dataclass(frozen=True, eq=False)
 class ImageFolder(DecodedImages):
-    """Labelled image files; see `image_folder`."""
+    """Labeled image files; see `image_folder`."""
 
     folder: Path
     listing: Listing
@@ -144,7 +144,7 @@ class ImageFolder(DecodedImages):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of the class folders; a label is an index into them."""
+        """The names of the class directories; a label is an index into them."""
         return self.listing.names
 
     @property
@@ -186,13 +186,13 @@ def image_folder(
             shorter side.
         seed: the seed of the augmentation.
         workers: the number of decoding threads.
-        listing: the result of ``list_images``, from any rank. By default the folder is listed now.
+        listing: the result of ``list_images``, from any rank. By default, it is called now.
 
     Returns:
         A dataset of float32 images of shape (3, size, size), with ImageNet's normalization.
 
     Raises:
-        DataError: there are no class folders, or one of them has no images.
+        DataError: there are no class directories, or one of them has no images.
         MissingComponentError: Pillow is not installed.
         OptionError: ``size`` or ``workers`` is less than 1.
     """

@@ -1,4 +1,4 @@
-"""The interface of labelled image datasets, an in-memory dataset, and synthetic data."""
+"""The interface of labeled image datasets, an in-memory dataset, and synthetic data."""
 
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
@@ -11,7 +11,7 @@ from hpc_dl.errors import DataError, OptionError
 
 Indices = NDArray[np.int64]
 Pixels = NDArray[np.float32]
-#: Number of different images of noise; more would cost time that is not the network's.
+#: The number of distinct noise images. More would only add time that is not the model's.
 DISTINCT = 64
 
 
@@ -25,7 +25,7 @@ class Batch(NamedTuple):
 
 
 class Images(Protocol):
-    """A dataset of labelled images that returns batches by index."""
+    """A dataset of labeled images that returns batches by index."""
 
     @property
     def classes(self) -> int:
@@ -40,7 +40,7 @@ class Images(Protocol):
 
 @dataclass(frozen=True, eq=False)
 class ArrayImages:
-    """An in-memory dataset of labelled images.
+    """An in-memory dataset of labeled images.
 
     Args:
         images: normalized images of shape (n, channels, height, width).
@@ -61,7 +61,7 @@ class ArrayImages:
         if len(self.labels) and not 0 <= self.labels.min() <= self.labels.max() < self.classes:
             raise DataError(
                 f"labels run from {self.labels.min()} to {self.labels.max()}; with "
-                f"{self.classes} classes they must lie in 0..{self.classes - 1}"
+                f"{self.classes} classes they must be in 0..{self.classes - 1}"
             )
 
     def __len__(self) -> int:
@@ -80,7 +80,7 @@ class Split(NamedTuple):
 
 
 def normalised(pixels: NDArray[np.generic], mean: float, deviation: float, scale: float) -> Pixels:
-    """Return (n, height, width) pixels as (n, 1, height, width), scaled, then standardised."""
+    """Scale and standardize (n, height, width) pixels, and add a channel axis."""
     standard = pixels.astype(np.float32)
     standard /= scale
     standard -= mean

@@ -1,4 +1,4 @@
-"""Find the images of a data set with one folder for each class, and its folders for the test."""
+"""Listing of image datasets with one directory per class, and discovery of their splits."""
 
 import logging
 import os
@@ -14,12 +14,12 @@ from numpy.typing import NDArray
 from hpc_dl.errors import DataError
 
 log = logging.getLogger("hpc_dl")
-#: Endings of files that Pillow reads.
+#: The file extensions that Pillow reads.
 ENDINGS = (
     ".avif", ".bmp", ".dib", ".gif", ".jfif", ".jp2", ".jpe", ".jpeg", ".jpg", ".pbm", ".pfm",
     ".pgm", ".png", ".pnm", ".ppm", ".tga", ".tif", ".tiff", ".webp",
 )  # fmt: skip
-#: Names of the folders, in any case; the first that exists is taken.
+#: Case-insensitive names of split directories, in order of preference.
 TRAIN = ("train", "training")
 TEST = ("val", "valid", "validation", "test", "testing")
 
@@ -61,7 +61,9 @@ def list_images(
     filled = [name for name in here if images[name]]
     empty = next((root / name for name in here if not images[name]), None)
     if empty is not None and (classes is None or not filled):
-        raise DataError(f"{empty} has no {noun} ({', '.join(endings)}); fill or remove the folder")
+        raise DataError(
+            f"{empty} has no {noun} ({', '.join(endings)}); fill or remove the directory"
+        )
     classes = [decoded_name(name) for name in here] if classes is None else classes
     label_of = _labels_by_folder(root, filled, classes)
     paths = [path for name in filled for path in images[name]]
@@ -86,7 +88,7 @@ def list_files(
 
 
 def list_folders(folder: str | os.PathLike[str]) -> list[str]:
-    """Return the names of the folders in a folder that are not hidden, sorted.
+    """Return the sorted names of the subdirectories that are not hidden.
 
     Raises:
         DataError: it cannot be read.
@@ -95,7 +97,7 @@ def list_folders(folder: str | os.PathLike[str]) -> list[str]:
 
 
 def normalise_name(name: str) -> str:
-    """Return the name of a class with each accent and its letter as one character (NFC)."""
+    """Normalize a class name to Unicode NFC."""
     return unicodedata.normalize("NFC", decoded_name(name))
 
 
@@ -117,7 +119,7 @@ def file_system_name(name: str) -> str:
 
 
 def _labels_by_folder(root: Path, here: Sequence[str], classes: Sequence[str]) -> dict[str, int]:
-    """Return the label of each folder."""
+    """Return the label of each directory."""
     exact = {name: label for label, name in enumerate(classes)}
     alike = {normalise_name(name): label for label, name in enumerate(classes)}
     labels = {name: exact.get(decoded_name(name), alike.get(normalise_name(name))) for name in here}
@@ -125,7 +127,7 @@ def _labels_by_folder(root: Path, here: Sequence[str], classes: Sequence[str]) -
     if unknown:
         raise DataError(
             f"{root} has classes that the training images do not have: {shortened(unknown)}; "
-            f"those have {shortened(classes)}; both need the same folders"
+            f"those have {shortened(classes)}; both need the same directories"
         )
     return {name: label for name, label in labels.items() if label is not None}
 
@@ -144,36 +146,36 @@ def _log_summary(
 
 
 def shortened(names: Sequence[str], most: int = 5) -> str:
-    """Return the first of some names, and how many more there are."""
+    """Join the first few names, and say how many are omitted."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(names[:most]) + more
 
 
 class _Folders:
-    """The folders of a data set, and the files in them."""
+    """Walks the directories of a dataset."""
 
     def __init__(
         self, root: Path, endings: tuple[str, ...], unreadable: Callable[[str], None] | None = None
     ):
         self._root, self._endings, self._unreadable = root, endings, unreadable
-        #: Real paths of the folder and of all that contain it.
+        #: Real paths of the directory and of all that contain it.
         self._above = {Path(os.path.realpath(root)), *Path(os.path.realpath(root)).parents}
         self.others: Counter[str] = Counter()
         """Number of files that are not images, by their endings."""
 
     def classes(self) -> tuple[str, ...]:
-        """Return the folders of the classes, sorted."""
+        """Return the directories of the classes, sorted."""
         folders, files = self._entries(self._root, self._above)
         if not folders:
             raise DataError(
-                f"{self._root} has no folders; give one with a folder of images for each class"
+                f"{self._root} has no subdirectories; it needs one with the images of each class"
             )
         if files:
-            self.others["files beside the folders"] = len(files)
+            self.others["files beside the directories"] = len(files)
         return tuple(folders)
 
     def images(self, name: str) -> Iterator[str]:
-        """Yield the images of a class, sorted; those of a folder come before its subfolders'."""
+        """Yield the images of a class, sorted; those of a directory come before its subfolders'."""
         return self._images(os.path.join(self._root, name), self._above)
 
     def _images(self, folder: str, above: set[Path]) -> Iterator[str]:
@@ -189,7 +191,7 @@ class _Folders:
             yield from self._images(os.path.join(folder, name), above)
 
     def _entries(self, folder: str | Path, above: set[Path]) -> tuple[list[str], list[str]]:
-        """Return the names of folders and of files, sorted."""
+        """Return the names of directories and of files, sorted."""
         try:
             with os.scandir(folder) as entries:
                 shown = [entry for entry in entries if not entry.name.startswith(".")]
@@ -205,36 +207,38 @@ class _Folders:
             if not os.path.isdir(entry) if entry.is_symlink() else not entry.is_dir():
                 files.append(entry.name)
             elif entry.is_symlink() and Path(os.path.realpath(entry)) in above:
-                log.warning("%s is not followed: it leads to a folder that it lies in", entry.path)
+                log.warning(
+                    "%s is not followed: it links to one of its parent directories", entry.path
+                )
             else:
                 folders.append(entry.name)
         return sorted(folders), sorted(files)
 
 
 class SplitFolders(NamedTuple):
-    """The folders of a data set for training and test."""
+    """The training and test directories of a dataset."""
 
     train: Path
     test: Path | None
 
 
 def find_splits(folder: str | os.PathLike[str]) -> SplitFolders:
-    """Find the folders with the images for training and for the test.
+    """Find a dataset's training and test directories.
 
     Raises:
-        DataError: there is none for training.
+        DataError: There is no training directory.
     """
     names = _folders(folder)
     there = {name.lower(): Path(folder, name) for name in names}
     train = next((there[name] for name in TRAIN if name in there), None)
     if train is None:
         raise DataError(
-            f"{folder} has no folder train/ with one folder of images for each class; it has "
+            f"{folder} has no directory train/ with one directory of images for each class; it has "
             f"{', '.join(names[:5]) or 'no folders'}{' ...' if len(names) > 5 else ''}"
         )
     classes = {normalise_name(name) for name in _folders(train)}
     for name in TEST:
-        # The test/ of competitions has no labels, and perhaps one folder for all images.
+        # The test/ of competitions has no labels, and perhaps one directory for all images.
         if name in there and (
             name == "val" or classes & set(map(normalise_name, _folders(there[name])))
         ):

@@ -1,4 +1,4 @@
-"""Read MNIST, or another data set in its format, from local IDX files, plain or gzipped.
+"""Read MNIST, or another dataset in its format, from local IDX files, plain or gzipped.
 
 An IDX file has two zero bytes, one byte for the type, one for the number of dimensions, each
 dimension as a big-endian uint32, then the values, big-endian (LeCun, Cortes, Burges, "The MNIST
@@ -23,7 +23,7 @@ from hpc_dl.errors import DataError
 #: Mean and deviation of MNIST's training pixels, scaled to 0..1.
 MEAN, DEVIATION = 0.1307, 0.3081
 _SEPARATORS, _ENDINGS = "-.", ("", ".gz")
-#: Folders in which torchvision puts the files.
+#: Directories in which torchvision puts the files.
 _PLACES = ("", "raw", "MNIST/raw")
 _TYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
 _GZIP = b"\x1f\x8b"
@@ -85,11 +85,11 @@ def read_pair(images_path: Path, labels_path: Path) -> tuple[NDArray[Any], NDArr
 def _find(folder: Path, name: str, kind: str) -> Path:
     for place, separator, ending in product(_PLACES, _SEPARATORS, _ENDINGS):
         path = folder / place / f"{name}{separator}{kind}-ubyte{ending}"
-        for found in (path, path / path.name):  # Kaggle's files lie in folders of their names
+        for found in (path, path / path.name):  # Kaggle wraps each file in a directory.
             if found.is_file():
                 return found
     raise DataError(
-        f"{folder} has no {name}-{kind}-ubyte (or .gz); name the folder that holds the four IDX "
+        f"{folder} has no {name}-{kind}-ubyte (or .gz); name the directory that holds the four IDX "
         "files of MNIST. They are not downloaded for you"
     )
 
@@ -109,7 +109,7 @@ def read_idx(path: str | os.PathLike[str]) -> NDArray[np.generic]:
     if zeros != 0 or code not in _TYPES:
         known = ", ".join(f"0000{code:02x}" for code in _TYPES)
         raise DataError(
-            f"{path}: begins with {content[:4].hex()}, so it is no IDX file; one begins with "
+            f"{path}: begins with {content[:4].hex()}, so it is not an IDX file; one begins with "
             f"one of {known} and the number of dimensions"
         )
     start = 4 + 4 * dimensions

@@ -1,1 +1,1 @@
-"""TODO: say what checkpoint.format is for."""
+"""The on-disk format of a checkpoint: a manifest, and one safetensors shard per rank."""

@@ -1,6 +1,6 @@
-"""Change files and folders so that the changes survive a power cut.
+"""Durable file system operations, whose effects survive a power failure.
 
-All changes that checkpoints make to a disk are made here, by calls of ``os`` that tests replace.
+Checkpoints change the disk only through this module, with calls of ``os`` that tests replace.
 """
 
 import errno
@@ -16,19 +16,20 @@ import xxhash
 from hpc_dl.core.files import replace_file, sync_folder
 from hpc_dl.errors import CheckpointError
 
-#: Bytes hashed and written at a time; not few, as a thread may wait for its turn after each piece.
+#: Bytes to hash and write at a time. It is large because a thread may wait for the GIL after each
+#: chunk.
 PIECE = 8 << 20
 
-#: What the user can do, by the number of the error.
+#: Advice for the user, by errno.
 _REMEDIES = {
-    errno.ENOSPC: "free some room, keep fewer checkpoints, or name another folder",
-    errno.EDQUOT: "your quota is used up: remove files of yours, or name another folder",
-    errno.EROFS: "name a folder that can be written",
-    errno.EACCES: "name a folder that you may write to",
-    errno.EPERM: "name a folder that you may write to",
-    errno.EIO: "the disk or its server fails: ask the administrators, and name another folder",
+    errno.ENOSPC: "free some space, keep fewer checkpoints, or use another directory",
+    errno.EDQUOT: "your quota is exhausted: remove some files, or use another directory",
+    errno.EROFS: "use a writable directory",
+    errno.EACCES: "use a directory that you may write to",
+    errno.EPERM: "use a directory that you may write to",
+    errno.EIO: "the disk or its server is failing: ask the administrators, and save elsewhere",
 }
-#: A folder that is still in use: another process writes into it, or holds a file of NFS open.
+#: Errors for a directory that another process writes to, or in which NFS keeps an open file.
 _IN_USE = {errno.ENOTEMPTY, errno.EEXIST, errno.EBUSY}
 
 
@@ -40,14 +41,14 @@ class Written(NamedTuple):
 
 
 def write_durably(path: Path, chunks: Iterable[bytes | memoryview]) -> Written:
-    """Write a file by `replace_file`, and return its length and hash.
+    """Write a file atomically and durably, and return its length and hash.
 
     Args:
-        path: the file to create or replace. Nothing else may write it at the same time.
-        chunks: its content, in contiguous pieces of any size; they are not copied.
+        path: The file to create or replace. It must have no other writer.
+        chunks: Its content, as contiguous buffers of any size, which are not copied.
 
     Raises:
-        CheckpointError: it cannot be written; no part of it is left behind.
+        CheckpointError: The file cannot be written. No partial file remains.
     """
     digest, total = xxhash.xxh3_128(), 0
 
@@ -101,10 +102,10 @@ def pieces_of(path: Path, span: range | None = None) -> Iterator[memoryview]:
 
 
 def make_folder(path: Path) -> bool:
-    """Create a folder, and those above it; return whether it is new.
+    """Create a directory and its parents; return False if it already exists.
 
     Raises:
-        CheckpointError: it cannot be created, or is a file.
+        CheckpointError: It cannot be created, or is a file.
     """
     try:
         try:
@@ -116,17 +117,17 @@ def make_folder(path: Path) -> bool:
     except FileExistsError as error:
         if path.is_dir():
             return False
-        raise disk_error("make the folder", path, error) from error
+        raise disk_error("create the directory", path, error) from error
     except OSError as error:
-        raise disk_error("make the folder", path, error) from error
+        raise disk_error("create the directory", path, error) from error
     return True
 
 
 def rename_folder(path: Path, target: Path) -> bool:
-    """Rename a folder, unless the new name is taken; return whether it was free.
+    """Rename a directory; return False if the target exists.
 
     Raises:
-        CheckpointError: it cannot be renamed.
+        CheckpointError: It cannot be renamed.
     """
     try:
         os.rename(path, target)
@@ -139,7 +140,7 @@ def rename_folder(path: Path, target: Path) -> bool:
 
 
 def touch(path: Path) -> None:
-    """Set the time of a file's last change to now; raises ``OSError``."""
+    """Set a file's modification time to now. May raise ``OSError``."""
     os.utime(path)
 
 
@@ -158,12 +159,10 @@ def remove_file(path: Path) -> None:
 
 
 def remove_folder(path: Path) -> bool:
-    """Remove a folder and its content; return whether it is gone.
-
-    It remains, as empty as possible, where another process still writes into it.
+    """Remove a directory recursively; return False if another process is still writing to it.
 
     Raises:
-        CheckpointError: it cannot be removed.
+        CheckpointError: It cannot be removed.
     """
     try:
         return _remove_folder(path)
@@ -196,7 +195,7 @@ def disk_error(doing: str, path: Path, error: OSError) -> CheckpointError:
     message = f"cannot {doing} {path}: {error.strerror or error}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         message += _free_space(path.parent)
-    return CheckpointError(f"{message}; {_REMEDIES.get(error.errno or 0, 'look at the folder')}")
+    return CheckpointError(f"{message}; {_REMEDIES.get(error.errno or 0, 'check the directory')}")
 
 
 def _free_space(folder: Path) -> str:

@@ -1,4 +1,8 @@
-"""The manifest: the file that lists what a checkpoint consists of, and makes it complete."""
+"""The manifest, which lists a checkpoint's files and tensors. Writing it commits the checkpoint.
+
+A large job has millions of boxes of sharded tensors, so `BoxTable` keeps them in an integer array
+and never loops over them in Python.
+"""
 
 import base64
 import functools
@@ -24,9 +28,9 @@ from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence
 from hpc_dl.observe.provenance import git_commit, versions
 
-#: Newest version of the format; it goes up when older versions of this package could not read it.
+#: The newest schema version. It increases whenever earlier releases could not read the format.
 SCHEMA = 3
-#: The version of checkpoints in which all ranks have the same tensors, each of them whole.
+#: The schema in which all ranks have the same, unsharded tensors.
 _ALIKE = 1
 #: The version that lists the pieces of sharded tensors as plain JSON, and the most that it is
 #: chosen for. The next one has compressed tables instead, and packs.
@@ -48,7 +52,7 @@ class FilePiece(NamedTuple):
 
 
 class BoxRecord(NamedTuple):
-    """A part of a tensor, which begins at ``offsets``; its pieces are like those of a tensor."""
+    """A rectangular block of a sharded tensor, and the pieces in which it is stored."""
 
     offsets: tuple[int, ...]
     shape: tuple[int, ...]
@@ -141,7 +145,7 @@ class BoxTable(Sequence[BoxRecord]):
 def tiles(boxes: Integers, shape: Sequence[int]) -> bool:
     """Return whether non-empty boxes, each a row of offsets and shape, tile a tensor.
 
-    Each corner of a box counts as +1 or -1, by the number of sides at whose end it lies. The sums
+    Each corner of a box counts as +1 or -1, by the number of sides at whose end it is. The sums
     at all points determine how many boxes have each element, as differences determine a function.
 
     >>> tiles(np.array([[0, 0, 2, 1], [0, 1, 2, 2]]), (2, 3))
@@ -192,7 +196,7 @@ class FileRecord(NamedTuple):
 
 
 class TensorRecord(NamedTuple):
-    """A tensor that ranks share; its pieces follow each other without a gap."""
+    """A replicated tensor, stored as consecutive pieces."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -200,7 +204,7 @@ class TensorRecord(NamedTuple):
 
 
 class DividedRecord(NamedTuple):
-    """A tensor that the ranks have divided among them, in boxes that do not overlap."""
+    """A sharded tensor, stored as non-overlapping boxes."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -209,19 +213,19 @@ class DividedRecord(NamedTuple):
 
 @dataclass(frozen=True)
 class Manifest:
-    """Everything about a checkpoint except the data.
+    """The metadata of a checkpoint.
 
     Attributes:
-        step: training steps that are complete.
-        size: ranks that saved; rank r wrote ``files[r]``.
-        equal: the tensors that are equal on all ranks that have them, by path.
-        facts: versions, command and hosts that it was made with; see `facts`.
-        created: when, in UTC.
-        divided: the tensors of which ranks have parts, by path.
-        union: the structure of the state with the entries of all ranks, if these differ. A tensor
-            that is not shared is a list of its path and the rank that has it.
-        offsets: where each rank's shard begins in its pack, or None if it is a file of its own.
-            Empty if there are no packs.
+        step: The number of completed training steps.
+        size: The world size. Rank r wrote ``files[r]``.
+        equal: The replicated tensors, by path. Not every rank needs to have each one.
+        facts: Provenance: versions, command and hosts; see `facts`.
+        created: The time of the save, in UTC.
+        divided: The sharded tensors, by path.
+        union: The state's structure with the entries of all ranks, if these differ. A per-rank
+            tensor appears as a list of its path and its rank.
+        offsets: The offset of each rank's shard in its pack, or None for a separate file. Empty if
+            there are no packs.
     """
 
     step: int
@@ -231,7 +235,7 @@ class Manifest:
     facts: Mapping[str, Any] = field(default_factory=dict)
     created: str = field(default_factory=lambda: datetime.now(UTC).isoformat(timespec="seconds"))
     schema: int = 0
-    """The version of the format; by default the oldest that can hold this."""
+    """The schema version; by default, the oldest that can represent this checkpoint."""
     divided: Mapping[str, DividedRecord] = field(default_factory=dict)
     union: Any = None
     offsets: tuple[int | None, ...] = ()
@@ -280,10 +284,10 @@ class Manifest:
 
     @classmethod
     def decode(cls, text: bytes) -> "Manifest":
-        """Return the manifest that a file holds.
+        """Parse and validate a manifest.
 
         Raises:
-            CheckpointError: the text is damaged, or a newer version of this package wrote it.
+            CheckpointError: It is corrupt, or was written in a newer schema.
         """
         try:
             read = json.loads(text.decode())
@@ -311,7 +315,7 @@ def _checksum(text: Mapping[str, Any]) -> str:
 
 
 def _checked(read: dict[str, Any]) -> Manifest:
-    """Return the manifest, if its numbers are consistent."""
+    """Build a manifest from JSON, and check its consistency."""
     files = tuple(FileRecord(*record) for record in read["files"])
     if len(files) != read["size"] or any("/" in record.name for record in files):
         raise ValueError(f"its files are {[record.name for record in files]}")
@@ -342,7 +346,7 @@ def _checked(read: dict[str, Any]) -> Manifest:
 def _pieces(
     path: str, dtype: str, shape: Sequence[int], pieces: Sequence[Any], rooms: Sequence[int]
 ) -> tuple[FilePiece, ...]:
-    """Return the pieces of a tensor or a part, if they follow each other and files hold them."""
+    """Return a tensor's pieces, after checking that they are contiguous and fit their files."""
     end, found = 0, tuple(FilePiece(*piece) for piece in pieces)
     for piece in found:
         room = rooms[piece.file] if 0 <= piece.file < len(rooms) else 0
@@ -355,10 +359,10 @@ def _pieces(
 
 
 def facts(hosts: Sequence[str] = ()) -> dict[str, Any]:
-    """Return what a checkpoint is made with: versions, git commit, command and hosts.
+    """Return a checkpoint's provenance: versions, git commit, command and hosts.
 
     Args:
-        hosts: of all ranks; by default this one.
+        hosts: The hosts of all ranks. Defaults to this host.
     """
     return {
         "versions": {"hpc_dl": __version__, **versions()},

@@ -1,4 +1,4 @@
-"""Tensors in the files of a checkpoint, of which only the parts that are needed are read."""
+"""Lazy reading of a checkpoint's tensors: only the bytes of the requested box are read."""
 
 import math
 import weakref
@@ -17,16 +17,16 @@ from hpc_dl.checkpoint.format.tree import Flat, tensor_of, tensor_paths, unflatt
 from hpc_dl.core.arrays import StoredTensor, TensorShard
 from hpc_dl.errors import CheckpointError
 
-#: So many files stay open.
+#: The default number of files to keep open.
 OPEN_FILES = 32
-#: At most so many bytes are read at a time where a part is picked from them.
+#: The largest range to read at once when a strided block is picked from it.
 SPAN_BYTES = 8 << 20
-#: Below this length it is faster to read what lies between two rows than to skip it.
+#: Below this length, reading the gaps between rows is faster than skipping them.
 SHORT_SPAN_BYTES = 1 << 16
 
 
 class FileRange(NamedTuple):
-    """Elements of a box that lie in one file, from ``first`` on."""
+    """The elements of a box that one file stores, starting at ``first``."""
 
     file: int
     name: str
@@ -35,7 +35,7 @@ class FileRange(NamedTuple):
 
 
 class Box(NamedTuple):
-    """A part of a tensor, in C order; its segments follow each other."""
+    """A stored block of a tensor, as consecutive ranges in C order."""
 
     offsets: tuple[int, ...]
     shape: tuple[int, ...]
@@ -66,10 +66,9 @@ class PendingRead(NamedTuple):
 
 
 class CheckpointFiles:
-    """Opens the files of a checkpoint when something is read from them."""
+    """The files of a checkpoint, opened on demand and kept in an LRU cache."""
 
     def __init__(self, folder: Path, manifest: Manifest):
-        """Prepare to read the checkpoint in ``folder``."""
         self.manifest, self._folder = manifest, folder
         self._open: OrderedDict[int, TensorFile] = OrderedDict()
         self.max_open = OPEN_FILES
@@ -80,7 +79,7 @@ class CheckpointFiles:
         weakref.finalize(self, _close, self._open)
 
     def file(self, number: int) -> TensorFile:
-        """Return a file; it may be closed when another is asked for."""
+        """Return an open shard, which the next call may close."""
         if number not in self._open:
             if len(self._open) >= self.max_open:
                 self._open.popitem(last=False)[1].close()
@@ -93,13 +92,13 @@ class CheckpointFiles:
         return unflatten(read_structure(self.file(rank)), _Tensors(self, rank))
 
     def union(self) -> Any:
-        """Return the nested state with the entries of all ranks; None: all have the same."""
+        """Return the nested state with the entries of all ranks, or None if all have the same."""
         return unflatten(self.manifest.union, _Tensors(self, 0))
 
     def tensors(self) -> dict[tuple[str, ...], tuple[str, "TensorInFiles"]]:
-        """Return the path and the tensor at each place in the state of all ranks.
+        """Return the path and the tensor at each position in the union of the ranks' states.
 
-        Where ranks have different numbers, these are those of the first that has any.
+        A per-rank tensor comes from the lowest rank that has it.
         """
         union = self.manifest.union
         structure = read_structure(self.file(0)) if union is None else union
@@ -146,13 +145,10 @@ class CheckpointFiles:
 def read_states(
     folder: Path, manifest: Manifest, ranks: Sequence[int], paths: Container[str] | None = None
 ) -> list[Flat]:
-    """Read the states of ranks that had different tensors, or parts of them; these are made whole.
+    """Read the states of ranks with different or sharded tensors, assembling the full tensors.
 
     Args:
-        folder: the checkpoint's.
-        manifest: that of the checkpoint.
-        ranks: numbers of ranks that saved.
-        paths: of the tensors to read; None: all.
+        paths: The tensors to read, or None for all.
     """
     files, shared = CheckpointFiles(folder, manifest), dict[str, Array]()
     states = []
@@ -197,7 +193,7 @@ class _Tensors(Mapping[Any, "TensorInFiles"]):
 
 @dataclass(frozen=True, eq=False)
 class TensorInFiles(StoredTensor):
-    """A `StoredTensor`: reads those bytes from the files that a part consists of."""
+    """A `StoredTensor` that reads the requested box from a checkpoint's files."""
 
     shape: tuple[int, ...]
     dtype: Type
@@ -206,16 +202,16 @@ class TensorInFiles(StoredTensor):
     files: CheckpointFiles
     kind: str = "array"
     is_divided: bool = False
-    """Whether ranks had parts of it."""
+    """Whether it was saved sharded."""
     key: tuple[str, int] = ("", 0)
     """The tensor's path, and the rank that saved it unless it is replicated or sharded."""
 
     def of_kind(self, kind: str) -> "TensorInFiles":
-        """Return the same, to be restored as an "array" or as a tensor of "torch"."""
+        """Return a copy that is restored as ``kind``, "array" or "torch"."""
         return replace(self, kind=kind)
 
     def restore(self) -> Any:
-        """Read the whole tensor, as the kind that was saved."""
+        """Read the full tensor, as the type that was saved."""
         return tensor_of(self.kind, self.read())
 
     def read(
@@ -290,7 +286,7 @@ def _plan_range(box: Box, first: int, target: Array) -> Iterator[PendingRead]:
 
 
 def _steps(shape: Sequence[int]) -> tuple[int, ...]:
-    """Return how many elements lie between neighbours along each axis, in C order."""
+    """Return the C-order strides of a shape, in elements."""
     steps = [1]
     for length in reversed(shape[1:]):
         steps.insert(0, steps[0] * length)
@@ -323,7 +319,7 @@ def matching_boxes(saved: Any, own: Any) -> Iterator[WantedBox]:
 
 
 def restored(state: Any, by_path: bool = False) -> Any:
-    """Return a nested state with its tensors read; one that occurs several times is read once."""
+    """Read all tensors of a nested state, each placeholder once or, with ``by_path``, each path."""
     made: dict[Any, Any] = {}
 
     def read(node: Any) -> Any:

@@ -1,6 +1,6 @@
-"""Write and read shards, the files of the ranks.
+"""Shard files, one per rank.
 
-A shard holds the tensors that only its rank has, and its pieces of those that all ranks share.
+A shard holds the rank's own tensors, and its pieces of the replicated and sharded ones.
 """
 
 import json
@@ -25,11 +25,11 @@ from hpc_dl.checkpoint.format.tensors import (
 from hpc_dl.checkpoint.format.tree import Flat, Json
 from hpc_dl.checkpoint.snapshot import DeviceTensor
 
-#: Tensors of fewer bytes are not divided.
+#: Smaller tensors are not split among writers.
 SMALL = 1 << 16
-#: Prefixes of names in a file: tensors of this rank alone, of all ranks, and pieces of those.
+#: Name prefixes in a shard: per-rank tensors, replicated tensors, and pieces of replicated ones.
 OWN, EQUAL, CUT = "own/", "equal/", "cut/"
-#: Prefix of pieces of the parts that ranks have of a divided tensor.
+#: The name prefix of pieces of sharded tensors.
 PART = "part/"
 #: Key of the file's header for the structure of the rank's state.
 STRUCTURE = "structure"
@@ -43,24 +43,24 @@ def shard_name(rank: int, size: int) -> str:
 
 
 def piece_name(path: str, record: TensorRecord, piece: FilePiece) -> str:
-    """Return the name under which a file holds a piece of a tensor that all ranks share."""
+    """Return the name of a replicated tensor's piece in its file."""
     return EQUAL + path if len(record.pieces) == 1 else f"{CUT}{path}@{piece.first}"
 
 
 def part_name(path: str, offsets: Sequence[int], piece: FilePiece) -> str:
-    """Return the name under which a file holds a piece of a part of a divided tensor."""
+    """Return the name of a sharded tensor's piece in its file."""
     return f"{PART}{path}@{','.join(map(str, offsets))}:{piece.first}"
 
 
 def divide(tensors: Mapping[K, tuple[Type, tuple[int, ...]]], size: int) -> dict[K, TensorRecord]:
-    """Divide tensors that all ranks share among the ranks that write them.
+    """Split replicated tensors into pieces, so that all ranks write about the same number of bytes.
 
     Args:
-        tensors: type and shape by path, or another key; in the same order on all ranks.
-        size: the number of ranks.
+        tensors: The dtype and shape by key, in the same order on all ranks.
+        size: The number of ranks.
 
     Returns:
-        The pieces of each. All ranks get nearly as many bytes; an empty tensor has no pieces.
+        The pieces of each tensor. An empty tensor has none.
     """
     lengths = {path: math.prod(shape) * dtype.itemsize for path, (dtype, shape) in tensors.items()}
     total, begin, records = sum(lengths.values()), 0, {}
@@ -85,10 +85,10 @@ def divide(tensors: Mapping[K, tuple[Type, tuple[int, ...]]], size: int) -> dict
 
 
 class Assignment(NamedTuple):
-    """What one rank writes of the tensors that it shares with others."""
+    """One rank's share of writing the replicated and sharded tensors."""
 
     equal: Container[str]
-    """The paths of the whole tensors that are equal on all ranks that have them."""
+    """The paths of the replicated tensors."""
     offsets: Mapping[str, Sequence[int]]
     """The position of this rank's box of each sharded tensor."""
     pieces: Mapping[str, tuple[int, int]]
@@ -132,17 +132,10 @@ def open_shard(folder: Path, manifest: Manifest, rank: int) -> TensorFile:
 def write_shard(
     folder: Path, rank: int, size: int, structure: Json, arrays: Mapping[str, Array | ChunkedTensor]
 ) -> FileRecord:
-    """Write the shard of one rank.
-
-    Args:
-        folder: the checkpoint's.
-        rank: the number of this rank of ``size``.
-        size: the number of ranks.
-        structure: of this rank's state, from `flatten`.
-        arrays: from `pieces_to_write`.
+    """Write one rank's shard, with ``structure`` from `flatten` and the `pieces_to_write`.
 
     Raises:
-        CheckpointError: the file cannot be written.
+        CheckpointError: The file cannot be written.
     """
     name = shard_name(rank, size)
     written = write_tensors(folder / name, arrays, {STRUCTURE: json.dumps(structure)})
@@ -152,16 +145,13 @@ def write_shard(
 def read_shards(
     folder: Path, manifest: Manifest, ranks: Sequence[int], paths: Container[str] | None = None
 ) -> list[Flat]:
-    """Read the states of some ranks; the tensors that all share are read once.
+    """Read the states of some saved ranks; replicated tensors are read once.
 
     Args:
-        folder: the checkpoint's.
-        manifest: that of the checkpoint.
-        ranks: numbers of ranks that saved.
-        paths: of the tensors to read; None: all.
+        paths: The tensors to read, or None for all.
 
     Raises:
-        CheckpointError: a file is missing or damaged.
+        CheckpointError: A file is missing or corrupt.
     """
     shared = allocate_shared(manifest, paths)
     pieces = pieces_by_file(shared, manifest)
@@ -177,7 +167,7 @@ def read_shards(
 
 
 def allocate_shared(manifest: Manifest, paths: Container[str] | None = None) -> dict[str, Array]:
-    """Allocate arrays for the tensors that all ranks share: all, or those in ``paths``."""
+    """Allocate arrays for the replicated tensors, or only for those in ``paths``."""
     return {
         path: np.empty(record.shape, type_of(record.dtype))
         for path, record in manifest.equal.items()
@@ -188,7 +178,7 @@ def allocate_shared(manifest: Manifest, paths: Container[str] | None = None) -> 
 def pieces_by_file(
     shared: Mapping[str, Array], manifest: Manifest
 ) -> dict[int, list[tuple[str, Array]]]:
-    """Return by the number of each file the names of its pieces of ``shared``, and their arrays."""
+    """Return, by file number, the name and the target array of each piece of ``shared``."""
     pieces: dict[int, list[tuple[str, Array]]] = {}
     for path, array in shared.items():
         record = manifest.equal[path]
@@ -199,7 +189,7 @@ def pieces_by_file(
 
 
 def read_own(file: TensorFile, paths: Container[str] | None = None) -> Flat:
-    """Read the state that only the rank of this file had."""
+    """Read the structure and the per-rank tensors of a shard."""
     own = {
         name.removeprefix(OWN): file.read(name)
         for name in file.locations

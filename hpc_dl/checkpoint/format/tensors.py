@@ -1,4 +1,4 @@
-"""Write and read files of tensors in the format of the ``safetensors`` library, without a copy.
+"""Zero-copy reading and writing of safetensors files.
 
 A file is the length of its header (8 bytes, little-endian), the header in JSON, and the data of
 all tensors without a gap. Source: https://huggingface.co/docs/safetensors, "Format".
@@ -22,7 +22,7 @@ from hpc_dl.errors import CheckpointError
 Array = NDArray[Any]
 Type = np.dtype[Any]
 
-#: Number types, as `type_name` names them, by their names in a file.
+#: The names from `type_name`, by safetensors dtype.
 TYPES = {
     "BOOL": "bool",
     "U8": "uint8",
@@ -45,14 +45,14 @@ _NAMES = {dtype: name for name, dtype in TYPES.items()}
 #: Arrays of other types are stored as their bytes (U8, one dimension more); their type is in the
 #: header's metadata, under this prefix and the array's name.
 _TYPE_OF = "type of "
-#: A tensor from other files is copied in parts of so many bytes.
+#: Stored and device tensors are copied in chunks of this many bytes.
 PART_BYTES = 16 << 20
 #: The library refuses longer headers.
 _LONGEST_HEADER = 100_000_000
 
 
 def type_name(dtype: Type) -> str:
-    """Return a text from which `type_of` makes the same type.
+    """Return a name for a dtype that `type_of` can parse.
 
     >>> type_name(np.dtype(np.complex64)), type_name(np.dtype(">f4"))
     ('complex64', '>f4')
@@ -67,7 +67,7 @@ def is_ml_dtype(dtype: Type) -> bool:
 
 
 def type_of(name: str) -> Type:
-    """Return the number type for a name from `type_name`.
+    """Return the dtype for a name from `type_name`.
 
     Raises:
         ValueError: there is none, or it has objects or fields.
@@ -77,12 +77,12 @@ def type_of(name: str) -> Type:
     except TypeError as error:
         raise ValueError(f"NumPy and ml_dtypes have no {name!r}") from error
     if dtype.hasobject or dtype.fields is not None:
-        raise ValueError(f"{name!r} is no type of numbers")
+        raise ValueError(f"{name!r} is not a numeric dtype")
     return dtype
 
 
 def bytes_of(array: Array) -> memoryview:
-    """Return an array's bytes in C order; they are copied only if they lie in another order."""
+    """Return an array's bytes in C order, copying only if it is not contiguous."""
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
 
 
@@ -100,16 +100,15 @@ def write_tensors(
     tensors: Mapping[str, Array | StoredTensor | ChunkedTensor],
     metadata: Mapping[str, str],
 ) -> Written:
-    """Write arrays into one file, durably.
+    """Write tensors durably to one safetensors file.
 
     Args:
-        path: the file.
-        tensors: by name; of any type but objects and records. Of a `StoredTensor` a part at a time
-            is read and written.
-        metadata: texts by name, for the header.
+        tensors: Tensors by name, of any dtype but objects and records. A `StoredTensor` is streamed
+            in chunks.
+        metadata: Strings for the header.
 
     Raises:
-        CheckpointError: the file cannot be written, or its header would be too long.
+        CheckpointError: The file cannot be written, or its header would be too long.
     """
     return write_durably(path, encode_tensors(str(path), tensors, metadata))
 
@@ -189,17 +188,17 @@ class TensorLocation(NamedTuple):
 
 
 class TensorFile:
-    """A file of arrays, open for reading; all numbers in its header are checked first.
+    """A safetensors file that is open for reading. Its header is validated first.
 
     Args:
-        span: The bytes of ``path`` that are read as the file; by default all.
+        span: The byte range of ``path`` to treat as the file. Defaults to all of it.
 
     Attributes:
-        locations: the arrays in the file, by name.
-        metadata: the header's texts.
+        locations: The file's arrays, by name.
+        metadata: The header's strings.
 
     Raises:
-        CheckpointError: the file cannot be read, or is damaged.
+        CheckpointError: The file is unreadable or corrupt.
     """
 
     def __init__(self, path: Path, span: range | None = None):
@@ -215,7 +214,7 @@ class TensorFile:
             raise
 
     def read(self, name: str) -> Array:
-        """Return a new array."""
+        """Read a tensor into a new array."""
         location = self.location(name)
         array = np.empty(location.shape, location.dtype)
         self.read_into(name, array)
@@ -237,7 +236,7 @@ class TensorFile:
         self._fill(array.view(np.uint8).data, location.begin + begin)
 
     def location(self, name: str) -> TensorLocation:
-        """Return where an array lies; a missing one is an error."""
+        """Return the location of an array, or raise if it is missing."""
         if name not in self.locations:
             raise self.damaged(f"it lacks {name!r}")
         return self.locations[name]
@@ -297,7 +296,7 @@ class TensorFile:
         return CheckpointError(f"{self._path} is damaged: {why}; restore an older checkpoint")
 
     def close(self) -> None:
-        """Close the file; again does nothing."""
+        """Close the file. A second call does nothing."""
         self._file.close()
 
     def __enter__(self) -> Self:

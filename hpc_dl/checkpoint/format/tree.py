@@ -1,4 +1,4 @@
-"""Convert a nested state to JSON and tensors by path, and back; unlike pickle, without code.
+"""Flatten a nested state into JSON and tensors by path, and back. Unlike pickle, this runs no code.
 
 Values that JSON has are stored as they are. All others are objects with one key, their type::
 
@@ -32,20 +32,20 @@ _EXACT = 2**53
 
 
 class ShardPosition(NamedTuple):
-    """Where the part of a tensor that a rank has lies in the whole."""
+    """The position of a rank's shard in the full tensor."""
 
     offsets: tuple[int, ...]
     shape: tuple[int, ...]
-    """Of the whole."""
+    """The shape of the full tensor."""
 
 
 class Flat(NamedTuple):
-    """A state, divided into structure and tensors.
+    """A flattened state.
 
     Attributes:
-        structure: everything except the tensors, as JSON.
-        tensors: by path, such as ``model/layers.0.weight``.
-        places: of those tensors of which this is a part.
+        structure: Everything except the tensors, as JSON.
+        tensors: The tensors by path, such as ``model/layers.0.weight``.
+        places: The positions of the tensors that are shards.
     """
 
     structure: Json
@@ -54,12 +54,12 @@ class Flat(NamedTuple):
 
 
 def flatten(state: Any) -> Flat:
-    """Divide a nested state into structure and tensors.
+    """Split a nested state into its structure and its tensors.
 
     Args:
         state: dicts, lists, tuples, None, bool, int, float, str, bytes, NumPy scalars and arrays,
-            torch tensors, types and sizes, TensorFlow tensors, Keras variables, and parts of
-            tensors as ``TensorShard``.
+            torch tensors, types and sizes, TensorFlow tensors, Keras variables, and shards as
+            ``TensorShard``.
 
     Returns:
         The tensors themselves, not copies. One that occurs several times has one path.
@@ -149,7 +149,7 @@ def _place_of(shard: TensorShard, path: str) -> ShardPosition:
     ):
         raise CheckpointError(
             f"{path.strip('/')}: a part of shape {list(own)} from {list(place.offsets)} on does "
-            f"not lie in a tensor of shape {list(place.shape)}; give offsets and shape of the whole"
+            f"not fit in a tensor of shape {list(place.shape)}; give offsets and shape of the whole"
         )
     return place
 
@@ -210,7 +210,7 @@ def unflatten(
     Args:
         structure: from `flatten`.
         tensors: NumPy arrays by path; they are not copied. A `LazyTensor` stays one.
-        places: of those of which the arrays are parts.
+        places: the positions of the arrays that are shards.
 
     Returns:
         The state; torch's tensors on the CPU, those of TensorFlow and Keras as NumPy arrays.
@@ -269,7 +269,7 @@ class LazyTensor(Protocol):
     """A tensor that is not read yet."""
 
     def of_kind(self, kind: str) -> Any:
-        """Return the same, to be restored as an "array" or as a tensor of "torch"."""
+        """Return this tensor, to be restored as ``kind``: "array" or "torch"."""
 
 
 def tensor_of(kind: str, array: Array) -> Any:
@@ -284,16 +284,16 @@ def _torch() -> Any:
 
 
 def torch_type(dtype: Any) -> Any:
-    """Return torch's type of numbers for its name, or for a type of NumPy or ml_dtypes."""
+    """Return the torch dtype for a name, or for a dtype of NumPy or ml_dtypes."""
     torch, name = _torch(), str(dtype).removeprefix("torch.")
     found = getattr(torch, name)
     if not isinstance(found, torch.dtype):
-        raise ValueError(f"torch.{name} is no type of numbers")
+        raise ValueError(f"torch.{name} is not a dtype")
     return found
 
 
 def _torch_tensor(array: Array) -> Any:
-    """Return an array as a tensor of torch, which names the types of ml_dtypes as that does."""
+    """View an array as a torch tensor; torch and ml_dtypes use the same dtype names."""
     _torch()
     if not is_ml_dtype(array.dtype):
         return torch_view(array)

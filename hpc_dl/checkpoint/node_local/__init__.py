@@ -1,1 +1,1 @@
-"""Checkpoints on the nodes' own disks, and the redundancy that rebuilds those of a lost node."""
+"""Node-local checkpoints, with erasure coding that rebuilds the files of failed nodes."""

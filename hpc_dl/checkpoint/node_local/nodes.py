@@ -1,6 +1,6 @@
-"""Find the nodes of a job, and the folders for checkpoints on their own disks.
+"""Discovery of the job's nodes and their local checkpoint directories.
 
-Ranks are on the same node if they see the same folder on its disk.
+Ranks count as being on one node if they see the same local directory.
 """
 
 import itertools
@@ -19,12 +19,12 @@ from hpc_dl.checkpoint.node_local.redundancy import check_installed, divide_into
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.errors import OptionError
 
-#: Prefix of the file by which a rank shows that it sees a folder; its number and a token follow.
+#: The prefix of a rank's marker file, which is followed by the rank and a token.
 _MARKER = "rank-"
 
 
 class Nodes(NamedTuple):
-    """The nodes of a job, by number, as the ranks on them; the first one acts for its node."""
+    """The ranks on each node. The first rank of a node is its leader."""
 
     ranks: Sequence[Sequence[int]]
 
@@ -33,19 +33,19 @@ class Nodes(NamedTuple):
         return next(ranks for ranks in self.ranks if rank in ranks)
 
     def leads(self, rank: int) -> bool:
-        """Return whether a rank acts for its node."""
+        """Return whether a rank is its node's leader."""
         return rank == self.members(rank)[0]
 
 
 class Level(NamedTuple):
-    """Checkpoints on the nodes.
+    """The node-local checkpoint level.
 
     Attributes:
-        store: this node's folder; the first rank of each node changes it.
-        nodes: which ranks share one.
-        sets: nodes that repair each other, by number; none without redundancy.
-        lost: how many of a set may be lost.
-        attempts: the numbers of the next saves, the same on all ranks.
+        store: This node's directory, which only the leader modifies.
+        nodes: The ranks on each node.
+        sets: The redundancy sets, as node numbers. Empty without redundancy.
+        lost: The number of node failures that a set survives.
+        attempts: The sequence numbers of the next saves, equal on all ranks.
     """
 
     store: Store
@@ -58,19 +58,17 @@ class Level(NamedTuple):
 def open_level(
     node_local: str | os.PathLike[str] | None, redundancy: str | None, shared: Store, ranks: Ranks
 ) -> Level | None:
-    """Open the folders on the nodes; all ranks call it.
+    """Open the node-local directories. Collective: every rank must call it.
 
     Args:
-        node_local: a folder on each node's own disk; None: there is no such level.
-        redundancy: against the loss of nodes; see `parse_scheme`.
-        shared: the run's checkpoints that all ranks see.
-        ranks: those of the job.
+        node_local: A directory on each node's local disk, or None for no such level.
+        redundancy: The redundancy scheme; see `parse_scheme`.
+        shared: The run's shared checkpoint directory.
 
     Raises:
-        OptionError: on all ranks: an unknown scheme, too few nodes for it, or a folder that hosts
-            share.
-        MissingComponentError: on all ranks: a library that the scheme needs is missing.
-        CheckpointError: on all ranks: a folder cannot be written.
+        OptionError: The scheme is unknown or needs more nodes, or hosts share the directory.
+        MissingComponentError: The scheme needs a library that is not installed.
+        CheckpointError: A directory is not writable. All errors are raised on every rank.
     """
     scheme = parse_scheme(redundancy) if redundancy else None
     if node_local is None:
@@ -95,21 +93,20 @@ def open_level(
 
 
 def node_folder(shared: Path, node_local: Path) -> Path:
-    """Return where a node keeps the checkpoints of the run that has the folder ``shared``."""
+    """Return the node-local directory of the run whose checkpoint directory is ``shared``."""
     return node_local / f"hpc_dl-{xxhash.xxh3_64_hexdigest(str(shared.resolve()).encode())}"
 
 
 def find_nodes(node_local: Path, shared: Path, ranks: Ranks) -> tuple[Path, Nodes]:
-    """Return the folder of this run on the node, and which ranks share one. All ranks call it.
+    """Return this run's node-local directory, and the ranks on each node. Collective.
 
     Args:
-        node_local: the folder; each rank may give another. It is created if necessary.
-        shared: the run's folder of checkpoints, which tells it from other runs on these nodes.
-        ranks: those of the job.
+        node_local: The parent directory, created if necessary. It may differ between ranks.
+        shared: The run's checkpoint directory, which distinguishes it from other runs.
 
     Raises:
-        CheckpointError: on all ranks: one of the folders cannot be written.
-        OptionError: on all ranks: hosts share it.
+        CheckpointError: A directory is not writable. Raised on every rank.
+        OptionError: Several hosts share the directory. Raised on every rank.
     """
     what = f"opening {node_local}"
 
@@ -143,7 +140,7 @@ def find_nodes(node_local: Path, shared: Path, ranks: Ranks) -> tuple[Path, Node
         hosts = sorted({seen[rank][1] for rank in members})
         if len(hosts) > 1:
             raise OptionError(
-                f"node_local {str(node_local)!r} is one folder for the hosts "
+                f"node_local {str(node_local)!r} is one directory for the hosts "
                 f"{', '.join(hosts[:8])}; name one on each node's own disk, or /dev/shm"
             )
     return folder, Nodes(list(nodes.values()))

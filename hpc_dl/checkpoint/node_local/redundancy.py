@@ -1,4 +1,4 @@
-"""Redundancy between nodes: sets of nodes, their parity files, and the code that repairs blocks.
+"""Erasure coding across nodes: redundancy sets, parity files, and rebuilding lost files.
 
 A `Scheme` says how many nodes form a set, and how many of them may be lost. Each of the S nodes of
 a set has S blocks of one length: its own files, one after the other, fill the first S - k, and the
@@ -94,10 +94,10 @@ def divide_into_sets(nodes: int, scheme: Scheme) -> list[list[int]]:
 
 
 class NodeLayout(NamedTuple):
-    """Where a checkpoint was written, as its manifest says; nodes are numbered as in that job.
+    """The placement of a checkpoint's files on the nodes of the job that wrote it.
 
     Attributes:
-        ranks: those on each node.
+        ranks: the ranks on each node.
         sets: the nodes that repair each other; none without redundancy.
         lost: how many of a set may be lost.
         parity: the parity file of each node.
@@ -188,16 +188,15 @@ class NodeFiles:
     """The files of one node, read as if they were one: its own, then its parity file."""
 
     def __init__(self, folder: Path, own: Sequence[FileRecord], parity: str, parity_begin: int):
-        """Prepare to read files in ``folder``.
+        """Read from the checkpoint directory ``folder``.
 
         Args:
-            folder: that of the checkpoint.
-            own: the files that the node wrote.
-            parity: the name of the parity file; it need not exist.
-            parity_begin: the byte at which it begins.
+            own: The node's shards.
+            parity: The name of its parity file, which need not exist.
+            parity_begin: The offset at which the parity starts.
         """
         self.error: CheckpointError | None = None
-        """Why something could not be read; it was replaced by zeros, as other ranks wait for it."""
+        """The first read error. The data was replaced by zeros, because other ranks wait for it."""
         self._files: list[tuple[int, int, Path]] = []
         begin = 0
         for record in own:
@@ -241,7 +240,7 @@ class ErasureCode(NamedTuple):
     def piece(self) -> int:
         """How many bytes of each block to compute at a time.
 
-        Reed-Solomon keeps Python's lock for some milliseconds then, and the training waits for it.
+        Reed-Solomon holds the GIL for a few milliseconds per piece, which blocks training.
         """
         return 1 << 20 if self.parity == 1 else 1 << 18
 
@@ -324,17 +323,15 @@ def write_parity(
     leaders: Sequence[int],
     ranks: RanksOverMessages,
 ) -> FileRecord:
-    """Write the parity file of this node; the leaders of all nodes call it.
+    """Write this node's parity file. Every node leader must call it.
 
     Args:
-        folder: that of the checkpoint, on this node.
-        files: those of all ranks, which are written.
-        layout: which nodes repair each other.
-        leaders: the rank that acts for each node.
-        ranks: those of the job.
+        folder: The checkpoint's directory on this node.
+        files: The complete shards of all ranks.
+        leaders: The leader of each node.
 
     Raises:
-        CheckpointError: it cannot be written, or the node's own files cannot be read.
+        CheckpointError: The file cannot be written, or this node's shards cannot be read.
     """
     node_sets = layout.node_sets(files)
 
@@ -378,20 +375,14 @@ class FileAvailability:
     def __init__(
         self, files: Sequence[FileRecord], layout: NodeLayout, readers: Mapping[str, Sequence[int]]
     ):
-        """Begin with the files that were found.
-
-        Args:
-            files: those of all ranks that saved.
-            layout: which node has written what.
-            readers: by the name of a file that is intact, the ranks that see it.
-        """
+        """Start from ``readers``, which maps each intact file to the ranks that can read it."""
         self._own = [layout.own(node, files) for node in range(len(layout.ranks))]
         self._parity = [[file] for file in layout.parity]
         self._sets = layout.node_sets(files)
         self._readers = {name: list(ranks) for name, ranks in readers.items()}
 
     def reader(self, node: int) -> int | None:
-        """Return a rank that can read all that the ranks of a node have written; None: no rank."""
+        """Return a rank that can read all shards of a node, or None."""
         return self._reader(self._own[node])
 
     def add(self, lost: LostFiles) -> None:
@@ -467,7 +458,7 @@ def rebuilt_bytes(
 
 
 class ByteStream:
-    """Pieces of bytes, read in lengths of the caller's choice."""
+    """A stream over chunks of bytes, which can be consumed in any lengths."""
 
     def __init__(self, pieces: Iterator[memoryview]):
         self._pieces = pieces

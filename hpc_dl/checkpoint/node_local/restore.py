@@ -1,4 +1,4 @@
-"""Read a checkpoint from the nodes' own disks, after rebuilding what was lost with some of them."""
+"""Restoring from node-local disks, after rebuilding the files of failed nodes."""
 
 import json
 import logging
@@ -74,14 +74,14 @@ def checkpoints_on_node(level: Level, rank: int) -> list[NodeCheckpoint]:
 def read_from_nodes(
     checkpoint: NodeCheckpoint, level: Level, ranks: Ranks, shared: Store
 ) -> tuple[Manifest, list[Flat]] | Path:
-    """Return the state of this rank, or those of all ranks that saved if their number differs.
+    """Return this rank's state, or all saved states if the world size has changed. Collective.
 
-    If ranks have saved parts of tensors, nobody may have the memory for whole ones. The checkpoint
-    is then completed in the folder that all ranks see, which is returned. All ranks call it.
+    For a sharded checkpoint, or a large job on another world size, no rank may have the memory for
+    that. The checkpoint is then copied to the shared directory, whose path is returned instead.
 
     Raises:
-        CheckpointError: on all ranks: more is lost than can be rebuilt.
-        MissingComponentError: on all ranks: this needs a library.
+        CheckpointError: Too many files are lost. Raised on every rank.
+        MissingComponentError: Rebuilding needs a library. Raised on every rank.
     """
     folder = level.store.folder(checkpoint.step, checkpoint.attempt)
     what = f"reading {folder.name} from the nodes"
@@ -111,7 +111,7 @@ def _complete(
     ranks: Ranks,
     shared: Store,
 ) -> None:
-    """Copy a checkpoint to the folder that all ranks see, unless it is there."""
+    """Copy a checkpoint to the shared directory, unless it is already there."""
     what = f"copying {folder.name} from the nodes"
 
     def begin(_: object) -> bool:
@@ -186,7 +186,7 @@ def _rebuild_lost(
             assert isinstance(ranks, RanksOverMessages)
             if ranks.rank == 0:
                 log.warning("%s: %s from what other nodes have", folder.name, what)
-            # The folder comes first: a rank that failed to create it would keep others waiting.
+            # Create the directory first: a rank that failed to do so would keep the others waiting.
             ranks.run_on_all_ranks(what, partial(make_folder_for, lost))
             ranks.run_on_all_ranks(what, partial(rebuild, lost, ranks))
             available.add(lost)
@@ -229,19 +229,17 @@ def _readers(layout: NodeLayout, available: FileAvailability, level: Level) -> l
 def read_distributed(
     folder: Path, manifest: Manifest, readers: Sequence[int], ranks: Ranks
 ) -> list[Flat]:
-    """Read each file on one rank, and send the others what they need; all ranks call it.
+    """Read each file on one rank, and send the others what they need. Collective.
 
     Args:
-        folder: that of the checkpoint, on this node.
-        manifest: that of the checkpoint.
-        readers: the rank that reads each file.
-        ranks: those of the job.
+        folder: The checkpoint's directory on this node.
+        readers: The rank that reads each file.
 
     Returns:
-        The state of this rank, or those of all ranks that saved if their number differs.
+        This rank's state, or all saved states if the world size has changed.
 
     Raises:
-        CheckpointError: on all ranks: a file cannot be read.
+        CheckpointError: A file cannot be read. Raised on every rank.
     """
     shared = allocate_shared(manifest)
     pieces = pieces_by_file(shared, manifest)
@@ -298,7 +296,7 @@ def _pack(states: Mapping[int, Flat]) -> Array:
 
 
 def _unpack(packed: Array) -> dict[int, Flat]:
-    """Return the argument of `_pack`."""
+    """Invert `_pack`."""
     states: dict[int, Flat] = {}
     if not len(packed):
         return states

@@ -1,4 +1,4 @@
-"""Save and load the state of every kind of object, bit for bit.
+"""Adapters that save and load the state of models, optimizers and RNGs, bit for bit.
 
 | object | common state | state of each rank |
 |---|---|---|
@@ -89,6 +89,6 @@ def _combined(name: str, things: Mapping[str, object]) -> Part:
 def generators() -> Part:
     """Return the generators of Python, NumPy, torch, accelerators, TensorFlow and Keras.
 
-    Each rank continues its own. For another number of ranks see `generators.state_for_rank`.
+    Each rank resumes its own. For another world size, see `generators.state_for_rank`.
     """
     return ProcessGenerators()

@@ -1,4 +1,4 @@
-"""The interface by which an object gives its state to a checkpoint and loads it again."""
+"""`Part`, the interface through which a checkpoint saves and loads an object's state."""
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -8,8 +8,8 @@ from hpc_dl.checkpoint.format.reader import WantedBox, full_boxes, matching_boxe
 from hpc_dl.errors import CheckpointError
 
 log = logging.getLogger("hpc_dl.checkpoint")
-#: The order in which parts are loaded: first models, as loading may build them; next what refers to
-#: their variables; last generators, as building has drawn random numbers.
+#: The load order: models first, because loading may build them; then objects that refer to their
+#: variables; RNGs last, because building draws random numbers.
 LOAD_FIRST, LOAD_NEXT, LOAD_LAST = range(3)
 
 
@@ -36,10 +36,13 @@ class Part(PerRank, Protocol):
 
     A state is a nested structure of dicts, lists, tuples, scalars and tensors. A rank may hold a
     shard of a tensor, as a ``TensorShard``, or tensors that other ranks lack. ``load`` receives the
-    entries of all ranks, with whole tensors. If the object has a true ``reads_parts`` attribute,
+    entries of all ranks, with full tensors. If the object has a true ``reads_parts`` attribute,
     tensors that are still on disk are passed as ``StoredTensor`` objects, so that each rank can
     read only what it needs. If it has a ``named_parameters`` method, these parameters are checked
     for NaN and infinity.
+
+    A large job prefetches the shards that ``state`` returns before the restore; any other block
+    that ``load`` reads comes directly from the file system.
     """
 
     def state(self) -> Any:
@@ -50,7 +53,7 @@ class Part(PerRank, Protocol):
 
 
 class LibraryPart:
-    """An object of a library; it may have the methods of `PerRank` itself."""
+    """The base class of adapters for framework objects, which may implement `PerRank`."""
 
     load_order = LOAD_NEXT
 
@@ -66,7 +69,7 @@ class LibraryPart:
         return {"": self.thing}
 
     def replicated(self) -> list[Any]:
-        """Return the object if ranks have divided its state, with copies for the case of a loss."""
+        """Return the object in a list if its state is sharded with replicas for fault tolerance."""
         return [self.thing] if getattr(self.thing, "is_replicated", False) else []
 
     def load_rank_states(self, states: Sequence[Any], rank: int, size: int) -> None:
@@ -109,7 +112,7 @@ class StateDictPart(LibraryPart):
 
 
 class NamedParts:
-    """Several parts by name."""
+    """A dict of parts that is itself a part."""
 
     load_order = LOAD_NEXT
     reads_parts = True
@@ -122,7 +125,7 @@ class NamedParts:
         return {key: part.state() for key, part in self.parts.items()}
 
     def state_for_new_rank(self) -> dict[str, Any]:
-        """Return the state for a rank that joins a running job."""
+        """Return the state to send to a newly admitted rank."""
         return {key: state_for_new_rank(part) for key, part in self.parts.items()}
 
     def load(self, state: Mapping[str, Any]) -> None:
@@ -149,7 +152,7 @@ class NamedParts:
             part.load_rank_states(entries_of_all(states, key), rank, size)
 
     def constant_tensors(self) -> Iterator[Any]:
-        """Yield tensors that only steps change in which all ranks take part, as far as known."""
+        """Yield the tensors that are known to change only in steps of all ranks."""
         for part in self.parts.values():
             yield from getattr(part, "constant_tensors", tuple)()
 
@@ -160,7 +163,7 @@ class NamedParts:
 
 
 def reads_parts(part: Part) -> bool:
-    """Return whether a part reads by itself what it needs of the tensors in files."""
+    """Return whether a part loads ``StoredTensor`` objects lazily."""
     return bool(getattr(part, "reads_parts", False))
 
 
@@ -175,20 +178,20 @@ def boxes_to_load(part: Part, state: Any) -> Iterable[WantedBox]:
 
 
 def replicated_objects(part: Part) -> list[Any]:
-    """Return the objects whose state ranks have divided, with copies for the case of a loss."""
+    """Return the objects whose state is sharded with replicas for fault tolerance."""
     return [x for _, leaf in leaves_of(part) for x in getattr(leaf, "replicated", list)()]
 
 
 def state_for_new_rank(part: Part) -> Any:
-    """Return the state for a rank that joins a running job.
+    """Return the state to send to a newly admitted rank.
 
-    It lacks what ranks have divided with copies: these send it by themselves.
+    It omits replicated shards, which their objects transfer themselves.
     """
     return getattr(part, "state_for_new_rank", part.state)()
 
 
 def leaves_of(part: Part, name: str = "") -> Iterator[tuple[str, Part]]:
-    """Yield the objects that a part consists of, with the names that errors give them."""
+    """Yield the leaves of a part, with their names for error messages."""
     if isinstance(part, NamedParts):
         for key, inner in part.parts.items():
             yield from leaves_of(inner, f"{name}/{key}" if name else key)
@@ -214,13 +217,13 @@ def check_names(name: str, saved: Iterable[str], own: Iterable[str]) -> None:
     if missing is not None:
         raise CheckpointError(
             f"{name} has no {missing!r}, but {_shortened(saved)}; make the same objects as the run "
-            "that saved it, or begin a new run in another folder"
+            "that saved it, or start a new run in another directory"
         )
     unexpected = next((key for key in saved if key not in wanted), None)
     if unexpected is not None:
         raise CheckpointError(
             f"{name} has {unexpected!r}, which is none of those here: {_shortened(own)}; make the "
-            "same objects as the run that saved it, or begin a new run in another folder"
+            "same objects as the run that saved it, or start a new run in another directory"
         )
 
 
@@ -240,7 +243,7 @@ def check_types(name: str, saved: Mapping[str, Any], own: Mapping[str, Any]) -> 
         if here and there and here != there:
             raise CheckpointError(
                 f"{name}: {key!r} is {there} in the checkpoint and {here} here; make the same "
-                "model as the run that saved it, or begin a new run in another folder"
+                "model as the run that saved it, or start a new run in another directory"
             )
 
 

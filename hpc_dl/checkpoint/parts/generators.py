@@ -1,7 +1,7 @@
-"""Save generators of random numbers, and give ranks that are new streams of their own.
+"""Checkpointing of RNG states; ranks that did not exist at the save get independent streams.
 
-`ProcessGenerators` saves those that Python, NumPy and the frameworks share within a process, and
-`GeneratorPart` one that the user tracks.
+`ProcessGenerators` covers the global RNGs of Python, NumPy and the frameworks, and `GeneratorPart`
+one that the user tracks.
 """
 
 import hashlib
@@ -28,7 +28,7 @@ class SavableGenerator(Protocol):
         """Return the state."""
 
     def write(self, state: Any) -> None:
-        """Continue from a state, in the same object."""
+        """Set the state in place."""
 
     def seeded(self, seed: int) -> Any:
         """Return the state of a generator that begins with a seed below 2**63."""
@@ -87,16 +87,11 @@ class GeneratorPart:
 
 
 def state_for_rank(states: Sequence[Any], rank: int, generator: SavableGenerator) -> Any:
-    """Return the state from which a rank's generator continues.
+    """Return the RNG state from which ``rank`` resumes, given the states of all saved ranks.
 
-    Ranks that saved continue from their own state. A stream that several ranks had in common stays
-    common to all, and so does that of a single rank if Keras divides the model now: its ranks must
-    drop the same units. Otherwise a new rank gets one of its own, derived from the saved ones.
-
-    Args:
-        states: of all ranks that saved, by rank; at least one.
-        rank: this rank.
-        generator: the one that is to continue.
+    A rank that saved resumes its own stream. A stream that several ranks shared stays shared, and
+    so does a single rank's if Keras now uses model parallelism, whose ranks must drop the same
+    units. Otherwise an additional rank gets its own stream, derived from the saved ones.
     """
     if rank < len(states):
         return states[rank]
@@ -148,7 +143,7 @@ class _Adapter:
 
 
 class PythonGenerator(_Adapter):
-    """``random`` or an object of ``random.Random``."""
+    """Adapter for ``random`` and ``random.Random``."""
 
     def read(self) -> Any:
         """Return version, words and the second of a pair of normal numbers."""
@@ -168,7 +163,7 @@ class PythonGenerator(_Adapter):
 
 
 class NumpyGenerator(_Adapter):
-    """An object of ``numpy.random.Generator``."""
+    """Adapter for ``numpy.random.Generator``."""
 
     def read(self) -> Any:
         """Return the state of the bit generator, and the seeds from which it spawns others."""
@@ -199,7 +194,7 @@ class NumpyGenerator(_Adapter):
 
 
 class NumpyRandomState(_Adapter):
-    """``numpy.random`` or an object of ``numpy.random.RandomState``."""
+    """Adapter for ``numpy.random`` and ``numpy.random.RandomState``."""
 
     def read(self) -> Any:
         """Return the state of the bit generator, and the second of a pair of normal numbers."""
@@ -213,7 +208,7 @@ class NumpyRandomState(_Adapter):
 
 
 class TorchGenerator(_Adapter):
-    """An object of ``torch.Generator``, on any device."""
+    """Adapter for a ``torch.Generator`` on any device."""
 
     def read(self) -> Any:
         return self.generator.get_state()
@@ -247,7 +242,7 @@ class DeviceGenerator:
 
 
 class TensorFlowGenerator(_Adapter):
-    """An object of ``tensorflow.random.Generator``."""
+    """Adapter for ``tensorflow.random.Generator``."""
 
     def read(self) -> Any:
         return self.generator.state.numpy()
@@ -313,7 +308,7 @@ def _device_generators() -> dict[str, SavableGenerator]:
 
 
 class LazyGenerator:
-    """A generator that exists from its first use on; its state is a list, empty before that."""
+    """Adapter for a generator that is created on first use; until then its state is empty."""
 
     def __init__(
         self, find: Callable[[], Any], replace: Callable[[Any], None], make: Callable[[], Any]

@@ -1,4 +1,4 @@
-"""The state that layers of Keras keep outside their variables, such as vocabularies.
+"""Checkpointing of the state that Keras layers keep outside their variables, such as vocabularies.
 
 Keras itself saves it in assets and configurations. Some layers, such as Normalization, cache values
 of their variables, and must read them again after these were assigned.
@@ -86,7 +86,7 @@ def _vocabulary(layer: Any) -> LayerState:
         tokens = layer.get_vocabulary(include_special_tokens=False)
         if not tokens:
             return None
-        # Texts become bytes: a checkpoint writes an array at once, but a list word by word.
+        # Strings are stored as bytes, because an array is much faster to write than a list.
         texts = layer.vocabulary_dtype == "string"
         _tables[table] = np.frombuffer(json.dumps(tokens).encode(), np.uint8) if texts else tokens
     state = {"vocabulary": np.array(_tables[table])}

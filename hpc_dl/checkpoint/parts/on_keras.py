@@ -1,4 +1,4 @@
-"""Save and load models and optimizers of Keras 3, on any backend.
+"""Checkpointing of Keras 3 models and optimizers, on any backend.
 
 An optimizer is that of ``compile``, another one in an attribute of a model, or tracked by itself.
 """
@@ -26,9 +26,9 @@ from hpc_dl.world import current, is_initialized
 
 #: The name of the variable in which a layer such as Dropout has its seed.
 SEED_VARIABLE = "seed_generator_state"
-#: The key under which the state for a rank that joins has what all ranks have of an optimizer.
+#: The key of an optimizer's unsharded variables in the state for a new rank.
 ON_ALL_RANKS = "on all ranks"
-#: The key under which the state of a sharded optimizer has what a rank has of a variable.
+#: The key of this rank's shard of a variable in the state of a sharded optimizer.
 PART = "part"
 
 
@@ -62,9 +62,9 @@ def link_parts(parts: Sequence[Part]) -> None:
 
 
 class SlotOfRanks(Protocol):
-    """A variable of an optimizer that has slots for some variables, or rows of them, on each rank.
+    """A variable of a sharded optimizer, of which a rank holds all, some or no rows.
 
-    Its attributes ``dtype`` and ``shape`` are those of the whole; a rank may not know the shape.
+    ``dtype`` and ``shape`` describe the full variable; a rank without rows may not know the shape.
     """
 
     @property
@@ -72,18 +72,18 @@ class SlotOfRanks(Protocol):
         """The variable's name, the same on all ranks."""
 
     def own(self) -> Any:
-        """Return what this rank has, parts as ``TensorShard``; None: nothing."""
+        """Return the variable, this rank's ``TensorShard`` of it, or None."""
 
     def assign(self, value: Any) -> None:
-        """Set it from the whole value, which may be a ``StoredTensor``."""
+        """Assign from the full value, which may be a ``StoredTensor``."""
 
 
 @runtime_checkable
 class ShardedOptimizer(Protocol):
-    """An optimizer whose state the ranks have divided."""
+    """An optimizer whose state is sharded (ZeRO)."""
 
     def sharded_variables(self) -> Sequence[SlotOfRanks]:
-        """Return all variables in the order of an optimizer that is whole."""
+        """Return all variables, in the order of the unsharded optimizer."""
 
 
 class Optimizer(LibraryPart):
@@ -96,13 +96,13 @@ class Optimizer(LibraryPart):
     def state(self) -> dict[str, Any]:
         """Return the variables by path.
 
-        Of a sharded optimizer each path has a dict, which is empty on ranks without this variable.
+        For a sharded optimizer each value is a dict, which is empty on ranks without this variable.
         """
         self._build()
         return optimizer_state(self.thing)
 
     def state_for_new_rank(self) -> dict[str, Any]:
-        """Return the state without what ranks have divided, which they send by themselves."""
+        """Return the state without the shards, which the optimizer transfers itself."""
         if not self.replicated():
             return self.state()
         self._build()
@@ -178,7 +178,7 @@ class ModelOptimizer(LibraryPart):
         return {"trains": trains, "variables": optimizer_state(self.thing)}
 
     def state_for_new_rank(self) -> dict[str, Any]:
-        """Return the state without what ranks have divided, which they send by themselves."""
+        """Return the state without the shards, which the optimizer transfers itself."""
         variables = Optimizer(self.name, self.thing).state_for_new_rank()
         return {**self.state(), "variables": variables}
 
@@ -210,7 +210,7 @@ class Model(LibraryPart):
         return self._state_with(lambda optimizer: optimizer.state())
 
     def state_for_new_rank(self) -> dict[str, Any]:
-        """Return the state without what ranks have divided, which they send by themselves."""
+        """Return the state without optimizer shards, which the optimizers transfer themselves."""
         return self._state_with(state_for_new_rank)
 
     def named_parameters(self) -> Iterator[tuple[str, Any]]:
@@ -230,7 +230,7 @@ class Model(LibraryPart):
         }
 
     def replicated(self) -> list[Any]:
-        """Return the optimizers whose state ranks have divided, with copies."""
+        """Return the optimizers whose state is sharded with replicas."""
         optimizer = self._optimizer()
         parts = [*self._own_optimizers().values(), *([] if optimizer is None else [optimizer])]
         return [thing for part in parts for thing in part.replicated()]
@@ -252,7 +252,7 @@ class Model(LibraryPart):
             raise CheckpointError(
                 f"{self.name}: the checkpoint has {len(saved)} layers that learn without "
                 f"variables, such as StringLookup, this model {len(layers)}; make the same model "
-                "as the run that saved it, or begin a new run in another folder"
+                "as the run that saved it, or start a new run in another directory"
             )
         write_layers(self.thing, saved)
         optimizer = self._optimizer()
@@ -320,7 +320,7 @@ class Model(LibraryPart):
         return part
 
     def _own_optimizers(self) -> dict[str, ModelOptimizer]:
-        """Return those in other attributes, as models with a ``train_step`` of their own have."""
+        """Return the optimizers in other attributes, as used by a custom ``train_step``."""
         return {
             name: ModelOptimizer(f"{self.name}/{name}", optimizer, self.thing)
             for name, optimizer in model_optimizers(self.thing).items()
@@ -366,7 +366,7 @@ def build_optimizer(optimizer: Any, model: Any, numbers: Sequence[int]) -> None:
 def model_optimizers(model: Any) -> dict[str, Any]:
     """Return the optimizers in attributes of a model, or in lists and dicts there, by name.
 
-    That of ``compile`` is left out.
+    The optimizer of ``compile`` is excluded.
     """
     compiled = getattr(model, "optimizer", None)
     known = (compiled, getattr(compiled, "inner_optimizer", None))
@@ -387,7 +387,7 @@ def _members(name: str, value: Any) -> list[tuple[str, Any]]:
 
 
 def optimizer_state(optimizer: Any) -> dict[str, Any]:
-    """Return what this rank has of an optimizer's variables, by path."""
+    """Return this rank's variables or shards of an optimizer, by path."""
     if not isinstance(optimizer, ShardedOptimizer):
         return own_parts(optimizer.name, by_path(optimizer.variables))
     parts = {path: slot.own() for path, slot in by_path(optimizer.sharded_variables()).items()}
@@ -424,14 +424,14 @@ def assign(name: str, saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
             raise CheckpointError(
                 f"{name}: the checkpoint has {there!r}, {old}, where this object has {here!r}, "
                 f"{new}; make the same model and optimizer as the run that saved it, or begin a "
-                "new run in another folder"
+                "new run in another directory"
             )
     if len(saved) != len(own):
         more, what = (saved, "here") if len(saved) > len(own) else (own, "in the checkpoint")
         raise CheckpointError(
             f"{name}: the checkpoint has {len(saved)} variables, this object {len(own)}; "
             f"{list(more)[len(pairs)]!r} is missing {what}. Make the same model and optimizer as "
-            "the run that saved it, or begin a new run in another folder"
+            "the run that saved it, or start a new run in another directory"
         )
     for there, here in pairs:
         set_variable(own[here], saved[there])
@@ -446,7 +446,7 @@ def _variable_role(path: str) -> str:
 
 
 def is_model_parallel() -> bool:
-    """Return whether Keras divides variables among devices."""
+    """Return whether Keras shards variables across devices."""
     return isinstance(keras.distribution.distribution(), keras.distribution.ModelParallel)
 
 
@@ -466,7 +466,7 @@ def check_distribution(name: str) -> None:
 
 
 def own_parts(name: str, variables: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the variables of the object ``name``, with a ``TensorShard`` for each divided one."""
+    """Return an object's variables, with a ``TensorShard`` for each sharded one."""
     found = dict(variables)
     for path, variable in variables.items():
         if _is_divided(variable):
@@ -477,7 +477,7 @@ def own_parts(name: str, variables: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def set_variable(variable: Any, saved: Any) -> None:
-    """Assign a whole value, which may be a ``StoredTensor``; only this rank's part is read."""
+    """Assign a full value, which may be a ``StoredTensor``; only this rank's shard is read."""
     if _is_divided(variable):
         from hpc_dl.checkpoint.parts.tensor_subclasses import read_into
 

@@ -1,4 +1,8 @@
-"""Save and load modules, optimizers and learning-rate schedules of PyTorch."""
+"""Checkpointing of PyTorch modules, optimizers and learning-rate schedulers.
+
+PyTorch numbers each optimizer's parameters from 0, so the numbers of different pipeline stages
+collide. The optimizer state of a pipeline is therefore saved by parameter name.
+"""
 
 import sys
 import weakref
@@ -68,7 +72,7 @@ def link_parts(parts: Iterable[Part]) -> None:
 
 
 class Module(LibraryPart):
-    """Parameters and persistent buffers of a module, without what compiled or wrapped it."""
+    """A module's parameters and persistent buffers, unwrapped from DDP and ``torch.compile``."""
 
     load_order = LOAD_FIRST
     reads_parts = True
@@ -119,16 +123,13 @@ class Module(LibraryPart):
 
 @runtime_checkable
 class ShardedOptimizer(Protocol):
-    """An optimizer that keeps the state of some parameters, or of parts of them, on each rank."""
+    """An optimizer whose state is sharded across the ranks."""
 
     def sharded_state(self) -> dict[str, Any]:
-        """Return what ``state_dict()`` would, with only the state that this rank has.
-
-        Parts of tensors are ``TensorShard``.
-        """
+        """Return this rank's share of ``state_dict()``, with shards as ``TensorShard``."""
 
     def load_sharded_state(self, state: Mapping[str, Any]) -> None:
-        """Load the state of the whole optimizer, whose tensors may be ``StoredTensor``."""
+        """Load the full optimizer state, whose tensors may be ``StoredTensor`` objects."""
 
     def whole_parameters(self) -> Sequence[Sequence[torch.Tensor]]:
         """Return the parameters that this rank's state belongs to, by group."""
@@ -161,7 +162,7 @@ class Optimizer(LibraryPart):
                 yield f"param_groups/{number}/{index}", p
 
     def state_for_new_rank(self) -> dict[str, Any]:
-        """Return the state without what ranks have divided, which they send by themselves."""
+        """Return the state without the shards, which the optimizer transfers itself."""
         state = self.state()
         return {**state, "state": None} if self.replicated() else state
 
@@ -229,7 +230,7 @@ class Optimizer(LibraryPart):
                 yield from (x for x in values if isinstance(x, torch.Tensor) and not is_wrapper(x))
 
     def _read(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the state with its tensors read; of divided parameters only this rank's part."""
+        """Read the state's tensors; for a ``DTensor`` parameter, only this rank's shard."""
         parameters = [p for group in self.thing.param_groups for p in group["params"]]
 
         def read(value: Any, p: torch.Tensor) -> Any:
@@ -250,7 +251,7 @@ class Optimizer(LibraryPart):
         return {**restored({k: state[k] for k in state if k != "state"}), "state": entries}
 
     def _parameters(self) -> Sequence[Sequence[torch.Tensor]]:
-        """Return the whole parameters by group."""
+        """Return the unsharded parameters by group."""
         if isinstance(self.thing, ShardedOptimizer):
             return self.thing.whole_parameters()
         return [group["params"] for group in self.thing.param_groups]
@@ -380,7 +381,7 @@ def _copy_exactly(saved: Any, loaded: Any, p: torch.Tensor) -> Any:
 
 
 class Schedule(LibraryPart):
-    """The numbers of a learning-rate schedule, without the functions and objects it refers to."""
+    """A learning-rate scheduler's plain values, without the functions and objects it refers to."""
 
     def state(self) -> dict[str, Any]:
         """Return the numbers of ``state_dict()``, and the name of the schedule's class."""

@@ -1,7 +1,8 @@
-"""Tensors that PyTorch has divided among the ranks (``DTensor``), as parts for a checkpoint.
+"""Checkpointing of torch tensor subclasses: ``DTensor``, and wrappers such as quantized tensors.
 
-Models under ``fully_shard`` (FSDP2) or tensor parallelism consist of them, and so does the state of
-their optimizers.
+A ``DTensor`` (FSDP2, tensor parallelism) is saved as this rank's shard. Other wrappers are taken
+apart and rebuilt with ``__tensor_flatten__`` and ``__tensor_unflatten__``, as ``torch.compile``
+does. Loading never imports a class that a checkpoint names.
 """
 
 from collections.abc import Callable
@@ -85,10 +86,10 @@ def is_dtensor(value: object) -> bool:
 
 
 def shard_of(name: str, value: Any) -> TensorShard:
-    """Return the part of a ``DTensor`` that this rank has, in the same memory.
+    """Return a view of this rank's shard of a ``DTensor``.
 
     Raises:
-        CheckpointError: this rank does not have one box of it, or has a summand only.
+        CheckpointError: The shard is not a single box, or is a partial sum.
     """
     local = value.to_local()
     if is_wrapper(local) and hasattr(local, "wait"):  # the result of an asynchronous collective
@@ -132,12 +133,7 @@ def as_shards(name: str, state: Any) -> Any:
 
 
 def read_into(value: Any, saved: Any) -> None:
-    """Fill the part of a ``DTensor`` that this rank has.
-
-    Args:
-        value: the tensor.
-        saved: the whole one: a ``StoredTensor``, of which only the part is read, or a tensor.
-    """
+    """Fill this rank's shard of the ``DTensor`` ``value`` from a full tensor or `StoredTensor`."""
     own = shard_of("a tensor", value)
     if own.values.numel():
         found = read_box(saved, own.offsets, own.values.shape)

@@ -1,1 +1,1 @@
-"""Packed data sets: WebDataset shards, an index beside each, and a manifest."""
+"""Packed datasets: indexed WebDataset shards with a manifest."""

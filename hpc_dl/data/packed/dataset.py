@@ -1,4 +1,4 @@
-"""A split of a packed data set, whose samples are read and decoded by their numbers."""
+"""`PackedDataset`: random access to a packed split, with decoding, collation and read-ahead."""
 
 import hashlib
 import io
@@ -29,9 +29,10 @@ from hpc_dl.errors import DataError, OptionError
 
 #: Among ``columns``: the name of each sample, as WebDataset calls it.
 KEY = "__key__"
-#: A block has so many bytes, which shared file systems read at full speed, or so many samples.
+#: The limits of a block: enough bytes for a shared file system to reach full speed, or this many
+#: samples.
 BLOCK_BYTES, BLOCK_SAMPLES = 4 << 20, 256
-#: Batches that are looked at before a loader gets them, and reads that are under way at a time.
+#: The read-ahead distance in batches, and the number of concurrent reads.
 BATCHES, THREADS = 8, 2
 #: Staging sets it to 1 where the node's copy of the data holds only its ``home_shards``.
 SHARE = "HPC_DL_DATA_SHARE"
@@ -254,7 +255,7 @@ class PackedDataset:
 
 
 class UndecodableError(DataError):
-    """A sample that was broken before it was packed: its shard is intact."""
+    """A sample was already corrupt when it was packed; its shard is intact."""
 
 
 def _names(given: Collection[str]) -> tuple[str, ...]:
@@ -268,7 +269,7 @@ def _array(content: bytes) -> Any:
     return np.lib.format.read_array(io.BytesIO(content), allow_pickle=False)
 
 
-#: Each raises ``ValueError`` for what is not of its type.
+#: Decoders by column type. Each raises ``ValueError`` for invalid content.
 DECODERS: Mapping[ColumnType, Callable[[bytes], Any]] = {
     "image": decode_image_bytes,
     "mask": lambda content: decode_image_file(io.BytesIO(content), rgb=False),
@@ -356,33 +357,33 @@ def read_ahead(reader: SplitReader, block: int, batches: Iterator[Indices]) -> I
 
 
 class Placement(NamedTuple):
-    """The nodes of a job, as ``Blocks`` takes them."""
+    """The nodes of a job, in the form that ``Blocks`` takes."""
 
     nodes: Sequence[Hashable] | Callable[[int], Hashable] | None
     fixed: bool
 
 
 def _has_only_share() -> bool:
-    """Tell whether this node's copy of the data holds only its own shards."""
+    """Return whether this node has staged only its own shards."""
     return os.environ.get(SHARE) == "1"
 
 
 def find_placement(folder: str, checksum: str) -> Placement:
-    """Agree on the placement; all ranks call this, after ``init()``.
+    """Determine each rank's node, and whether nodes hold only their own shards. Collective.
 
     Args:
-        folder: of this rank's data, for messages.
-        checksum: of its data.
+        folder: This rank's dataset, for error messages.
+        checksum: Its checksum.
 
     Raises:
-        DataError: ranks have different data.
+        DataError: The ranks have different datasets.
     """
     from hpc_dl import world
 
     group = world.current().group
     comm, elastic = group.comm, group.elastic
     if elastic is not None:
-        # A rank that joins later gets the broadcasts of the start again, and no other collective.
+        # New ranks replay the initial broadcasts, but no other collective.
         first, fixed = world.broadcast_object(((folder, checksum), _has_only_share()))
         _check_same([first, (folder, checksum)])
         return Placement(partial(_node_of_member, elastic.member), fixed)
@@ -410,7 +411,7 @@ def nodes_of_ranks(places: Sequence[tuple[int, int, int]]) -> list[int]:
 def _node_of_member(member: Any, number: int) -> Hashable:
     try:
         name: str = member.node(number)
-    except KeyError:  # A rank that has yet to join numbers the others by itself.
+    except KeyError:  # Before its admission, a new rank uses placeholder numbers for the others.
         return number
     return name
 
@@ -420,5 +421,5 @@ def _check_same(data: Sequence[tuple[str, str]]) -> None:
     if other is not None:
         raise DataError(
             f"the ranks have different data: {other} on one node is not what {data[0][0]} is on "
-            "that of the first rank; give all the same data set and split, or copy it again"
+            "that of the first rank; give all the same dataset and split, or copy it again"
         )

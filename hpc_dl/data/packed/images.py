@@ -1,4 +1,4 @@
-"""The labelled images of a packed data set, as ``image_folder`` gives those of a folder."""
+"""Labeled images from a packed dataset, with the same interface as ``image_folder``."""
 
 import os
 from dataclasses import dataclass
@@ -55,7 +55,7 @@ class PackedImages(DecodedImages):
 
 
 def _listed(sample: dict[str, Any]) -> list[Any]:
-    """Return the values as a list, in which an image stays one of Pillow."""
+    """Return a sample's values as a list, which keeps PIL images from becoming arrays."""
     return list(sample.values())
 
 

@@ -1,4 +1,4 @@
-"""Read any sample of a shard by its number.
+"""Shard files: their indexes, random access to their samples, and checksum verification.
 
 The index of a shard is a ``.npy`` file of little-endian uint64: the offset of each sample's first
 header, then the offset at which the last sample ends.
@@ -21,9 +21,9 @@ from hpc_dl.data.packed.tar import Sample, decode_sample, read_sample
 from hpc_dl.errors import DataError
 
 Offsets = NDArray[np.uint64]
-#: Bytes of a sample from which a copy of its members takes longer than system calls for each.
+#: From this sample size on, one system call per member is faster than copying the members.
 LARGE_SAMPLE = 32 << 10
-_REPAIR = "run `hpc-dl data verify` on the data set, and copy or pack it again"
+_REPAIR = "run `hpc-dl data verify` on the dataset, and copy or pack it again"
 _CHUNK = 4 << 20
 
 
@@ -58,20 +58,15 @@ class ShardFile:
     def __init__(
         self, folder: str | os.PathLike[str], shard: Shard, offsets: Offsets | None = None
     ):
-        """Open a shard.
-
-        Args:
-            folder: of the data set.
-            shard: from its manifest.
-            offsets: what `read_index` has returned; None: call it now.
+        """Open a shard of the dataset in ``folder``; ``offsets`` defaults to `read_index`.
 
         Raises:
-            DataError: shard or index is missing, or has not the size that the manifest says.
+            DataError: The shard or its index is missing, or has the wrong size.
         """
         self.path = Path(folder, shard.path)
         self.offsets = read_index(folder, shard) if offsets is None else offsets
         self.places = np.require(self.offsets, np.uint64, "A").data
-        """The same, of which a single one is read faster."""
+        """A memoryview of ``offsets``, which is faster to index."""
         try:
             self.descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
@@ -153,7 +148,7 @@ class ShardFile:
 def verify_shard(
     folder: Path, shard: Shard, report: Callable[[int], None] = lambda count: None
 ) -> list[str]:
-    """Return what is wrong with a shard and its index; ``report`` gets the bytes of each read."""
+    """Return the problems of a shard and its index; ``report`` receives the size of each read."""
     wrong = []
     for name, size, checksum in (
         (shard.path, shard.bytes, shard.checksum),

@@ -1,4 +1,4 @@
-"""Batches of a packed data set in a sampler's order: as arrays, for tf.data, and for Keras."""
+"""Data loaders for a packed dataset: framework-independent, for tf.data, and for Keras."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -90,8 +90,8 @@ def keras_dataset(data: PackedDataset, sampler: ShardedSampler, workers: int = 2
             for batch in self._batches:
                 return _arrays(batch)
             raise OptionError(
-                f"the sampler has {index} batches left, and had {self._left} when this data set "
-                "was made; call keras_dataset anew after a checkpoint is restored"
+                f"the sampler has {index} batches left, and had {self._left} when this dataset "
+                "was made; call keras_dataset again after a checkpoint is restored"
             )
 
     return PackedBatches()
@@ -109,6 +109,6 @@ def _arrays(batch: Any, name: str = "the result of transform") -> Any:
         return np.array(batch, object)
     kinds = dict.fromkeys(str(getattr(value, "shape", type(value).__name__)) for value in batch)
     raise OptionError(
-        f"{name} cannot be one tensor: a batch has {', '.join(list(kinds)[:3])}. Give the data set "
+        f"{name} cannot be one tensor: a batch has {', '.join(list(kinds)[:3])}. Give the dataset "
         "a transform that makes arrays of one shape, or leave it out with columns="
     )

@@ -1,6 +1,6 @@
-"""The manifest of a packed data set: its columns, class names, splits and shards.
+"""The manifest of a packed dataset: its columns, class names, splits and shards.
 
-It is written last: a folder that has it is complete.
+It is written last, so a directory that has one is complete.
 """
 
 import json
@@ -18,7 +18,7 @@ from hpc_dl.errors import DataError, OptionError
 
 
 def home_shards(shard_sample_counts: Sequence[int], node: int, nodes: int) -> range:
-    """Return the shards that hold a node's equal part of the samples, in every epoch.
+    """Return the shards that a node stages if its disk cannot hold the full dataset.
 
     A shard on the border between two parts belongs to both nodes.
 
@@ -43,7 +43,7 @@ def home_shards(shard_sample_counts: Sequence[int], node: int, nodes: int) -> ra
 
 
 MANIFEST = "packed.json"
-#: The folder in which a pack that is not complete keeps its state.
+#: The subdirectory in which an unfinished pack keeps its state.
 UNFINISHED = ".packing"
 #: The suffix of the only member of a sample that has no value in any column.
 EMPTY = "empty"
@@ -96,13 +96,13 @@ class Shard:
 
 @dataclass(frozen=True)
 class Manifest:
-    """What a packed data set holds."""
+    """The metadata of a packed dataset."""
 
     columns: tuple[Column, ...]
     splits: Mapping[str, tuple[Shard, ...]]
     """By name: ``train``, ``val``, ``test``, or what the source calls them."""
     details: Mapping[str, Any] = field(default_factory=dict)
-    """How it was made: the kind of ``source``, ``resize``, ``tokenizer``, what was ``skipped``."""
+    """Provenance, such as ``source``, ``resize``, ``tokenizer`` and ``skipped``."""
 
     @property
     def labels(self) -> tuple[Column, ...]:
@@ -137,15 +137,16 @@ class Manifest:
 
 
 def is_packed(folder: str | os.PathLike[str]) -> bool:
-    """Tell whether a folder is a packed data set, or one that is still being packed."""
+    """Return whether a directory is a packed dataset, complete or not."""
     return any(os.path.exists(os.path.join(folder, name)) for name in (MANIFEST, UNFINISHED))
 
 
 def read_manifest(folder: str | os.PathLike[str]) -> Manifest:
-    """Read the manifest of a packed data set.
+    """Read the manifest of a packed dataset.
 
     Raises:
-        DataError: the folder is none or not complete, or its manifest is damaged or too new.
+        DataError: The directory is not a complete packed dataset, or the manifest is corrupt or too
+            new.
     """
     path = Path(folder, MANIFEST)
     try:
@@ -162,7 +163,7 @@ def read_manifest(folder: str | os.PathLike[str]) -> Manifest:
             return _parse(stored)
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         reason = f"it lacks {error}" if isinstance(error, KeyError) else error
-        raise DataError(f"{path} is damaged ({reason}); copy or pack the data set again") from error
+        raise DataError(f"{path} is damaged ({reason}); copy or pack the dataset again") from error
     raise DataError(
         f"{path} has version {stored['version']} of the format, and this hpc_dl reads up to "
         f"{VERSION}; upgrade hpc_dl"
@@ -182,9 +183,9 @@ def _why_no_manifest(folder: Path) -> str:
             "before, which resumes it"
         )
     if not folder.exists():
-        return f"{folder} does not exist; give the folder that `hpc-dl data pack` has written"
+        return f"{folder} does not exist; give the directory that `hpc-dl data pack` has written"
     return (
-        f"{folder} is no packed data set: it has no {MANIFEST}; give the folder that "
+        f"{folder} is not a packed dataset: it has no {MANIFEST}; give the directory that "
         "`hpc-dl data pack SOURCE OUT` has written"
     )
 
@@ -199,7 +200,7 @@ def _parse(stored: dict[str, Any]) -> Manifest:
             raise ValueError(f"column {column.name!r} has the unknown type {column.type!r}")
     for name in stored["splits"]:
         if "/" in name or "\0" in name:  # files are named after it
-            raise ValueError(f"{name!r} is no name of a split")
+            raise ValueError(f"{name!r} is not a name of a split")
     splits = {name: tuple(map(_parse_shard, shards)) for name, shards in stored["splits"].items()}
     return Manifest(columns, splits, dict(stored["details"]))
 
@@ -208,7 +209,7 @@ def _parse_shard(stored: dict[str, Any]) -> Shard:
     shard = Shard(**stored)
     for path in map(PurePosixPath, (shard.path, shard.index)):
         if path.is_absolute() or ".." in path.parts or not path.parts:
-            raise ValueError(f"{str(path)!r} does not lie in the data set")
+            raise ValueError(f"{str(path)!r} is outside the dataset")
     for number in (shard.samples, shard.bytes, shard.index_bytes):
         if not isinstance(number, int) or number < 1:
             raise ValueError(f"{shard.path} has {number!r} as a size")

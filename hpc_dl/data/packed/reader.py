@@ -1,4 +1,4 @@
-"""Read the samples of a split by their numbers, from a node's copy or from the original."""
+"""Random access to the encoded samples of a split, from a node-local copy or the original."""
 
 import os
 import resource
@@ -19,7 +19,7 @@ from hpc_dl.data.packed.manifest import Shard
 from hpc_dl.data.packed.tar import Sample, split_members
 from hpc_dl.errors import DataError
 
-#: In a copy that may lack shards: the path of the original.
+#: The file in which a partial copy records the path of the original.
 STAGED_FROM = "staged-from"
 #: Seconds after which a shard that is read from the original is looked for in the copy again.
 LOOK_AGAIN = 1.0
@@ -33,10 +33,9 @@ _reading: defaultdict[int, threading.Lock] = defaultdict(threading.Lock)
 
 @contextmanager
 def _in_turn(samples: int) -> Iterator[None]:
-    """Wait for a thread that reads as many small samples, unless that one waits for a disk.
+    """Serialize reads of small samples, unless the other thread is waiting for a disk.
 
-    Threads that read at once pass Python's lock to each other at each sample, which takes longer
-    than to read it.
+    Concurrent readers would hand over the GIL at every sample, which takes longer than the read.
     """
     lock = _reading[os.getpid()]
     is_held = lock.acquire(timeout=samples * CACHED_SECONDS)
@@ -48,7 +47,7 @@ def _in_turn(samples: int) -> Iterator[None]:
 
 
 def _original_folder(folder: str | os.PathLike[str]) -> Path | None:
-    """Return the data set that a folder is a copy of, if it says so."""
+    """Return the dataset that a directory was staged from, or None."""
     try:
         return Path(os.fsdecode(Path(folder, STAGED_FROM).read_bytes().removesuffix(b"\n")))
     except OSError:
@@ -56,7 +55,7 @@ def _original_folder(folder: str | os.PathLike[str]) -> Path | None:
 
 
 class _SharedFile(ShardFile):
-    """Is closed with its last reference, as a thread may be reading when another one drops it."""
+    """A shard that is closed with its last reference, because another thread may still read it."""
 
     descriptor = -1
 
@@ -71,7 +70,7 @@ class SplitReader:
     """
 
     def __init__(self, folder: Path, shards: Sequence[Shard], verify: bool = False):
-        """Open nothing yet: on many nodes each would ask the file system about each shard."""
+        """Open shards lazily, so that thousands of nodes do not all stat every shard."""
         self.folder, self.shards, self._verifies = folder, shards, verify
         self.starts: Indices = np.cumsum([0, *(shard.samples for shard in shards)], dtype=np.int64)
         """The number of each shard's first sample, then that of all samples."""
@@ -105,15 +104,14 @@ class SplitReader:
         ]
 
     def read_members(self, indices: Indices) -> dict[str, list[bytes]] | None:
-        """Return the contents of small samples by suffix, which is faster than `read`.
+        """Return the members of small, uniform samples by suffix, which is faster than `read`.
 
         Returns:
-            None for large ones; and once those of a batch have differed in their members, or one
-            was damaged; and where one cannot be read.
+            None if the samples are large or unreadable, or once a batch was irregular or corrupt.
 
         Raises:
-            IndexError: there is no such sample.
-            DataError: a shard cannot be opened, or the first sample is damaged; names it.
+            IndexError: There is no such sample.
+            DataError: A shard cannot be opened, or the first sample is corrupt.
         """
         if not (self._splits and len(indices)):
             return None

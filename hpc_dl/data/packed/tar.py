@@ -1,7 +1,7 @@
-"""Samples as WebDataset stores them: adjacent members ``KEY.SUFFIX`` of a ustar file.
+"""The WebDataset encoding: a sample is a run of adjacent members ``KEY.SUFFIX`` in a ustar file.
 
-The headers are made and parsed here because ``tarfile`` takes longer for one than reading a small
-sample does. They hold no time and no owner, so equal samples give equal bytes.
+Headers are built and parsed here, because ``tarfile`` needs longer for one than it takes to read a
+small sample. They contain no time or owner, so the encoding is deterministic.
 """
 
 import re
@@ -13,7 +13,7 @@ from typing import NamedTuple
 from hpc_dl.errors import DataError
 
 BLOCK = 512
-#: What a tar file ends with.
+#: The end-of-archive marker.
 END = bytes(2 * BLOCK)
 #: Bytes of the two fields of a header that hold a path.
 _NAME, _PREFIX = 100, 155
@@ -25,7 +25,7 @@ _TYPE_TO_PREFIX = (b"0" + bytes(100) + b"ustar\x0000").ljust(345 - 156, b"\0")
 _NAME_AND_SIZE = struct.Struct(f"{_NAME}s24x11s").unpack_from
 _DOT = ord(".")
 _MISPLACED = "its members do not end where the index says"
-#: Parts of a path that lead out of a folder, or that WebDataset takes for metadata.
+#: Parts of a path that lead out of a directory, or that WebDataset takes for metadata.
 _SPECIAL = re.compile(r"\.*|__.*__")
 
 
@@ -86,7 +86,7 @@ def _sum(data: bytes) -> int:
 
 
 def decode_sample(data: bytes, begin: int = 0, end: int | None = None) -> Sample:
-    """Return the sample that `encode_sample` has made ``data[begin:end]`` of.
+    """Decode the sample in ``data[begin:end]``; the inverse of `encode_sample`.
 
     Raises:
         ValueError: these bytes are no sample.
@@ -129,7 +129,7 @@ def split_members(samples: Iterable[bytes], suffixes: Sequence[str]) -> dict[str
 
 
 def read_sample(read: Callable[[int, int], bytes], begin: int, end: int) -> Sample:
-    """Return a sample of a file, whose members are read one by one: they need no copy then.
+    """Read a sample member by member, which avoids copying large members.
 
     Args:
         read: returns the bytes from one offset to another.

@@ -1,4 +1,4 @@
-"""Write samples as shards."""
+"""Writing of packed datasets and their shards."""
 
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -23,7 +23,7 @@ def shard_name(split: str, number: int) -> str:
 
 
 def write_shard(folder: Path, name: str, samples: Iterable[Sample]) -> Shard:
-    """Write ``name.tar`` and its index; each appears whole or not at all.
+    """Write ``name.tar`` and its index, each atomically.
 
     Keys are made valid. One that the sample before has, too, gets a number, as WebDataset would
     take the two for one sample.

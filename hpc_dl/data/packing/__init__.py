@@ -1,1 +1,1 @@
-"""``hpc-dl data pack``: read data sets as people have them, and write them as shards."""
+"""``hpc-dl data pack``: conversion of datasets in common formats to packed shards."""

@@ -1,6 +1,6 @@
 """Archives of a directory tree, which are extracted and then packed like that directory.
 
-WebDataset shards are archives too, but they are read as streams; see `tars`.
+WebDataset shards are archives too, but they are read as streams; see `readers.webdataset`.
 """
 
 import lzma

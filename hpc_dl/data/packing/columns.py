@@ -1,4 +1,4 @@
-"""The columns of a table: which are kept, which are labels, their types and their members."""
+"""Selection of a table's columns and labels, and inference of their types and classes."""
 
 import logging
 import re
@@ -33,26 +33,26 @@ _BARE = ("image", "class", "text", "tokens")
 
 
 class Found(NamedTuple):
-    """A column as a table has it."""
+    """A column as it was found in the source."""
 
     type: ColumnType
     classes: tuple[str, ...] = ()
-    """If the table names them."""
+    """The class names, if the source has any."""
     dtype: str | None = None
-    """Of an array."""
+    """The element type of an array column."""
     name: str | None = None
-    """A better one than it has."""
+    """A better name than the source's."""
     label: bool = False
     """Whether it is a label by the conventions of its format, like ``y`` next to ``x``."""
 
 
 class Field(NamedTuple):
-    """A column of a table that is packed."""
+    """A source column that is selected for packing."""
 
     source: str
     column: Column
     prefix: str
-    """Of its suffixes."""
+    """The prefix of its members' suffixes."""
     dtype: str | None
     by_name: bool = False
     """Whether its values are the names of classes, not their numbers."""
@@ -63,7 +63,7 @@ class Field(NamedTuple):
 
 
 def is_mask_name(name: str) -> bool:
-    """Tell whether a column of images holds masks, which must not be blended, label or not."""
+    """Return whether an image column's name indicates masks, which must not be interpolated."""
     return name.lower() in LABEL_NAMES or not _MASK_WORDS.isdisjoint(
         re.split(r"[\W_]", name.lower())
     )
@@ -109,7 +109,7 @@ def make_fields(
     values_of: Callable[[str], Collection[Any]],
     options: Options,
 ) -> list[Field]:
-    """Give the columns their suffixes and classes.
+    """Assign suffixes and class names to the selected columns.
 
     Args:
         found: the columns of the table.

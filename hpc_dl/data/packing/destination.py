@@ -1,8 +1,8 @@
-"""The folder that is written: who may write it, and what an earlier try has finished.
+"""The output directory of a pack: its lock, and the receipts that make packing resumable.
 
-Until the manifest is written, a hidden folder in it holds a lock, the arguments of the pack, and a
-receipt for each file that is complete. A receipt says what the file was made from, so a later try
-keeps exactly those files that it would make again.
+Until the manifest is written, a hidden subdirectory holds the lock, the arguments, and a receipt
+for each complete file. A receipt records the file's inputs, so a later attempt keeps exactly the
+files that it would reproduce.
 """
 
 import errno
@@ -38,12 +38,12 @@ _OURS = re.compile(
 
 
 class Receipt(NamedTuple):
-    """What a task has written."""
+    """The record of a shard that a task has completed."""
 
     made_from: str
     shard: Shard
     suffixes: Mapping[str, int]
-    """Those that occur, with the highest number in such a member: a class, perhaps. Else -1."""
+    """The suffixes that occur, each with its highest integer value (a possible class), or -1."""
     skipped: int
     reasons: list[str]
     """Why each was skipped."""
@@ -51,30 +51,30 @@ class Receipt(NamedTuple):
 
 
 def check_destination(source: Path, out: Path) -> None:
-    """Check that a pack may begin or go on in a folder.
+    """Check that a pack can start or resume in ``out``.
 
     Raises:
-        OptionError: one of it and the source lies in the other, or it holds something else.
+        OptionError: The source and ``out`` are nested, or ``out`` contains something else.
     """
     if source.is_dir() and out.resolve().is_relative_to(source.resolve()):
         raise OptionError(
-            f"{out} lies in the source {source}, and would become a part of it; give a folder "
+            f"{out} is inside the source {source}, and would become a part of it; give a directory "
             "outside"
         )
     if out.resolve() in source.resolve().parents and (out / UNFINISHED).exists():
-        raise OptionError(f"the source {source} lies in {out}; give a folder outside")
+        raise OptionError(f"the source {source} is inside {out}; give a directory outside")
     if os.path.lexists(out) and not out.is_dir():
-        raise OptionError(f"{out} exists and is no folder; give a new or an empty folder")
+        raise OptionError(f"{out} exists and is not a directory; give a new or an empty directory")
     names = sorted(set(os.listdir(out)) - {"lost+found"}) if out.exists() else []
     if names and not {MANIFEST, UNFINISHED} & set(names):
-        raise OptionError(f"{out} is not empty: it has {shortened(names)}; give a new folder")
+        raise OptionError(f"{out} is not empty: it has {shortened(names)}; give a new directory")
 
 
 @contextmanager
 def locked(out: Path) -> Iterator[int]:
-    """Make the folder and lock it; yield the lock's descriptor.
+    """Create and lock the output directory; yield the lock's file descriptor.
 
-    If an error comes before anything is complete, the folder is left as it was found.
+    If an error comes before anything is complete, the directory is left as it was found.
 
     Raises:
         DataError: another pack writes into it.
@@ -95,7 +95,7 @@ def locked(out: Path) -> Iterator[int]:
         raise
     finally:
         os.close(descriptor)
-    # Not before: NFS keeps an open file, and its folder. Another try may be removing it, too.
+    # Not before: NFS keeps an open file, and its directory. Another try may be removing it, too.
     shutil.rmtree(state, ignore_errors=True)
 
 
@@ -118,15 +118,17 @@ def _lock(out: Path) -> int:
             return descriptor
         os.close(descriptor)
         if time.monotonic() > end:
-            raise DataError(f"another pack is writing {out}; wait for it, or give another folder")
+            raise DataError(
+                f"another pack is writing {out}; wait for it, or give another directory"
+            )
         time.sleep(0.05)
 
 
 def record_arguments(out: Path, arguments: Mapping[str, Any]) -> None:
-    """Note what is being packed.
+    """Record the arguments of this pack.
 
     Raises:
-        OptionError: an earlier try has packed something else.
+        OptionError: An unfinished earlier attempt had other arguments.
     """
     state, given = out / UNFINISHED, json.loads(json.dumps(arguments, default=str))
     earlier = _read_json(state / _ARGUMENTS)
@@ -140,13 +142,13 @@ def record_arguments(out: Path, arguments: Mapping[str, Any]) -> None:
         ]
         raise OptionError(
             f"{out} holds another pack that is not complete: {'; '.join(differing)}. Give the same "
-            "arguments to resume it, or remove the folder"
+            "arguments to resume it, or remove the directory"
         )
     replace_file(state / _ARGUMENTS, [json.dumps(given).encode()])
 
 
 def write_receipt(out: Path, receipt: Receipt) -> None:
-    """Note that a shard is complete."""
+    """Record that a shard is complete."""
     stored = {**receipt._asdict(), "shard": asdict(receipt.shard)}
     name = receipt.shard.path.removesuffix(".tar")
     replace_file(_receipt_path(out, name), [json.dumps(stored).encode()], durable=False)
@@ -165,7 +167,7 @@ def read_receipt(out: Path, folder: Path, name: str) -> Receipt | None:
 
 
 def remove_receipt(out: Path, name: str) -> None:
-    """Forget a shard, before it is written again."""
+    """Invalidate a shard before it is rewritten."""
     _receipt_path(out, name).unlink(missing_ok=True)
 
 

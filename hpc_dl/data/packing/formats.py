@@ -71,7 +71,7 @@ def detect_format(source: Path, tokenized: bool, listed: Sequence[str] | None = 
     if _zarr_stores(source, listed):
         return "zarr"
     if not listed:
-        raise DataError(f"{source} is empty; give the folder or the file with the data")
+        raise DataError(f"{source} is empty; give the directory or the file with the data")
     tables = {str(format_of(table)): table for table in _label_tables(source, listed)}
     if len(tables) > 1:
         choices = ", ".join(f"--format {kind} for {table}" for kind, table in tables.items())
@@ -125,7 +125,7 @@ def find_files(source: Path, format: str, listed: Sequence[str] | None = None) -
     if not found:
         raise DataError(
             f"{source} has no files that end with {shortened(FILE_ENDINGS[format])}, but "
-            f"{_endings(files) or 'none at all'}; give another folder, a file, or another --format"
+            f"{_endings(files) or 'none at all'}; give another path or another --format"
         )
     return found
 

@@ -1,4 +1,4 @@
-"""What can be chosen when a data set is packed."""
+"""The options of ``hpc-dl data pack``, and their validation for each source format."""
 
 import codecs
 from collections.abc import Iterable
@@ -69,10 +69,10 @@ class Options:
         return f"Options({', '.join(shown)})"
 
     def check(self, format: str) -> None:
-        """Check that all that was chosen has an effect on a source of this format.
+        """Check that every option that was set is valid and applies to ``format``.
 
         Raises:
-            OptionError: it has not, or a value is not allowed.
+            OptionError: An option is invalid or would have no effect.
         """
         if format not in FORMATS:
             raise OptionError.unknown("format", format, FORMATS)
@@ -106,7 +106,7 @@ class Options:
 
 
 def flag(name: str) -> str:
-    """Return a field of `Options` as it is typed."""
+    """Return the command-line flag for a field of `Options`."""
     return "--" + name.replace("_", "-")
 
 
@@ -123,7 +123,7 @@ def named_types(given: Iterable[str]) -> dict[str, ColumnType | None]:
 
 
 def unknown_column(name: str, known: Iterable[str]) -> OptionError:
-    """Return the error for a ``NAME`` or ``NAME:TYPE`` that is no column."""
+    """Return the error for a ``NAME`` or ``NAME:TYPE`` that is not a column."""
     known = list(known)
     column, _, kind = name.rpartition(":")
     if column in known:

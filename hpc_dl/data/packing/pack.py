@@ -1,7 +1,7 @@
-"""Pack a source: plan, convert its parts, mix them if need be, and write the manifest.
+"""The packing pipeline: plan, convert the source's parts, shuffle them, and write the manifest.
 
-Every file is a pure function of the source and the options, whoever writes it and when. So the
-number of workers and the number of tries have no effect on the result.
+Every output file is a pure function of the source and the options, so the result does not depend on
+the number of workers or attempts.
 """
 
 import errno
@@ -79,16 +79,16 @@ _TABLE_READERS = {
 _NESTING = 2
 #: A dry run extracts archives of at most this many bytes, into a temporary directory.
 _DRY_RUN_BYTES = 200_000_000
-#: So many parts are tried, for so many seconds each, and for one part in this many of their bytes.
+#: The trial converts this many parts, each for this many seconds or 1/_SHARE of its bytes.
 _TRIED, _SECONDS, _SHARE = 3, 0.3, 10
 #: Samples that are tried of a part, however slow they are.
 _FEWEST = 8
-#: What is assumed of the disk, in bytes a second, and of mixing, in seconds a sample.
+#: The assumed disk bandwidth in bytes/s, and shuffling cost in s/sample.
 _DISK, _MIXING = 500e6, 15e-6
 
 
 class Estimate(NamedTuple):
-    """What a pack will write, and what is left to do."""
+    """The estimated size of a pack, and the remaining work."""
 
     samples: int
     bytes: int
@@ -99,12 +99,12 @@ class Estimate(NamedTuple):
     tasks: int
 
     def seconds(self, workers: int) -> float:
-        """Return the time that so many workers need."""
+        """Return the estimated time with this many workers."""
         return self.processor_seconds / max(1, min(workers, self.tasks)) + self.disk_seconds
 
 
 class PackPlan(NamedTuple):
-    """What a pack is about to do."""
+    """A summary of a pack, which is announced before it starts."""
 
     format: str
     splits: Sequence[str]
@@ -113,7 +113,7 @@ class PackPlan(NamedTuple):
     estimate: Estimate
     workers: int
     free: int
-    """Bytes on the disk."""
+    """The free disk space, in bytes."""
 
 
 def pack(
@@ -126,25 +126,26 @@ def pack(
     skip_broken: bool = False,
     dry_run: bool = False,
 ) -> Manifest | None:
-    """Pack a data set, or resume its pack; if it is complete, do nothing.
+    """Pack a dataset, or resume packing it. If ``out`` is complete, do nothing.
 
     Args:
-        source: a file or a folder.
-        out: the folder to write.
-        options: what is written; None: the defaults.
-        workers: how many there are, and who is told of their progress; None: this process.
-        announce: is called before anything is written.
-        skip_broken: leave out any number of samples that are broken, not only a few.
-        dry_run: end after ``announce``, and return None.
+        source: A file or directory.
+        out: The output directory.
+        options: The packing options, or None for the defaults.
+        workers: The worker processes and the progress callback. By default, this process works
+            alone.
+        announce: Called with the plan before anything is written.
+        skip_broken: Skip any number of corrupt samples, not only a few.
+        dry_run: Return None after ``announce``.
 
     Raises:
-        DataError: the source cannot be read, or ``out`` cannot be written.
-        OptionError: an option does not fit the source, or ``out`` holds something else.
+        DataError: The source cannot be read, or ``out`` cannot be written.
+        OptionError: An option does not fit the source, or ``out`` contains something else.
     """
     options, workers = options or Options(), workers or Workers()
     if not source.is_dir() and not source.is_file():
-        state = "is no regular file" if source.exists() else "does not exist"
-        raise DataError(f"{source} {state}; give the folder or the file with the data")
+        state = "is not a regular file" if source.exists() else "does not exist"
+        raise DataError(f"{source} {state}; give the directory or the file with the data")
     source = Path(os.path.abspath(source))  # a later try may have another working directory
     options = replace(options, masks=options.masks and Path(os.path.abspath(options.masks)))
     with _writing(out):
@@ -311,7 +312,7 @@ class _Pack:
         else:
             source = self._open_table(format, find_files(path, format, self.listed))
         if not source.parts:
-            raise DataError(f"{path} has no samples; give the folder or file with the data")
+            raise DataError(f"{path} has no samples; give the directory or file with the data")
         return source
 
     def _open_table(self, format: str, files: Sequence[str]) -> Source:
@@ -360,14 +361,14 @@ class _Pack:
         manifest = read_manifest(self.out)
         if manifest.details.get("fingerprint") != fingerprint:
             raise OptionError(
-                f"{self.out} holds a packed data set already, of another source, of this one "
-                "before it changed, or with other options; remove the folder, or give another"
+                f"{self.out} holds a packed dataset already, of another source, of this one "
+                "before it changed, or with other options; remove the directory, or give another"
             )
         log.info("%s is packed already", self.out)
         return manifest
 
     def _kept(self, tasks: Sequence[Conversion]) -> dict[str, Receipt]:
-        """Return the receipts of earlier tries that still hold."""
+        """Return the receipts of earlier attempts that are still valid."""
         found = [(t, destination.read_receipt(self.out, t.folder, t.name)) for t in tasks]
         kept = {task.name: r for task, r in found if r and r.made_from == task.made_from}
         if changed := sum(receipt is not None for _, receipt in found) - len(kept):
@@ -407,26 +408,25 @@ class _Pack:
 
 @contextmanager
 def _writing(out: Path) -> Iterator[None]:
-    """Name the cause if the folder cannot be written; readers name theirs themselves."""
+    """Convert an ``OSError`` into an error about ``out``; readers report their own errors."""
     try:
         yield
     except OSError as error:
         full = error.errno in (errno.ENOSPC, errno.EDQUOT)
         advice = "free some space and run the command again: it resumes" if full else (
-            "give a folder that you may write"
+            "give a directory that you may write"
         )  # fmt: skip
         raise DataError(f"{out}: cannot be written ({error.strerror}); {advice}") from error
 
 
 def estimate(source: Source, left: Sequence[SourcePart]) -> Estimate:
-    """Convert the first samples of some parts, write nothing, and extrapolate.
+    """Estimate size and time by converting the first samples of a few parts, without writing.
 
     Args:
-        source: all that is packed.
-        left: its parts that no earlier try has written.
+        left: The parts that no earlier attempt has written.
 
     Raises:
-        DataError: these samples cannot be packed.
+        DataError: These samples cannot be packed.
     """
     parts = source.parts
     samples = size = read = 0

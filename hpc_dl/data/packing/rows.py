@@ -32,7 +32,7 @@ class Row(NamedTuple):
 
     path: str
     number: int
-    """Of its line or row in the file, from 1."""
+    """The 1-based line or row number in the file."""
     values: Mapping[str, Any] | Skipped
     done: int
     """See `Item`."""
@@ -45,7 +45,7 @@ class Row(NamedTuple):
 
 @dataclass(frozen=True)
 class RowConverter:
-    """How the rows of a table become samples."""
+    """Converts the rows of a table to samples."""
 
     fields: Sequence[Field]
     options: Options
@@ -61,7 +61,7 @@ class RowConverter:
         )
 
     def source(self, parts: Sequence[SourcePart]) -> Source:
-        """Return the source that some parts of the table make."""
+        """Return the `Source` that consists of these parts of the table."""
         details = self.tokenizer.details(self.options) if self.tokenizer else {}
         if self.joined is not None:
             return Source([TOKENS], parts, details={**details, "length": self.options.length})

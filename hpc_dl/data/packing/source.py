@@ -1,4 +1,7 @@
-"""What the readers of all formats return: a source, in parts that workers read independently."""
+"""The interface of the readers: a `Source`, in parts that workers read independently.
+
+Readers report whatever they do not pack with `leave_out`, so that the summary can list it.
+"""
 
 import importlib
 import os
@@ -32,7 +35,7 @@ class Skipped(NamedTuple):
     """A sample that is left out."""
 
     reason: str
-    """Names the file."""
+    """The reason, including the file's name."""
 
 
 #: A sample, and the bytes of its part that have been read with it and before it.
@@ -53,20 +56,20 @@ class SourcePart(NamedTuple):
     read: Reader
     bytes: int
     files: Sequence[str]
-    """All that it reads."""
+    """All files that the part reads."""
     state: str
     """`digest_of` the states of these files when the pack began."""
 
 
 @dataclass(frozen=True)
 class Source:
-    """A data set that is to be packed."""
+    """A dataset to be packed."""
 
     columns: Sequence[Column]
-    """With all suffixes that may occur."""
+    """The columns, with every suffix that may occur."""
     parts: Sequence[SourcePart]
     parts_are_shards: bool = False
-    """Whether the samples are in their final order already, as where any of them can be read."""
+    """Whether the parts are already in their final order, as for sources with random access."""
     details: Mapping[str, Any] = field(default_factory=dict)
     column_of: Callable[[str], Column] | None = None
     """For sources whose columns show only when they are read: the column of a suffix."""
@@ -75,7 +78,7 @@ class Source:
 
 
 def file_state(path: str | os.PathLike[str]) -> FileState:
-    """Return what tells whether a file has changed."""
+    """Return a file's size and modification time, to detect changes."""
     try:
         state = os.stat(path)
     except (OSError, ValueError):  # reading it reports the cause
@@ -110,12 +113,11 @@ def make_part(split: str, read: Reader, size: int, files: Iterable[str]) -> Sour
 
 
 def deal(samples: int, size: float, options: Options) -> list[NDArray[np.int64]]:
-    """Return the numbers of the samples of each shard: equally many, and shuffled if so chosen.
+    """Assign a split's samples evenly to shards, shuffled unless the options say otherwise.
 
     Args:
-        samples: how many a split has.
-        size: their bytes in shards.
-        options: with the size of a shard, and the seed.
+        samples: The number of samples.
+        size: Their total size in bytes, once packed.
     """
     order = permutation(samples, options.seed) if options.shuffle else np.arange(samples)
     shards = min(samples, max(1, ceil(size / options.shard_size)))
@@ -123,7 +125,7 @@ def deal(samples: int, size: float, options: Options) -> list[NDArray[np.int64]]
 
 
 def grouped(pieces: Iterable[T], size: Callable[[T], int], most: int) -> Iterator[list[T]]:
-    """Yield adjacent pieces, as many as make ``most`` bytes."""
+    """Group consecutive pieces into lists of at least ``most`` bytes, except for the last."""
     group, total = list[T](), 0
     for piece in pieces:
         group.append(piece)

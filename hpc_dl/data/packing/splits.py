@@ -29,7 +29,7 @@ def by_split(
     Files without such a name are ``train``; if others are named so, they are ``other``.
 
     Args:
-        source: the folder of the files, or the only one.
+        source: the directory of the files, or the only one.
         files: their paths.
         forced: the split of all.
         by_majority: if most bytes have no such name, all is ``train``. For documents, whose names
@@ -62,12 +62,12 @@ def by_split(
 
 
 def split_order(name: str) -> tuple[int, str]:
-    """Sort splits as they are used."""
+    """Return a sort key for the order train, val, test, others."""
     return {"train": 0, "val": 1, "test": 2}.get(name, 3), name
 
 
 def split_in(name: str) -> str | None:
-    """Return the split that a word in the name of a file or a folder tells; the last one counts.
+    """Return the split that a word in a file or directory name specifies; the last one wins.
 
     >>> split_in("val2017"), split_in("split=train"), split_in("contest")
     ('val', 'train', None)
@@ -151,12 +151,12 @@ def _split_of(path: str) -> str | None:
 
 
 def _warn_of_configurations(root: Path, files: Sequence[str]) -> None:
-    """Name folders that each have splits: on Hugging Face's hub these are different data sets."""
+    """Warn if several directories have splits: on the Hugging Face Hub, each is a dataset."""
     paths = (os.path.relpath(file, root).partition(os.sep) for file in files)
     folders = {top for top, _, below in paths if _split_of(below) and not split_in(top)}
     if len(folders) > 1:
         log.warning(
-            "the folders %s are packed as one data set; if they are different ones, such as "
+            "the directories %s are packed as one dataset; if they are different ones, such as "
             "languages or versions, give one of them as the source",
             shortened(sorted(folders)),
         )

@@ -1,4 +1,4 @@
-"""What is known only when all samples are converted: the columns, and what was left out."""
+"""The summary after conversion: the final columns, and the reports of what was left out."""
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
@@ -60,7 +60,7 @@ def omissions_file(omitted: Iterable[Omission], receipts: Iterable[Receipt]) -> 
 
 
 def skipped_samples(receipts: Sequence[Receipt], any_number: bool) -> dict[str, Any]:
-    """Warn of the samples that were left out, and return what the manifest says about them.
+    """Warn about skipped samples, and return their entry in the manifest.
 
     Raises:
         DataError: there are too many, or there are no others.
@@ -69,7 +69,7 @@ def skipped_samples(receipts: Sequence[Receipt], any_number: bool) -> dict[str, 
     total = skipped + sum(receipt.shard.samples for receipt in receipts)
     reasons = [reason for receipt in receipts for reason in receipt.reasons][:_REASONS]
     if not total:
-        raise DataError("the source has no samples; give the folder or the file with the data")
+        raise DataError("the source has no samples; give the directory or the file with the data")
     for reason in reasons[:_SHOWN]:
         log.warning("left out %s", reason)
     if skipped == total:
@@ -110,7 +110,7 @@ def _classes(column: Column, count: int) -> tuple[str, ...]:
     if count > (len(column.classes) or MOST_CLASSES):
         raise DataError(
             f"the column {column.name} has the class {count - 1}, but {len(column.classes)} "
-            "classes have names, which count from 0; remove the folder, and pack with more "
+            "classes have names, which count from 0; remove the directory, and pack with more "
             f"--class-names or with --label {column.name}:integer"
         )
     return column.classes or tuple(map(str, range(count)))

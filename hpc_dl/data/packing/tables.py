@@ -1,4 +1,7 @@
-"""Turn a table of any format into a source: choose its columns, splits and parts."""
+"""Conversion of a table of any format to a `Source`: its columns, splits and parts.
+
+Columns may refer to files, as in ``metadata.csv`` and in label files next to images.
+"""
 
 import io
 import logging
@@ -704,7 +707,7 @@ def _chunk_parts(
 def _resolve(table: Table, references: Sequence[Reference], index: FileIndex) -> list[list[Row]]:
     """Return the rows of each chunk, with the paths of the files that they refer to.
 
-    They are held in memory, like the listing of an image folder, so that parts can be sized by
+    They are held in memory, like the listing of an image directory, so that parts can be sized by
     the files and not by the table.
     """
     chunks = []

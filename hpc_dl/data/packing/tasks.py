@@ -1,4 +1,4 @@
-"""What workers do: write a part of a source as a shard, and mix such shards into the final ones."""
+"""The workers' tasks: convert a part of the source to a shard, and shuffle the results."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -19,7 +19,7 @@ from hpc_dl.errors import DataError
 
 
 class Conversion(NamedTuple):
-    """A part, and where it is written."""
+    """The task of converting one part of the source."""
 
     out: Path
     folder: Path
@@ -65,7 +65,7 @@ def convert(task: Conversion, report: Report) -> Receipt:
 
 
 class Places:
-    """Where the samples of a split lie after their conversion: 16 bytes for each."""
+    """The locations of a split's converted samples, at 16 bytes per sample."""
 
     def __init__(self, out: Path, shards: Sequence[Shard]):
         """Read the indexes of the converted parts."""
@@ -81,7 +81,7 @@ class Places:
         return int(np.diff(self._spans[numbers]).sum())
 
     def find(self, numbers: NDArray[np.int64]) -> list[tuple[Shard, NDArray[np.int64]]]:
-        """Return for each shard that has some of these samples: their places, begins and ends."""
+        """Return each shard with some of these samples, and their positions and byte ranges."""
         places = np.argsort(numbers)
         rows = np.column_stack([places, self._spans[numbers[places]].astype(np.int64)])
         owners = np.searchsorted(self._firsts, numbers[places], "right") - 1
@@ -91,7 +91,7 @@ class Places:
 
 
 class Mixture(NamedTuple):
-    """A final shard, and where its samples lie."""
+    """The task of assembling one final shard from converted samples."""
 
     out: Path
     name: str
@@ -100,7 +100,7 @@ class Mixture(NamedTuple):
 
 
 def mix(task: Mixture, report: Report) -> Receipt:
-    """Collect the samples of a shard, each file from its begin to its end, and write them."""
+    """Read a final shard's samples, sequentially within each file, and write the shard."""
     found, done = dict[int, Sample](), 0
     for shard, rows in task.pieces:
         # An index with only the wanted samples, and the gaps between them.

@@ -1,4 +1,7 @@
-"""The members of a sample: images that are checked and resized, arrays, and no pickles."""
+"""Validation and encoding of sample values: images, arrays and files. Pickles are refused.
+
+Images that 8-bit RGB cannot hold (stacks, floats, 16 bits, many bands) are stored as arrays.
+"""
 
 import io
 import logging
@@ -45,7 +48,7 @@ _SAMPLED = 32
 
 
 class BrokenSampleError(DataError):
-    """One sample cannot be packed, and the others can."""
+    """A single sample cannot be packed; the others are unaffected."""
 
 
 def too_large(where: str, size: int | None, options: Options) -> str:
@@ -68,7 +71,7 @@ def naming_memory_errors(where: str) -> Iterator[None]:
 
 
 def is_image(content: bytes) -> bool:
-    """Tell whether some bytes begin as an image does."""
+    """Return whether the bytes start like an image file."""
     require_pillow()
     from PIL import Image
 
@@ -152,7 +155,7 @@ def _ending(image: "Image.Image") -> str:
 
 
 def _is_turned(image: "Image.Image") -> bool:
-    """Tell whether width and height change places when an image is turned upright."""
+    """Return whether the EXIF orientation swaps width and height."""
     if image.format == "TIFF":  # Pillow does it by itself
         return False
     try:
@@ -170,12 +173,12 @@ def _shrink(image: "Image.Image", content: bytes, scale: float, mask: bool) -> "
     shrunk = whole.resize(size, _BICUBIC, reducing_gap=3.0)
     grey = image.mode in ("1", "L", "I", "F") or image.mode.startswith("I;16")
     shrunk = shrunk.convert("L") if grey else shrunk
-    shrunk.info.clear()  # of the original, such as a profile for CMYK or a transparent colour
+    shrunk.info.clear()  # Drop the original's metadata, such as a CMYK profile.
     return shrunk
 
 
 def _save(image: "Image.Image", ending: str, quality: int, mask: bool) -> tuple[str, bytes]:
-    """Encode an image: lossy only if it was so before, and no mask."""
+    """Encode an image, lossily only if the original was lossy and it is not a mask."""
     file = io.BytesIO()
     if ending in ("jpg", "webp", "avif") and not mask:
         image.save(file, "JPEG" if ending == "jpg" else ending.upper(), quality=quality)

@@ -1,4 +1,4 @@
-"""Run tasks in processes that end with this one, and follow their progress.
+"""A process pool with progress reports, whose workers exit with their parent.
 
 The pools of the standard library report no progress, and those that spawn leave semaphores in
 /dev/shm when they are killed.
@@ -31,11 +31,11 @@ _INTERVAL = 0.2
 
 @dataclass(frozen=True)
 class Workers:
-    """Processes for tasks."""
+    """The configuration of the worker processes."""
 
     count: int = 1
     always: bool = False
-    """Start them also for work that is done sooner than they are started."""
+    """Start processes even for work that takes less time than starting them."""
     progress: Progress = lambda stage, done, total: None
     lock: int | None = None
     """The descriptor of a lock that must be held as long as any of them lives."""
@@ -48,17 +48,17 @@ class Workers:
         sizes: Sequence[int],
         large: bool,
     ) -> Generator[tuple[int, R], None, None]:
-        """Yield the number and the result of each task, as they are done.
+        """Run tasks, and yield each one's index and result in order of completion.
 
         Args:
-            stage: names the work in the progress.
-            function: of a module, so that it can be pickled.
-            tasks: are taken one at a time.
-            sizes: the bytes of each task.
-            large: whether it pays to start processes.
+            stage: The name to show in the progress bar.
+            function: A module-level function, so that it can be pickled.
+            tasks: The tasks, which are consumed lazily.
+            sizes: The size of each task in bytes.
+            large: Whether the work is worth starting processes for.
 
         Raises:
-            DataError: a worker has died. Errors of this package and of the system are passed on.
+            DataError: A worker died. hpc_dl errors and ``OSError`` from workers are re-raised.
         """
         done, total, finished = dict[int, int](), sum(sizes), 0
 

@@ -1,4 +1,7 @@
-"""How many samples of a step each rank has, and which."""
+"""The split of each global batch among the ranks: evenly, or by speed within the user's limits.
+
+``ShardedSampler(balance="speed:multiple_of=8,largest=96")`` is parsed into a `Balance`.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, fields
@@ -12,18 +15,18 @@ from hpc_dl.data.images import Indices
 from hpc_dl.data.sampling.order import Remainder, count_shared
 from hpc_dl.errors import OptionError
 
-#: The samples of each rank in a step; (): all have equally many.
+#: The batch size of each rank, or () for an even split.
 Shares = tuple[int, ...]
 
 
 @dataclass(frozen=True)
 class Balance:
-    """Limits of what a rank gets of a step.
+    """Limits on the per-rank batch sizes under ``balance="speed"``.
 
     Args:
-        multiple_of: each rank has a multiple of so many samples, which suit its processor.
-        smallest: the fewest samples of a rank.
-        largest: the most samples of a rank, which its memory holds; 0: any number.
+        multiple_of: Every batch size is a multiple of this, to suit the hardware.
+        smallest: The minimum batch size.
+        largest: The maximum batch size that fits in memory, or 0 for no limit.
     """
 
     multiple_of: int = 1
@@ -44,18 +47,18 @@ class Balance:
 
     @property
     def _least(self) -> int:
-        """The fewest multiples of a rank."""
+        """The minimum batch size, in units of ``multiple_of``."""
         return -(-self.smallest // self.multiple_of)
 
     def _most(self, samples: int) -> int:
-        """Return the most multiples of a rank."""
+        """Return the maximum batch size, in units of ``multiple_of``."""
         return (min(self.largest, samples) if self.largest else samples) // self.multiple_of
 
     def check(self, samples: int, size: int) -> None:
-        """Check that ``size`` ranks can share a step of so many samples.
+        """Check that ``size`` ranks can split a global batch of ``samples``.
 
         Raises:
-            OptionError: they cannot within these limits.
+            OptionError: The limits cannot be met.
         """
         least, most = (n * self.multiple_of for n in (self._least, self._most(samples)))
         if samples % self.multiple_of:
@@ -79,13 +82,12 @@ class Balance:
     def divide(
         self, samples: int, speeds: NDArray[np.float64], fixed: float | NDArray[np.float64] = 0.0
     ) -> Shares:
-        """Return the shares with which the last rank is ready soonest.
+        """Return the batch sizes that minimize the slowest rank's step time.
 
         Args:
-            samples: of a step, as ``check`` has accepted.
-            speeds: of each rank, in samples per second.
-            fixed: beside its share, each rank needs as long in a step as for so many samples;
-                one number for all, or one for each.
+            samples: The global batch size, which `check` has accepted.
+            speeds: Each rank's throughput, in samples/s.
+            fixed: The fixed cost of a step, in samples: one number, or one per rank.
         """
         units, paces = samples // self.multiple_of, speeds / self.multiple_of
         least, most = self._least, self._most(samples)
@@ -104,14 +106,14 @@ class Balance:
                 enough, too_many = middle, ready
             else:
                 short, shares = middle, ready
-        # The few that are left go to those that are ready with them first.
+        # Give the remaining units to the ranks that would finish them first.
         order = np.argsort((shares + 1 + more) / paces, kind="stable")
         shares[order[shares[order] < most][: units - shares.sum()]] += 1
         return tuple((shares * self.multiple_of).tolist())
 
 
 def parse_balance(given: str | Balance | None) -> Balance | None:
-    """Return the balance that a user has named; None: all ranks have equally many samples.
+    """Parse the ``balance`` option. None means equal batch sizes.
 
     Raises:
         OptionError: an unknown name or option, or a bad value.
@@ -132,23 +134,24 @@ def parse_balance(given: str | Balance | None) -> Balance | None:
 
 @dataclass(frozen=True)
 class Division:
-    """Divides the samples that are left of an epoch into steps, and each step among the ranks."""
+    """Splits the rest of an epoch into global batches, and each of these among the ranks."""
 
     rank: int
     size: int
     per_step: int
-    """Samples that all ranks together have in a step."""
+    """The global batch size."""
     remainder: Remainder
     waits: bool = False
-    """Whether samples of a last step that are too few for all ranks wait for the next epoch; else
-    the last ranks have a batch less with ``remainder="uneven"``."""
+    """Whether a last batch with fewer samples than ranks is deferred to the next epoch. Otherwise,
+    with ``remainder="uneven"``, the highest ranks get one batch fewer.
+    """
     shares: Shares = ()
-    """Those of each rank; (): equally many."""
+    """The batch size of each rank, or () for an even split."""
     least: int = 1
-    """What each rank has at least in a last step that has fewer samples, if these suffice."""
+    """The minimum per-rank batch size in a short last step, if there are enough samples."""
 
     def shared(self, left: int) -> int:
-        """Return how many of the samples that are left the ranks get together."""
+        """Return how many of the ``left`` remaining samples are distributed."""
         left = max(0, left)
         # Only the last step has a remainder: the ranks need not divide a global batch.
         last = left % self.per_step
@@ -162,22 +165,22 @@ class Division:
         return whole + (last > rank)
 
     def own(self, samples: int) -> int:
-        """Return how many samples this rank has of those that the ranks get together."""
+        """Return this rank's share of ``samples`` distributed samples."""
         whole, last = divmod(samples, self.per_step)
         return whole * len(self.part(self.per_step)) + len(self.part(last))
 
     def part(self, samples: int, rank: int | None = None) -> range:
-        """Return which samples of a step a rank has, by their numbers in it.
+        """Return the positions of a rank's samples in a global batch.
 
         Args:
-            samples: of the step; the last of an epoch may have fewer than others.
-            rank: None: this one.
+            samples: The size of the global batch, which may be smaller at the end of an epoch.
+            rank: Defaults to this rank.
         """
         rank = self.rank if rank is None else rank
         spare = samples - self.least * self.size
         if not self.shares or spare < 0:
             return range(rank, samples, self.size)
-        # Each has the least; of the others as large a part as of a whole step.
+        # Each rank gets the minimum; the rest is split in the proportions of a full step.
         whole = self.per_step - self.least * self.size
         ends = (sum(self.shares[:end]) - self.least * end for end in (rank, rank + 1))
         first, last = (spare * end // max(1, whole) for end in ends)
@@ -192,12 +195,7 @@ class Division:
         return each + (np.arange(self.size, dtype=np.int64) < rest)
 
     def batches(self, samples: Indices, start: int) -> Iterator[Indices]:
-        """Yield the batches of this rank.
-
-        Args:
-            samples: of the epoch, in their order.
-            start: the first that is left.
-        """
+        """Yield this rank's batches of the epoch order ``samples``, from position ``start``."""
         end = start + self.shared(len(samples) - start)
         for first in range(start, end, self.per_step):
             batch = self.batch(samples, first, end)
@@ -205,11 +203,7 @@ class Division:
                 yield batch
 
     def batch(self, samples: Indices, first: int, end: int) -> Indices:
-        """Return what this rank has of the step that begins with the sample ``first``.
-
-        Args:
-            end: that of the samples which the ranks get together.
-        """
+        """Return this rank's share of the global batch at ``first``; the epoch ends at ``end``."""
         own = self.part(min(self.per_step, end - first))
         numbers = np.arange(first + own.start, first + own.stop, own.step)
         return samples[numbers % max(1, len(samples))]  # with "pad" the order begins again

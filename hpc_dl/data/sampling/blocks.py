@@ -1,10 +1,10 @@
-"""An order of an epoch in which each node reads its own shards, in blocks.
+"""Block shuffling: an epoch order in which each node reads its own shards, block by block.
 
-The shards are shuffled, and cut into one run for each node. A node takes the blocks of its run in a
-random order, and mixes the samples of a sliding window of them. The nodes' samples are then put
-at those places of the epoch's order that their ranks take, so that a position in the epoch is one
-number, as without blocks. When the ranks change, what is left is assigned anew; the list of these
-assignments gives the order again.
+The shards are shuffled and cut into one run per node. A node visits its blocks in random order, and
+shuffles the samples within a sliding window. The nodes' samples are then interleaved at the
+positions that their ranks consume, so a position in the epoch is still a single number. After a
+membership change the remaining samples are reassigned; the list of assignments reproduces the
+order.
 """
 
 import hashlib
@@ -65,7 +65,7 @@ class Blocks:
         if sum(self.shards) != samples:
             raise OptionError(
                 f"the shards of blocks= have {sum(self.shards)} samples, and the sampler "
-                f"{samples}; give it the blocks of its own data set"
+                f"{samples}; give it the blocks of its own dataset"
             )
         if isinstance(self.nodes, Sequence) and len(self.nodes) != size:
             raise OptionError(
@@ -75,7 +75,7 @@ class Blocks:
     def nodes_of(self, members: Iterable[int]) -> tuple[int, ...]:
         """Return the node index of each rank. Nodes are numbered from 0 in rank order."""
         nodes, numbers = self.nodes, dict[Hashable, int]()
-        if isinstance(nodes, Sequence):  # A rank that has joined later is a node of its own.
+        if isinstance(nodes, Sequence):  # A rank that was admitted later counts as its own node.
             names = [nodes[m] if 0 <= m < len(nodes) else ("member", m) for m in members]
         else:
             names = [m if nodes is None else nodes(m) for m in members]
@@ -94,14 +94,14 @@ class BlockOrder:
 
     @cached_property
     def digest(self) -> str:
-        """What the order depends on, besides ``Order.identity`` and the assignments."""
+        """A hash of the shard layout, on which the order depends."""
         facts = [*map(int, self.blocks.shards), self._order.length, self.blocks.checksum]
         return hashlib.sha256(repr(facts).encode()).hexdigest()[:16]
 
     def assigned(
         self, segment: EpochSegment, consumed: int, members: Sequence[int], per_step: int
     ) -> EpochSegment:
-        """Return a segment whose samples, after the consumed ones, suit the nodes of some ranks."""
+        """Return a segment whose remaining samples are assigned to the nodes of ``members``."""
         left = segment.after(consumed)
         earlier = tuple(a for a in segment.assignments if a.start < left.rest)
         nodes = self.blocks.nodes_of(members)
@@ -147,12 +147,7 @@ class BlockOrder:
             taken[node] += 1
 
     def _by_node(self, left: Indices, ends: Indices, epoch: int, assignment: Assignment) -> Indices:
-        """Return the samples of one node after the other, each in the order of its steps.
-
-        Args:
-            left: the samples, sorted.
-            ends: where those of each node end in the result.
-        """
+        """Shuffle the sorted samples ``left`` within each node; ``ends`` delimits the nodes."""
         shuffle, seed = self._order.shuffle, self._order.seed
         if not shuffle or not len(left):
             return left.copy()
@@ -193,7 +188,7 @@ class BlockOrder:
         firsts, lengths = firsts[:-1], np.diff(firsts)
         if assignment.fixed:
             return firsts, lengths
-        # The same after each change of the ranks, so that nodes keep shards that they have cached.
+        # Independent of the membership, so that nodes keep the shards that they have cached.
         keys = random_bits(Purpose.SHARDS, self._order.seed, epoch).random_raw(len(shard_ends))
         shard = np.searchsorted(shard_ends, left[firsts], "right")
         order = np.argsort(np.asarray(keys)[shard], kind="stable")

@@ -1,9 +1,8 @@
-"""The order of an epoch's samples, and the part of it that each rank gets.
+"""The sample order of an epoch, and each rank's shard of it.
 
-The order is the same on every rank and machine, and no rank keeps a state: random numbers are
-addressed by their purpose, seed and epoch. The bits come from Philox, whose stream NumPy guarantees
-not to change; the methods of ``numpy.random.Generator`` carry no such promise, so only its raw bits
-are used for orders.
+The order is stateless and identical on every rank and machine: random numbers are addressed by
+purpose, seed and epoch. Orders use only the raw bits of Philox, whose stream NumPy guarantees to be
+stable; the methods of ``numpy.random.Generator`` have no such guarantee.
 """
 
 import hashlib
@@ -18,7 +17,7 @@ from numpy.typing import NDArray
 
 from hpc_dl.errors import OptionError
 
-#: What happens to the ``n % size`` samples that are left when all ranks have equally many.
+#: The policy for the ``n % size`` samples that do not divide evenly.
 Remainder = Literal["drop", "pad", "uneven"]
 Weights = NDArray[np.float64]
 #: atanh(s) / s as a polynomial in s * s, highest power first: exact to a double for s <= 1/3.
@@ -81,7 +80,7 @@ def check_shard(caller: str, n: int, rank: int, size: int, remainder: Remainder)
 
 
 def count_shared(left: int, size: int, remainder: Remainder) -> int:
-    """Return how many samples ``size`` ranks get together when ``left`` are left of an epoch."""
+    """Return how many of ``left`` remaining samples are distributed to ``size`` ranks."""
     if remainder == "drop":
         return left - left % size
     return left + -left % size if remainder == "pad" else left
@@ -104,18 +103,18 @@ def permutation(n: int, seed: int, epoch: int = 0) -> NDArray[np.int64]:
 
 @dataclass(frozen=True, eq=False)
 class Order:
-    """Which samples make up an epoch, and in which order; a pure function of seed and epoch.
+    """The samples of each epoch in training order, as a pure function of seed and epoch.
 
     Args:
-        samples: how many there are.
-        length: how many make up an epoch.
-        seed: the number that all epochs derive from.
-        shuffle: False: 0, 1, 2, ... in every epoch.
-        weights: (samples,), how often each is drawn, relative to the others; None: each once.
-        replacement: whether a sample that was drawn can be drawn again in the same epoch.
+        samples: The size of the dataset.
+        length: The number of samples per epoch.
+        seed: The seed of all epochs.
+        shuffle: If False, every epoch uses the order 0, 1, 2, ...
+        weights: Relative sampling weights of shape (samples,), or None to draw each sample once.
+        replacement: Whether weighted sampling draws with replacement.
 
     Raises:
-        OptionError: an epoch with more samples than can be drawn, or invalid weights.
+        OptionError: The weights are invalid, or ``length`` samples cannot be drawn.
     """
 
     samples: int
@@ -183,7 +182,7 @@ class Order:
         return drawn
 
     def _distinct(self, bits: np.random.Philox) -> NDArray[np.int64]:
-        """Draw one after the other in proportion to the weights of those that are left.
+        """Draw a weighted sample without replacement.
 
         Each sample gets an exponential time with its weight as the rate, and they are sorted by
         these times (Efraimidis and Spirakis, "Weighted random sampling with a reservoir", 2006).
@@ -196,13 +195,13 @@ class Order:
 
 
 def _uniform_numbers(bits: np.random.Philox, count: int) -> NDArray[np.float64]:
-    """Return numbers from 0 to below 1."""
+    """Return uniform random numbers in [0, 1)."""
     numbers: NDArray[np.uint64] = np.asarray(bits.random_raw(count), np.uint64) >> np.uint64(11)
     return numbers.astype(np.float64) * 2**-53
 
 
 def _exponential_times(bits: np.random.Philox, count: int) -> NDArray[np.float64]:
-    """Return -log(1 - u), u uniform, by operations that every processor rounds alike (IEEE 754).
+    """Return -log(1 - u) for uniform u, using only operations that IEEE 754 rounds exactly.
 
     NumPy's own logarithm differs in its last bit between processors, and so would the order.
     """
@@ -213,7 +212,7 @@ def _exponential_times(bits: np.random.Philox, count: int) -> NDArray[np.float64
 
 
 class Purpose(IntEnum):
-    """What random bits are used for; those of two purposes never overlap."""
+    """Selects an independent stream of random bits."""
 
     ORDER = 0
     AUGMENT = 1

@@ -1,4 +1,4 @@
-"""Divide each epoch's samples among the ranks, and resume in the middle of one."""
+"""`ShardedSampler`: a distributed sampler that resumes mid-epoch, on any world size."""
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -122,17 +122,17 @@ class ShardedSampler:
         self._begin_balance()
         self._position = Position(0, 0)
         self._block_order = None if blocks is None else BlockOrder(order, blocks)
-        self._numbers = tuple(range(division.size))  # of the ranks, by which `blocks` knows nodes
+        self._numbers = tuple(range(division.size))  # Member numbers, which `blocks` maps to nodes.
         self._segment = self._previous_segment = self._assigned(EpochSegment(0))
         self._in_batch = False  # a loop over count() is working on a batch
         self._epoch_end: Position | None = None  # its position, if that is the last of an epoch
         self._uncounted = 0  # batches yielded since a step was counted
-        self._members: tuple[int, ...] = ()  # the ranks, in a job that may lose and add some
-        self._unconfirmed: list[CountedStep] = []  # those since follow_members was called
+        self._members: tuple[int, ...] = ()  # Set only in an elastic job.
+        self._unconfirmed: list[CountedStep] = []  # Steps since the last `follow_members`.
         self._weight, self._was_read = 1.0, False
-        self._redistributed = False  # in the body of a loop, whose loader has to begin again
+        self._redistributed = False  # The running loop must restart its loader.
         self._looped = False  # steps are counted by count(), whose loop ends each epoch
-        self._all_have_batch = True  # the ranks that have fewer batches have one in this step, too
+        self._all_have_batch = True  # Whether every rank has a batch in this step.
         self._deferred: list[Callable[[], object]] = []  # called when the next loop begins
         self._before_batches: Callable[[], object] | None = None  # called when a loader begins
         self._warn_of_uneven_steps()
@@ -201,17 +201,17 @@ class ShardedSampler:
         return self._division.steps(left, self._division.rank)
 
     def _shared(self, consumed: int = 0) -> int:
-        """Return how many samples all ranks get of those that are left."""
+        """Return how many samples remain to be distributed after ``consumed``."""
         return self._division.shared(self._segment.count(self._order.length) - consumed)
 
     @property
     def _left(self) -> int:
-        """The samples that are left, also of those that are for no rank."""
+        """The number of remaining samples, including those that will be dropped."""
         return self._segment.count(self._order.length) - self._position.consumed
 
     @property
     def _whole_batches(self) -> int:
-        """The samples of an epoch that fill batches on all ranks."""
+        """The number of samples per epoch that fill complete global batches."""
         return self._order.length // self._division.per_step * self._division.per_step
 
     # --- reading batches ------------------------------------------------------------------
@@ -240,7 +240,7 @@ class ShardedSampler:
         return np.concatenate([NO_SAMPLES, *self._own_batches(epoch)])
 
     def _own_batches(self, epoch: int | None = None) -> Iterator[Indices]:
-        """Return an iterator over this rank's batches, as ``rest``."""
+        """Return an iterator over this rank's remaining batches; see `rest`."""
         segment, start = self._segment, self._position.consumed
         if epoch is not None and epoch != self.epoch:
             segment, start = self._assigned(EpochSegment(epoch)), 0
@@ -251,9 +251,9 @@ class ShardedSampler:
         return self._balanced_batches(self._shares, segment, samples, start)
 
     def _batches_to_read(self, epoch: int | None = None) -> Iterator[Indices]:
-        """Return the same for a loader, which is going to read them one after the other."""
+        """Return `_own_batches` for a loader, with read-ahead if the dataset supports it."""
         read_ahead = self._block_order and self._block_order.blocks.read_ahead
-        # With balance a batch has its size for good as soon as it is looked at.
+        # With balance, looking ahead would fix the batch sizes too early.
         if not read_ahead or self._shares is not None:
             return self._own_batches(epoch)
         return read_ahead(self._own_batches(epoch))
@@ -261,7 +261,7 @@ class ShardedSampler:
     def _balanced_batches(
         self, shares: SharesBySpeed, segment: EpochSegment, samples: Indices, start: int
     ) -> Iterator[Indices]:
-        """Yield batches of the sizes that are due when they are read."""
+        """Yield batches whose sizes are decided when they are read."""
         division = self._division
         end = start + division.shared(len(samples) - start)
         for first in range(start, end, division.per_step):
@@ -271,13 +271,13 @@ class ShardedSampler:
                 yield batch
 
     def _division_at(self, position: Position) -> Division:
-        """Return how the step that begins there is divided."""
+        """Return the split of the global batch at ``position``."""
         if self._shares is None:
             return self._division
         return replace(self._division, shares=self._shares.at(position))
 
     def _begin_balance(self) -> None:
-        """Begin with equal shares; all ranks call this before the same step."""
+        """Reset to equal batch sizes. Every rank must call it before the same step."""
         if self._balance is not None and self._division.size > 1:
             self._shares = SharesBySpeed(self._balance, self._division)
 
@@ -331,7 +331,7 @@ class ShardedSampler:
             )
         if self._members and isinstance(loader, Iterator):
             raise OptionError(
-                f"count({type(loader).__name__}): where ranks may be lost and join, the loader has "
+                f"count({type(loader).__name__}): in an elastic job, the loader may have "
                 "to begin again within an epoch; pass an object that can be iterated again, such "
                 "as a DataLoader, not an iterator"
             )
@@ -363,7 +363,7 @@ class ShardedSampler:
                 break
             if not self._was_read:
                 raise OptionError(
-                    "ranks were lost or have joined, and the loader has begun again without asking "
+                    "the membership has changed, and the loader has restarted without asking "
                     "its sampler which samples are left: give it sampler.batches, or call "
                     "sampler.rest() whenever it begins"
                 )
@@ -436,7 +436,7 @@ class ShardedSampler:
             self._begin(EpochSegment(epoch))
 
     def _move(self, epoch: int, consumed: int) -> None:
-        """Set the position; where no samples are left, to the begin of the next epoch."""
+        """Set the position, or start the next epoch if no samples are left."""
         self._uncounted = 0
         if consumed > 0 and not self._shared(consumed):
             self._position = Position(epoch, consumed)
@@ -445,7 +445,7 @@ class ShardedSampler:
             self._position = Position(epoch, consumed)
 
     def _end_epoch(self, epoch: int) -> None:
-        """Begin the next epoch, unless that has happened."""
+        """Start the epoch after ``epoch``, unless it has already started."""
         if epoch == self.epoch:
             left = NO_SAMPLES
             if self._division.waits and self._division.remainder == "uneven":
@@ -453,7 +453,7 @@ class ShardedSampler:
             self._begin(EpochSegment(epoch + 1, 0, left))
 
     def _begin(self, segment: EpochSegment, consumed: int = 0) -> None:
-        """Distribute other samples from here on; the caller may go on to skip ``consumed``."""
+        """Start distributing a new segment, of which the caller may skip ``consumed`` samples."""
         self._epoch_end = None
         self._previous_segment, self._segment = self._segment, self._assigned(segment, consumed)
         self._position = Position(segment.epoch, 0)
@@ -475,7 +475,7 @@ class ShardedSampler:
         division = self._division
         if self._global_batch or self._balance is not None:
             given = "global_batch=True" if self._global_batch else f"balance={self._balance}"
-            raise OptionError(f"{given} goes with an all-reduce, not with servers")
+            raise OptionError(f"{given} is supported only with an all-reduce, not with servers")
         within = self._position.consumed > self._segment.start
         segment = self._segment if within else self._previous_segment
         consumed = self._position.consumed - segment.start
@@ -520,7 +520,7 @@ class ShardedSampler:
                 self._members = self._numbers = present
                 self._division = replace(self._division, waits=True)
                 self._segment = self._assigned(self._segment, self._position.consumed)
-            return  # else its samples are those of other ranks than the job's
+            return  # Otherwise this sampler does not shard over the job's ranks.
         steps, unused = self._unconfirmed, set(before) - set(present) - set(trained or ())
         returned = NO_SAMPLES
         if unused:
@@ -534,7 +534,7 @@ class ShardedSampler:
         self._set_ranks(present.index(own), present)
         ended = steps[-1].segment.epoch if steps else self.epoch
         if ended < self.epoch and self._division.shared(len(returned)):
-            # That epoch goes on, also with the samples that were too few for all.
+            # That epoch continues, including the samples that had been deferred.
             left = np.concatenate([returned, self._segment.returned])
             self._begin(EpochSegment(ended, 0, left, ALL_USED))
         else:
@@ -561,7 +561,7 @@ class ShardedSampler:
         if self._uncounted > len(self.batches):
             raise OptionError(
                 f"{self._uncounted} batches were read and no step was counted, so the "
-                "sampler does not know how far the training is. Iterate over "
+                "sampler does not know the training's position. Iterate over "
                 "`sampler.count(loader)`, or call `sampler.advance()` after each step"
             )
         state = SamplerState(self._position, self._segment, self._looped)
@@ -604,21 +604,21 @@ class Batches:
         self._sampler = sampler
 
     def __len__(self) -> int:
-        """Return this rank's batches in a whole epoch."""
+        """Return the number of this rank's batches in a full epoch."""
         return self._sampler._own_steps
 
     @property
     def left(self) -> int:
-        """This rank's batches that are left of the epoch."""
+        """The number of this rank's remaining batches in the epoch."""
         division = self._sampler._division
         return division.steps(self._sampler._left, division.rank)
 
     def of(self, epoch: int) -> Iterator[Indices]:
-        """Return an iterator over those of an epoch that are left, as arrays."""
+        """Return an iterator over the remaining batches of ``epoch``, as arrays."""
         return self._sampler._batches_to_read(epoch)
 
     def __iter__(self) -> Iterator[list[int]]:
-        """Yield those that are left of the epoch."""
+        """Yield the remaining batches of the current epoch."""
         call, self._sampler._before_batches = self._sampler._before_batches, None
         if call is not None:
             call()

@@ -1,4 +1,4 @@
-"""Measure how fast each rank computes, and agree on shares of the steps by that."""
+"""Straggler mitigation: measure each rank's throughput, and agree on per-rank batch sizes."""
 
 import logging
 import threading
@@ -16,67 +16,69 @@ from hpc_dl.errors import OptionError
 
 log = logging.getLogger("hpc_dl")
 
-#: Steps from a change of the shares to the next exchange of speeds; then twice as many each time.
+#: The first and the longest interval between exchanges of speeds, in steps. It doubles after each
+#: exchange, and is reset when the batch sizes change.
 FIRST, MOST = 4, 96
 #: An exchange costs CPU time in proportion to the world size, so the shortest interval is ``FIRST``
 #: steps for every so many ranks.
 RANKS_PER_INTERVAL = 1024
-#: The interval only grows up to these seconds, as speeds change during a run; up to the second
-#: ones while ranks are equal, where an exchange of a few milliseconds gains nothing.
+#: The longest interval in seconds, because speeds drift. The second value applies while all ranks
+#: are equally fast, when an exchange of a few milliseconds gains nothing.
 SECONDS, EQUAL_SECONDS = 0.25, 4.0
-#: The part of a step that shares must save, compared with equal ones.
+#: The fraction of the step time that unequal batch sizes must save over equal ones.
 GAIN = 0.05
-#: What other shares must save beyond doubt, compared with the present: at two exchanges, or at one.
+#: The certain gain over the current sizes that justifies a change: if it is seen at two exchanges,
+#: or at one.
 SMALL_GAIN, LARGE_GAIN = 0.02, 0.2
-#: The same at one exchange, once ranks are known to be unequal.
+#: The gain required at a single exchange, once the ranks are known to be unequal.
 FURTHER_GAIN = 0.04
-#: The part of a step that takes as long with any share is at most that of so many equal shares.
-#: So a rank that is much slower gets fewer samples, also if that part was overestimated.
+#: An upper bound on a step's fixed cost, in mean batch sizes. It lets a much slower rank get fewer
+#: samples even if the fixed cost was overestimated.
 MOST_FIXED = 6
 
 
 def compute_clock() -> float:
-    """Return the seconds of this rank's own work in all steps, with its data, without waiting."""
+    """Return this rank's cumulative compute and data loading time, excluding waits for others."""
     times = clock.times()
     return times.compute + times.data
 
 
 class Row(NamedTuple):
-    """What a rank tells the others."""
+    """One rank's contribution to the exchange of speeds."""
 
     speed: float
-    """Samples per second of its own work: the median over some steps."""
+    """The median throughput over recent steps, in samples/s."""
     error: float
     """The uncertainty of the median."""
     epoch: float
-    """Of the last step whose samples its loader has read."""
+    """With ``consumed``, the position of the last batch that the loader has read."""
     consumed: float
 
 
 class Steps(NamedTuple):
-    """A step of each rank, as measured."""
+    """The measured batch size and step time of each rank."""
 
     samples: NDArray[np.float64]
     seconds: NDArray[np.float64]
     error: NDArray[np.float64]
-    """The uncertainty of the seconds, as a part of them."""
+    """The relative uncertainty of ``seconds``."""
 
     def longest(self, shares: ArrayLike, fixed: float, doubt: float = 0.0) -> float:
-        """Predict the seconds of the last rank with other shares.
+        """Predict the slowest rank's step time for other batch sizes.
 
         Args:
-            fixed: what a step needs with any share, in samples.
-            doubt: 1 for the most seconds that agree with the measurement, -1 for the fewest.
+            fixed: The fixed cost of a step, in samples.
+            doubt: 1 for the upper bound of the measurement, -1 for the lower bound.
         """
         seconds = self.seconds / np.maximum(1 - doubt * self.error, 1e-9)
         return float((seconds * (np.array(shares) + fixed) / (self.samples + fixed)).max())
 
     def fixed_parts(self, before: "Steps") -> tuple[float, NDArray[np.float64]]:
-        """Return what a step needs at least with any share, in samples.
+        """Estimate a lower bound on the fixed cost of a step, in samples.
 
         Returns:
-            What the ranks tell that have more samples than before: the others may have been
-            disturbed then. And as much of that as the times of each rank confirm.
+            The estimate from the ranks whose batches have grown, because the others may have been
+            disturbed before; and the part of it that each rank's own times confirm.
         """
         change = np.sign(self.samples - before.samples)
         longer = self.seconds / before.seconds * (1 + change * np.hypot(self.error, before.error))
@@ -88,13 +90,13 @@ class Steps(NamedTuple):
 
 
 class SharesBySpeed:
-    """The shares of the ranks in each step, which all change together.
+    """The per-rank batch sizes of each step, which change on all ranks together.
 
-    Loaders read ahead, maybe on other threads: what they have read keeps its size.
+    Loaders prefetch, possibly on other threads, so a batch that was already read keeps its size.
     """
 
     def __init__(self, balance: Balance, division: Division):
-        """Begin with equal shares; all ranks make this before the same step."""
+        """Start with equal batch sizes. Every rank must create it before the same step."""
         self._balance, self._division = balance, division
         self._shares = self._before = balance.equal(division.per_step, division.size)
         self._after = self._last_read = Position(-1, 0)
@@ -105,7 +107,7 @@ class SharesBySpeed:
         self._steps, self._interval = 0, self._shortest
         """Steps since the last exchange, and from it to the next one."""
         self._speeds: list[float] = []
-        """In each step since then."""
+        """The throughput in each step since the last exchange."""
         self._timed: list[tuple[range, int]] = []
         """For each of these speeds, the clock's numbers of the steps, and the samples in them."""
         self._began: float | None = None
@@ -117,20 +119,20 @@ class SharesBySpeed:
         self._gained = False
         """Whether other shares would have been better at the last exchange, too."""
         self._former: Steps | None = None
-        """Those before a change of the shares, until the next exchange."""
+        """The measurements before a change of the batch sizes, kept until the next exchange."""
         self._fixed = 0.0
-        """What a step needs with any share, such as for the optimizer, in samples."""
+        """The fixed cost of a step, such as the optimizer's, in samples."""
         self._change = 1.0
         """The largest change of a share, as a factor, from which that was estimated."""
         self._confirmed = np.zeros(division.size)
-        """The part of that which each rank has been seen to need."""
+        """The part of the fixed cost that each rank's times have confirmed."""
 
     def at(self, position: Position) -> Shares:
-        """Return the shares of the step that begins there."""
+        """Return the batch sizes of the step at ``position``."""
         return self._shares if position > self._after else self._before
 
     def read(self, position: Position) -> Shares:
-        """Return the same for a loader, which reads the samples of that step now."""
+        """Like `at`, but record that a loader reads this step, which fixes its batch sizes."""
         with self._lock:
             self._last_read = max(self._last_read, position)
             return self.at(position)
@@ -138,16 +140,11 @@ class SharesBySpeed:
     # --- the time of steps --------------------------------------------------------------
 
     def begin_step(self) -> None:
-        """Begin to take the time of a step."""
+        """Start timing a step."""
         self._began, self._first = compute_clock(), clock.times().steps
 
     def end_step(self, position: Position, samples: int) -> None:
-        """Take the time of a step, or of several.
-
-        Args:
-            position: where it has begun.
-            samples: of this rank in it.
-        """
+        """Finish timing the steps from ``position``, in which this rank had ``samples``."""
         began, self._began = self._began, None
         if began is None:
             return
@@ -164,7 +161,7 @@ class SharesBySpeed:
         """Return this rank's samples per second in the steps since the last exchange.
 
         The host only enqueues an accelerator's work, and is held back by the slowest rank, so its
-        own times would make all GPUs look alike. This waits for the device, once per exchange.
+        own times would be the same on all GPUs. This waits for the device, once per exchange.
         """
         if clock.wait_for_device is None:
             return self._speeds
@@ -180,13 +177,10 @@ class SharesBySpeed:
     # --- the exchange -------------------------------------------------------------------
 
     def count(self, position: Position) -> None:
-        """Agree with the other ranks on new shares now and then.
+        """Count the step at ``position``, and periodically agree on new batch sizes.
 
-        All ranks call this after the same steps. Several that are counted at once give one speed,
-        so they are one step here.
-
-        Args:
-            position: of the step that is counted.
+        Every rank must call it after the same steps. Steps that are counted together yield one
+        measurement, and count as one here.
         """
         if position <= self._after:
             return
@@ -286,10 +280,10 @@ def _exchange(row: Row) -> NDArray[np.float64]:
 
 
 def check_world(balance: Balance, division: Division) -> None:
-    """Check that a sampler's ranks are those of the job, which exchange their speeds.
+    """Check that a sampler shards over exactly the job's ranks, which exchange their speeds.
 
     Raises:
-        OptionError: they are others, or may change, or cannot share a step within the limits.
+        OptionError: The ranks differ or may change, or the limits of ``balance`` cannot be met.
     """
     from hpc_dl.comm.protocol import FaultTolerant
     from hpc_dl.world import current, is_initialized

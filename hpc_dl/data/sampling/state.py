@@ -16,24 +16,24 @@ ALL_USED = 1 << 50
 
 
 class Position(NamedTuple):
-    """How far a training is: the same on all ranks, and valid for any number of them."""
+    """The progress of a training run, equal on all ranks and independent of the world size."""
 
     epoch: int
     consumed: int
-    """Samples of the epoch's order that the ranks together were trained on."""
+    """The number of samples of the epoch that all ranks together have consumed."""
 
 
 class Assignment(NamedTuple):
     """How the rest of an epoch is assigned to nodes; see ``Blocks``."""
 
     start: int
-    """The place in the order of the epoch where it begins."""
+    """The position in the epoch order at which it takes effect."""
     phase: int
     """The place of that sample in a period."""
     period: int
-    """After so many samples the same ranks have their turns again."""
+    """The number of samples after which the pattern of ranks repeats."""
     nodes: tuple[int, ...]
-    """That of each rank."""
+    """The node of each rank."""
     block: int
     window: int
     fixed: bool
@@ -44,26 +44,26 @@ class Assignment(NamedTuple):
 
 
 class EpochSegment(NamedTuple):
-    """Samples that are distributed from one point on: returned ones, then those of an epoch."""
+    """The samples that remain to be distributed: returned ones, then the rest of an epoch."""
 
     epoch: int
     start: int = 0
-    """The first that is distributed."""
+    """The index of the first sample to distribute."""
     returned: Indices = NO_SAMPLES
-    """Those that lost ranks have left, or that were too few for all ranks."""
+    """Samples that failed ranks had left, or that were too few for all ranks."""
     rest: int = 0
     """Where the order of the epoch continues after them."""
     assignments: tuple[Assignment, ...] = ()
-    """Those that have made that order, where the sampler has blocks."""
+    """With ``blocks``, the assignments that produced the epoch order."""
 
     def samples(self, order: Indices) -> Indices:
-        """Return all of them; ``order`` is that of the epoch."""
+        """Return the segment's samples, given the epoch order."""
         if not self.rest and not len(self.returned):
             return order
         return np.concatenate([self.returned, order[self.rest :]])
 
     def count(self, length: int) -> int:
-        """Return how many they are, in an epoch of so many."""
+        """Return the number of samples, given the epoch's ``length``."""
         return len(self.returned) + max(0, length - self.rest)
 
     def position(self, consumed: int) -> Position:
@@ -72,36 +72,36 @@ class EpochSegment(NamedTuple):
         return Position(self.epoch, rest)
 
     def after(self, consumed: int, returned: Indices = NO_SAMPLES) -> "EpochSegment":
-        """Return what is left after so many, and others before it."""
+        """Return the remainder after ``consumed`` samples, with ``returned`` prepended."""
         rest = self.rest + max(0, consumed - len(self.returned))
         left = np.concatenate([returned, self.returned[consumed:]])
         return EpochSegment(self.epoch, 0, left, rest, self.assignments)
 
 
 class CountedStep(NamedTuple):
-    """The samples of a step that is not confirmed: ranks may be lost before it has used them."""
+    """A step that is counted but not confirmed, because a rank may still fail during it."""
 
     segment: EpochSegment
     start: int
     samples: int
     members: tuple[int, ...]
-    """The ranks that share them, by the numbers that they keep."""
+    """The member numbers of the ranks in the step."""
 
     def of(self, members: Collection[int], order: Indices) -> Indices:
-        """Return the samples of some ranks; ``order`` is that of the epoch."""
+        """Return the samples of some members, given the epoch order."""
         every = self.segment.samples(order)[self.start : self.start + self.samples]
         ranks = [rank for rank, member in enumerate(self.members) if member in members]
         return np.concatenate([NO_SAMPLES, *(every[rank :: len(self.members)] for rank in ranks)])
 
 
 class SamplerState(NamedTuple):
-    """What is saved of a sampler, besides the options that determine the order."""
+    """The saved state of a sampler, apart from the options that determine the order."""
 
     position: Position
     segment: EpochSegment
-    """What the position counts the samples of."""
+    """The segment to which the position refers."""
     looped: bool
-    """Steps are counted by a loop, which code may follow in each epoch."""
+    """Whether steps are counted by ``count``, whose loop may be followed by per-epoch code."""
 
     def to_json(self, identity: Mapping[str, object], shards: str | None = None) -> dict[str, Any]:
         """Return the state as JSON, with ``Order.identity`` and ``BlockOrder.digest``."""
@@ -121,16 +121,15 @@ class SamplerState(NamedTuple):
 def parse_state(
     state: Mapping[str, Any], identity: Mapping[str, object], warn: bool, shards: str | None = None
 ) -> SamplerState:
-    """Parse what ``SamplerState.to_json`` returned, also in earlier versions.
+    """Parse the result of `SamplerState.to_json`, including that of earlier releases.
 
     Args:
-        state: the JSON.
-        identity: ``Order.identity`` of this run.
-        warn: log a warning if the number of samples has changed in the middle of an epoch.
-        shards: ``BlockOrder.digest`` of this run; None: its sampler has no blocks.
+        identity: This run's ``Order.identity``.
+        warn: Log a warning if the dataset size has changed mid-epoch.
+        shards: This run's ``BlockOrder.digest``, or None without ``blocks``.
 
     Raises:
-        OptionError: the samples came in another order.
+        OptionError: The saved run used a different sample order.
     """
     now, before = identity["samples"], state.get("samples")
     changed = {"samples"} if before != now else set()
@@ -143,7 +142,7 @@ def parse_state(
     ]
     if differing:
         raise OptionError(
-            f"the state is of a sampler with {', '.join(differing)}. Make this one alike; or, "
+            f"the state is of a sampler with {', '.join(differing)}. Use the same options; or, "
             "to begin an epoch in another order, call set_epoch() instead"
         )
     position = Position(int(state["epoch"]), int(state["consumed"]))
@@ -173,7 +172,7 @@ def _parse_assignments(
     if shards is None:
         raise OptionError(
             "the state is of a sampler with blocks, in the middle of an epoch: without them it is "
-            "not known which samples are left. Use the sampler of the packed data set; or, to "
+            "not known which samples are left. Use the sampler of the packed dataset; or, to "
             "begin an epoch in another order, call set_epoch() instead"
         )
     if state["shards"] == shards:

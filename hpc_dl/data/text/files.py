@@ -13,9 +13,9 @@ from hpc_dl.errors import DataError
 
 log = logging.getLogger("hpc_dl")
 
-#: Characters that are read at once: a whole file, or a part of a large one.
+#: The number of characters to read at a time.
 PART = 1 << 22
-#: Bytes at the begin of a file that tell text from other data.
+#: The number of leading bytes that are examined to tell text from binary data.
 HEAD = 8192
 COMPRESSED = (".gz", ".bz2", ".xz", ".zst")
 #: Extensions of JSON Lines. Corpora such as C4 use ``.json.gz``.
@@ -25,7 +25,7 @@ JSON_LINES = (
 )
 #: Fields of a JSON object that hold its document, in order of preference.
 _TEXT_FIELDS = ("text", "content")
-#: Marks at the begin of a file -> its encoding. The longer ones come first, as one begins alike.
+#: Encodings by byte order mark. UTF-32 comes first, because its mark starts with UTF-16's.
 MARKS = {
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF32_LE: "utf-32",
@@ -71,7 +71,7 @@ def find_texts(given: Sequence[Path], encoding: str = "utf-8") -> list[Path]:
         named = ", ".join(map(str, binary[:3])) + (", ..." if len(binary) > 3 else "")
         log.warning("skipped files that are not text (%d): %s", len(binary), named)
     if not found:
-        raise DataError(f"no text in {', '.join(map(str, given))}; give text files, or folders")
+        raise DataError(f"no text in {', '.join(map(str, given))}; give text files, or directories")
     return list(found.values())
 
 
@@ -155,7 +155,7 @@ def _document(line: str, where: str) -> str | None:
 
 
 def wrong_encoding(path: Path, encoding: str, error: UnicodeDecodeError, line: int) -> DataError:
-    """Return the error for a file that was decoded up to ``line``, and no further."""
+    """Return the error for a file that cannot be decoded after ``line``."""
     wrong = error.object[error.start : error.end]
     after = error.object[: error.start].count(b"\n")
     return DataError(
@@ -166,7 +166,7 @@ def wrong_encoding(path: Path, encoding: str, error: UnicodeDecodeError, line: i
 
 
 def marked_encoding(begin: bytes, otherwise: str) -> str:
-    """Return the encoding that the mark at the begin of a file says, if it has one."""
+    """Return the encoding that a file's byte order mark specifies, or ``otherwise``."""
     return next((name for mark, name in MARKS.items() if begin.startswith(mark)), otherwise)
 
 
@@ -192,6 +192,6 @@ def _encoding(path: Path, otherwise: str) -> str:
 
 
 def _is_binary(path: Path, encoding: str) -> bool:
-    """Tell whether a file has zero bytes, as no text has in an encoding by bytes."""
+    """Return whether a file contains NUL bytes, unless its encoding is UTF-16 or UTF-32."""
     wide = _encoding(path, encoding).lower().replace("_", "-").startswith(("utf-16", "utf-32"))
     return not wide and b"\0" in _begin(path)

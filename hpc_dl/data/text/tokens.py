@@ -1,4 +1,4 @@
-"""Texts as numbers of tokens: made once, kept compactly, and dealt to ranks by number."""
+"""Tokenizers, a cache of tokenized text, and fixed-length token windows for language models."""
 
 import hashlib
 import json
@@ -18,11 +18,11 @@ from hpc_dl.data.text.files import is_json_lines, read_documents
 from hpc_dl.errors import DataError, MissingComponentError
 
 Tokens = NDArray[Any]
-#: Bytes of text files up to which each process makes the tokens for itself.
+#: Up to this many bytes of text, each process tokenizes without a cache.
 SMALL = 4_000_000
-#: The last tenth of each million of tokens is for the test, so that it resembles all of the text.
+#: The last tenth of every million tokens is held out, so that the test set is representative.
 PIECE, TEST_PART = 1 << 20, 0.1
-#: Tokens for the test, unless fewer are asked for.
+#: The default maximum number of test tokens.
 MOST_TESTED = 1 << 18
 #: Characters that are tokenized at once; a tokenizer needs over 100 bytes of memory for each.
 CHUNK = 1 << 15
@@ -245,14 +245,14 @@ def _lasting_name(file: Path) -> str:
 
 
 def _write(path: Path, parts: Iterable[Tokens]) -> None:
-    """Write tokens; other processes see the whole file or none."""
+    """Write tokens atomically."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         replace_file(path, (part.data for part in parts), durable=False, several_writers=True)
     except OSError as error:
         raise DataError(
             f"{path.parent}: the tokens of the texts cannot be written ({error.strerror}); set "
-            "XDG_CACHE_HOME to a folder with more space"
+            "XDG_CACHE_HOME to a directory with more space"
         ) from error
 
 
@@ -286,7 +286,7 @@ class Windows:
         places = np.array(segments, np.int64).reshape(-1, 2)
         self._begins, room = places[:, 0], places[:, 1] - places[:, 0] - 1  # one follows the last
         counts = np.maximum(room // length, 0)
-        if seed is not None:  # leave room to shift, unless that would leave nothing
+        if seed is not None:  # Leave slack for shifting, unless no window would remain.
             counts = np.maximum(counts - 1, np.minimum(counts, 1))
         self._spare = room - counts * length
         self._ends = np.cumsum(counts)

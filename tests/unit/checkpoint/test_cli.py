@@ -140,7 +140,7 @@ def test_variables_that_jax_divides_are_refused(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize("name", ["ls", "verify", "show"])
 def test_a_folder_without_checkpoints_is_an_error(tmp_path: Path, name: str) -> None:
     absent = call(name, tmp_path / "absent")
-    assert (absent.exit_code, "there is no folder" in absent.stderr) == (2, True)
+    assert (absent.exit_code, "there is no directory" in absent.stderr) == (2, True)
     empty = call(name, tmp_path)
     assert (empty.exit_code, "there are no checkpoints" in empty.stderr) == (1, True)
 

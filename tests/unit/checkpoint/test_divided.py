@@ -222,7 +222,7 @@ def test_any_box_is_read_from_the_parts_that_have_it(
         (TensorShard(np.zeros((2, 2)), (1, 0), (4, 2)), r"overlap or leave gaps .* \[4, 2\]"),
         (TensorShard(np.zeros((1, 2)), (3, 0), (4, 2)), r"overlap or leave gaps"),
         (TensorShard(np.zeros((2, 2)), (2, 0), (5, 2)), r"float64\[5, 2\] on rank 1"),
-        (TensorShard(np.zeros((2, 2)), (3, 0), (4, 2)), "does not lie in a tensor of shape"),
+        (TensorShard(np.zeros((2, 2)), (3, 0), (4, 2)), "does not fit in a tensor of shape"),
     ],
 )
 def test_parts_that_do_not_make_a_tensor_are_refused(

@@ -91,4 +91,4 @@ def test_training_goes_on_while_the_disk_is_full(
         assert seen.sum() > SAMPLES - len(left)  # too few for all ranks wait for the next epoch
     warnings = [text for text in caplog.messages if "continues without this checkpoint" in text]
     assert warnings
-    assert all("No space left on device" in text and "free some room" in text for text in warnings)
+    assert all("No space left on device" in text and "free some space" in text for text in warnings)

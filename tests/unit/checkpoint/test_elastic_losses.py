@@ -133,7 +133,7 @@ def test_too_few_nodes_for_copies_are_left_when_the_folder_is_opened(
     monkeypatch.setattr(run_folder, "open_level", lose_the_second)
     assert set(Job(3 if when == "second open" else 2, work, "numpy").run()) == {0}
     assert [entry.step for entry in Store(tmp_path / "all").contents().complete] == [1]
-    assert "keep no copies" in caplog.text
+    assert "redundancy is disabled" in caplog.text
 
 
 def test_a_job_that_begins_with_too_few_nodes_for_copies_is_refused(tmp_path: Path) -> None:

@@ -295,7 +295,7 @@ def test_a_folder_that_hosts_share_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(level.socket, "gethostname", lambda: threading.current_thread().name)
-    with pytest.raises(OptionError, match="is one folder for the hosts"):
+    with pytest.raises(OptionError, match="is one directory for the hosts"):
         Cluster(tmp_path).run([0], 1, per_node=2)
 
 

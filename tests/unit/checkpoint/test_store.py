@@ -143,7 +143,7 @@ def test_ranks_write_nearly_equal_shares(sizes: list[tuple[str, int]], size: int
 
 @pytest.mark.parametrize(
     ("number", "advice"),
-    [(errno.ENOSPC, "GB are free"), (errno.EDQUOT, "quota"), (errno.EROFS, "can be written")],
+    [(errno.ENOSPC, "GB are free"), (errno.EDQUOT, "quota"), (errno.EROFS, "writable directory")],
 )
 def test_an_error_names_the_next_step(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, number: int, advice: str

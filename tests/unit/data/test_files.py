@@ -47,8 +47,8 @@ GOOD = idx(np.arange(12, dtype=np.uint8).reshape(3, 4))
     ("content", "said"),
     [
         (b"", "0 bytes"),
-        (b"PK\x03\x04" + GOOD, "begins with 504b0304, so it is no IDX file"),
-        (b"\x00\x00\x0a\x01" + GOOD[4:], "no IDX file"),
+        (b"PK\x03\x04" + GOOD, "begins with 504b0304, so it is not an IDX file"),
+        (b"\x00\x00\x0a\x01" + GOOD[4:], "not an IDX file"),
         (GOOD[:7], "ends within its header of 12 bytes"),
         (GOOD[:-1], r"truncated: 23 bytes, but its header says shape \(3, 4\) of uint8"),
         (GOOD + b"x", "too long: 25 bytes"),

@@ -86,7 +86,7 @@ def test_the_number_of_images_is_logged(folder: Path, caplog: pytest.LogCaptureF
         list_images(folder)
     assert f"{folder}: 5 images in 2 classes; left out: 2 .txt, 1 " in caplog.text
     assert "1 .heic" in caplog.text
-    assert "1 files beside the folders" in caplog.text
+    assert "1 files beside the directories" in caplog.text
 
 
 def test_an_unreadable_folder_is_an_error_that_names_it(
@@ -146,7 +146,7 @@ def test_the_test_folder_has_several_names(
 
 
 def test_a_data_set_without_training_images_is_refused(folder: Path) -> None:
-    with pytest.raises(DataError, match=r"no folder train/.* it has blue, red"):
+    with pytest.raises(DataError, match=r"no directory train/.* it has blue, red"):
         find_splits(folder)
     with pytest.raises(DataError, match="cannot be read"):
         find_splits(folder / "nothing")
@@ -254,7 +254,7 @@ def test_a_data_set_of_broken_images_is_refused(folder: Path) -> None:
 def test_folders_without_images_are_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="cannot be read"):
         image_folder(tmp_path / "nothing")
-    with pytest.raises(DataError, match="has no folders"):
+    with pytest.raises(DataError, match="has no subdirectories"):
         image_folder(tmp_path)
     (tmp_path / "empty").mkdir()
     with pytest.raises(DataError, match="empty has no images"):

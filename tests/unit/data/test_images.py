@@ -60,7 +60,7 @@ def test_array_images_must_match_their_labels() -> None:
     images = np.zeros((3, 1, 2, 2), np.float32)
     with pytest.raises(DataError, match=r"labels of shape \(2,\)"):
         ArrayImages(images, np.zeros(2, np.int64), 10)
-    with pytest.raises(DataError, match=r"must lie in 0\.\.1"):
+    with pytest.raises(DataError, match=r"must be in 0\.\.1"):
         ArrayImages(images, np.array([0, 1, 2]), 2)
 
 

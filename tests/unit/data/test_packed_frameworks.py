@@ -110,5 +110,5 @@ def test_a_sampler_that_has_moved_since_is_an_error_that_says_what_to_do(tmp_pat
     sampler = sampler_of(data)
     batches = keras_dataset(data, sampler)
     sampler.advance()  # as when a checkpoint is restored
-    with pytest.raises(OptionError, match=r"call keras_dataset anew"):
+    with pytest.raises(OptionError, match=r"call keras_dataset again"):
         [batches[i] for i in range(len(batches))]

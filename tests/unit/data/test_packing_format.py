@@ -70,8 +70,8 @@ def test_adjacent_samples_never_have_one_key(tmp_path: Path) -> None:
     ("old", "new", "message"),
     [
         ('"version": 1', '"version": 2', "upgrade hpc_dl"),
-        ('"train-000000.tar"', '"../train-000000.tar"', "does not lie in the data set"),
-        ('"train":', '"../train":', "is no name of a split"),
+        ('"train-000000.tar"', '"../train-000000.tar"', "is outside the data set"),
+        ('"train":', '"../train":', "is not a name of a split"),
         ('"columns"', '"kolumns"', "lacks 'columns'"),
         ("}\n", "", "is damaged"),
     ],
@@ -113,7 +113,7 @@ def test_pack_list_and_show(tmp_path: Path) -> None:
     assert files(tmp_path / "saved") == {"train-4.png": picture(1001), "train-4.cls": b"1"}
     assert "give 0 to 5" in data("show", out, 6).stderr
     assert "valid: train" in data("show", out, "--split", "val").stderr
-    assert "is no packed data set" in data("ls", source).stderr
+    assert "is not a packed dataset" in data("ls", source).stderr
 
 
 def small_pack(folder: Path, out: str = "out") -> Result:

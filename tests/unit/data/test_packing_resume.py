@@ -137,10 +137,10 @@ def test_what_is_there_is_never_overwritten(tmp_path: Path, out: Path) -> None:
     before = files(tmp_path)
     assert packed(source, out) == manifest
     for target, options, message in (
-        (out, {"seed": 1}, "holds a packed data set already"),
-        (tmp_path / "link" / "out", {}, "lies in the source"),
+        (out, {"seed": 1}, "holds a packed dataset already"),
+        (tmp_path / "link" / "out", {}, "is inside the source"),
         (tmp_path, {}, "is not empty"),
-        (out / MANIFEST, {}, "is no folder"),
+        (out / MANIFEST, {}, "is not a directory"),
     ):
         with pytest.raises(OptionError, match=message):
             packed(source, target, **options)

@@ -1,1 +1,1 @@
-"""TODO: say what data.packing.readers is for."""
+"""Readers for the source formats of ``hpc-dl data pack``, one module per format."""

@@ -1,4 +1,8 @@
-"""Tables of N-dimensional arrays. A sample is a slice along the first axis, or a whole file."""
+"""Reader for N-dimensional arrays: NumPy, HDF5, NetCDF and Zarr. Nothing is ever unpickled.
+
+It opens the files, groups the arrays that describe the same samples, and reads them as a table. A
+sample is a slice along the first axis, or an entire file.
+"""
 
 import base64
 import dataclasses
@@ -41,7 +45,7 @@ class Variable:
 
     shape: tuple[int, ...]
     dtype: np.dtype[Any]
-    """Of the decoded values. Strings, and arrays of variable length, are objects."""
+    """The dtype after decoding. Strings and variable-length arrays are objects."""
     read: Callable[[Any], Any]
     """Takes a slice of the first axis, or ``...`` for the whole array."""
     dimension: str | None = None
@@ -59,7 +63,7 @@ class Contents:
 
     variables: dict[str, Variable] = dataclasses.field(default_factory=dict)
     unreadable: dict[str, str] = dataclasses.field(default_factory=dict)
-    """With the reason."""
+    """The arrays that cannot be read, with the reason."""
 
 
 @contextmanager
@@ -414,7 +418,7 @@ def _column_folders(files: Sequence[str]) -> dict[str, str]:
     """Return the column of each file, if directories such as inputs/ and targets/ name them."""
     folders = class_folders(files)
     names = {name.lower() for name in folders.values()}
-    # images/ next to masks/ is packed like a folder of images.
+    # images/ next to masks/ is packed like a directory of images.
     if not all(map(_COLUMNS.fullmatch, names)) or names == {"images", "masks"}:
         return {}
     return folders
@@ -816,7 +820,7 @@ class _Columns:
         elif own.type != other.type:
             raise DataError(
                 f"the column {name} has the type {other.type} in {first.path}, but {own.type} in "
-                f"{stored.path}; pack the files of one data set"
+                f"{stored.path}; pack the files of one dataset"
             )
         if stored.units and self.units.setdefault(name, stored.units) != stored.units:
             if name not in self._warned:

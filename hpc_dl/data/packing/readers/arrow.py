@@ -1,4 +1,7 @@
-"""Arrow IPC files and streams: Feather files, and what Hugging Face's ``save_to_disk`` writes."""
+"""Reader for Arrow IPC (Feather, Hugging Face's ``save_to_disk``), and Arrow type conversion.
+
+The Parquet reader uses the same conversion of columns and values.
+"""
 
 import json
 import os
@@ -87,7 +90,7 @@ class Schema:
         elif own != other and kinds != {"image", "bytes"}:
             raise DataError(
                 f"the column {name} has {_describe(other)} in {first}, but {_describe(own)} in "
-                f"{path}; pack the files of one data set"
+                f"{path}; pack the files of one dataset"
             )
 
     def finish(self) -> dict[str, Any]:

@@ -1,4 +1,7 @@
-"""CSV and TSV tables. Each file is read once before packing, to infer the column types."""
+"""Reader for CSV and TSV files, with detection of the encoding, delimiter, header and types.
+
+Each file is read once before packing, so that column types are inferred from all cells.
+"""
 
 import codecs
 import csv

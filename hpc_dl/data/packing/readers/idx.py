@@ -1,4 +1,4 @@
-"""MNIST's files, and others in its format. Each image becomes a grey PNG file."""
+"""Reader for MNIST's IDX format. Each image becomes a grayscale PNG."""
 
 import io
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Directories with one image or other file per sample: in classes, with masks, or unlabeled."""
+"""Reader for directories with one file per sample: by class, with masks, or unlabeled."""
 
 import logging
 import os
@@ -60,7 +60,7 @@ from hpc_dl.errors import DataError, OptionError
 
 log = logging.getLogger("hpc_dl")
 
-#: Names of two folders that hold the same files, as images and as masks.
+#: Names of two directories that hold the same files, as images and as masks.
 _IMAGES, _MASKS = ("images", "imgs", "image", "img"), ("masks", "mask", "annotations", "labels")
 #: What may follow the name of an image in the name of its mask. CamVid uses ``_L``.
 _MASK_SUFFIXES = ("", "_mask", "_L")
@@ -68,7 +68,7 @@ _MASK_SUFFIXES = ("", "_mask", "_L")
 _MASK_FOLDER = re.compile(
     r"masks|annotations|trimaps|segmentation.*|gt(fine|coarse)?|ground.?truths?", re.IGNORECASE
 )
-#: So many images are resized to learn the size of the shards.
+#: The number of images that are resized to estimate the shard size.
 _TRIED = 32
 
 
@@ -76,7 +76,7 @@ class Entry(NamedTuple):
     """The files of a sample."""
 
     path: str
-    """Relative to the folder of its split."""
+    """Relative to the directory of its split."""
     label: int | None = None
     mask: str | None = None
     """Empty if it should have one and has none."""
@@ -480,7 +480,7 @@ def _parts(
 
 
 def _shrinkage(folder: str, entries: Sequence[Entry], options: Options) -> float:
-    """Return the part of their bytes that images from all over a split keep."""
+    """Estimate the fraction of a split's bytes that remains after resizing."""
     tried = list(islice(entries, 0, None, max(1, len(entries) // _TRIED)))
     items = list(ImageReader(folder, tried, options)())
     after = sum(len(m) for s, _ in items if isinstance(s, Sample) for m in s.members.values())

@@ -1,4 +1,4 @@
-"""JSON Lines and JSON documents. All rows are scanned before packing, to find the columns."""
+"""Reader for JSON Lines and JSON documents. All rows are scanned first, to find the columns."""
 
 import json
 import logging
@@ -41,7 +41,7 @@ _ROW_KEYS = ("data", "rows", "records", "items", "examples", "instances", "sampl
 
 @dataclass
 class Scan:
-    """What some chunks contain."""
+    """The columns and values that were found in some chunks."""
 
     lines: list[int] = field(default_factory=list)
     """The number of lines in each."""

@@ -1,4 +1,4 @@
-"""Parquet files, with the images and class names that Hugging Face's data sets keep in them."""
+"""Reader for Parquet files, including the images and class names of Hugging Face datasets."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -122,7 +122,7 @@ def _report_partitions(files: Sequence[str], found: Mapping[str, Found]) -> None
     names = {part.partition("=")[0] for part in folders if "=" in part and not split_in(part)}
     for name in sorted(names - set(found)):
         reason = (
-            "it is only in the names of folders; to keep it, write the table without partitions"
+            "it is only in the names of directories; to keep it, write the table without partitions"
         )
         leave_out("column", name, reason)
 

@@ -1,4 +1,4 @@
-"""Text as samples of equally many tokens: from text files, or from a column of a table."""
+"""Reader for text, which is tokenized and cut into samples of a fixed length."""
 
 import json
 from collections.abc import Iterable, Iterator
@@ -23,15 +23,15 @@ from hpc_dl.errors import OptionError
 
 TOKENS = Column("tokens", "tokens", ("npy",))
 TOKENIZER_FILE, _CONFIG = "tokenizer.json", "tokenizer_config.json"
-#: What ends a text, for tokenizers whose configuration does not say it.
+#: End-of-text tokens to try if the tokenizer's configuration names none.
 _ENDS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]")
 
 
 class NamedTokenizer(NamedTuple):
-    """What a worker needs to load a tokenizer."""
+    """A picklable reference from which a worker loads a tokenizer."""
 
     path: Path | None
-    """None: the bytes of UTF-8."""
+    """None for the byte-level tokenizer."""
     checksum: str
     size: int
     end: int
@@ -54,7 +54,7 @@ class NamedTokenizer(NamedTuple):
         return np.min_scalar_type(self.size - 1)
 
     def details(self, options: Options) -> dict[str, Any]:
-        """Return what the manifest says about it."""
+        """Return the tokenizer's entry in the manifest."""
         facts = {"checksum": self.checksum, "size": self.size, "end": self.end}
         return {"tokenizer": {"name": options.tokenizer, **facts}}
 
@@ -65,7 +65,7 @@ def _load(named: NamedTokenizer) -> Tokenizer:
 
 
 def find_tokenizer(name: str, end_token: str | None) -> NamedTokenizer:
-    """Find ``bytes``, a ``tokenizer.json``, a folder with one, or a model of Hugging Face's hub.
+    """Find ``bytes``, a ``tokenizer.json``, a directory with one, or a model of Hugging Face's hub.
 
     Raises:
         OptionError: there is none, or the token that ends a text is not known.
@@ -110,12 +110,12 @@ def _download(name: str) -> Path:
 
 
 class TextFragment(NamedTuple):
-    """A part of a text."""
+    """A consecutive fragment of a document."""
 
     text: str
     last: bool
     key: str
-    """Of the samples that begin in it."""
+    """The key of the samples that start in this fragment."""
     done: int
     """See `Item`."""
 

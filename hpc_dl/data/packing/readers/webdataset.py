@@ -1,4 +1,4 @@
-"""WebDataset tars: adjacent members whose paths are equal up to the first dot make a sample."""
+"""Reader for WebDataset tars, in which adjacent members with the same stem form a sample."""
 
 import io
 import logging
@@ -59,19 +59,19 @@ _TYPES: dict[str, ColumnType] = {
 }
 #: Suffixes -> the usual name of their column.
 _NAMES = {**dict.fromkeys(IMAGE_ENDINGS, "image"), "cls": "label", "txt": "text"}
-#: Details of a packed data set that hold when it is packed again.
+#: Details of a packed dataset that hold when it is packed again.
 _INHERITED = ("tokenizer", "length", "classes")
-#: So many samples show the columns before all are read.
+#: The number of samples from which the columns are inferred.
 _LOOKED_AT = 100
 
 
 @dataclass(frozen=True)
 class Suffixes:
-    """Tells the column of each suffix."""
+    """Maps the suffixes of tar members to columns."""
 
     options: Options
     known: tuple[Column, ...] = ()
-    """Those of a source that is packed already."""
+    """The columns of a source that is already a packed dataset."""
     apart: bool = False
     """Whether samples have both ``jpg`` and ``png``, which are then two columns."""
     _found: dict[str, Column | None] = field(default_factory=dict, repr=False, compare=False)
@@ -117,7 +117,7 @@ class TarReader:
     path: str
     suffixes: Suffixes
     packed: tuple[Path, Shard] | None = None
-    """The packed data set that it belongs to, and what its manifest says about it."""
+    """If the file belongs to a packed dataset, its directory and manifest entry."""
     folders: frozenset[str] | None = field(default=None, repr=False)
     """If the file holds several splits: the directories of the one to read."""
     assumed: bool = field(default=False, repr=False)
@@ -146,7 +146,7 @@ class TarReader:
                 yield Sample(key, self._convert(key, members)), done
             except BrokenSampleError as error:
                 yield Skipped(str(error)), done
-        # Else damaged bytes would get a checksum that fits them.
+        # Otherwise corrupt bytes would get a valid checksum.
         if self.packed is not None and (wrong := verify_shard(*self.packed)):
             raise DataError(f"{wrong[0]}; copy it again, or pack its source")
 
@@ -189,7 +189,7 @@ def _class_number(content: bytes, where: str, suffix: str) -> bytes:
         if -1 <= (number := int(content.decode("utf-8-sig"))) < MOST_CLASSES:
             return b"%d" % number
     raise DataError(
-        f"{where} holds {content[:40]!r}, which is no number of a class; give its type, such as "
+        f"{where} holds {content[:40]!r}, which is not a number of a class; give its type, such as "
         f"--label {suffix}:text or --label {suffix}:integer"
     )
 
@@ -274,11 +274,11 @@ def _tar_errors(path: str, position: Position) -> Iterator[None]:
 
 
 class _DamagedError(Exception):
-    """What ``tarfile`` would take for the end of a file."""
+    """Corruption that ``tarfile`` would mistake for the end of the archive."""
 
 
 class _Header(tarfile.TarInfo):
-    """Reads headers, and knows the end of a file only by its blocks of zeros."""
+    """A header parser that accepts only blocks of zeros as the end of the archive."""
 
     @classmethod
     def fromtarfile(cls, archive: Any) -> Any:
