@@ -638,7 +638,7 @@ def test_a_deterministic_model_leaves_the_global_generator_alone():
 
 
 @pytest.mark.slow
-def test_hooks_for_logging_see_only_real_tensors():
+def test_hooks_for_logging_see_only_real_tensors(caplog):
     x, _ = batch(0)
     _, stage = both(
         lambda: nn.Sequential(*(m for layer in linears() for m in (layer, nn.Tanh()))), x
@@ -649,6 +649,7 @@ def test_hooks_for_logging_see_only_real_tensors():
     stage.step(batch(0, length=5)[0], None, squares)
     assert len(seen) == 4 * stage.microbatches
     assert {type(x) for tensors in seen for x in tensors} == {torch.Tensor}
+    assert ("detach the tensor" in caplog.text) == (hvd.rank() > 0)
 
 
 def test_hooks_from_before_the_split_see_only_real_tensors():

@@ -5,6 +5,7 @@ code stores in memory, and `ForwardHooks` keeps hooks that only observe the mode
 """
 
 import functools
+import logging
 import sys
 import sysconfig
 import weakref
@@ -22,8 +23,9 @@ from torch.nn.modules import module as torch_modules
 from torch.utils._pytree import tree_leaves, tree_map
 
 from hpc_dl.torch.pipelining.outputs import Unavailable, all_tensors, map_leaves
-from hpc_dl.torch.pipelining.tracing import stand_in, with_stand_ins
+from hpc_dl.torch.pipelining.tracing import forked_rng, stand_in, with_stand_ins
 
+log = logging.getLogger("hpc_dl")
 _CONTAINERS = (list, deque, set, dict, OrderedDict, defaultdict, Counter)
 _LIBRARY_PATHS = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 _CONCURRENCY = ("threading", "_thread", "queue", "multiprocessing", "concurrent")
@@ -299,6 +301,7 @@ class ForwardHooks:
         self._stored: dict[Any, list[_Stored] | None] = {}
         """The differentiable items that each early hook stores; None if it is part of the model."""
         self._model_state: set[Any] | None = None
+        self._probed_late: set[Any] = set()
         self._is_muted = False
 
     def _dicts(self) -> Iterator[dict[int, Any]]:
@@ -366,10 +369,31 @@ class ForwardHooks:
             return hook(
                 module, *(map_leaves(lambda x: real.get(id(x), x), args) if fakes else args)
             )
+        if real is not None and key not in self._early and torch.is_grad_enabled():
+            self._warn_of_collecting(hook, module, args)
         for item in stored:
             with suppress(LookupError):  # The script has removed the container.
                 item.repeat()
         return None
+
+    def _warn_of_collecting(self, hook: Any, module: torch.nn.Module, args: Any) -> None:
+        """Warn if a late hook, which is being skipped, may collect a term of the loss."""
+        kind = getattr(hook, "__code__", type(hook))  # A script may register it in every step.
+        if kind in self._probed_late:
+            return
+        self._probed_late.add(kind)
+
+        def differentiable(x: Any) -> Any:  # The results of skipped layers are detached.
+            is_float = isinstance(x, FakeTensor) and x.is_floating_point()
+            return x.detach().requires_grad_() if is_float else x
+
+        with forked_rng(all_tensors(args)[-1].device):
+            if self._probe(hook, module, map_leaves(differentiable, args)):
+                log.warning(
+                    "pipeline: a forward hook stores a tensor that requires grad, but does not run "
+                    "for the layers of earlier stages, so a loss that uses it lacks their terms. "
+                    "Return such terms from the layers; for logging, detach the tensor"
+                )
 
     def _probe(self, hook: Any, module: torch.nn.Module, args: Any) -> list[_Stored] | None:
         """Return the differentiable items that a hook stores; None if it is part of the model."""
