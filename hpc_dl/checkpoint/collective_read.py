@@ -320,6 +320,8 @@ class _FormerRanks:
             if method == "inline":
                 data = bytearray(base64.b64decode(argument))
                 tensors[path] = np.frombuffer(data, type_of(dtype)).reshape(shape)
+            elif method == "shared" and path.endswith(_DIGEST):  # Objects select by its value.
+                tensors[path] = self._files.tensor(path, 0).read()
             elif method == "mean":
                 tensors[path] = self._residuals.setdefault(key, _Residual(path, tuple(shape), []))
                 tensors[path].holders += holders

@@ -14,6 +14,7 @@ import pytest
 from waiting import wait_until
 
 from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, checkpointer, writer
+from hpc_dl.checkpoint import save as saving
 from hpc_dl.checkpoint.format import manifest
 from hpc_dl.checkpoint.membership import ElasticRanks
 from hpc_dl.checkpoint.state_transfer import StateReceiver
@@ -352,7 +353,7 @@ class SlowDisk:
     """Holds up the writers of all ranks in one checkpoint, when it is to be read back."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, step: int, error: OSError | None = None):
-        self.goes_on, read_back = threading.Event(), writer.read_back
+        self.goes_on, read_back = threading.Event(), saving.read_back
 
         def slowly(saved: Any) -> Any:
             if saved.step == step:
@@ -361,7 +362,7 @@ class SlowDisk:
                     raise error
             return read_back(saved)
 
-        monkeypatch.setattr(writer, "read_back", slowly)
+        monkeypatch.setattr(saving, "read_back", slowly)
 
 
 def die_with_the_writer(training: Training, disk: SlowDisk) -> None:
