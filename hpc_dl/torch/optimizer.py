@@ -160,7 +160,7 @@ class _Distributed(SharedParamGroups):
 
     _synchronizer: GradientSynchronizer
     averages_residuals = True
-    """Tells a ``Checkpointer`` that `load_rank_states` needs only the mean of the residuals."""
+    """Informs a ``Checkpointer`` that ``load_rank_states`` needs only the mean of the residuals."""
 
     def step(self, closure: Any = None) -> Any:
         """Finish reducing the gradients, then update the parameters.

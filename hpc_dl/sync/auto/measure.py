@@ -21,6 +21,7 @@ from hpc_dl.sync.auto.cost import ExchangeCost, LinearCost, Network, SimulatedCo
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.sync.exchange.base import Memory
 from hpc_dl.sync.exchange.hierarchical import find_node_split
+from hpc_dl.sync.exchange.two_phase import BATCHED_RANKS, HEADER_FIELDS, RECORD_VALUES
 from hpc_dl.sync.reducer import BucketPlan
 
 #: The smallest and largest message with which a collective is measured, in bytes.
@@ -265,6 +266,8 @@ def _seconds(
 def _unit(scheme: Scheme, size: int, elements: int) -> Unit:
     """Create a matrix that splits into equal shards, and is nearly square if there are few."""
     align = scheme.compressor.align if isinstance(scheme.compressor, Codec) else 1
+    if size > BATCHED_RANKS and HEADER_FIELDS.get(type(scheme.compressor)) == 0:
+        align = RECORD_VALUES
     side = max(1, round(elements**0.5))
     width = -(-side // align) * align
     return Unit.single("measured", (size * max(1, round(elements / width / size)), width))

@@ -36,7 +36,7 @@ HEADER_FIELDS: dict[type, int] = {
     SignSgd: 0,
 }
 #: The number of values in a record of a codec that has no blocks.
-_RECORD_VALUES = 1024
+RECORD_VALUES = 1024
 
 
 class ShardedExchange(Exchange):
@@ -227,7 +227,7 @@ class BatchedTwoPhaseExchange(TwoPhaseExchange):
 
     @property
     def _block(self) -> int:
-        return self._codec.align if HEADER_FIELDS[type(self._codec)] else _RECORD_VALUES
+        return self._codec.align if HEADER_FIELDS[type(self._codec)] else RECORD_VALUES
 
     def _average(
         self, bucket: Floats, new: StepState, step: Step, finite: bool

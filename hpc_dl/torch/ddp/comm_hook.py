@@ -114,7 +114,7 @@ class CommHookState:
     """
 
     averages_residuals = True
-    """Tells a ``Checkpointer`` that ``load_rank_states`` needs only the mean of the residuals."""
+    """Informs a ``Checkpointer`` that ``load_rank_states`` needs only the mean of the residuals."""
 
     def __init__(self, compression: Any, guard: bool = True, saved: Saved | None = None):
         """Validate the options; the ranks connect when the first bucket is reduced.

@@ -540,7 +540,7 @@ class BucketReduction(Reduction):
         """Return whether any rank is incomplete, and which of the absent gradients no rank has."""
         if self._presence is None:
             return self.any_rank([incomplete])[0], set()
-        # Reading the flags of a device waits for the whole reduction. A rank that has all its
+        # Reading the flags of a device waits for the entire reduction. A rank that has all its
         # gradients needs them only to learn that another may call backward() again, so it reads
         # them only if the first step left some rank incomplete.
         tracks = not self._presence.on_device or self._tracks_incomplete is not False
