@@ -238,10 +238,10 @@ def test_more_compute_hides_more() -> None:
 @pytest.mark.parametrize(
     ("given", "said"),
     [
-        ({"params": "many"}, "'many' is not a valid number; write for example 25M"),
+        ({"params": "many"}, "'many' is not a valid number; use a value such as 25M"),
         ({"params": "-3"}, "'-3' is not a valid number"),
         ({"params": "0"}, "'0' is not a valid number"),
-        ({"bandwidth": "10"}, "write for example 100Gb/s"),
+        ({"bandwidth": "10"}, "use a value such as 100Gb/s"),
         ({"bandwidth": "10GB"}, "GB/s"),
         ({"ranks": 1}, "1 is not in the range x>=2"),
     ],
@@ -260,7 +260,7 @@ def test_bad_quantities_are_one_message(given: dict[str, Any], said: str) -> Non
         (["--compression", "topk:rato=1"], "valid options: error_feedback, momentum, ratio"),
         (["--compression", "topk:ratio=2"], "above 0 up to 1"),
         (["--compression", "auto"], "takes no options"),
-        (["--latency", "20"], "'20' is not a valid duration; write for example 20us"),
+        (["--latency", "20"], "'20' is not a valid duration; use a value such as 20us"),
     ],
 )
 def test_bad_options_are_one_message(options: list[str], said: str) -> None:

@@ -37,7 +37,7 @@ def report_of(node: str, **other: object) -> RankReport:
         ({"free_bytes": 1e8}, "only 0.1 GB free"),
         ({"problems": ["cannot import torch: x"]}, "cannot import torch: x"),
         ({"gpus": []}, "found 0 GPUs, but 1 were requested"),
-        ({"gpus": [Gpu("GPU-2", "H200", 3)]}, "3 memory errors"),
+        ({"gpus": [Gpu("GPU-2", "H200", 3)]}, "3 uncorrectable memory errors"),
     ],
 )
 def test_the_node_that_differs_is_named(other: dict[str, object], message: str) -> None:

@@ -47,7 +47,7 @@ def test_a_forgotten_job_is_looked_up_in_the_accounts(slurm: Path) -> None:
 
 
 def test_slurm_that_is_not_there(slurm: Path) -> None:
-    with pytest.raises(MissingComponentError, match=r"no sbatch here.*--dry-run"):
+    with pytest.raises(MissingComponentError, match=r"sbatch was not found.*--dry-run"):
         call("sbatch")
 
 

@@ -140,7 +140,7 @@ def test_a_folder_may_have_any_name(here: Path, monkeypatch: pytest.MonkeyPatch)
     shown = hpc_dl("submit", "train.py", "--dry-run").output
     assert f'#SBATCH --output="{here}/it\'s 50%%j/%x-%j.log"\n' in shown
     refused = hpc_dl("submit", "train.py", "--run-dir", "back\\slash")
-    assert "name has a backslash; give a --run-dir without one" in refused.output
+    assert "name contains a backslash; pass a --run-dir without one" in refused.output
 
 
 def test_a_job_that_cannot_be_made_leaves_no_directory(here: Path) -> None:
