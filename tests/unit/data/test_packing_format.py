@@ -70,7 +70,7 @@ def test_adjacent_samples_never_have_one_key(tmp_path: Path) -> None:
     ("old", "new", "message"),
     [
         ('"version": 1', '"version": 2', "upgrade hpc_dl"),
-        ('"train-000000.tar"', '"../train-000000.tar"', "is outside the data set"),
+        ('"train-000000.tar"', '"../train-000000.tar"', "is outside the dataset"),
         ('"train":', '"../train":', "is not a name of a split"),
         ('"columns"', '"kolumns"', "lacks 'columns'"),
         ("}\n", "", "is damaged"),

@@ -159,7 +159,7 @@ def test_configurations_that_are_packed_as_one_are_named(
     for folder in folders:
         parquet(source / folder / name, {"a": [1]})
     assert packed(source, out).samples() == 2
-    assert ("the folders de, en are packed as one" in caplog.text) == named
+    assert ("the directories de, en are packed as one" in caplog.text) == named
     assert ("packed as one" in caplog.text) == named
 
 

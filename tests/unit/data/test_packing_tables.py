@@ -204,7 +204,7 @@ def test_a_tokenizer_of_the_hub(
     details = packed(source, out / "1", tokenizer="our/model", length=4).details["tokenizer"]
     assert (details["name"], details["size"], details["end"]) == ("our/model", 301, end)
     assert [array(s["tokens"]).tolist() for s in samples(out / "1")] == [[2, 1, 0, end]]
-    with pytest.raises(OptionError, match=r"our/typo is neither .*\(404 Client Error\); without"):
+    with pytest.raises(OptionError, match=r"our/typo is not .*\(404 Client Error\); without"):
         packed(source, out / "2", tokenizer="our/typo")
     monkeypatch.setitem(sys.modules, "huggingface_hub", None)
     with pytest.raises(MissingComponentError, match=r"pip install 'hpc_dl\[transformers\]'"):
