@@ -29,7 +29,7 @@ class OptimizerTraits(NamedTuple):
     """The name of its class."""
     family: Family
     momentum: float = 0.0
-    """The largest momentum of its groups. The moving averages of adaptive optimizers do not count.
+    """The largest momentum of its groups, not counting the averages of adaptive optimizers.
     """
     shared_momentum: float = 0.0
     """The beta of the momentum that it expects instead of gradients after the warm-up."""

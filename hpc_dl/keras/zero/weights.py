@@ -24,8 +24,7 @@ class VariableShard(NamedTuple):
     whole: Any
     """The model's full variable."""
     own: Any
-    """The variable that the optimizer updates: this rank's rows, or ``whole`` if it has them all.
-    """
+    """The variable that the optimizer updates: this rank's rows, or ``whole`` itself."""
     rows: tuple[RowShard, ...]
     """The shards of all ranks; empty if every rank updates the full variable."""
     mine: RowShard | None
