@@ -201,5 +201,5 @@ class UpdateEpochStateCallback(_StateCallback):
         self._first = epoch if self._first is None else self._first
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
-        """Count the epoch."""
+        """Update ``state.epoch`` to the number of completed epochs."""
         self.state.epoch = self._before + epoch - (self._first or 0) + 1

@@ -243,7 +243,7 @@ class KerasModel(AcceleratorModel):
         return np.array([gradient is not None for gradient in self._gradients], bool)
 
     def weights(self) -> Array:
-        """Return the weights."""
+        """Return a flat copy of the weights."""
         return self._collect([backend.to_numpy(v) for v in self._variables])
 
     def _collect(self, arrays: Sequence[Array | None]) -> Array:

@@ -93,7 +93,7 @@ class StepResult(NamedTuple):
     accepted: bool
     """Whether this rank's gradient or weight update contributes to the global model."""
     version: int
-    """The global updates that this rank has seen; its own steps if there is no global model."""
+    """The number of global updates that this rank has seen, or its steps without a global model."""
     staleness: int
     """The number of global updates that the gradient has missed."""
     bytes_sent: int
@@ -221,7 +221,7 @@ class Piece(NamedTuple):
     """A slice of a parameter that one parameter server holds as a flat array."""
 
     name: str
-    """The name of the parameter."""
+    """The name of the parameter that the piece belongs to."""
     start: int
     """The index of the first element in the flat array of all parameters."""
     stop: int

@@ -133,7 +133,7 @@ class ErrorFeedback:
         self.residual: Array = np.zeros(0 if codec.exact else codec.size, codec.dtype)
 
     def encode(self, gradient: Array) -> Bytes:
-        """Return the bytes to send."""
+        """Encode the gradient plus the residual, and keep the new compression error."""
         if self._codec.exact:
             return self._codec.encode(gradient)
         total = gradient + self.residual

@@ -69,7 +69,7 @@ def zeros(size: int, dtype: Any, device: Any) -> Flat:
 
 
 def copy(values: Flat) -> Flat:
-    """Return a copy in the same memory space."""
+    """Copy a flat array, keeping it on its device."""
     return values.clone() if is_device_tensor(values) else values.copy()
 
 

@@ -67,7 +67,7 @@ class Gossip(Strategy):
 
     @property
     def elastic(self) -> bool:
-        """Always True: ranks continue with their surviving neighbors."""
+        """Whether elastic jobs are supported: always, as ranks skip failed neighbors."""
         return True
 
     def begin(self, setting: Setting) -> StrategyRunner:
@@ -141,7 +141,7 @@ class GossipRunner(StrategyRunner):
         return self.weights
 
     def step(self, samples: float) -> StepResult:
-        """Take the optimizer's step, then average."""
+        """Take a local optimizer step, and then average the weights with the neighbors."""
         self.model.apply(rates=self.rates())
         before = self.traffic()
         self.model.assign(self.average(self.model.weights()))
@@ -288,7 +288,7 @@ class Sgp(GossipRunner):
         return self._sum, self._scalar
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of this rank."""
+        """Return the gossip state, with the push-sum numerator, scalar and de-biased weights."""
         own = {"sum": self._sum.copy(), "model": self._model.copy(), "scalar": self._scalar}
         return {**super().state_dict(), **own}
 
@@ -328,7 +328,7 @@ class AdPsgd(GossipRunner):
         return self._furthest[1]
 
     def send_weights(self, peer: int, kind: int = WEIGHTS, value: float = 0.0) -> Array:
-        """Send the rates, then the weights."""
+        """Send the furthest rank's learning rates, followed by this rank's weights."""
         steps, rates = self._furthest
         self.channel.send(peer, RATES, steps, body=rates.view(np.uint8))
         return super().send_weights(peer, kind, value)
@@ -369,7 +369,7 @@ class AdPsgd(GossipRunner):
         self.steps = steps
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the steps; messages between ranks are not part of the state."""
+        """Return the step count; messages in flight are not saved."""
         return {"steps": self.steps}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

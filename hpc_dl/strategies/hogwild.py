@@ -41,7 +41,7 @@ class Hogwild(Strategy):
 
     @property
     def repeatable(self) -> bool:
-        """Always False: the order of writes differs between runs."""
+        """Whether the strategy is deterministic: never, because the order of writes varies."""
         return False
 
     def begin(self, setting: Setting) -> StrategyRunner:

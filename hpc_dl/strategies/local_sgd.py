@@ -65,7 +65,7 @@ class PostLocal(LocalSgd):
         checks.at_least(0, start=self.start)
 
     def period(self, step: int) -> int:
-        """Return 1 in the synchronous phase."""
+        """Return the local steps per round: 1 in the synchronous phase, else ``every``."""
         return 1 if (step <= self.start) != self.reverse else self.every
 
 

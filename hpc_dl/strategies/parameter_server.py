@@ -44,7 +44,7 @@ class _ServerStrategy(Strategy):
 
     @property
     def elastic(self) -> bool:
-        """Always True: in an elastic job every rank runs a server, which another one replicates."""
+        """Whether elastic jobs are supported: always, with a replicated server on every rank."""
         return True
 
     @abstractmethod

@@ -16,7 +16,7 @@ from hpc_dl.strategies.codecs import ArrayCodec, DeltaCodec
 from hpc_dl.strategies.messages import MessageChannel, elastic_communicator, message_communicator
 from hpc_dl.sync import Traffic
 
-#: Message kinds: the global model, and the news that all ranks have finished.
+#: Message kinds: the global model, and the notification that all ranks have finished.
 _MODEL, _END = 1, 2
 
 
@@ -35,7 +35,7 @@ class RoundRobin(Strategy):
 
     @property
     def elastic(self) -> bool:
-        """Always True: in an elastic job, every rank keeps a copy of the global model."""
+        """Whether elastic jobs are supported: always, as every rank then keeps the global model."""
         return True
 
     def begin(self, setting: Setting) -> StrategyRunner:
@@ -200,13 +200,13 @@ class ElasticRoundRobin(StrategyRunner):
         if average.has_weight:  # Otherwise that rank has failed.
             self._common += average.values / average.values.dtype.type(len(members))
         if is_own:
-            self._go_on()
+            self._adopt_global_model()
         return average.all_left
 
     def _learned(self) -> Array:
         return self._model.weights() - self._base
 
-    def _go_on(self) -> None:
+    def _adopt_global_model(self) -> None:
         """Continue from the global model."""
         self._base = self._common.copy()
         self._model.assign(self._common)
@@ -217,7 +217,7 @@ class ElasticRoundRobin(StrategyRunner):
         while not self._take_turn(leaving=True):
             pass
         self._common += self._average(self._learned(), 1.0, leaving=True).values
-        self._go_on()
+        self._adopt_global_model()
 
     def common_part(self) -> Array:
         return self._common + self._learned()

@@ -370,7 +370,7 @@ class SingleRank(StrategyRunner):
         return StepResult(True, self._steps, 0, 0, 0.0)
 
     def finish(self) -> None:
-        """Do nothing: there are no other ranks."""
+        """Do nothing, because there are no other ranks to synchronize with."""
 
     def traffic(self) -> Traffic:
         return Traffic(self._steps, 0, 0.0)

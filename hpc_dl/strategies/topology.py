@@ -1,8 +1,8 @@
-"""Gossip topologies: pure functions of the step that say which rank sends to which.
+"""Gossip topologies: pure functions that return the communication graph of each step.
 
 A topology is a list of permutations: along each of them, every rank sends to one rank and receives
-from one. The average of permutation matrices is doubly stochastic, which is what gossip needs to
-keep the mean (Birkhoff, 1946).
+from one. The average of permutation matrices is doubly stochastic, which gossip needs to preserve
+the mean (Birkhoff, 1946).
 """
 
 import math
@@ -75,17 +75,17 @@ def topology(name: str) -> Topology:
 
 
 def targets(permutations: list[Permutation], rank: int) -> list[int]:
-    """Return the ranks that ``rank`` sends to, ascending."""
+    """Return the ranks that ``rank`` sends to, in ascending order."""
     return sorted({int(p[rank]) for p in permutations} - {rank})
 
 
 def sources(permutations: list[Permutation], rank: int) -> list[int]:
-    """Return the ranks that ``rank`` receives from, ascending."""
+    """Return the ranks that ``rank`` receives from, in ascending order."""
     return sorted({int(np.flatnonzero(p == rank)[0]) for p in permutations} - {rank})
 
 
 def neighbours(permutations: list[Permutation], rank: int) -> list[int]:
-    """Return the targets and sources of ``rank``, ascending."""
+    """Return the targets and sources of ``rank``, in ascending order."""
     return sorted({*targets(permutations, rank), *sources(permutations, rank)})
 
 

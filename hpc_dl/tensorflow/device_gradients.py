@@ -125,7 +125,7 @@ class _Schedule:
 
 
 def _ancestors(operations: Iterable[Any], known: set[Any]) -> set[Any]:
-    """Return the operations and all that they depend on, except for the ``known`` ones."""
+    """Return the operations and their transitive dependencies, excluding those in ``known``."""
     found, pending = set(), list(operations)
     while pending:
         op = pending.pop()

@@ -179,7 +179,7 @@ class OriginalErrors:
         self.function = function
 
     def __call__(self, *arguments: Any) -> Any:
-        """Call the function."""
+        """Run the graph function, and unwrap any error that a host call has raised in it."""
         try:
             return self.function(*arguments)
         except tf.errors.OpError as error:

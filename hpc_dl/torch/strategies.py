@@ -84,7 +84,7 @@ class _StrategyOptimizer(SharedParamGroups):
     _model: "TorchModel"
     _early: "EarlyGradients | None" = None
     averages_residuals = True
-    """Lets a ``Checkpointer`` skip the other ranks' arrays after a resize, which restarts."""
+    """A resize restarts the strategy, so a ``Checkpointer`` need not read every rank's state."""
     _overflowed = False
     """Whether the gradients of the current step are not finite, and must not be used."""
 
@@ -125,7 +125,7 @@ class _StrategyOptimizer(SharedParamGroups):
         """
         self._end_backward()
         if self._strategy_session.strategy.optimizer is Place.WORKER:
-            self._update_model()  # Others may have taken steps since.
+            self._update_model()  # Other ranks may have trained with the changed layers.
         return self._strategy_session.finish(self._model)
 
     def _update_model(self) -> None:
@@ -178,7 +178,7 @@ class _StrategyOptimizer(SharedParamGroups):
         self._strategy_session.load_rank_states(states, rank, size)
 
     def traffic(self) -> Traffic:
-        """Return the steps, the bytes this rank sent, and the seconds it waited so far."""
+        """Return the steps taken, the bytes sent and the seconds spent waiting so far."""
         return self._strategy_session.traffic()
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:

@@ -83,13 +83,13 @@ class ReportCallback(keras.callbacks.Callback):
         self._epoch = epoch + 1
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
-        """Report the steps of one execution, of which ``batch`` is the last."""
+        """Report the step count. With ``steps_per_execution``, ``batch`` is the last one run."""
         steps = (self.params or {}).get("steps")
         self._done = self._before + min(batch + 1, steps or batch + 1)
         self._report(None)
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
-        """Report the metrics."""
+        """Report the metrics of the epoch."""
         self._report(logs or {})
 
     def _report(self, values: dict[str, Any] | None) -> None:

@@ -33,7 +33,7 @@ class PreserveRandomState(keras.callbacks.Callback):
         self._state = sys.modules["torch"].get_rng_state() if on_torch else None
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
-        """Restore the state, once."""
+        """Restore the state of torch's generator, in the first ``fit`` only."""
         if self._state is not None:
             sys.modules["torch"].set_rng_state(self._state)
             self._state = None
@@ -78,7 +78,7 @@ class CheckpointCallback(PreserveRandomState):
         self._coordinator = add_coordinator(model)
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
-        """Take over from the checkpointer the decision of when to admit new ranks."""
+        """Stop the checkpointer from admitting new ranks; this callback chooses when to do so."""
         super().on_train_begin(logs)
         self._checkpoint.unfinished, self._continues = "", False
         if self._checkpoint.elastic is not None:
@@ -92,7 +92,7 @@ class CheckpointCallback(PreserveRandomState):
         self._before, self._epoch = self._done, epoch
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
-        """Report the steps of one execution, of which ``batch`` is the last."""
+        """Report the step count. With ``steps_per_execution``, ``batch`` is the last one run."""
         steps = (self.params or {}).get("steps")
         self._done = self._before + min(batch + 1, steps or batch + 1)
         self._ends = steps is not None and batch + 1 >= steps
@@ -100,7 +100,7 @@ class CheckpointCallback(PreserveRandomState):
             self._report()
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
-        """Report the last step of the epoch, if it was known to be the last."""
+        """Report the last step of the epoch, if ``on_train_batch_end`` deferred it."""
         if self._ends:
             self._ends = False
             self._report()

@@ -77,11 +77,11 @@ class LearningRateScheduleCallback(ModelCallback):
             self.steps_per_epoch = int(steps)
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
-        """Store the epoch."""
+        """Record the current epoch, on which the multiplier depends."""
         self._epoch = epoch
 
     def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
-        """Set the learning rate if it is due."""
+        """Update the learning rate; with ``staircase``, only in the first batch of an epoch."""
         if self._epoch < self.start_epoch:
             return
         if self.end_epoch is not None and self._epoch >= self.end_epoch:
