@@ -129,6 +129,8 @@ def test_256_members_start_lose_a_node_admit_another_and_exit(monkeypatch):
     monkeypatch.setattr("hpc_dl.comm.tcp.member.HEARTBEAT_SECONDS", 10.0)
     monkeypatch.setattr("hpc_dl.comm.tcp.roster.MIN_TIMEOUT", 120.0)
     monkeypatch.setattr("hpc_dl.comm.tcp.relay._FLUSH_TIMEOUT", 60.0)
+    # Coalesce the departures as in a real job, where members do not leave one after the other.
+    monkeypatch.setattr("hpc_dl.comm.tcp.roster._UPDATE_PAUSE", 2e-3)
     roster, send, sent = Roster(size), PeerConnections.send, []
     send_update, relayed = Channel.send, []
 
