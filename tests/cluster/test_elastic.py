@@ -66,7 +66,7 @@ def test_nodes_join_are_lost_and_leave_while_the_ranks_go_on(cluster: Cluster, t
     cluster.submit(tmp_path, TRAINING, *options, *sizes, "--run-dir", run, "--", 100_000, 0.05)
     assert wait_until((run / "job.log").exists, TIMEOUT)
     assert wait_until(lambda: says("was admitted"), TIMEOUT), (run / "job.log").read_text()
-    # A rank that has joined ends if another is lost before that has sent it its part of the state.
+    # A new rank exits if another one is lost before sending it its shard of the state.
     assert wait_until(has_saved_with_three_ranks, TIMEOUT), (run / "job.log").read_text()
     nodes = (run / "slurm" / "nodes").read_text().strip()
     nodes = cluster.slurm("scontrol", "show", "hostnames", nodes)
