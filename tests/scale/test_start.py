@@ -130,6 +130,22 @@ def test_a_child_process_hosts_the_store_of_a_large_job_and_exits_with_rank_0():
         assert wait_until(lambda: not check_address("127.0.0.1", str(stores[0].port)), 30)
 
 
+USES_THE_STORE_AT_EXIT = """
+import atexit
+from hpc_dl.comm.torch.store import host_store
+atexit.register(lambda: print(store.add("key", 7)))  # like the handler of an earlier hvd.init()
+store = host_store("127.0.0.1", 64)
+"""
+
+
+@pytest.mark.slow
+def test_the_store_outlives_the_exit_handlers_of_rank_0():
+    command = [sys.executable, "-W", "error::ResourceWarning", "-c", USES_THE_STORE_AT_EXIT]
+    run = subprocess.run(command, capture_output=True, text=True, timeout=240, check=True)
+    assert run.stdout == "7\n", run.stderr
+    assert "ResourceWarning" not in run.stderr
+
+
 def test_rank_0_hosts_the_store_if_the_server_process_fails(monkeypatch, caplog):
     monkeypatch.setattr(sys, "executable", shutil.which("false"))
     monkeypatch.setattr(torch_store, "raise_open_file_limit", lambda needed: None)

@@ -37,8 +37,6 @@ from hpc_dl.errors import OptionError, UnsupportedError
 
 #: How long a background thread busy-polls, and its longest sleep afterward, in seconds.
 _SPIN_SECONDS, _LONGEST_SLEEP = 5e-5, 2.5e-4
-
-
 #: Below this size, ``MPI_Allreduce`` is faster than the Python overhead of any alternative.
 SMALLEST_BYTES = 8 * 1024
 #: Size of each rank's staging area in multi-node jobs, where every chunk pays a network latency.
@@ -94,6 +92,7 @@ class MpiCommunicator(QuickSums, ThroughHost):
         )
         self._one_rank_nodes = bool(sizes.max() == 1)
         self._one_node = bool(sizes.min() == comm.size)
+        self._one_large_node = self._one_node and comm.size > FEW_RANKS
         # Keeps the messages of inter-node collectives apart from the user's.
         self._pairs = None if self._one_node else self._comm.Dup()
         self.eager_bytes = 0 if self._one_node else pairwise.PIECE_BYTES
@@ -138,7 +137,7 @@ class MpiCommunicator(QuickSums, ThroughHost):
             self._quick_sum(flat)
             scale_in_place(flat, scale)
         elif flat.nbytes <= SMALL_BYTES and mpi_reduces(flat, op):
-            if op is Op.MAX and self.local_size == self.size > FEW_RANKS:
+            if self._one_large_node and op is Op.MAX:
                 # This is the agreement of a large node, where ranks wait for the slowest one.
                 wait_beside_training(self._comm.Iallreduce(_IN_PLACE, flat, MPI.MAX))
             else:

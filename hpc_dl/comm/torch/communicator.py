@@ -31,7 +31,7 @@ from hpc_dl.comm.streams import StreamQueue
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.tcp.roster import Peer
 from hpc_dl.comm.torch.devices import DeviceCollectives, DeviceTensors, check_backend, make_backend
-from hpc_dl.comm.torch.failures import FailureListener
+from hpc_dl.comm.torch.failures import FailureNotices
 from hpc_dl.comm.torch.store import FOREVER, Job, dist, find_job, gather, job_of
 from hpc_dl.comm.torch.tree import Bytes, Tree, as_bytes
 from hpc_dl.core.arrays import is_device_tensor, torch_view
@@ -98,7 +98,7 @@ class Ranks:
             }
         )
         self._failures = (
-            FailureListener(self.connections, job.rank, self.nodes) if job.size > 1 else None
+            FailureNotices(self.connections, job.rank, self.nodes) if job.size > 1 else None
         )
 
     def connect(self, members: Sequence[int], label: str, backend: str) -> Any:

@@ -13,6 +13,7 @@ from hpc_dl.comm import abort
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import ANY
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
+from hpc_dl.comm.torch.store import Job, dist
 from hpc_dl.comm.torch.tree import Bytes, parents_of
 from hpc_dl.core.launcher_env import rank_label
 
@@ -20,19 +21,23 @@ from hpc_dl.core.launcher_env import rank_label
 LAUNCHER_GRACE = 5.0
 #: Seconds that a rank spends on notifying its neighbors, which may hang.
 _SEND_SECONDS = 5.0
-#: The most ranks that one rank contacts, since all ranks often fail at once.
+#: Seconds after which a notice is also routed around a neighbor that does not accept a connection.
+_ANSWER_SECONDS = 1.0
+#: Maximum number of ranks that one rank contacts, since all ranks often fail at once.
 _MAX_CONTACTS = 32
 _MAILBOX = "|failures"
 
 
-class FailureListener:
+class FailureNotices:
     """Exits this rank when another one fails, and notifies the others when this one does.
 
     The notice is flooded along the job's spanning tree, and is routed around ranks that have
-    already exited. This needs no connection to the store, and no traffic while the job is healthy.
+    exited or accept no connection. This needs no connection to the store, and no traffic while the
+    job is healthy. A rank that hangs after it was connected delays the notice to the ranks behind
+    it, which the launcher then has to terminate.
 
     Args:
-        connections: To the other ranks.
+        connections: The connections to the other ranks.
         nodes: Identifies the node of each rank.
     """
 
@@ -68,7 +73,7 @@ class FailureListener:
     def _flood(self, notice: Bytes, source: int) -> None:
         """Send a notice to all tree neighbors except ``source``."""
         parents, seen = np.array(parents_of(self._nodes)), {-1, self._rank, source}
-        threads: list[threading.Thread] = []
+        contacts: list[tuple[int, threading.Thread, float]] = []
 
         def notify(rank: int) -> None:
             with suppress(OSError):  # out of file descriptors
@@ -88,11 +93,15 @@ class FailureListener:
                     except RuntimeError:  # Python 3.12 starts no threads at exit.
                         notify(other)
                     else:
-                        threads.append(thread)
+                        contacts.append((other, thread, time.monotonic()))
 
         deadline = time.monotonic() + _SEND_SECONDS
         notify_neighbors(self._rank)
-        for thread in threads:  # The list grows meanwhile.
+        for rank, thread, began in contacts:  # The list grows meanwhile.
+            thread.join(max(0.0, min(began + _ANSWER_SECONDS, deadline) - time.monotonic()))
+            if thread.is_alive():  # The rank holds the GIL, is suspended, or its node is down.
+                notify_neighbors(rank)
+        for _, thread, _ in contacts:
             thread.join(max(0.0, deadline - time.monotonic()))
 
     def close(self) -> None:
@@ -102,3 +111,17 @@ class FailureListener:
             abort.before_end.remove(self._announce)
             self._mailbox.abort("closed")
             self._thread.join()
+
+
+class FailureListener:
+    """Failure notices for the ranks of a job that has no communicator; see ``FailureNotices``."""
+
+    def __init__(self, job: Job):
+        """Connect the ranks. Collective: every rank must call it."""
+        from hpc_dl.comm.torch.communicator import Ranks  # That module imports this one.
+
+        self._ranks = Ranks(job._replace(store=dist.PrefixStore("failures", job.store)))
+
+    def close(self) -> None:
+        """Stop listening, and close the connections."""
+        self._ranks.close()

@@ -1,6 +1,5 @@
 """Rendezvous of a job's ranks through a ``torch.distributed`` store."""
 
-import atexit
 import functools
 import json
 import logging
@@ -199,7 +198,8 @@ def _start_server(address: str) -> int:
     finally:
         for descriptor in inherited:
             os.close(descriptor)
-    atexit.register(_stop_server, server, os.getpid())
+    # The server exits by itself after this process, whose exit handlers may still use the store.
+    threading.Thread(target=server.wait, name="hpc_dl.store", daemon=True).start()
     timer = threading.Timer(START_TIMEOUT.total_seconds() / 2, server.kill)
     timer.start()
     assert server.stdout is not None
@@ -211,12 +211,6 @@ def _start_server(address: str) -> int:
     finally:
         timer.cancel()
     raise OSError(f"the store's server process exited with code {server.wait()}")
-
-
-def _stop_server(server: "subprocess.Popen[bytes]", parent: int) -> None:
-    if os.getpid() == parent:  # not in a forked child
-        server.kill()
-        server.wait()
 
 
 def listen(address: str, port: int, size: int) -> Any:

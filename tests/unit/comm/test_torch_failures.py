@@ -1,7 +1,9 @@
 """A failure reaches every rank along the tree, without the store."""
 
+import socket
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
@@ -11,18 +13,19 @@ from hpc_dl.comm import abort
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.tcp.roster import Peer
 from hpc_dl.comm.torch import failures
-from hpc_dl.comm.torch.failures import FailureListener
+from hpc_dl.comm.torch.failures import FailureListener, FailureNotices
+from hpc_dl.comm.torch.store import Job, dist
 
 NODES = [str(rank // 3) for rank in range(21)]
 
 
 @contextmanager
-def listeners() -> Iterator[list[tuple[FailureListener, PeerConnections]]]:
+def listeners() -> Iterator[list[tuple[FailureNotices, PeerConnections]]]:
     links = [PeerConnections("127.0.0.1", "secret", lambda rank: None) for _ in NODES]
     peers = {rank: Peer("127.0.0.1", link.port, NODES[rank]) for rank, link in enumerate(links)}
     for link in links:
         link.update(peers)
-    ranks = [(FailureListener(link, rank, NODES), link) for rank, link in enumerate(links)]
+    ranks = [(FailureNotices(link, rank, NODES), link) for rank, link in enumerate(links)]
     try:
         yield ranks
     finally:
@@ -58,6 +61,30 @@ def test_every_running_rank_exits_after_a_failure(
         assert wait_until(lambda: len(exits) == len(others), 30)
         assert set(exits) == {ranks[rank][0]._thread for rank in others}
     assert "has failed" in capsys.readouterr().err
+
+
+def test_a_notice_is_routed_around_a_rank_that_does_not_answer(
+    exits: list[threading.Thread], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(failures, "_ANSWER_SECONDS", 0.05)
+    monkeypatch.setattr(failures, "_SEND_SECONDS", 0.5)
+    with listeners() as ranks, socket.create_server(("127.0.0.1", 0)) as hung:
+        # Rank 15 is the only neighbor of rank 16. The ranks share this table.
+        ranks[16][1].peers[15] = Peer("127.0.0.1", hung.getsockname()[1], NODES[15])
+        abort.before_end[16]()
+        assert wait_until(lambda: len(exits) == len(NODES) - 2, 30)
+
+
+def test_a_listener_can_be_created_from_a_job(exits: list[threading.Thread]) -> None:
+    store = dist.HashStore()
+    with ThreadPoolExecutor(2) as pool:
+        ranks = list(pool.map(FailureListener, [Job(store, rank, 2) for rank in range(2)]))
+    try:
+        abort.before_end[0]()
+        assert wait_until(lambda: len(exits) == 1, 30)
+    finally:
+        for listener in ranks:
+            listener.close()
 
 
 def test_a_healthy_job_closes_without_exiting(exits: list[threading.Thread]) -> None:
