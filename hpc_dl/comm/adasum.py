@@ -52,7 +52,7 @@ def combine_on_device(comm: Any, x: Any, scale: float) -> None:
     This is ``combine`` with all pairs of a level in one batch. Collective: every rank must call it.
 
     Args:
-        comm: a ``BaseCommunicator`` that has ``gathers_device_tensors``.
+        comm: A ``BaseCommunicator`` that has ``gathers_device_tensors``.
     """
     if not x.numel():
         return

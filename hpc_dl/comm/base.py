@@ -20,7 +20,7 @@ from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
 
 log = logging.getLogger("hpc_dl.comm")
 
-#: The number of elements for each rank; None stands for equal parts.
+#: Split sizes, in elements per rank. None means equal splits.
 Counts = Sequence[int] | None
 
 
@@ -205,7 +205,7 @@ class BaseCommunicator(ABC):
         return result
 
     def allgather_async(self, x: Array) -> Work:
-        """Start ``allgather``."""
+        """Start an ``allgather``, and return a handle whose ``wait`` returns the result."""
         return self._start(self._allgather_call(x), x)
 
     def _allgather_call(self, x: Array) -> Callable[[], list[Array]]:
@@ -243,7 +243,7 @@ class BaseCommunicator(ABC):
         return result
 
     def alltoall_async(self, parts: list[Array]) -> Work:
-        """Start ``alltoall``."""
+        """Start an ``alltoall``, and return a handle whose ``wait`` returns the result."""
         return self._start(self._alltoall_call(parts), parts[0])
 
     def _alltoall_call(self, parts: list[Array]) -> Callable[[], list[Array]]:
@@ -292,7 +292,7 @@ class BaseCommunicator(ABC):
         return result
 
     def reduce_scatter_async(self, x: Array, op: Op = Op.SUM, scale: float = 1.0) -> Work:
-        """Start ``reduce_scatter``."""
+        """Start a ``reduce_scatter``, and return a handle whose ``wait`` returns the result."""
         return self._start(self._reduce_scatter_call(x, op, scale), x)
 
     def _reduce_scatter_call(self, x: Array, op: Op, scale: float) -> Callable[[], Array]:
@@ -331,7 +331,7 @@ class BaseCommunicator(ABC):
     def alltoall_into(
         self, out: Any, x: Any, out_counts: Counts = None, in_counts: Counts = None
     ) -> None:
-        """Send the parts of the flat tensor ``x`` to the ranks, and receive theirs in ``out``."""
+        """Split the flat tensor ``x`` among the ranks, and receive their splits in ``out``."""
         self._run_into("alltoall", self._alltoall_into, out, x, out_counts, in_counts)
 
     def _run_into(self, name: str, call: Callable[..., None], out: Any, x: Any, *rest: Any) -> None:
@@ -411,10 +411,11 @@ class BaseCommunicator(ABC):
         """Create subgroups of the ranks that pass the same color, ordered by key, then rank."""
 
     def split_by_node(self) -> tuple[Communicator, Communicator]:
-        """Return communicators of this node's ranks, and of the ranks with this local rank.
+        """Return this rank's intra-node and inter-node communicators.
 
-        The first call is collective. All nodes must have the same number of ranks, and the ranks
-        must not change. Both communicators are closed with this one.
+        The second one contains the rank with this local rank on each node. The first call is
+        collective. All nodes must have the same number of ranks, and the ranks must not change.
+        Both communicators are closed with this one.
         """
         if self._by_node is None:
             local = self.split(self.cross_rank, self.local_rank)

@@ -181,7 +181,7 @@ class MembershipView(NamedTuple):
 
 
 class RendezvousResult(NamedTuple):
-    """What the surviving ranks learn at a rendezvous."""
+    """The result of a rendezvous of the surviving ranks."""
 
     missing: dict[int, int]
     """Maps the former rank of each lost member to its member number."""

@@ -91,7 +91,7 @@ class CommQueue:
                 self._thread.start()
 
     def run(self, call: Callable[[], Any]) -> Any:
-        """Run ``call`` after all calls before it and return its result."""
+        """Run ``call`` after all earlier calls, and return its result."""
         if not self.idle():
             return self.submit(call).wait()
         with self.running:

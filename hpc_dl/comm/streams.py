@@ -37,7 +37,7 @@ def submit_on_device(comm: Communicator, call: Callable[[], Any], device: Any = 
     communicators block the host, so they run it on their communication thread.
 
     Args:
-        device: the ``torch.device`` of the tensors; by default the current one.
+        device: The ``torch.device`` of the tensors; by default the current one.
     """
     if not has_device_streams(comm):
         module = device_module()
@@ -56,7 +56,7 @@ def keep_alive(x: Any) -> None:
 
 
 def _as_caller(call: Callable[[], Any], module: Any, device: Any) -> Callable[[], Any]:
-    """Return ``call`` for another thread, with this thread's device and inference mode."""
+    """Wrap ``call`` to run on another thread with this thread's device and inference mode."""
     torch, caller = sys.modules["torch"], threading.get_ident()
     index, inference = _index(module, device), torch.is_inference_mode_enabled()
 

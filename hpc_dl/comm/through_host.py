@@ -11,10 +11,10 @@ from hpc_dl.core.arrays import host_view, torch_view
 
 
 class ThroughHost(BaseCommunicator):
-    """Mixin that copies device tensors to the host and back, and says so in the log."""
+    """Mixin that stages device tensors through host memory, and logs a warning once."""
 
     def check_device(self, x: Any) -> None:
-        """Accept every tensor that has values."""
+        """Accept tensors on every device except ``meta``."""
         if x.device.type == "meta":
             super().check_device(x)
 

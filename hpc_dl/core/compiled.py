@@ -32,7 +32,7 @@ def called_by_loops(function: Callable[..., Any]) -> Callable[..., Any]:
 
 @functools.cache
 def _numba() -> Any:
-    """Return numba, or the error of its import."""
+    """Return the numba module, or the error that importing it raised."""
     try:
         return importlib.import_module("numba")
     except ImportError as error:

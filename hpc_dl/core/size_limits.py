@@ -10,7 +10,7 @@ log = logging.getLogger("hpc_dl")
 
 #: Set this variable to 1 to run a job that exceeds a limit, with a warning.
 IGNORE_SIZE_LIMITS = "HPC_DL_IGNORE_SIZE_LIMITS"
-#: A large all-reduce over ``tcp`` takes two sockets and a thread for each other node, in each rank.
+#: In each rank, a large all-reduce over ``tcp`` needs two sockets and a thread per remote node.
 MAX_TCP_NODES = 256
 #: One process runs an ``srun`` for each node of an elastic job, and is connected to each rank.
 MAX_ELASTIC_NODES, MAX_ELASTIC_RANKS = 1024, 8192

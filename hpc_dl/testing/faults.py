@@ -226,7 +226,7 @@ def main() -> None:
     """Run a script with faults."""
     _, faults, *sys.argv = sys.argv
     rank, workers = (int(os.environ.get(name, 0)) for name in (RANK, EXPECTED_SIZE))
-    if ELASTIC in os.environ:  # ranks that join later have higher numbers than all before
+    if ELASTIC in os.environ:  # New ranks have higher numbers than all earlier ones.
         workers = sys.maxsize
     install(parse(faults), rank, workers)
     sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))

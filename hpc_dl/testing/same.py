@@ -7,7 +7,7 @@ import numpy as np
 
 
 def assert_same_bytes(got: Any, wanted: Any, note: str = "") -> None:
-    """Raise `AssertionError` if arrays differ, with the first byte that does.
+    """Raise `AssertionError` if two arrays differ, and report the first differing byte.
 
     Args:
         got: An array, bytes, or a list of these.

@@ -47,7 +47,7 @@ from hpc_dl.world.process_sets import (
 from hpc_dl.world.reports import report
 from hpc_dl.world.state import World, current, is_initialized
 
-#: The name of ``CallSignature`` before.
+#: Alias of ``CallSignature``.
 Call = CallSignature
 
 __all__ = [

@@ -124,11 +124,11 @@ class CallOrder:
         self._anchor: object = None
         """The last call that had to be agreed on, such as the first bucket of a step."""
         self.position = 0
-        """The number of collectives since then."""
+        """Number of collectives since the anchor call."""
         self._learning: str | None = None
 
     def is_expected(self, label: str) -> bool:
-        """Return whether a collective comes next, and count it; if not, it must be agreed on."""
+        """Return whether ``label`` is the expected next collective, and advance if it is."""
         if self._expected.get((self._anchor, self.position)) == label:
             self.position += 1
             return True

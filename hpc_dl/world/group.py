@@ -78,12 +78,9 @@ class JoinedStep:
         self.rates = ""
         """The learning rates of the other ranks."""
         self.is_taken = False
-        """Whether this rank has applied the step, so that a retry repeats only the exchange after
-        it.
-        """
+        """Whether this rank has applied the step. A retry then repeats only the exchange."""
         self.then: Callable[[], object] | None = None
-        """Callback that runs after the call has completed, and mirrors the other ranks' next calls.
-        """
+        """Callback that runs after the call, and mirrors the other ranks' next calls."""
 
     def reduce_zeros(self) -> None:
         """Execute the phase without a local gradient."""
@@ -247,8 +244,8 @@ class Group:
             False if some ranks have joined, which take part with zeros.
 
         Raises:
-            MismatchError: on all ranks, naming two calls that differ.
-            RanksJoinedError: on all ranks: those that have joined cannot take part in the call.
+            MismatchError: Two ranks made different calls. Raised on all ranks.
+            RanksJoinedError: Joined ranks cannot take part in this call. Raised on all ranks.
         """
         self.calls += 1
         if self.elastic is None:
@@ -394,7 +391,7 @@ class Group:
         return count
 
     def _align_counts(self) -> None:
-        """Set the counts of calls to the maximum over the ranks, so that names match again."""
+        """Set the call counters to their maximum over the ranks, so that names match again."""
         for counts in allgather_text(self.comm, json.dumps(self._counts)):
             self.adopt_counts(json.loads(counts))
 

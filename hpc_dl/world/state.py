@@ -63,8 +63,7 @@ class World:
         self.optimizers: weakref.WeakSet[InterruptedOptimizer] = weakref.WeakSet()
         """The optimizers that step on the global process set."""
         self.sets_view = 0 if self.group.elastic is None else self.group.elastic.met_view
-        """The membership view that process sets refer to. Other views number the ranks differently.
-        """
+        """The membership view whose rank numbering the process sets use."""
         self.state_saver: StateSaver | None = None
         self.elastic_calls, self.in_elastic_call = 0, False
         """How often functions under ``hvd.elastic.run`` were called, and whether one is running."""

@@ -255,7 +255,7 @@ class HorovodCommunicator(BaseCommunicator):
             flat[:] = wide.astype(flat.dtype)
             return
         if flat.dtype.name in self._binding.reducible:
-            return  # It is empty, on all ranks.
+            return  # The array is empty on all ranks.
         arrays = self._allgather(flat)
         lengths = [len(array) for array in arrays]
         if len(set(lengths)) > 1:

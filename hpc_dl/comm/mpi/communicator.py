@@ -114,7 +114,7 @@ class MpiCommunicator(QuickSums, ThroughHost):
             self.watchdog.neighbours = self._neighbours = MpiRingNeighbours(self._pairs)
 
     def _share_arrivals(self) -> None:
-        """Let the watchdog see which ranks of this node are late."""
+        """Set up the shared counters with which the watchdog finds this node's late ranks."""
         self.watchdog.has_remote_ranks = not self._one_node
         ranks = np.empty(self.local_size, np.int64)
         self._node.Allgather(np.array([self.rank], np.int64), ranks)
@@ -138,7 +138,7 @@ class MpiCommunicator(QuickSums, ThroughHost):
             scale_in_place(flat, scale)
         elif flat.nbytes <= SMALL_BYTES and mpi_reduces(flat, op):
             if self._one_large_node and op is Op.MAX:
-                # This is the agreement of a large node, where ranks wait for the slowest one.
+                # Agreements of many ranks take this path, and wait here for the slowest rank.
                 wait_beside_training(self._comm.Iallreduce(_IN_PLACE, flat, MPI.MAX))
             else:
                 self._mpi_allreduce(flat, op)

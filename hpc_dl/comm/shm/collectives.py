@@ -277,7 +277,7 @@ class StagingArea:
         return shares, rows
 
     def _collect_shares(self, shares: list[Array], rows: list[Array]) -> None:
-        """Read the results of the other ranks."""
+        """Copy the shards that the other ranks have reduced into this rank's chunk."""
         for rank, share in enumerate(shares):
             if rank != self._rank:
                 share[:] = rows[rank][rank][: len(share)]

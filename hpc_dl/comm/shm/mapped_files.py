@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.shm.memory import NodeBarrier
 
-#: Minimum size at which it pays to check whether all ranks' arrays are backed by files.
+#: Minimum size for which it is worth checking whether all ranks' arrays are backed by files.
 FILE_BYTES = 1 << 18
 
 

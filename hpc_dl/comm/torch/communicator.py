@@ -40,7 +40,7 @@ from hpc_dl.core.network import address_towards
 from hpc_dl.errors import HpcDlError, MissingComponentError
 
 log = logging.getLogger("hpc_dl.comm")
-#: A host collective takes the tree up to this many bytes in all, or this many for each rank.
+#: Host collectives use the tree up to this many bytes in total, or this many per rank.
 SMALL_BYTES, SMALL_BYTES_PER_RANK = 64 * 1024, 2048
 #: Gloo's rendezvous costs the store n ** 3 bytes, and is reported to fail near 1,000 ranks.
 MAX_GLOO_RANKS = 512
@@ -52,8 +52,8 @@ def make_world(backend: str = "auto") -> "TorchCommunicator":
     """Connect all ranks of the job.
 
     Args:
-        backend: for device tensors. ``auto`` is torch's default for the accelerator, such as
-            ``nccl``; ``gloo`` copies them through the host.
+        backend: The backend for device tensors. ``auto`` is torch's default for the accelerator,
+            such as ``nccl``; ``gloo`` copies them through the host.
     """
     if not (dist.is_available() and dist.is_gloo_available()):
         raise MissingComponentError(
@@ -300,7 +300,7 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
             return self._alltoall_device(parts)
         if self._node is not None:
             return self._node.alltoall(parts)
-        # Each rank also learns the most that any rank sends, so that all choose the same path.
+        # Each rank also learns the largest send size, so that all choose the same path.
         own = sum(part.nbytes for part in parts)
         table = self._tree.alltoall_rows(np.array([(len(part), own) for part in parts], np.int64))
         received = _empty_parts(parts[0], table[:, 0])

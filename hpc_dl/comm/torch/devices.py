@@ -58,9 +58,9 @@ def make_backend(name: str, store: Any, rank: int, size: int, timeout: timedelta
     """Create an accelerator's backend without registering a process group with torch.
 
     Args:
-        name: a backend that is built into torch, or one that a vendor's package has registered.
-        store: the rendezvous store, which no other group may use.
-        timeout: the timeout of each collective; None keeps the backend's default.
+        name: A backend that is built into torch, or one that a vendor's package has registered.
+        store: The rendezvous store, which no other group may use.
+        timeout: The timeout of each collective; None keeps the backend's default.
     """
     if (kind := getattr(dist, f"ProcessGroup{name.upper()}", None)) is not None:
         options = kind.Options()
@@ -162,7 +162,7 @@ class DeviceCollectives:
         return list(received.split(list(rows)))
 
     def alltoall_into(self, out: Tensor, x: Tensor, out_counts: Counts, in_counts: Counts) -> None:
-        """Send the parts of ``x`` to the ranks, and receive theirs in ``out``."""
+        """Send a split of ``x`` to each rank, and receive the ranks' splits in ``out``."""
         self._alltoall_into(out, x, out_counts, in_counts)
 
     def _alltoall_into(self, out: Tensor, x: Tensor, out_counts: Counts, in_counts: Counts) -> None:
@@ -210,7 +210,7 @@ def _in_bytes(counts: Counts, itemsize: int) -> list[int]:
 
 
 def _as_bytes(x: Tensor) -> Tensor:
-    """View a contiguous tensor as flat bytes, which every backend moves."""
+    """View a contiguous tensor as flat bytes, which every backend supports."""
     # as_strided, because a tensor of at most one element is contiguous whatever its strides are.
     return x.as_strided((x.numel(),), (1,)).view(torch.uint8)
 

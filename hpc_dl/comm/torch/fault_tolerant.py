@@ -67,7 +67,7 @@ def connect_elastic(member: Member, backend: str = "auto") -> ElasticCommunicato
 
 
 class ElasticGroup(DeviceTensors, TcpCommunicator):
-    """The current workers of an elastic job. Every call raises an error once one is lost."""
+    """Communicator of an elastic job's current workers. All calls fail once a worker is lost."""
 
     name = "torch"
 
@@ -218,7 +218,7 @@ class RecoverableCollectives(DeviceCollectives):
         self._run(issue)
 
     def _select_device(self) -> None:
-        """Leave device 0, on which a new thread starts and would create a context."""
+        """Select the rank's device. A new thread starts on device 0 and would create a context."""
         if self._device is not None:
             gpu_module().set_device(self._device)
 

@@ -111,7 +111,7 @@ class Tree:
         return whole
 
     def _gather(self, data: Bytes) -> tuple[NDArray[np.int64], Bytes]:
-        """Pass on the ranks of this subtree and their bytes, and return both."""
+        """Send this subtree's ranks and their bytes to the parent, and return both."""
         ranks, parts = [np.array([self.rank], np.int64)], [data]
         for child in self.children:
             its_ranks, its_data = _unpack(self._links.receive(child))

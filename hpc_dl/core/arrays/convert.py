@@ -28,16 +28,16 @@ def host_view(x: Any) -> Array:
     """View a tensor as a NumPy array of the same shape.
 
     Args:
-        x: a NumPy array, a dense torch CPU tensor, an eager TensorFlow tensor or variable,
+        x: A NumPy array, a dense torch CPU tensor, an eager TensorFlow tensor or variable,
             a Keras variable, or anything that ``numpy.asarray`` takes.
 
     Returns:
-        The same memory where the framework allows it (NumPy, torch, eager TensorFlow
-        tensors; the last is read-only), else a copy.
+        A view of NumPy arrays and torch tensors, a read-only view of eager TensorFlow tensors, and
+        a copy of anything else.
 
     Raises:
-        UnsupportedError: a sparse tensor, one in the memory of an accelerator, or one of
-            a type that NumPy does not have.
+        UnsupportedError: The tensor is sparse, is on an accelerator, or has a dtype that NumPy
+            lacks.
     """
     if isinstance(x, np.ndarray):
         return x
@@ -187,6 +187,6 @@ if not TYPE_CHECKING:
             return bfloat16()
         if name == "HALF_TYPES":
             return (_FLOAT16, bfloat16())
-        if name == "E4M3":  # by its former name in the compressor fp8
+        if name == "E4M3":  # the former name in the fp8 compressor
             return type_named("float8_e4m3fn")
         raise AttributeError(f"module 'hpc_dl.arrays' has no attribute {name!r}")

@@ -25,7 +25,7 @@ def gpu_module(device: Any = None) -> Any:
     """Return the module of a torch device, such as ``torch.cuda``.
 
     Args:
-        device: a ``torch.device``. By default it is this machine's accelerator, and the result is
+        device: A ``torch.device``. By default it is this machine's accelerator, and the result is
             None if there is none.
     """
     kind = gpu_type() if device is None else device.type
@@ -59,17 +59,17 @@ class DeviceTimer:
         self._start = self._record()
 
     def stop(self, note: Any = None) -> None:
-        """End the interval, if one was started; ``completed`` returns ``note`` with its length."""
+        """End the current interval, if any. ``completed`` yields ``note`` with its duration."""
         start, self._start = self._start, None
         has_room = len(self._pending) < MOST_PENDING
         if start is not None and has_room and (end := self._record()) is not None:
             self._pending.append((start, end, note))
 
     def completed(self) -> Iterator[tuple[float, Any]]:
-        """Yield the seconds and the note of each interval that the device has finished since."""
+        """Yield the duration and note of each interval that has completed since the last call."""
         while self._pending and not self._is_capturing() and self._pending[0][1].query():
             start, end, note = self._pending.popleft()
-            if start.query():  # It is not, if it was recorded in another stream.
+            if start.query():  # It may be pending if it was recorded on another stream.
                 yield start.elapsed_time(end) / 1e3, note
 
     def wait(self) -> None:

@@ -127,7 +127,7 @@ class ContractConformance(Suite):
                 np.testing.assert_allclose(residual + sent, whole, 1e-5, 1e-5)
 
     def test_rounds(self, scheme: Scheme, claims: Claims) -> None:
-        """With one rank, the average is what was sent."""
+        """With a single rank, the average equals the transmitted gradient."""
         compressor = scheme.compressor
         if not isinstance(compressor, AllReduced):
             pytest.skip("not AllReduced")
@@ -170,7 +170,7 @@ class EdgesConformance(Suite):
         steps: range,
         unit: Unit = UNIT,
     ) -> list[Trace]:
-        """Run steps; results must be finite and the same on all ranks, and nothing may be lost."""
+        """Run steps, and check that results are finite, replicated, and add up to the inputs."""
         with warnings.catch_warnings():
             warnings.simplefilter("error")
             traces = run_steps(scheme, size, gradients, steps, unit)
@@ -184,7 +184,7 @@ class EdgesConformance(Suite):
 
     @pytest.mark.parametrize("length", ODD_LENGTHS)
     def test_lengths(self, scheme: Scheme, claims: Claims, steps: range, length: int) -> None:
-        """Covers more ranks than elements, and lengths that fill no whole block or byte."""
+        """Test lengths below the world size, and lengths that end in a partial block or byte."""
         unit = Unit.single("weight", (length,))
         for size in self.sizes if length < 1000 else self.sizes[-1:]:
             self.run(scheme, claims, size, noise(unit), steps[:2], unit)
@@ -228,7 +228,7 @@ class EdgesConformance(Suite):
                     assert np.abs(out).max() < 1e-15
 
     def test_large(self, scheme: Scheme, claims: Claims, steps: range) -> None:
-        """Sums of squares overflow; averages must not."""
+        """Averages must stay finite for gradients whose sums of squares overflow."""
         for size in self.sizes:
             self.run(scheme, claims, size, noise(scale=claims.largest / 100), steps[:2])
 

@@ -83,7 +83,7 @@ class EstimatesConformance(Suite):
             assert abs(along.mean()) <= bound, "biased along the gradient"
 
     def test_bytes_on_the_wire(self, scheme: Scheme, claims: Claims) -> None:
-        """At least 95 % of the bytes sent must be needed in theory."""
+        """The theoretical payload must account for at least 95% of the bytes sent."""
         if not claims.wire_is_known:
             pytest.skip("the data decide on the number of bytes")
         unit = Unit.single("weight", (200, 300))
@@ -151,7 +151,7 @@ class SamenessConformance(Suite):
         assert states() == before
 
     def test_only_the_bucket_changes(self, scheme: Scheme, steps: range) -> None:
-        """The memory around the bucket holds other data."""
+        """A reduction must not write outside its bucket."""
 
         def main(comm: Communicator) -> None:
             exchange = make_exchange(comm, UNIT, scheme)

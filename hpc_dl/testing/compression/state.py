@@ -85,10 +85,11 @@ def _with_bad_value(value: float, place: int, bad_rank: int, bad_step: int) -> G
 
 
 def assert_no_trace(with_it: list[Trace], without: list[Trace], at: int) -> None:
-    """Fail unless the step with index ``at`` changed nothing on any rank.
+    """Assert that the step with index ``at`` changed no state on any rank.
 
     Args:
-        with_it, without: the traces of all ranks with that step, and of a run without it.
+        with_it: The traces of all ranks in a run with that step.
+        without: The traces of a run without it.
     """
     used = np.zeros(UNIT.size, bool)
     for segment in UNIT.segments:
@@ -119,7 +120,7 @@ class NotFiniteConformance(Suite):
         """Compare a run with the bad step of index ``at`` to a run without it.
 
         Args:
-            gradients: returns the gradients of a number of ranks.
+            gradients: Returns the gradients for a given world size.
         """
         others = [number for number in steps if number != steps[at]]
         for size in self.sizes:

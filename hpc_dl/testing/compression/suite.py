@@ -54,7 +54,7 @@ UNIT = unit_for((37, 29), (5,), (0, 3), (8, 4, 2), (64, 33))
 
 
 def noise(unit: Unit = UNIT, scale: float = 1.0, seed: int = 0) -> Gradients:
-    """Return normally distributed gradients, with another scale for each parameter."""
+    """Return normally distributed gradients, with a different scale for each parameter."""
 
     def gradient(rank: int, number: int) -> Floats:
         rng = np.random.default_rng([seed, rank, number])
@@ -104,8 +104,8 @@ def run_steps(
     """Average gradients over ranks, step after step; return the trace of each rank.
 
     Args:
-        numbers: the numbers of the steps.
-        start: each rank's saved arrays to begin with.
+        numbers: The step numbers.
+        start: Each rank's initial saved arrays.
     """
 
     def main(comm: Communicator) -> Trace:
@@ -134,7 +134,7 @@ def run_steps(
 
 
 def assert_same_everywhere(traces: Sequence[Trace]) -> None:
-    """Fail unless all ranks got the same bytes in each step."""
+    """Assert that all ranks received bitwise identical results in each step."""
     for trace in traces[1:]:
         for number, (out, first) in enumerate(zip(trace.outs, traces[0].outs, strict=True)):
             assert_same_bytes(out, first, f"ranks differ after step {number}")
@@ -143,7 +143,7 @@ def assert_same_everywhere(traces: Sequence[Trace]) -> None:
 def assert_nothing_lost(
     scheme: Scheme, claims: Claims, traces: Sequence[Trace], unit: Unit = UNIT
 ) -> None:
-    """Fail unless averages and residuals add up to the gradients."""
+    """Assert that the averages and residuals add up to the gradients."""
     averaged = np.sum([out.astype(np.float64) for out in traces[0].outs], axis=0)
     given = np.mean(
         [np.sum([g.astype(np.float64) for g in t.given], axis=0) for t in traces], axis=0

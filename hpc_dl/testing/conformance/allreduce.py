@@ -154,7 +154,7 @@ class AllreduceConformance(Suite):
 
     @pytest.mark.parametrize("dtype", INTEGERS, ids=str)
     def test_integers_wrap_as_in_numpy(self, on_ranks: OnRanks, dtype: Dtype) -> None:
-        """MPI's own 8- and 16-bit sums may saturate instead."""
+        """Integer sums wrap around as in NumPy, although MPI's 8- and 16-bit sums may saturate."""
 
         def check(comm: Communicator) -> None:
             for length in (5, 1000, *around(self.thresholds[:1], dtype)):
@@ -205,7 +205,7 @@ class AllreduceConformance(Suite):
         on_ranks(check)
 
     def test_adasum(self, on_ranks: OnRanks) -> None:
-        """Maleki et al., "Scaling distributed training with adaptive summation" (MLSys 2021)."""
+        """Adasum matches Maleki et al., "Scaling distributed training with adaptive summation"."""
 
         def pair(a: Array, b: Array) -> Array:
             dot = a @ b
@@ -288,7 +288,7 @@ class AllocatedConformance(Suite):
         on_ranks(check)
 
     def test_repeated_average_of_allocated_memory(self, on_ranks: OnRanks) -> None:
-        """As in a training loop: write, reduce and read the same memory."""
+        """Allocated memory can be written, reduced and read repeatedly, as in a training loop."""
 
         def check(comm: Communicator) -> None:
             x = comm.allocate(400_000).view(np.float32)

@@ -21,7 +21,7 @@ from hpc_dl.testing.conformance.suite import (
 
 
 def _poll(work: Work) -> None:
-    """Wait by polling ``done``."""
+    """Poll ``done`` until an asynchronous collective has completed."""
     deadline = time.monotonic() + 60
     while not work.done():
         assert time.monotonic() < deadline, "done() stays False"
@@ -94,7 +94,7 @@ class AsynchronousConformance(Suite):
         on_ranks(check)
 
     def test_many_buckets(self, on_ranks: OnRanks) -> None:
-        """Sizes around the thresholds, some in allocated memory, with work in between."""
+        """Overlap many buckets with computation, at sizes around the algorithm thresholds."""
 
         def check(comm: Communicator) -> None:
             lengths = [1, 500, *around(self.thresholds[:2], FLOATS[0])]

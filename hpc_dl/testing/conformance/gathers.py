@@ -46,7 +46,7 @@ class GathersConformance(Suite):
 
     @pytest.mark.parametrize("row", ROWS, ids=str)
     def test_allgather_ragged(self, on_ranks: OnRanks, row: tuple[int, ...]) -> None:
-        """Rank r has r rows, so rank 0 has none; then only the last rank has rows, then none."""
+        """All-gather supports different row counts per rank, including zero on some or all."""
 
         def check(comm: Communicator) -> None:
             for lengths in (range(comm.size), [0] * (comm.size - 1) + [5], [0] * comm.size):
@@ -71,7 +71,7 @@ class GathersConformance(Suite):
 
     @pytest.mark.parametrize("row", ROWS, ids=str)
     def test_alltoall_ragged(self, on_ranks: OnRanks, row: tuple[int, ...]) -> None:
-        """Some parts are empty; then all are."""
+        """All-to-all supports empty splits on some or all ranks."""
 
         def check(comm: Communicator) -> None:
             for factor in (2, 0):
@@ -88,7 +88,7 @@ class GathersConformance(Suite):
 
     @pytest.mark.parametrize("dtype", REAL, ids=str)
     def test_reduce_scatter(self, on_ranks: OnRanks, dtype: Dtype) -> None:
-        """Includes row counts that are smaller than, or not divisible by, the world size."""
+        """Reduce-scatter supports row counts below, or not divisible by, the world size."""
 
         def check(comm: Communicator) -> None:
             for shape in ((0,), (1,), (comm.size,), (2 * comm.size + 1, 3), (1001,)):

@@ -59,7 +59,7 @@ class Suite:
 
 
 def assert_same_everywhere(comm: Communicator, array: Array) -> None:
-    """Fail unless all ranks hold the same bytes."""
+    """Assert that an array is bitwise identical on all ranks."""
     digest = np.array([zlib.crc32(np.ascontiguousarray(array).tobytes()), array.size], np.int64)
     table = comm.allgather_into_array(digest)
     assert (table == table[0]).all(), "ranks got different bytes"

@@ -20,7 +20,7 @@ STEPS = 60
 
 
 class Momentum:
-    """SGD with momentum on a flat array: on a worker, or on the pieces of a server."""
+    """SGD with momentum on a flat array, for a worker or for the shards of a server."""
 
     def __init__(self, weights: Array, momentum: float):
         self._weights, self._momentum = weights, momentum
@@ -193,7 +193,7 @@ class StrategyConformance:
 
     @pytest.mark.parametrize("size", SIZES)
     def test_learns(self, strategy: Any, compression: Any, size: int) -> None:
-        """The distance to the target weights halves."""
+        """Training at least halves the distance to the target weights."""
         models = train(strategy, size, lambda rank: STEPS, compression=compression, dtype="f4")
         assert models[0].distance() < 0.5 * LeastSquares().distance()
 
@@ -210,7 +210,7 @@ class StrategyConformance:
         assert np.isfinite(models[0].flat).all()
 
     def test_a_rank_without_steps_gets_the_weights(self, strategy: Any) -> None:
-        """A rank that has no batches at all ends with what the others learned."""
+        """A rank without any batches ends with the weights that the other ranks learned."""
         models = train(strategy, 3, lambda rank: STEPS * (rank > 0))
         assert models[0].flat.tobytes() == models[1].flat.tobytes()
         assert models[0].distance() < LeastSquares().distance()
