@@ -7,6 +7,10 @@ from same_training import assert_same_training, runs_repeat
 
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint.coordination import RanksOverMessages
+from hpc_dl.checkpoint.restore import restore
+from hpc_dl.checkpoint.store import Store
+from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.sync.zero import partition as division
 
 # Keras' own variables on torch, with NumPy 2.
@@ -82,3 +86,39 @@ def test_a_nan_batch_does_not_cost_the_finite_checkpoint(folder, shard):
         assert checkpoint.divergence.earliest == 5
         assert checkpoint.restore() == 4
     assert all(np.isfinite(w).all() for w in net.get_weights())
+
+
+@pytest.mark.parametrize("compression", ["topk:ratio=0.05", "onebit"])
+def test_large_jobs_average_residuals_while_reading_with_the_same_result(
+    folder, monkeypatch, compression
+):
+    """The checkpoint is saved in the middle of a step, and loaded as if by a single rank."""
+    if hvd.size() == 1:
+        pytest.skip("the world size must change")
+    net = keras.Sequential([keras.layers.Input((160,)), keras.layers.Dense(160)])
+    options = {"compression": compression, "backward_passes_per_step": 2}
+    net.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.05), **options), "mse")
+    hvd.broadcast_global_variables(0, net)
+    x = np.random.default_rng(hvd.rank()).normal(size=(3 * BATCH, 160)).astype(np.float32)
+    net.fit(x, x, batch_size=BATCH, verbose=0)
+    with Checkpointer(folder).track(model=net) as checkpoint:
+        checkpoint.save(3)
+    tracked = TrackedObjects()
+    tracked.add({"model": net})
+
+    def load(few_ranks):
+        monkeypatch.setattr("hpc_dl.checkpoint.restore.FEW_RANKS", few_ranks)
+        found = restore(Store(folder), RanksOverMessages(None), needs=tracked.needs)
+        tracked.load(found.states, 0, 1, rank_states=found.rank_states)
+        return found.rank_states, net.optimizer.rank_state()
+
+    (_, expected), (states, loaded) = load(hvd.size()), load(1)
+    kernel = net.weights[0].path
+    residuals = [state["model"]["optimizer"]["compression"][kernel]["residual"] for state in states]
+    assert residuals[0].any()
+    assert all(residual is residuals[0] for residual in residuals)
+    assert loaded["passes"]["passes"] == 1
+    np.testing.assert_equal(loaded["passes"], expected["passes"])
+    assert loaded["compression"][kernel].keys() == expected["compression"][kernel].keys()
+    for key, value in expected["compression"][kernel].items():
+        np.testing.assert_allclose(loaded["compression"][kernel][key], value, rtol=1e-4, atol=1e-6)

@@ -1,10 +1,13 @@
-"""A state of compression finds its variables in a model that was loaded from a file."""
+"""The names of variables and classes in saved Keras models and compression states."""
 
 import numpy as np
 import pytest
 
 pytest.importorskip("keras")
 
+import keras
+
+import hpc_dl.keras as hvd
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.synchronizer import rename_states
 from hpc_dl.sync.bucket_compression import rename_by_position
@@ -35,3 +38,16 @@ def test_layers_that_keras_has_numbered_on_are_found_by_their_place():
 
 def test_an_empty_state_matches_all_variables():
     assert rename_states({}, ["a"]) == {}
+
+
+@pytest.mark.parametrize(
+    ("name", "module"),
+    [
+        ("OneBitAdam", "hpc_dl.keras.onebit"),
+        ("OneBitLamb", "hpc_dl.keras.onebit"),
+        ("SyncBatchNormalization", "hpc_dl.keras.sync_batch_norm"),
+    ],
+)
+def test_classes_keep_the_names_that_released_keras_files_contain(name, module):
+    assert keras.saving.get_registered_object(f"hpc_dl>{name}") is getattr(hvd, name)
+    assert getattr(hvd, name).__module__ == module

@@ -14,11 +14,13 @@ from saved_state import saved
 from torch_training import batch, loss_of, model
 
 import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.parts import part_of
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.strategies import Setting, make, names
 from hpc_dl.strategies.local_sgd import LocalSgd
+from hpc_dl.strategies.session import StrategySession
 
 SIZE, HALF = 3, 5
 REPEATABLE = [name for name in names() if make(name).repeatable and name != "allreduce"]
@@ -349,3 +351,36 @@ def test_layers_that_no_rank_uses_do_not_change(strategy: str) -> None:
         assert none == 1
 
     ends(train)
+
+
+@pytest.mark.parametrize("strategy", ["diloco:every=2", "parameter_server"])
+def test_large_jobs_load_one_strategy_state_after_a_resize(strategy, tmp_path, monkeypatch):
+    """The other ranks' arrays are skipped, which must not change the training run."""
+    loaded = []
+
+    def main(comm: Communicator) -> torch.Tensor:
+        hvd.init(comm)
+        try:
+            net = model()
+            optimizer = wrapped(net, strategy)
+            with Checkpointer(tmp_path).track(model=net, optimizer=optimizer) as checkpoint:
+                done = checkpoint.restore() or 0
+                steps(net, optimizer, range(done, done + HALF))
+                if not done:
+                    checkpoint.save(HALF)
+                optimizer.finish()
+            return torch.nn.utils.parameters_to_vector(net.parameters()).detach()
+        finally:
+            hvd.shutdown()
+
+    def record(session, states, rank, size, load=StrategySession.load_rank_states):
+        loaded.append(states)
+        load(session, states, rank, size)
+
+    run_threads(SIZE, main)
+    expected = run_threads(2, main)[0]
+    monkeypatch.setattr("hpc_dl.checkpoint.restore.FEW_RANKS", 1)
+    monkeypatch.setattr(StrategySession, "load_rank_states", record)
+    assert torch.equal(run_threads(2, main)[0], expected)
+    if strategy.startswith("diloco"):
+        assert len({id(state["replica"]["velocity"]) for state in loaded[-1]}) == 1
