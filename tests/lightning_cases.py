@@ -380,6 +380,44 @@ class WithLargeTensor(Net):
         return super().loss(batch) / (1 + self.bank[0].item())
 
 
+class Normalizer:
+    def __init__(self):
+        self.statistics = {"mean": torch.zeros(2**17), "name": "running mean"}
+        self.counts, self.calls, self.constant = np.zeros(2), 0, torch.ones(4)
+        self.teacher, self.noise = [torch.nn.Linear(4, 4)], torch.Generator().manual_seed(0)
+
+    def __call__(self, batch):
+        self.statistics["mean"].data[1] += 0.1
+        self.counts += 1
+        self.calls += 1
+        self.teacher[0].bias.data += 1
+        return batch - self.statistics["mean"][1] + torch.rand(4, generator=self.noise)
+
+
+class WithHelper(Net):
+    """State inside an object, which nothing saves."""
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.helper = Normalizer()
+
+    def loss(self, batch):
+        return super().loss(self.helper(batch) if self.training else batch)
+
+
+class WithSavedHelper(WithHelper):
+    def on_save_checkpoint(self, checkpoint):
+        helper = self.helper
+        others = helper.teacher[0].state_dict(), helper.noise.get_state()
+        checkpoint["helper"] = helper.statistics, helper.counts, helper.calls, *others
+
+    def on_load_checkpoint(self, checkpoint):
+        helper = self.helper
+        helper.statistics, helper.counts, helper.calls, teacher, noise = checkpoint["helper"]
+        helper.teacher[0].load_state_dict(teacher)
+        helper.noise.set_state(noise)
+
+
 class WithRunningBuffer(Net):
     """A buffer that the data changes, and that affects the gradients."""
 
@@ -474,7 +512,7 @@ def early_stopping(monitor):
     return lambda: [callbacks.EarlyStopping(monitor, min_delta=100, patience=2)]
 
 
-THREE = {"max_epochs": 3}
+ONE, THREE = {"max_epochs": 1}, {"max_epochs": 3}
 OWN_SAMPLER = {"use_distributed_sampler": False}
 WORKERS = {"num_workers": 2}
 PERSISTENT = {"num_workers": 1, "persistent_workers": True}
@@ -581,6 +619,10 @@ CASES = {
     "carried gradients": Case(module=Alternating, warning="carried the gradient", exact=False),
     "tensor attributes": Case(module=WithTensors),
     "large tensor": Case(module=WithLargeTensor, warning="WithLargeTensor.bank", exact=False),
+    "helper object": Case(
+        module=WithHelper, trainer=ONE, warning="and 2 more, which checkpoints", exact=False
+    ),
+    "saved helper object": Case(module=WithSavedHelper, trainer=ONE),
     "running buffer": Case(module=WithRunningBuffer),
     "mixed precision": Case(trainer={"precision": "bf16-mixed", "gradient_clip_val": 0.1}),
     "progress bar": Case(trainer={"enable_progress_bar": True}),

@@ -23,7 +23,7 @@ State = Mapping[str, Any]
 
 
 class TrainLoaders:
-    """The position of this rank in the training data."""
+    """Saves and restores this rank's position in the training data."""
 
     def __init__(self, trainer: Any, replay: bool, warn: Callable[[str], None]):
         """Follow the loaders of a Trainer.

@@ -17,11 +17,12 @@ from typing import Any
 import torch
 
 from hpc_dl.checkpoint.parts import Part, generators, part_of
+from hpc_dl.torch.lightning.hidden_state import LIBRARIES
 from hpc_dl.torch.lightning.loaders import TrainLoaders
 from hpc_dl.torch.lightning.metrics import EpochMetrics
 from hpc_dl.torch.lightning.objects import decode, encode
 from hpc_dl.torch.lightning.package import is_a
-from hpc_dl.torch.lightning.unsaved_tensors import LIBRARIES, CarriedGradients, TensorAttributes
+from hpc_dl.torch.lightning.unsaved_tensors import CarriedGradients, TensorAttributes
 
 log = logging.getLogger("hpc_dl")
 

@@ -1,7 +1,6 @@
-"""Tensors that training changes and that no ``state_dict`` contains: attributes and gradients."""
+"""Checkpoint support for tensors outside any ``state_dict``: plain attributes and gradients."""
 
 import weakref
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -10,26 +9,27 @@ import torch
 from torch.utils._pytree import tree_leaves, tree_map
 from torchmetrics import Metric
 
+from hpc_dl.torch.lightning.hidden_state import LIBRARIES, checksums, is_dense, tensor_checksum
+
 #: Each rank saves at most this many bytes of attributes, since a checkpoint has those of all ranks.
 SAVED_BYTES = 2**26
-#: The checksum of a tensor that is too large to save covers this many evenly spaced elements.
-_SAMPLED_ELEMENTS = 2**20
 #: A gradient that survives this many backward passes without an optimizer step counts as carried.
 _WATCHED_PASSES = 64
-LIBRARIES = ("lightning", "pytorch_lightning", "hpc_dl")
 
 
 class TensorAttributes:
     """Saves the plain tensors and non-persistent buffers of the modules and callbacks.
 
     An attribute is saved if it has changed since training started. Values are read only at that
-    start and during saves, so steps do not wait for the device.
+    start and during saves, so steps do not wait for the device. State inside other objects is
+    only checked, and a resume that does not restore it logs a warning.
     """
 
     def __init__(self, trainer: Any, warn: Callable[[str], None]):
         self._trainer, self._warn = trainer, warn
-        self._initial: dict[str, list[tuple[weakref.ref[torch.Tensor], Any]]] = {}
+        self._initial: dict[str, list[tuple[weakref.ref[torch.Tensor], int]]] = {}
         """The tensors of each attribute at the start, with their checksums."""
+        self._initial_hidden: dict[str, int] = {}
 
     def _owners(self) -> dict[str, Any]:
         model = self._trainer.lightning_module
@@ -43,8 +43,8 @@ class TensorAttributes:
                 owners[name] = callback
         return owners
 
-    def _attributes(self) -> Iterator[tuple[str, Any]]:
-        """Yield the attributes that are None, a tensor, or a container of tensors."""
+    def _all_attributes(self) -> Iterator[tuple[str, Any]]:
+        """Yield the attributes that no ``state_dict`` contains."""
         for prefix, owner in self._owners().items():
             found = {k: x for k, x in vars(owner).items() if k not in ("_buffers", "_parameters")}
             for name in getattr(owner, "_non_persistent_buffers_set", ()):
@@ -52,30 +52,40 @@ class TensorAttributes:
             parameters = getattr(owner, "_parameters", ())
             for name, value in found.items():
                 # Pruning and weight normalization recompute these from parameters.
-                is_derived = f"{name}_orig" in parameters or f"{name}_g" in parameters
-                if not is_derived and (value is None or _consists_of_tensors(value)):
+                if f"{name}_orig" not in parameters and f"{name}_g" not in parameters:
                     yield f"{prefix}.{name}", value
+
+    def _attributes(self) -> Iterator[tuple[str, Any]]:
+        """Yield the attributes that are None, a tensor, or a container of tensors."""
+        return ((k, x) for k, x in self._all_attributes() if x is None or _consists_of_tensors(x))
+
+    def _hidden(self) -> dict[str, int]:
+        """Return checksums of the state inside all other attributes."""
+        model = self._trainer.lightning_module
+        others = {k: x for k, x in self._all_attributes() if not _consists_of_tensors(x)}
+        return checksums(others, [*model.modules(), *model.parameters(), *model.buffers()])
 
     def start(self) -> None:
         """Record the attributes as the script has created them."""
         self._initial = {
-            key: [(weakref.ref(x), _checksum(x)) for x in tree_leaves(value)]
+            key: [(weakref.ref(x), tensor_checksum(x)) for x in tree_leaves(value)]
             for key, value in self._attributes()
             if value is not None
         }
+        self._initial_hidden = self._hidden()
 
     def state(self) -> dict[str, Any]:
-        """Return the attributes that have changed, and checksums of those that are too large."""
+        """Return the attributes that have changed, and checksums of state that is not saved."""
         saved, too_large, free = {}, {}, SAVED_BYTES
         for key, value in self._attributes():
             tensors = [] if value is None else tree_leaves(value)
             initial = self._initial.get(key, [])
             is_comparable = len(tensors) == len(initial)
             pairs = list(zip(tensors, initial, strict=False))
-            if is_comparable and all(_checksum(x) == checksum for x, (_, checksum) in pairs):
+            if is_comparable and all(tensor_checksum(x) == checksum for x, (_, checksum) in pairs):
                 continue
             if (size := sum(x.nbytes for x in tensors)) > free:
-                too_large[key] = [_checksum(x)[-1] for x in tensors]
+                too_large[key] = [tensor_checksum(x) for x in tensors]
                 continue
             free -= size
             saved[key] = {
@@ -83,7 +93,8 @@ class TensorAttributes:
                 "on_device": [not x.is_cpu for x in tensors],
                 "in_place": is_comparable and all(ref() is x for x, (ref, _) in pairs),
             }
-        return {"saved": saved, "too_large": too_large}
+        hidden = {k: x for k, x in self._hidden().items() if self._initial_hidden.get(k) != x}
+        return {"saved": saved, "too_large": too_large, "hidden": hidden}
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Load the result of `state`."""
@@ -98,11 +109,20 @@ class TensorAttributes:
                 f"{SAVED_BYTES >> 20} MiB of such tensor attributes; if it affects the results, "
                 "register it as a buffer"
             )
+        hidden = state.get("hidden", {})
+        now = self._hidden() if hidden else {}
+        if lost := [key for key, checksum in hidden.items() if now.get(key) != checksum]:
+            more = f" and {len(lost) - 3} more" if len(lost) > 3 else ""
+            self._warn(
+                f"training had changed {', '.join(lost[:3])}{more}, which checkpoints do not "
+                "include; if it affects the results, save it in on_save_checkpoint or a callback's "
+                "state_dict"
+            )
 
     def _is_lost(self, key: str, state: Mapping[str, Any]) -> bool:
         """Return whether an attribute differs from the saved run's; a hook may have restored it."""
         value = dict(self._attributes()).get(key)
-        now = [] if value is None else [_checksum(x)[-1] for x in tree_leaves(value)]
+        now = [] if value is None else [tensor_checksum(x) for x in tree_leaves(value)]
         return bool(now != state["too_large"][key])
 
 
@@ -110,17 +130,7 @@ def _consists_of_tensors(value: Any) -> bool:
     if type(value) in (list, tuple, dict):
         items = value.values() if isinstance(value, dict) else value
         return len(value) > 0 and all(map(_consists_of_tensors, items))
-    is_plain = type(value) is torch.Tensor and value.layout is torch.strided
-    return is_plain and not (value.is_meta or value.is_quantized)
-
-
-def _checksum(x: torch.Tensor) -> tuple[Any, ...]:
-    # The version counter would miss writes through `.data`, and count those that change nothing.
-    flat = x.detach().reshape(-1)
-    if x.nbytes > SAVED_BYTES:
-        flat = flat[:: (len(flat) // _SAMPLED_ELEMENTS) | 1]
-    host = torch.empty(flat.shape, dtype=flat.dtype, device="cpu").copy_(flat)
-    return x.shape, x.dtype, zlib.crc32(host.view(torch.uint8).numpy().data)
+    return type(value) is torch.Tensor and is_dense(value)
 
 
 def _assign(owner: Any, name: str, entry: Mapping[str, Any], device: torch.device) -> None:
