@@ -506,6 +506,41 @@ def test_a_loss_that_depends_on_the_split_logs_a_warning(name, caplog):
     assert len(calls) == total == stage.microbatches * stage.has_result
 
 
+def test_checking_the_loss_leaves_its_state_unchanged(caplog):
+    x, _ = batch(0)
+    _, stage = both(Stack, x)
+    generator, queue, center = torch.Generator().manual_seed(0), torch.zeros(2**17), torch.zeros(2)
+    expected = torch.Generator().manual_seed(0)
+
+    def loss_fn(y, _):
+        queue.add_(1)
+        center.data.add_(1)
+        return y.square().mean() * torch.rand((), generator=generator)
+
+    stage.step(x, None, loss_fn)
+    calls = stage.microbatches * stage.has_result
+    for _ in range(calls):
+        torch.rand((), generator=expected)
+    assert queue[0] == center[0] == calls
+    assert torch.equal(generator.get_state(), expected.get_state())
+    assert ("it draws random numbers" in caplog.text) == stage.has_result
+    assert "depends on the split" not in caplog.text
+
+
+class Widening(Stack):
+    def forward(self, x):
+        return super().forward(x).repeat(1, 1, 100)
+
+
+def test_outputs_that_are_too_large_to_check_are_not_kept(caplog, monkeypatch):
+    x, _ = batch(0)
+    for name in ("_KEPT_BYTES", "_HOST_BYTES"):
+        monkeypatch.setattr(f"hpc_dl.torch.pipelining.loss_check.{name}", 10 * x.nbytes)
+    alone, stage = both(Widening, x)
+    torch.testing.assert_close(stage.step(x, None, squares), squares(alone(x), None).detach())
+    assert ("the outputs of two micro-batches take" in caplog.text) == stage.has_result
+
+
 @pytest.mark.parametrize("number", [lambda count: count, torch.Tensor.item], ids=["tensor", "int"])
 @pytest.mark.slow
 def test_a_loss_that_weights_its_microbatches_is_not_weighted_twice(number):

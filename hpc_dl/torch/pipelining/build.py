@@ -115,7 +115,7 @@ def warn_of_other_mode(
 ) -> None:
     """Warn now if the model would be refused after ``eval()``, or after ``train()``.
 
-    This is no error, since a script may never switch modes, or may then pass other inputs.
+    This is not an error, since a script may never switch modes, or may then pass other inputs.
     """
     if current().comm.rank:
         return

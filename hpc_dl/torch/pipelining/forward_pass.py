@@ -108,6 +108,8 @@ class Trace(NamedTuple):
     """Whether the model's output contains a floating-point scalar, such as a loss."""
     variable: frozenset[Source] = frozenset()
     """The layers' return values whose shapes depend on the values of the inputs."""
+    output_bytes: int = 0
+    """The total size of the tensors in the model's output."""
 
     def result(self, source: Source) -> torch.Tensor:
         """Return the fake tensor for one of a layer's return values."""
@@ -115,12 +117,12 @@ class Trace(NamedTuple):
         return x
 
     def carried(self, cut: int) -> list[Source]:
-        """Return the return values before a call from which the model's output is computed."""
+        """Return the results of the layers before ``cut`` on which the model's output depends."""
         sources = frozenset[Source]().union(*self.outputs.values())
         return sorted(s for s in sources if s.call < cut and s.leaf >= 0)
 
     def sent(self, cut: int) -> tuple[torch.Tensor, ...]:
-        """Return meta tensors like those that a stage receives if it starts with a call."""
+        """Return meta tensors for the inputs of a stage that starts at the layer call ``cut``."""
         carried = (
             torch.empty(x.shape, dtype=x.dtype, device="meta", requires_grad=source.requires_grad)
             for source in self.carried(cut)
@@ -164,7 +166,7 @@ class Stage(NamedTuple):
 
     @classmethod
     def of(cls, trace: Trace, calls: range, starts: Sequence[int]) -> "Stage":
-        """Describe the stage that makes some calls."""
+        """Return the stage that makes a range of layer calls."""
         is_last = calls.stop == len(trace.calls)
         carried_out = [] if is_last else trace.carried(calls.stop)
         unavailable = trace.unavailable(calls.start) if is_last else {}
@@ -343,9 +345,16 @@ class ForwardPass:
                 _fake_log.disabled = False
         parts = entries(output) or {None: output}
         outputs = {key: flow.sources(all_tensors(part)) for key, part in parts.items()}
-        has_scalars = any(not x.ndim and x.is_floating_point() for x in all_tensors(output))
+        tensors = all_tensors(output)
         return Trace(
-            calls, uses.found, outputs, flow.links, flow.losses, has_scalars, frozenset(variable)
+            calls,
+            uses.found,
+            outputs,
+            flow.links,
+            flow.losses,
+            has_scalars=any(not x.ndim and x.is_floating_point() for x in tensors),
+            variable=frozenset(variable),
+            output_bytes=sum(x.numel() * x.element_size() for x in tensors),
         )
 
     def _fake_copy(self, x: Any) -> Any:

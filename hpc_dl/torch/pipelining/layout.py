@@ -37,7 +37,7 @@ class StageLayout(NamedTuple):
         return len(self.starts) - 1
 
     def stage_of(self, call: int) -> int:
-        """Return the stage that makes a call."""
+        """Return the stage that contains a layer call."""
         return sum(start <= call for start in self.starts) - 1
 
     def rank_of(self, stage: int) -> int:
@@ -45,7 +45,7 @@ class StageLayout(NamedTuple):
         return self.schedule.rank_of(stage, self.mesh.pipeline_size)
 
     def calls_of(self, stage: int, trace: Trace) -> range:
-        """Return the calls that a stage makes."""
+        """Return the range of layer calls in a stage."""
         ends = [*self.starts[1:], len(trace.calls)]
         return range(self.starts[stage], ends[stage])
 
@@ -115,7 +115,7 @@ def batch_size(batch: Any) -> int:
     if len(sizes) != 1 or 0 in sizes:
         shapes = [tuple(x.shape) for x in tensors_in(batch)]
         raise OptionError(
-            f"a batch has tensors of the shapes {shapes}: to divide it into micro-batches, the "
+            f"a batch has tensors of the shapes {shapes}: to split it into micro-batches, the "
             "first dimension of each has to be the number of samples"
         )
     return sizes.pop()

@@ -8,10 +8,12 @@ the number of calls are the same on all replicas, since a loss function may cont
 
 import logging
 import math
+import random
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 
 from hpc_dl.torch.pipelining.batch_means import BatchMeans
@@ -28,6 +30,9 @@ Loss = Callable[[Any, Any], torch.Tensor]
 
 #: The outputs of at least two micro-batches are kept. Beyond this size they wait on the host.
 _KEPT_BYTES = 2**28
+#: The check needs several times the kept bytes. Running out of host memory kills the process, so
+#: CPU ranks skip it beyond this size; on an accelerator it raises an error that can be caught.
+_HOST_BYTES = 2**30
 #: Relative tolerances in single and in half precision.
 _TOLERANCE, _HALF_TOLERANCE = 1e-3, 5e-2
 _AVERAGED = "it is averaged over the micro-batches, as in gradient accumulation"
@@ -49,6 +54,7 @@ class LossCheck:
     ):
         self._forward, self._means, self._device = forward, means, device
         self._microbatches, self._count, self._storage = microbatches, microbatches, device
+        self._bytes = 0
         self._steps, self._warned = Counter[Any](), set[str]()
         self._kept: dict[int, Any] | None = None
         """The copies for each micro-batch; None in a step without a check."""
@@ -58,10 +64,16 @@ class LossCheck:
     def plan(self, example: Trace) -> None:
         """Choose how many micro-batches to compare, from the trace of the example inputs."""
         results = all_tensors([call.result for call in example.calls])
-        size = max((x.numel() * x.element_size() for x in results), default=0) or 1
+        # The output may be much larger than any layer's result, if the head is not a layer.
+        size = max(example.output_bytes, 1, *(x.numel() * x.element_size() for x in results))
         self._count = min(max(_KEPT_BYTES // size, 2), self._microbatches)
-        if self._count * size > _KEPT_BYTES:
+        self._bytes = self._count * size
+        if self._bytes > _KEPT_BYTES:
             self._storage = torch.device("cpu")
+
+    @property
+    def _fits(self) -> bool:
+        return self._device.type != "cpu" or self._bytes <= _HOST_BYTES
 
     def begin(self, loss_fn: Loss) -> None:
         """Start a step."""
@@ -76,12 +88,12 @@ class LossCheck:
         if self._kept is None or number >= self._count or not trace.has_scalars:
             return None
         kept = self._kept[number] = {}
-        return lambda source, x: kept.update({source: self._copy(x)})
+        return (lambda source, x: kept.update({source: self._copy(x)})) if self._fits else None
 
     def record(self, number: int, trace: Trace, output: Any) -> None:
         """Keep the model's output for a micro-batch, if the check needs it."""
         if self._kept is not None and number < self._count and not trace.has_scalars:
-            self._kept[number] = map_leaves(self._copy, output)
+            self._kept[number] = map_leaves(self._copy, output) if self._fits else None
 
     def _copy(self, x: Any) -> Any:
         if not isinstance(x, torch.Tensor):
@@ -96,13 +108,16 @@ class LossCheck:
         if not kept:
             return
         modules = list(self._forward.model.modules()) if trace.has_scalars else []
-        snapshot = Snapshot([loss_fn, *modules], children=True)
-        rewind = rng_rewinder(self._device)
+        snapshot, rewind = Snapshot(()), rng_rewinder(self._device)
         try:
+            if not self._fits:
+                raise _UncheckedError(
+                    f"the outputs of two micro-batches take {self._bytes >> 20} MiB"
+                )
+            snapshot = Snapshot([loss_fn, *modules], children=True, large_bytes=_KEPT_BYTES)
             with self._forward.hooks.muted():
-                parts = [map_leaves(self._leaf, kept.pop(i)) for i in range(self._count)]
-                self._compare(trace, parts, x, target, loss_fn, snapshot)
-        except Exception as error:  # also if the device's memory does not suffice
+                self._compare(trace, kept, x, target, loss_fn, snapshot)
+        except Exception as error:  # also if the device runs out of memory
             reason = f"{type(error).__name__}: {error}".splitlines()[0]
             reason = str(error) if isinstance(error, _UncheckedError) else reason
             self._warn(
@@ -113,6 +128,16 @@ class LossCheck:
         finally:
             snapshot.restore()
             rewind()
+        if snapshot.is_damaged:
+            self._warn(
+                "damaged",
+                "the loss modifies a tensor in place that is too large to roll back, and the check "
+                "of the loss in steps 1, 10, 100 and so on repeats these updates. Make them "
+                "outside of step()",
+            )
+        if self._bytes > _KEPT_BYTES and self._device.type != "cpu":
+            # NCCL and other libraries cannot use the memory that torch's allocator has cached.
+            getattr(torch.get_device_module(self._device), "empty_cache", lambda: None)()
 
     def _leaf(self, copy: Any) -> Any:
         if not isinstance(copy, torch.Tensor):
@@ -121,15 +146,20 @@ class LossCheck:
         return copy.to(device).requires_grad_(requires_grad)
 
     def _compare(
-        self, trace: Trace, parts: list[Any], x: Any, target: Any, loss_fn: Loss, state: Snapshot
+        self,
+        trace: Trace,
+        kept: dict[int, Any],
+        x: Any,
+        target: Any,
+        loss_fn: Loss,
+        state: Snapshot,
     ) -> None:
-        count, before = self._count, rng_states(self._device)
+        count, before = self._count, _random_state(self._device)
+        parts = [map_leaves(self._leaf, kept.pop(i)) for i in range(count)]
         x, target = (first_microbatches(b, count, self._microbatches) for b in (x, target))
         leaves = [leaf for leaf in all_tensors(parts) if leaf.requires_grad]
 
-        def evaluate(trace: Trace, values: Any, x: Any, target: Any) -> torch.Tensor:
-            # Copies, because the loss function may modify them in place.
-            output = map_leaves(lambda y: y.clone() if torch.is_tensor(y) else y, values)
+        def evaluate(trace: Trace, output: Any, x: Any, target: Any) -> torch.Tensor:
             if trace.has_scalars:
                 output = self._forward.run_after_layers(trace, output, Inputs(x))
             loss: torch.Tensor = computed(loss_fn(output, target), "loss_fn").reshape(())
@@ -137,12 +167,15 @@ class LossCheck:
 
         batches = list(zip(divide(x, count), divide(target, count), strict=True))
         self._means.begin([tensors_in(x) + tensors_in(target) for x, target in batches])
-        losses = []
+        averaged, gradients = 0.0, list[torch.Tensor]()
         for number, batch in enumerate(batches):
             with self._means.microbatch(number):
-                losses.append(evaluate(trace, parts[number], *batch))
-            state.restore()
-        averaged, gradients = _with_gradients(torch.stack(losses).mean(), leaves)
+                loss = evaluate(trace, _cloned(parts[number]), *batch)
+            # One backward pass each, so that only one micro-batch's activations exist at a time.
+            own = [leaf for leaf in all_tensors(parts[number]) if leaf.requires_grad]
+            value, found = _with_gradients(loss, own, 1 / count)
+            averaged, gradients = averaged + value / count, [*gradients, *found]
+            state.restore(compare=False)
         with torch.compiler.set_stance("force_eager"):  # Another shape would recompile the loss.
             if trace.has_scalars:
                 full = self._forward.retrace(Inputs(x))
@@ -153,14 +186,14 @@ class LossCheck:
             expected, expected_gradients = _with_gradients(loss, leaves)
         if self._means.has_warned or not math.isfinite(expected):
             return
-        if not all(map(torch.equal, before, rng_states(self._device))):
+        if state.has_drawn or before != _random_state(self._device):
             raise _UncheckedError("it draws random numbers")
         is_half = torch.is_autocast_enabled(self._device.type) or any(
             y.element_size() < 4 for y in (loss, *leaves)
         )
         tolerance = _HALF_TOLERANCE if is_half else _TOLERANCE
         # Early in training all samples have similar losses, so the gradients are more sensitive.
-        error = _norm([a - b for a, b in zip(gradients, expected_gradients, strict=True)])
+        error = _norm(a - b for a, b in zip(gradients, expected_gradients, strict=True))
         is_close = error <= tolerance * _norm(expected_gradients) or math.isnan(error)
         if not (is_close and math.isclose(averaged, expected, rel_tol=tolerance, abs_tol=1e-5)):
             self._warn(
@@ -169,7 +202,8 @@ class LossCheck:
                 f"them average to {averaged:.6g}, and their concatenation has the loss "
                 f"{expected:.6g}. It is not a mean over samples, or its denominator differs "
                 f"between micro-batches, and {_AVERAGED}. To match one process, divide a sum by "
-                "mask.sum() outside of torch.compile, or by the average count of the micro-batches",
+                "mask.sum() outside of torch.compile. If you already divide it by the average "
+                "count of the micro-batches, the result is exact and this warning is harmless",
             )
         elif trace.has_scalars:
             used = {id(y) for y, g in zip(leaves, expected_gradients, strict=True) if g.any()}
@@ -189,16 +223,32 @@ def _refuse_scalars_of_layers(trace: Trace, used: Sequence[Source]) -> None:
             raise _UncheckedError(f"the layer {layer!r} reduces one of its terms to a scalar")
 
 
+def _cloned(output: Any) -> Any:
+    """Copy the tensors in an output, which the loss function may modify in place."""
+    return map_leaves(lambda y: y.clone() if torch.is_tensor(y) else y, output)
+
+
+def _random_state(device: torch.device) -> list[Any]:
+    """Return the states of the global generators in a form that ``==`` can compare."""
+    return [
+        random.getstate(),
+        repr(np.random.get_state()),
+        *map(torch.Tensor.tolist, rng_states(device)),
+    ]
+
+
 def _with_gradients(
-    loss: torch.Tensor, leaves: Sequence[torch.Tensor]
+    loss: torch.Tensor, leaves: Sequence[torch.Tensor], weight: float = 1.0
 ) -> tuple[float, Sequence[torch.Tensor]]:
+    """Return the value of a loss, and the gradients of its product with ``weight``."""
     if not leaves or not loss.requires_grad:
         return loss.item(), [torch.zeros_like(leaf) for leaf in leaves]
-    return loss.item(), torch.autograd.grad(loss, leaves, materialize_grads=True)
+    return loss.item(), torch.autograd.grad(loss * weight, leaves, materialize_grads=True)
 
 
-def _norm(tensors: Sequence[torch.Tensor]) -> float:
-    return math.hypot(*(float(torch.linalg.vector_norm(x.abs().float())) for x in tensors))
+def _norm(tensors: Iterable[torch.Tensor]) -> float:
+    wide = ((x, torch.promote_types(x.dtype, torch.float32)) for x in tensors)
+    return math.hypot(*(float(torch.linalg.vector_norm(x, dtype=dtype)) for x, dtype in wide))
 
 
 def _merge(values: Sequence[torch.Tensor], full: torch.Tensor) -> torch.Tensor:

@@ -429,7 +429,7 @@ def gather_state(
 
 
 def guard_save_pretrained(model: torch.nn.Module) -> None:
-    """Keep the ``save_pretrained`` of a split model from writing a model with missing weights."""
+    """Prevent ``save_pretrained`` of a split model from writing a model with missing weights."""
     for module in model.modules():
         if hasattr(type(module), "save_pretrained") and _is_incomplete(module):
             save: Any = module.save_pretrained

@@ -84,7 +84,7 @@ def check_stages(schedule: Schedule, stages: int, ranks: int) -> None:
 
 
 class Action(enum.Enum):
-    """An action of a rank on the output of one stage for one micro-batch."""
+    """An action in a forward-only pass, on one stage's output for one micro-batch."""
 
     COMPUTE = enum.auto()
     SEND = enum.auto()

@@ -6,6 +6,7 @@ code stores in memory, and `ForwardHooks` keeps hooks that only observe the mode
 
 import functools
 import logging
+import random
 import sys
 import sysconfig
 import weakref
@@ -22,12 +23,14 @@ from torch._subclasses.fake_tensor import FakeTensor
 from torch.nn.modules import module as torch_modules
 from torch.utils._pytree import tree_leaves, tree_map
 
+from hpc_dl.checkpoint.parts.generators import SavableGenerator, savable_generator
 from hpc_dl.torch.pipelining.outputs import Unavailable, all_tensors, map_leaves
 from hpc_dl.torch.pipelining.tracing import forked_rng, stand_in, with_stand_ins
 
 log = logging.getLogger("hpc_dl")
 _CONTAINERS = (list, deque, set, dict, OrderedDict, defaultdict, Counter)
 _LIBRARY_PATHS = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+_GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _CONCURRENCY = ("threading", "_thread", "queue", "multiprocessing", "concurrent")
 #: A snapshot follows this many references, searches containers of up to this many items, and
 #: copies tensors of up to this many elements.
@@ -104,19 +107,30 @@ def _contents(holder: Any) -> Any:
 class Snapshot:
     """The mutable state that some of the user's functions and objects can reach.
 
-    It covers attributes, containers, closures, the globals that a function names, and small
-    tensors. It leaves out library objects other than modules, and objects that use threads.
+    It covers attributes, containers, closures, the globals that a function names, random number
+    generators and tensors. It leaves out library objects other than modules, and objects that use
+    threads.
 
     Args:
         roots: functions, modules or other objects.
         children: whether a module leads to its submodules.
         values: whether to copy small tensors and arrays, which may be modified in place.
+        large_bytes: the host memory for copies of larger tensors.
     """
 
-    def __init__(self, roots: Iterable[Any], children: bool = False, values: bool = True):
+    def __init__(
+        self,
+        roots: Iterable[Any],
+        children: bool = False,
+        values: bool = True,
+        large_bytes: int = 0,
+    ):
         self.saved: dict[Any, _Saved] = {}
         self._children, self._values = children, values
+        self._free = large_bytes
         self._arrays: list[tuple[Any, Any, int]] = []
+        self._uncopied: list[tuple[torch.Tensor, int]] = []
+        self._generators: list[tuple[SavableGenerator, Any]] = []
         self._seen: dict[int, Any] = {}
         # Breadth first, so that the depth limit applies to the shortest path.
         level: list[tuple[Any, Callable[[], Any]]] = [(x, partial(_same, x)) for x in roots]
@@ -130,6 +144,8 @@ class Snapshot:
         self._seen[id(value)] = value
         if isinstance(value, torch.Tensor | np.ndarray):
             self._copy(value)
+        elif type(value) in _GENERATORS and (generator := savable_generator(value)) is not None:
+            self._generators.append((generator, generator.read()))
         elif isinstance(value, MethodType | partial):
             for x in _bound_to(value):
                 yield x, partial(_same, x)
@@ -178,19 +194,51 @@ class Snapshot:
             return
         if type(x) is np.ndarray and x.size <= _COPIED_ELEMENTS and x.dtype.kind in "biufc":
             self._arrays.append((x, x.copy(), 0))
-        elif type(x) is torch.Tensor and x.numel() <= _COPIED_ELEMENTS and not x.is_inference():
-            self._arrays.append((x, x.detach().clone(), x._version))
+        elif type(x) is torch.Tensor and _is_writable(x):
+            if x.numel() <= _COPIED_ELEMENTS:
+                self._arrays.append((x, x.detach().clone(), x._version))
+            elif x.nbytes <= self._free:
+                self._free -= x.nbytes
+                self._arrays.append((x, x.detach().to("cpu", copy=True), x._version))
+            else:
+                self._uncopied.append((x, x._version))
 
-    def restore(self) -> None:
-        """Undo all changes since the snapshot was taken."""
+    @property
+    def has_drawn(self) -> bool:
+        """Whether one of the random number generators has advanced."""
+        return not all(
+            all(map(np.array_equal, tree_leaves(generator.read()), tree_leaves(state)))
+            for generator, state in self._generators
+        )
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether a tensor that was too large to copy has been modified in place."""
+        return any(x._version != version for x, version in self._uncopied)
+
+    def restore(self, compare: bool = True) -> None:
+        """Undo all changes since the snapshot was taken.
+
+        Args:
+            compare: also read the large tensors, to find writes through ``.data``.
+        """
         for saved in self.saved.values():
             saved.restore()
+        for generator, state in self._generators:
+            generator.write(state)
         for x, values, version in self._arrays:
             if isinstance(x, np.ndarray):
                 if x.tobytes() != values.tobytes():
                     x[...] = values
-            elif x._version != version and x.shape == values.shape:
-                x.data.copy_(values)
+            elif x.shape == values.shape:
+                is_read = compare or x.numel() <= _COPIED_ELEMENTS
+                if x._version != version or (is_read and not values.equal(x.to(values.device))):
+                    x.data.copy_(values)
+
+
+def _is_writable(x: torch.Tensor) -> bool:
+    is_dense = x.layout is torch.strided and not (x.is_meta or x.is_nested or x.is_inference())
+    return is_dense and 0 not in x.stride()
 
 
 def _same(x: Any) -> Any:
@@ -240,7 +288,8 @@ def _holds_tensors(value: Any) -> bool:
 def restoring(
     model: torch.nn.Module, hooks: Iterable[Any]
 ) -> Iterator[list[tuple[torch.nn.Module, str, torch.Tensor]]]:
-    """Undo what a model and its hooks append to lists, and wherever they store tensors.
+    """Context that undoes what a model and its hooks append to lists, and the tensors that they
+    store.
 
     Other changes are kept, such as the flag of a library that has registered its hooks.
 
