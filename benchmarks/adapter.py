@@ -52,7 +52,7 @@ ROUNDS = 2
 
 
 def model_of(name: str) -> torch.nn.Module:
-    """Build a model with the same parameters in every call."""
+    """Build a model whose initial parameters are identical in every call."""
     from hpc_dl.jobs.models.digits_torch import digits_cnn
     from hpc_dl.jobs.models.resnet50_torch import resnet50
 

@@ -331,7 +331,7 @@ def plot(everything: dict[int, Results], path: Path) -> None:
         panel.set_title(f"{ranks} ranks on one node", fontsize=10)
         panel.grid(alpha=0.3)
         panel.spines[["top", "right"]].set_visible(False)
-    panels[0][0].set_ylabel("milliseconds for one all-reduce (log scale)")
+    panels[0][0].set_ylabel("ms per all-reduce (log scale)")
     panels[0][0].legend(fontsize=8, frameon=False)
     figure.tight_layout()
     path.parent.mkdir(parents=True, exist_ok=True)

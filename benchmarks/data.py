@@ -152,8 +152,9 @@ def compare(sets: list[Pictures], rounds: int, seconds: float, clock: Clock) -> 
 
 
 def beside_decoding(sets: list[Pictures], clock: Clock) -> Results:
-    """Return the overhead of reading on top of decoding. It is below the drift, so batches
-    alternate.
+    """Return the overhead of reading on top of decoding.
+
+    It is smaller than the drift in the machine's speed, so the methods alternate after every batch.
     """
     rows = []
     for pictures in sets:

@@ -95,7 +95,7 @@ class Way:
 
 
 class Elastic(Way):
-    """Lost ranks are replaced."""
+    """Recovery by replacing lost ranks while the others continue."""
 
     def __init__(self, comm: str = "tcp"):
         self.name, self._comm = f"elastic, over {comm}", comm
@@ -108,7 +108,7 @@ class Elastic(Way):
 
 
 class Restart(Way):
-    """The job starts again from a checkpoint."""
+    """Recovery by restarting the job from a checkpoint."""
 
     name, waits_for_nodes = "restart from a checkpoint", False
 

@@ -154,9 +154,7 @@ def cost_of_update(millions: int, peer: str) -> tuple[float, float]:
 
 
 def memory(millions: int, shard: str | None) -> dict[str, int]:
-    """Return the bytes of the optimizer state, of the gradients at their peak, and of their
-    buffers.
-    """
+    """Return the bytes of optimizer state, peak gradients and reduction buffers."""
     model = new_model(millions)
     parameters = list(model.parameters())
     options = {"named_parameters": model.named_parameters(), "shard": shard}
@@ -266,7 +264,7 @@ def tables(by_ranks: dict[int, dict[str, dict]], millions: int) -> list[Results]
     counts = [f"{ranks} rank{'s' * (ranks > 1)}" for ranks in by_ranks]
     title = (
         f"Adam on {millions} million parameters in linear layers of {WIDTH**2 * 4 / MB:.0f} MB: "
-        "milliseconds that a step takes beyond forward and backward, and MB of each rank"
+        "ms/step beyond forward and backward, and MB per rank"
     )
     columns = ("", "MB of state", "ms/update")
     updates = [

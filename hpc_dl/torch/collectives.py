@@ -1,5 +1,6 @@
-"""Collectives on PyTorch tensors, with Horovod's names; those that return new tensors are
-differentiable.
+"""Collectives on PyTorch tensors, with Horovod's names.
+
+The synchronous collectives that return new tensors are differentiable.
 
 The gradient of a collective is itself a collective. As in Horovod, the loss of the job is the
 average of the ranks' losses, so the gradients of an all-gather and of a broadcast are averaged.

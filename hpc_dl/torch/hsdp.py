@@ -134,10 +134,6 @@ def _nodes() -> list[str]:
     return names
 
 
-if TYPE_CHECKING:
-    from torch.distributed.device_mesh import DeviceMesh
-
-
 def shard_in_node(
     model: torch.nn.Module,
     compression: Any = "none",
@@ -253,7 +249,7 @@ def _check_shards(
 def _guard_optimizers(replaced: dict[str, torch.nn.Parameter]) -> None:
     """Make existing optimizers raise in ``step()`` while they hold parameters that are replaced.
 
-    They would silently train nothing. It is no error yet, because they may never be used again.
+    They would silently train nothing. The error is deferred, since they may never be used again.
     """
     names = {id(p): name for name, p in replaced.items()}
     for optimizer in live_optimizers():

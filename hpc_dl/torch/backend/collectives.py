@@ -47,7 +47,7 @@ class Collectives(Protocol):
 
 
 class Member(NamedTuple):
-    """This rank's place in a process group, and the node of every rank."""
+    """This rank's membership in a process group, and the node of every rank."""
 
     store: Any
     """A store that no other group uses."""

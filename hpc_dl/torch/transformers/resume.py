@@ -60,7 +60,7 @@ class Position:
 
 
 class Resumption:
-    """Follows one call of ``Trainer.train``, saving and restoring what the Trainer leaves out.
+    """Saves and restores the state that the Trainer's checkpoints omit, for one ``train()`` call.
 
     Args:
         trainer: A Trainer that has loaded its checkpoint, if any, and is about to train.
