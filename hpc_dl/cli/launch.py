@@ -2,6 +2,8 @@
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import click
@@ -284,18 +286,27 @@ def command(
 
 
 def _launch(request: Request, restarts: int, run: Path | None) -> int:
-    """Run the job and return its exit code; record that for a run that reports no metrics."""
+    """Run the job and return its exit code. Record its state in ``run``, for ``hpc-dl status``."""
     streams = sys.stdout.buffer, sys.stderr.buffer
     if run is None:
         return launch_with_restarts(request, restarts, *streams).code
-    from hpc_dl.cli.run_status import has_records, record_exit  # These import NumPy.
-    from hpc_dl.observe.run_directory import END
+    # These import NumPy.
+    from hpc_dl.cli.run_status import has_records, record_exit, record_launcher
+    from hpc_dl.observe.run_directory import LAUNCHER
 
-    (run / END).unlink(missing_ok=True)
+    with _warn_if_unwritable(run):
+        record_launcher(run)
     result = launch_with_restarts(request, restarts, *streams)
-    if not has_records(run):
-        try:
+    with _warn_if_unwritable(run):
+        if not has_records(run):
             record_exit(run, result.code, result.message)
-        except OSError as error:
-            click.echo(f"hpc-dl launch: cannot write {run / END}: {error.strerror}", err=True)
+        (run / LAUNCHER).unlink(missing_ok=True)
     return result.code
+
+
+@contextmanager
+def _warn_if_unwritable(run: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        click.echo(f"hpc-dl launch: cannot record the status in {run}: {error.strerror}", err=True)

@@ -27,6 +27,7 @@ from hpc_dl.cli.run_status import (
     is_running,
     last_error,
     progress,
+    running_launcher,
     status_from_exit,
     task_state,
 )
@@ -172,7 +173,7 @@ def read_page(run: Path) -> Page:
     records = _read_records(run / METRICS, notes)
     submitted = _read_submission(run, notes)
     beats, starts, lines = read_heartbeats(run), read_starts(run), step_times.read(run)
-    runs_now = is_running(run)
+    runs_now = is_running(run) or bool(running_launcher(run))
     state, state_class, detail = _state(run, summary, runs_now)
     tasks = _task_states(run, submitted)
     if tasks:

@@ -5,6 +5,7 @@ import json
 import os
 import re
 import shlex
+import socket
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
@@ -14,15 +15,17 @@ from typing import NamedTuple
 
 import click
 
+from hpc_dl.core.files import replace_file
 from hpc_dl.errors import DataError, LaunchError, OptionError
 from hpc_dl.launch.elastic.size_changes import read_size_changes
+from hpc_dl.launch.processes import start_time
 from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.jobs import KILLED_STATES, Job, duration, explain_reason
 from hpc_dl.observe import divergence
 from hpc_dl.observe.divergence import describe_divergence
 from hpc_dl.observe.heartbeat import POSITION, last_heartbeat, read_run_position
 from hpc_dl.observe.provenance import read_starts
-from hpc_dl.observe.run_directory import END, METRICS, SUMMARY
+from hpc_dl.observe.run_directory import END, LAUNCHER, METRICS, SUMMARY
 from hpc_dl.observe.step_times import read_last
 
 #: The initial and the maximum interval for polling Slurm, in seconds.
@@ -263,7 +266,7 @@ def wait_for(run: Path) -> int:
 
 def is_launched(run: Path) -> bool:
     """Return whether a directory holds a run that was started without ``hpc-dl submit``."""
-    known = (METRICS, POSITION, SUMMARY, divergence.DIVERGED, END)
+    known = (METRICS, POSITION, SUMMARY, divergence.DIVERGED, END, LAUNCHER)
     return not (run / record.SUBMIT).exists() and any((run / name).exists() for name in known)
 
 
@@ -296,6 +299,28 @@ def is_running(run: Path) -> bool:
     return last_heartbeat(run)[1]
 
 
+def record_launcher(run: Path) -> None:
+    """Record that this process is running the job of a run directory."""
+    launcher = {"host": socket.gethostname(), "pid": os.getpid(), "start": start_time(os.getpid())}
+    (run / END).unlink(missing_ok=True)
+    replace_file(run / LAUNCHER, [json.dumps(launcher).encode()], several_writers=True)
+
+
+def running_launcher(run: Path) -> str:
+    """Return the host of the launcher that is running a job, or an empty string if there is none.
+
+    A process on another host cannot be checked. It counts as running only while the ranks have
+    recorded nothing, because their heartbeats are the better evidence.
+    """
+    with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
+        launcher = json.loads((run / LAUNCHER).read_text())
+        host = str(launcher["host"])
+        if host != socket.gethostname():
+            return "" if has_records(run) else host
+        return host if start_time(int(launcher["pid"])) == int(launcher["start"]) else ""
+    return ""
+
+
 def record_exit(run: Path, code: int, message: str) -> None:
     """Record how a launched job ended. The file is private, because errors may quote secrets."""
     end = {"code": code, "message": message.partition("\n")[0]}
@@ -322,16 +347,20 @@ def status_from_exit(run: Path) -> JobStatus | None:
 def launched_status(run: Path) -> JobStatus:
     """Return the status of a launched run, from its files alone."""
     latest, runs_now = last_heartbeat(run)
+    complete = (run / SUMMARY).exists()
+    host = "" if runs_now or complete else running_launcher(run)
+    runs_now = runs_now or bool(host)
     if not runs_now and (ended := status_from_exit(run)) is not None:
         return mark_diverged(ended)
-    complete = (run / SUMMARY).exists()
     state = "running" if runs_now else "finished" if complete else "stopped"
     changes = read_size_changes(run)[1:]
     message = changes[-1].describe() if changes else ""
     if runs_now and (times := read_last(run)) is not None and times.slow is not None:
         message = times.slow.describe()
-    if state == "stopped" and latest is not None:  # It was killed, or is in a very long step.
+    if latest is not None and (host or state == "stopped"):  # It was killed, hangs, or is slow.
         message = f"no heartbeat for {duration(time.time() - latest)}"
+    elif host not in ("", socket.gethostname()):
+        message = f"launched on {host}; run `hpc-dl status` there to check that it is still alive"
     code = None if runs_now else 0 if complete else 1
     starts, done = len(read_starts(run)), progress(run, runs_now)
     return mark_diverged(JobStatus(run, "", state, message, starts, done, code))

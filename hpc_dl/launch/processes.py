@@ -79,6 +79,18 @@ def is_stopped(process: int) -> bool:
     return False
 
 
+def start_time(process: int) -> int | None:
+    """Return a process's start time in clock ticks since boot, or None if it has exited.
+
+    Unlike the PID alone, this distinguishes the process from a later one that reuses its PID.
+    """
+    try:
+        fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
+    except OSError:
+        return None
+    return None if fields[0] in "ZX" else int(fields[19])
+
+
 def send_signal(processes: list[int], number: int) -> None:
     """Send a signal to processes, skipping those that have exited."""
     for process in processes:

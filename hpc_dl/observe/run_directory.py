@@ -12,6 +12,8 @@ METRICS, SUMMARY, CURVE = "metrics.jsonl", "summary.json", "curve.png"
 STARTS = "starts.jsonl"
 #: The exit code and failure message of a job that was launched without Slurm.
 END = "end.json"
+#: The host and process of the launcher, while it runs such a job.
+LAUNCHER = "launcher.json"
 
 
 def make_run_folder(given: str | os.PathLike[str] | None, job: str, goes_on: bool = False) -> Path:

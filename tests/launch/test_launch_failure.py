@@ -414,6 +414,31 @@ def test_a_run_without_metrics_shows_how_it_ended(launch: Launch, tmp_path: Path
         assert CliRunner().invoke(main, ["report", str(run)]).output.startswith(reported)
 
 
+def test_a_run_without_metrics_is_running_until_its_launcher_is_gone(
+    launch: Launch, tmp_path: Path
+) -> None:
+    run, left = tmp_path / "run", tmp_path / "left"
+    script = f"""
+import shutil
+from hpc_dl.cli import main
+shutil.copytree({str(run)!r}, {str(left)!r})  # The files that a killed launcher would leave.
+main(["status", {str(run)!r}, "--json"], standalone_mode=False)
+main(["report", {str(run)!r}])
+"""
+    done = launch(script, options=("--run-dir", run), ranks=1)
+    assert done.code == 0, done.err
+    assert '"state": "running"' in done.out
+    assert "running" in done.out.splitlines()
+    (status,) = json.loads(CliRunner().invoke(main, ["status", str(left), "--json"]).output)
+    assert (status["state"], status["code"]) == ("stopped", 1)
+
+    launcher = json.loads((left / "launcher.json").read_text())
+    (left / "launcher.json").write_text(json.dumps(launcher | {"host": "login2"}))
+    (status,) = json.loads(CliRunner().invoke(main, ["status", str(left), "--json"]).output)
+    assert status["state"] == "running"
+    assert "login2" in status["said"]
+
+
 def test_an_elastic_job_does_not_report_the_ranks_that_a_failure_ends(launch: Launch) -> None:
     script = """
 from hpc_dl import world
