@@ -17,9 +17,9 @@ import signal
 import struct
 import termios
 import time
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from types import FrameType
 from typing import BinaryIO
 
@@ -31,8 +31,8 @@ BUFFER_LIMIT = 1 << 20
 _LONGEST_BAR = 4096
 #: Seconds after a line's first occurrence in which its repeats by other ranks are collected.
 MERGE_SECONDS = 1.0
-#: Longer lines are never merged, which bounds the memory for recent lines.
-_LONGEST_MERGED = 4096
+#: Bytes of recent lines after which the repeats are printed early, which bounds the memory.
+MERGE_BYTES = 1 << 25
 #: A rank's number in a message, as in PyTorch's ``[rank3]:``.
 _RANK = re.compile(rb"\b([Rr]ank ?)(\d+)\b")
 
@@ -50,10 +50,8 @@ class Screen:
         prefix: Whether to prefix each line with its rank, as in ``[1] text``.
         colour: Whether to color that prefix, on stdout and on stderr.
         terminal: Whether rank 0 draws on a terminal (see `draw`). Lines from other ranks are
-            delayed
-            until rank 0 finishes its line. If that line stays open, as a progress bar does, they
-            are
-            written above it and it is redrawn.
+            delayed until rank 0 finishes its line. If that line stays open, as a progress bar does,
+            they are written above it and it is redrawn.
         merge_repeats: Whether to merge the lines that several ranks write; see `RepeatedLines`.
     """
 
@@ -118,6 +116,7 @@ class Screen:
     def write_line(self, text: bytes, rank: int | None = None, *, error: bool = False) -> None:
         """Write one line from a rank, or from the launcher if ``rank`` is None."""
         if rank is None or not self._prefix:
+            self._write_repeats(math.inf)  # The launcher's message may refer to these lines.
             self._write(text, error)
         elif self._repeats is None or self._repeats.add(text, rank, error, time.monotonic()):
             self._write(_rank_prefix([rank], self._colour[error]) + text, error)
@@ -164,54 +163,54 @@ class Screen:
             writer.write(text)
 
 
-@dataclass
-class _RecentLine:
-    """A line that was printed recently, and the ranks that have repeated it."""
-
-    #: How often each rank has written it.
-    counts: Counter[int] = field(default_factory=Counter)
-    #: For each time that it was printed, the lines that were withheld, by rank.
-    repeats: list[dict[int, bytes]] = field(default_factory=list)
+#: A line with its rank's own number masked, and whether it was written to stderr.
+_Pattern = tuple[bytes, bool]
 
 
 class RepeatedLines:
-    """Collects the lines that several ranks write at about the same time.
+    """Merges the lines that several ranks write at about the same time.
 
-    The first occurrence of a line is printed immediately. Repeats by other ranks are withheld for
-    at most `MERGE_SECONDS`, and then printed as one line with all their ranks, so nothing is lost.
+    The first occurrence of a line is printed immediately. A repeat by another rank is withheld for
+    at most `MERGE_SECONDS`, and so are that rank's following lines, which keeps them in order.
     Lines also count as equal if each names its own rank.
     """
 
     def __init__(self) -> None:
-        self._lines: dict[tuple[bytes, bool], _RecentLine] = {}
-        self._deadlines: deque[tuple[float, tuple[bytes, bool]]] = deque()
+        #: The rank that printed each recent line first.
+        self._first: dict[_Pattern, int] = {}
+        self._withheld: dict[int, deque[tuple[_Pattern, bytes]]] = {}
+        self._bytes = 0
+        self._due = math.inf
 
     def add(self, text: bytes, rank: int, error: bool, now: float) -> bool:
         """Register a rank's line, and return whether to print it now."""
-        if len(text) > _LONGEST_MERGED:
-            return True
         own = b"%d" % rank
-        key = _RANK.sub(lambda match: match[1] + b"*" if match[2] == own else match[0], text), error
-        line = self._lines.get(key)
-        if line is None:
-            line = self._lines[key] = _RecentLine()
-            self._deadlines.append((now + MERGE_SECONDS, key))
-        occurrence = line.counts[rank]
-        line.counts[rank] += 1
-        if occurrence == len(line.repeats):  # No other rank has written it this often.
-            line.repeats.append({})
+        masked = _RANK.sub(lambda match: match[1] + b"*" if match[2] == own else match[0], text)
+        self._bytes += len(text)
+        self._due = -math.inf if self._bytes > MERGE_BYTES else min(self._due, now + MERGE_SECONDS)
+        if rank not in self._withheld and self._first.setdefault((masked, error), rank) == rank:
             return True
-        line.repeats[occurrence][rank] = text
+        self._withheld.setdefault(rank, deque()).append(((masked, error), text))
         return False
 
     def expire(self, now: float) -> Iterator[tuple[bytes, list[int], bool]]:
-        """Yield the withheld lines that are due: the text, its ranks, and whether it is stderr."""
-        while self._deadlines and self._deadlines[0][0] <= now:
-            _, key = self._deadlines.popleft()
-            pattern, error = key
-            for repeats in filter(None, self._lines.pop(key).repeats):
-                texts = set(repeats.values())
-                yield texts.pop() if len(texts) == 1 else pattern, sorted(repeats), error
+        """Yield the withheld lines if they are due: the text, its ranks, and whether it is stderr.
+
+        Each round takes the next line of every rank, and merges those that are equal.
+        """
+        if now < self._due:
+            return
+        queues = sorted(self._withheld.items())
+        self._first, self._withheld, self._bytes, self._due = {}, {}, 0, math.inf
+        while queues:
+            groups: dict[_Pattern, dict[int, bytes]] = {}
+            for rank, queue in queues:
+                pattern, text = queue.popleft()
+                groups.setdefault(pattern, {})[rank] = text
+            for (masked, error), lines in groups.items():
+                texts = set(lines.values())
+                yield texts.pop() if len(texts) == 1 else masked, list(lines), error
+            queues = [(rank, queue) for rank, queue in queues if queue]
 
 
 def _format_ranks(ranks: Iterable[int]) -> bytes:

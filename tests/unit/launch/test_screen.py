@@ -2,6 +2,7 @@
 
 import io
 import itertools
+import operator
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -246,7 +247,9 @@ def test_repeats_of_many_ranks_follow_as_one_line(monkeypatch: pytest.MonkeyPatc
         )
     )
 )
-def test_merging_loses_no_line(lines: list[tuple[int, bytes, bool]]) -> None:
+def test_merging_keeps_every_line_in_the_order_of_its_rank(
+    lines: list[tuple[int, bytes, bool]],
+) -> None:
     with pytest.MonkeyPatch.context() as monkeypatch:
         clock = [0.0]
         screen, out, _ = merging_screen(monkeypatch, clock)
@@ -261,4 +264,28 @@ def test_merging_loses_no_line(lines: list[tuple[int, bytes, bool]]) -> None:
         for ends in (part.split(b"-") for part in ranks.split(b",")):
             numbers = range(int(ends[0]), int(ends[-1]) + 1)
             found += [(rank, text.replace(b"*", b"%d" % rank)) for rank in numbers]
-    assert sorted(found) == sorted(line[:2] for line in lines)
+    rank_of = operator.itemgetter(0)
+    assert sorted(found, key=rank_of) == sorted((line[:2] for line in lines), key=rank_of)
+
+
+def test_lines_are_merged_around_unique_ones_and_precede_the_launchers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    screen, out, _ = merging_screen(monkeypatch, [0.0])
+    for rank in range(3):
+        for text in (b"before", b"pid %d" % rank, b"after"):
+            screen.write_line(text, rank)
+    screen.write_line(b"the job has failed")
+    assert out.getvalue().splitlines()[3:] == [
+        *(b"[1-2] before", b"[1] pid 1", b"[2] pid 2", b"[1-2] after"),
+        b"the job has failed",
+    ]
+
+
+def test_merging_holds_back_a_bounded_amount(monkeypatch: pytest.MonkeyPatch) -> None:
+    screen, out, _ = merging_screen(monkeypatch, [0.0])
+    monkeypatch.setattr("hpc_dl.launch.screen.MERGE_BYTES", 250)
+    for rank in range(3):
+        screen.write_line(b"x" * 100, rank)
+    screen.write_buffered()
+    assert [line.split()[0] for line in out.getvalue().splitlines()] == [b"[0]", b"[1-2]"]
