@@ -12,7 +12,7 @@ from hpc_dl.launch.slurm import jobs
 def command(run: str) -> None:
     """Cancel a Slurm job. Use `hpc-dl resume` to continue it later.
 
-    A script with a Checkpointer saves first, if it can do so within Slurm's KillWait. Cancelling
+    A script with a Checkpointer saves first, if it can do so within Slurm's KillWait. Canceling
     one job of a chain cancels the whole chain.
 
     \b

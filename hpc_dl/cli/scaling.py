@@ -212,8 +212,7 @@ def read_size(place: Path, number: int, ranks: int) -> Size:
             state = ", ".join(filter(None, (status.state, status.message)))
             return empty._replace(state=state, is_due=False)
         failure = f"{status.state}: {status.message}" if status.code not in _ENDED else ""
-        # The measurement is valid even if the script failed when Slurm stopped it at the time
-        # limit.
+        # The measurement is valid even if the script failed when its time limit stopped it.
         found = _measured(place, empty)
         return found if found.speed else empty._replace(state=failure or _NO_SPEED)
     try:

@@ -21,8 +21,7 @@ log = logging.getLogger("hpc_dl")
 
 DIVERGED = "diverged.json"
 
-#: JSON has no NaN, so such a metric is stored as null. This key distinguishes it from a missing
-#: one.
+#: JSON has no NaN, so such a metric is stored as null. This key lists the non-finite metrics.
 NON_FINITE = "non_finite"
 #: The number of bytes at the end of ``metrics.jsonl`` that are read first.
 _TAIL_BYTES = 1 << 16
@@ -143,8 +142,7 @@ def _first_of_last_non_finite(records: Sequence[Record]) -> tuple[str, Record, b
 
     Returns:
         Its name, the first record of its final non-finite stretch, and whether a finite value
-        precedes
-        that record.
+        precedes that record.
     """
     for name in main_losses(dict.fromkeys(name for record in records for name in record)):
         first, follows_finite = None, False

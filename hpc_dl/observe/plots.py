@@ -122,8 +122,7 @@ def comparison(
 
     Args:
         runs: The label and records of each run, best first. The first seven are colored, and the
-            rest
-            are gray.
+            rest are gray.
         path: The output file.
         metric: The metric to plot.
 
@@ -176,8 +175,7 @@ def scaling_chart(
 
     Args:
         rows: Each has ``ranks``, ``efficiency`` and one key that ends in ``_per_second``. Rows
-            whose
-            efficiency is None are skipped.
+            whose efficiency is None are skipped.
         path: The output file.
         title: The figure's title.
 

@@ -124,8 +124,7 @@ class Run:
         Args:
             images: The number of samples in the step, over all ranks.
             values: Returns the running metrics, such as ``loss``. It is called a few times per
-                second on
-                rank 0 only, so it must not call a collective.
+                second on rank 0 only, so it must not call a collective.
             pace: Returns the details for `HeartbeatWriter.step`. It is called at most once per
                 second.
         """

@@ -159,7 +159,7 @@ def compile_blocks(blocks: Iterable[nn.Module], static_shapes: bool = True) -> N
     if not hasattr(nn.Module, "compile"):
         raise UnsupportedError(
             f"--compile needs torch 2.2 or later, and this is {torch.__version__}; upgrade torch, "
-            "or leave the option out"
+            "or remove the option"
         )
     from torch._dynamo import config
 

@@ -55,8 +55,7 @@ class TrainingPlan:
         smallest_batch: Drop an epoch's last batch if it is smaller than this. Use 2 with batch
             normalization, because a single sample has no variance.
         shares_gradients: Whether a step averages the gradients of all ranks, so that the learning
-            rate
-            follows the size of an elastic job.
+            rate follows the size of an elastic job.
         counted: The unit of the throughput.
         keeps_batch: Whether an elastic job keeps its planned global batch size and learning rate,
             instead of ``batch_size`` per rank.
@@ -64,8 +63,7 @@ class TrainingPlan:
         balance: The load-balancing spec; see ``ShardedSampler``.
         blocks: The shard layout of ``train`` if it is packed. Each node then reads its own shards.
         accumulate: The number of batches of ``batch_size`` per optimizer step. They are yielded as
-            one
-            batch, which the training loop splits into `passes` micro-batches.
+            one batch, which the training loop splits into `passes` micro-batches.
     """
 
     train: Images
@@ -244,8 +242,7 @@ class TrainingPlan:
 
         Args:
             test: Returns the all-reduced sums over its batches, with the sample count last. It is
-                called
-                again if a rank fails during the evaluation.
+                called again if a rank fails during the evaluation.
             read: Reads the batches.
         """
         while True:

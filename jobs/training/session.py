@@ -81,8 +81,7 @@ def session(
         when_complete: Called on one rank with the run directory if the run is already complete.
         classes: The class names, which are written to the run directory.
         defaults: Values for options that are None in a new run; a resumed run keeps its own. The
-            result
-            is ``Session.options``.
+            result is ``Session.options``.
 
     Raises:
         SystemExit: With code 0, if this run is already complete.
@@ -225,8 +224,7 @@ class Session:
         Args:
             plan: The run's plan.
             finish: The optimizer's method that synchronizes the ranks. It is called at the end of
-                an epoch
-                and, under asynchronous strategies, as soon as a stop is requested.
+                an epoch and, under asynchronous strategies, as soon as a stop is requested.
 
         Returns:
             Whether the membership of an elastic job has changed.
@@ -381,11 +379,9 @@ def find_run_folder(
         job: The job's name.
         options: The JSON-serializable options that determine the result.
         given: The directory. Defaults to the newest unfinished run in ``runs`` with the same
-            options,
-            or else a new one.
+            options, or else a new one.
         resume: See `Saving`. ``never`` rejects a directory that holds a run, and a step number
-            rejects
-            one without that checkpoint.
+            rejects one without that checkpoint.
         defaults: Values for options that are None in a new run. An existing run keeps its own.
 
     Raises:

@@ -54,8 +54,8 @@ def test_a_script_without_an_end_is_measured_on_each_number_of_nodes(
     command = ("scaling", script, "--nodes", "1,2", *PLAIN, *limits, "--run-dir", "runs")
     first = cluster.hpc_dl(tmp_path, *command)
     assert first.returncode == 0, first.stderr
-    assert "run the same command again" in first.stderr
-    assert "Give more --minutes" in first.stderr
+    assert "To complete the missing sizes, rerun" in first.stderr
+    assert "Request more --minutes" in first.stderr
     assert wait_until(lambda: not cluster.slurm("squeue", "-h", "-p", "main"), 3 * TIMEOUT)
 
     again = cluster.hpc_dl(tmp_path, *command, "--format", "csv")

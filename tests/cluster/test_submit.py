@@ -60,7 +60,7 @@ def test_ranks_that_do_not_find_each_other_end_the_job(
     )
     log = (tmp_path / "run" / "job.log").read_text()
     assert done.returncode != 0
-    assert re.search(r"4 ranks were \w+( \w+)?, but .*(alone|world of 1)", log), log
+    assert re.search(r"4 ranks were \w+( \w+)?, but .*(world size of 1|world of 1)", log), log
     assert ("a world of" in log) == (checked == "false")
 
 

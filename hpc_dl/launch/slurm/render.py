@@ -291,8 +291,7 @@ def option(value: object) -> str:
 
 
 def log_name(folder: Path, pattern: str) -> Path:
-    """Return a job's ``--output`` path, in which Slurm expands ``%j`` and so on only in
-    ``pattern``.
+    """Return a job's ``--output`` path. Slurm expands ``%j`` and the like only in ``pattern``.
 
     Raises:
         OptionError: The directory's name contains a backslash.

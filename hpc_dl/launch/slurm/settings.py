@@ -219,7 +219,7 @@ def convert(value: object, kind: Any, where: str) -> Any:
 
     Args:
         value: The value from a profile or the command line.
-        kind: Str, int, bool, a Literal, a tuple of strings, or a mapping of variables.
+        kind: The type: str, int, bool, a Literal, a tuple of strings, or a mapping of variables.
         where: The setting and its origin, for error messages.
 
     Raises:

@@ -105,8 +105,7 @@ def prepare(
         run: The run directory. Defaults to a new name in ``runs``, which is not reserved yet.
         tasks: The options of each task of a sweep.
         submitted: False for a dry run. There is no run directory then, so the log goes to the
-            working
-            directory and the supervisor is embedded in the script.
+            working directory and the supervisor is embedded in the script.
 
     Raises:
         OptionError: A setting or argument is invalid.

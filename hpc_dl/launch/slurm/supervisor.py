@@ -74,8 +74,7 @@ def decide(
     Args:
         exit_code: The script's exit code. mpirun may return 0 even after a node failure.
         outcome: ``finished``, ``saved`` or ``unfit`` (a node failed the preflight) as written by
-            the
-            ranks, ``end REASON`` or ``requeue REASON`` as written by the script, or empty.
+            the ranks, ``end REASON`` or ``requeue REASON`` as written by the script, or empty.
         lost_nodes: The unresponsive nodes, or None if they have not been checked yet.
         signalled: Whether the job received a stop signal.
         restarts: The job's restart counts and policy.
@@ -122,7 +121,7 @@ class Supervisor:
         self.options, self.environ = options, environ
         self.id = self.job = environ["SLURM_JOB_ID"]
         if environ.get("SLURM_ARRAY_JOB_ID"):
-            # One task of an array has the id of the whole array.
+            # One task of an array has the ID of the whole array.
             self.job = "{SLURM_ARRAY_JOB_ID}_{SLURM_ARRAY_TASK_ID}".format(**environ)
         self.start = int(environ.get("SLURM_RESTART_COUNT") or 0)
         parts = ("SLURM_JOB_NODELIST", "SLURM_JOB_NODELIST_HET_GROUP_1")
