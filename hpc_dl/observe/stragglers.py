@@ -164,11 +164,6 @@ class SlowRankWatch:
         self.slow: SlowRank | None = None
         """The current straggler, if any."""
 
-    @property
-    def is_in_doubt(self) -> bool:
-        """Whether the last comparison failed to confirm ``slow``."""
-        return self._others > 0
-
     def update(self, suspect: Suspect | None, since: float) -> bool:
         """Add the result of a comparison, and return whether ``slow`` has changed.
 

@@ -1,11 +1,10 @@
-"""The step monitor: periodically compare the ranks' step times, and report stragglers and slow
-links.
+"""The step monitor: compare the ranks' step times, and report stragglers and slow links.
 
 The ranks exchange their step times about every ten seconds. If all wait for the same rank in
 several consecutive comparisons, rank 0 reports it in the log and in the run directory.
 
-A large group first all-reduces a summary. It gathers every rank's times only if the summary shows a
-possible straggler, or if a link probe or a line of ``step-times.jsonl`` is due.
+A large group compares them with all-reduces of a fixed size: a summary, and a histogram if there
+may be a straggler. It gathers every rank's times only for a line of ``step-times.jsonl``.
 """
 
 import functools
@@ -23,7 +22,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpc_dl.comm import Communicator, Op
+from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.protocol import FEW_RANKS
+from hpc_dl.comm.small_collectives import prefers_allgather
 from hpc_dl.core.launcher_env import EXCLUDE_SLOW, RUN_DIR, node_name
 from hpc_dl.core.network import neighbour_pairs
 from hpc_dl.core.step_clock import StepTimes, clock
@@ -33,7 +34,6 @@ from hpc_dl.observe.loader_timing import time_torch_loaders
 from hpc_dl.observe.stragglers import (
     MIN_FACTOR,
     MIN_REDUCTION,
-    NETWORK,
     SlowRank,
     SlowRankWatch,
     Suspect,
@@ -48,6 +48,17 @@ from hpc_dl.world import current, is_initialized
 from hpc_dl.world.calls import CallSignature, allgather_text
 from hpc_dl.world.group import Group
 
+log = logging.getLogger("hpc_dl")
+
+#: The seconds between two comparisons; 0 disables them. It must be equal on all ranks.
+SECONDS = "HPC_DL_STEP_TIMES_SECONDS"
+DEFAULT_SECONDS = 10.0
+#: The steps before the first comparison, since the first steps compile and allocate memory.
+FIRST_STEPS = 5
+#: The rate at which ranks' times are recorded, so that larger jobs write lines less often.
+RANKS_PER_SECOND = 16
+#: The number of histogram bins from which a large group estimates its median rank.
+BINS = 64
 #: The smallest and largest probe message between two hosts, in bytes.
 FEWEST_BYTES, MOST_BYTES = 1 << 20, 1 << 26
 #: The target duration of a probe in seconds, which must exceed CPU and buffering overheads.
@@ -55,7 +66,7 @@ LONG_ENOUGH = 0.025
 #: The average seconds per comparison that may be spent probing healthy links: 1% of the interval.
 #: Training waits during a probe, longest on the slowest networks.
 BUDGET = 0.1
-#: A probe costs each rank CPU time proportional to the world size. After a healthy probe, one
+#: A probe is an all-to-all, whose overhead grows with the world size. After a healthy probe, one
 #: comparison is therefore skipped per this many ranks.
 RANKS_PER_COMPARISON = 160
 
@@ -78,7 +89,11 @@ class ProbeSchedule:
             seconds: Each rank's measurement; 0 if it made none.
         """
         rounds = len([*neighbour_pairs(sum(each > 0 for each in seconds))])
-        skipped = max(int(rounds * max(seconds) / BUDGET), len(seconds) // RANKS_PER_COMPARISON)
+        self.record_duration(rounds * max(seconds), len(seconds), on_links, healthy)
+
+    def record_duration(self, seconds: float, size: int, on_links: float, healthy: bool) -> None:
+        """Record a probe that took ``seconds`` in total, in a group of ``size`` ranks."""
+        skipped = max(int(seconds / BUDGET), size // RANKS_PER_COMPARISON)
         self._left_out = skipped if healthy else 0
         self._on_links = on_links
 
@@ -117,11 +132,18 @@ def time_links(
     return seconds
 
 
+@functools.lru_cache(maxsize=8)
+def _partners(leaders: tuple[int, ...], rank: int) -> tuple[int | None, ...]:
+    """Return a rank's partner in each round of a probe, or None where it has none."""
+    return tuple(
+        {leaders[a]: leaders[b] for pair in pairs for a, b in (pair, pair[::-1])}.get(rank)
+        for pairs in neighbour_pairs(len(leaders))
+    )
+
+
 def _time_links(comm: Any, leaders: list[int], nbytes: int, device: Any) -> float:
     best, device = 0.0, device if is_resident(comm, device) else None
-    for pairs in neighbour_pairs(len(leaders)):
-        partners = {leaders[a]: leaders[b] for pair in pairs for a, b in (pair, pair[::-1])}
-        partner = partners.get(comm.rank)
+    for partner in _partners(tuple(leaders), comm.rank):
         counts = [0] * comm.size
         if partner is not None and partner < comm.size:  # It may have been lost.
             counts[partner] = nbytes
@@ -138,23 +160,15 @@ def _time_links(comm: Any, leaders: list[int], nbytes: int, device: Any) -> floa
 
 def _probe(comm: Any, counts: list[int], device: Any) -> Callable[[], object]:
     """Return an all-to-all that exchanges ``counts[i]`` bytes with rank ``i``."""
+    if device is None and isinstance(comm, BaseCommunicator) and not prefers_allgather(comm):
+        rows = np.zeros((sum(counts), 1), np.uint8)
+        return functools.partial(comm.alltoall_flat, rows, np.array(counts))
     if device is None:
         parts = {count: np.zeros(count, np.uint8) for count in set(counts)}
         return functools.partial(comm.alltoall, [parts[count] for count in counts])
     torch = sys.modules["torch"]
     sent = torch.zeros(sum(counts), dtype=torch.uint8, device=device)
     return functools.partial(comm.alltoall_into, torch.empty_like(sent), sent, counts, counts)
-
-
-log = logging.getLogger("hpc_dl")
-
-#: The seconds between two comparisons; 0 disables them. It must be equal on all ranks.
-SECONDS = "HPC_DL_STEP_TIMES_SECONDS"
-DEFAULT_SECONDS = 10.0
-#: The steps before the first comparison, since the first steps compile and allocate memory.
-FIRST_STEPS = 5
-#: The rate at which ranks' times are recorded, so that larger jobs write lines less often.
-RANKS_PER_SECOND = 16
 
 
 def end_step(group: Group, began: float, device: Any = None) -> None:
@@ -211,6 +225,76 @@ def summarize(comm: Communicator, mean: StepTimes, is_line_due: bool) -> Summary
     return Summary(size, longest, on_links, ahead >= size // 2, bool(is_due))
 
 
+class Outlier(NamedTuple):
+    """The slowest rank of a large group, and the times with which it is compared."""
+
+    rank: int
+    seconds: list[float]
+    """The slowest rank's seconds in each phase."""
+    median: list[float]
+    """The seconds of the median rank among the others, to within one histogram bin."""
+    on_host: list[float] | None
+    """The seconds of the fastest other rank on its host; None if that host has no or all others."""
+
+
+def find_outlier(
+    comm: Communicator, hosts: Sequence[str], seconds: Sequence[float]
+) -> Outlier | None:
+    """Find the rank with the most seconds in total, using three small all-reduces. Collective.
+
+    Args:
+        hosts: Each rank's host.
+        seconds: This rank's seconds in each phase; zeros if it has measured nothing.
+
+    Returns:
+        The same on all ranks: None if fewer than two have measured anything, or a rank was lost.
+    """
+    total = sum(seconds)
+    longest = float(comm.allreduce(np.array([total], np.float64), Op.MAX)[0])
+    candidate = np.array([comm.rank if total == longest else len(hosts)], np.int64)
+    rank = int(comm.allreduce(candidate, Op.MIN)[0])
+    # A bin holds its number of ranks, followed by the sums of their seconds.
+    table = np.zeros((4, BINS, 1 + len(seconds)))
+    unmeasured, slowest, on_host, elsewhere = table
+    if total <= 0:
+        unmeasured[0, 0] = 1
+    else:
+        others = on_host if hosts[comm.rank] == hosts[rank] else elsewhere
+        histogram = slowest if comm.rank == rank else others
+        histogram[int(total / longest * (BINS - 1))] = 1, *seconds
+    comm.allreduce(table)
+    others = on_host + elsewhere
+    count = int(others[:, 0].sum())
+    if not count or table[..., 0].sum() != len(hosts):
+        return None
+    middle = (_nth_fastest(others, (count - 1) // 2) + _nth_fastest(others, count // 2)) / 2
+    fastest = _nth_fastest(on_host, 0).tolist() if on_host.any() and elsewhere.any() else None
+    return Outlier(rank, slowest[-1, 1:].tolist(), middle.tolist(), fastest)
+
+
+def _nth_fastest(histogram: np.ndarray, position: int) -> np.ndarray:
+    """Return the mean seconds of the bin that holds the rank at a position, counted from 0."""
+    found = histogram[np.searchsorted(histogram[:, 0].cumsum(), position, side="right")]
+    mean: np.ndarray = found[1:] / found[0]
+    return mean
+
+
+def judge_outlier(outlier: Outlier, step: float) -> Suspect | None:
+    """Apply ``find_late`` to a few ranks that represent a large group.
+
+    Args:
+        outlier: Its phases are data loading, compute and checkpoints.
+        step: The duration of a step, in seconds.
+    """
+    slow = [outlier.seconds] if outlier.on_host is None else [outlier.seconds, outlier.on_host]
+    ranks = [
+        StepTimes(1, data, compute, 0.0, step - data - compute - checkpoint, checkpoint)
+        for data, compute, checkpoint in (*slow, *[outlier.median] * 3)
+    ]
+    suspect = find_late(ranks, ["its host"] * len(slow) + ["other hosts"] * 3)
+    return suspect and suspect._replace(rank=outlier.rank)
+
+
 class StepMonitor:
     """Compares the step times of one group's ranks."""
 
@@ -257,12 +341,11 @@ class StepMonitor:
         since, self._time = self._time, time.time()
         if len(self._hosts) > FEW_RANKS and not self._group.comm.negotiates:
             summary = self._summarize(mine.per_step())
-            if not self._needs_details(summary):
+            if summary.size == len(self._hosts):
                 self._schedule(step, summary.longest)
-                if self._watch.slow is None:
-                    self._watch.update(None, since)
-                if summary.is_line_due:
-                    self._record_line(step, mine)
+                changed = self._update(self._find_suspect(summary, mine.per_step()), since)
+                if changed or summary.is_line_due:
+                    self._record_line(step, mine, changed)
                 return
         means = self._gather_means(mine)
         ranks = [StepTimes(1, *row) for row in means.tolist()]
@@ -275,11 +358,15 @@ class StepMonitor:
         suspect = find_late(ranks, self._hosts)
         if suspect is None and len(self._leaders) > 2 and is_bound_by_links(ranks):
             suspect = self._probe_links(ranks)
+        self._write(step, mine.steps, ranks, self._update(suspect, since))
+
+    def _update(self, suspect: Suspect | None, since: float) -> bool:
+        """Record the result of a comparison; report and return whether the straggler changed."""
         changed = self._watch.update(suspect, since)
         if changed and self._group.comm.rank == 0:
             slow = self._watch.slow
             report_slow_rank(slow and slow._replace(rank=self._numbers[slow.rank]))
-        self._write(step, mine.steps, ranks, changed)
+        return changed
 
     def _gather_means(self, mine: StepTimes) -> np.ndarray:
         """Return the mean seconds of each phase of a step, with a row for each rank."""
@@ -287,12 +374,12 @@ class StepMonitor:
         means: np.ndarray = table[:, 1:] / np.maximum(1, table[:, :1])
         return means
 
-    def _record_line(self, step: int, mine: StepTimes) -> None:
+    def _record_line(self, step: int, mine: StepTimes, changed: bool) -> None:
         """Gather the times for ``step-times.jsonl``; only rank 0 looks at them."""
         means = self._gather_means(mine)
         if self._group.comm.rank == 0 and len(means) == len(self._hosts):
             ranks = separate_waiting([StepTimes(1, *row) for row in means.tolist()])
-            self._write(step, mine.steps, ranks, changed=False)
+            self._write(step, mine.steps, ranks, changed)
 
     def _schedule(self, step: int, seconds: float) -> None:
         """Schedule the next comparison, given the duration of a step in seconds."""
@@ -305,19 +392,39 @@ class StepMonitor:
         summary: Summary = self._group.run(call, lambda: summarize(comm, mean, is_line_due))
         return summary
 
-    def _needs_details(self, summary: Summary) -> bool:
-        """Return whether this comparison must gather every rank's times; equal on all ranks."""
-        if summary.size != len(self._hosts):
-            return True
-        if (slow := self._watch.slow) is not None:
-            # A straggler that has been reported is not identified again while the delay lasts.
-            return (
-                slow.cause == NETWORK or not summary.may_have_straggler or self._watch.is_in_doubt
-            )
+    def _find_suspect(self, summary: Summary, mean: StepTimes) -> Suspect | None:
+        """Look for a straggler or a slow link in a large group, without gathering any times."""
+        suspect = None
         if summary.may_have_straggler:
-            return True
+            outlier = self._find_outlier([mean.data, mean.compute, mean.checkpoint])
+            suspect = outlier and judge_outlier(outlier, summary.longest)
         is_bound = len(self._leaders) > 2 and summary.on_links > MIN_REDUCTION * summary.longest
-        return is_bound and self._probes.is_due(summary.on_links)
+        if suspect is None and is_bound and self._probes.is_due(summary.on_links):
+            suspect = self._probe_many_links(summary)
+        return suspect
+
+    def _find_outlier(self, seconds: list[float]) -> Outlier | None:
+        find = functools.partial(find_outlier, self._group.comm, self._hosts, seconds)
+        outlier: Outlier | None = self._group.run(CallSignature("step times", "outlier"), find)
+        return outlier
+
+    def _probe_many_links(self, summary: Summary) -> Suspect | None:
+        """Time the links of a large group, and return the rank with a slow one."""
+        with clock.measuring_links():
+            seconds = time_links(self._group, self._leaders, self._probe_bytes, self.device)
+            outlier = self._find_outlier([seconds])
+        if outlier is None:
+            return None
+        (longest,), (usual,), on_links = outlier.seconds, outlier.median, summary.on_links
+        if self._group.comm.rank == 0:
+            log.debug("%d bytes take %g s, and at most %g s", self._probe_bytes, usual, longest)
+        step = StepTimes(1, compute=summary.longest - on_links, reduction=on_links)
+        suspect = find_slow_link([step], [longest, usual, usual])
+        rounds = len(_partners(tuple(self._leaders), self._group.comm.rank))
+        healthy = suspect is None and self._watch.slow is None
+        self._probes.record_duration(rounds * longest, summary.size, on_links, healthy)
+        self._probe_bytes = next_probe_bytes(self._probe_bytes, [usual])
+        return suspect and suspect._replace(rank=outlier.rank)
 
     def _probe_links(self, ranks: list[StepTimes]) -> Suspect | None:
         """Time the links if that is due, and return the rank with a slow one."""
@@ -376,7 +483,7 @@ class StepMonitor:
 def report_slow_rank(slow: SlowRank | None) -> None:
     """Log a straggler, or that there is none anymore, and exclude its node if so configured."""
     if slow is None:
-        log.warning("no rank is slow any more")
+        log.warning("there is no straggler anymore")
         return
     limit = _number(EXCLUDE_SLOW, 0.0)
     excluded = 0 < limit <= slow.factor and _exclude(slow.host)

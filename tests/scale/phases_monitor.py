@@ -34,12 +34,12 @@ class SteadyClock:
         return StepTimes(self.steps, compute=20.0 * self.steps)
 
 
-def compare_steps(size, rank=0, **counters):
+def compare_steps(size, rank=0, clock=None, **counters):
     """Return the communicator and the usage of one comparison of a healthy job's step times."""
-    comm = MirrorCommunicator(rank, size)
+    comm, clock = MirrorCommunicator(rank, size), clock or SteadyClock()
     hosts = [f"{number} {node_of(number)}" for number in range(size)]
     with (
-        mock.patch.multiple(step_monitor, clock=SteadyClock(), allgather_text=lambda *_: hosts),
+        mock.patch.multiple(step_monitor, clock=clock, allgather_text=lambda *_: hosts),
         mock.patch.object(step_monitor, "time_torch_loaders"),
         mock.patch.object(record, "run_folder", None),
     ):

@@ -3,6 +3,7 @@
 import io
 import threading
 import time
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import numpy as np
@@ -28,6 +29,7 @@ from hpc_dl.tracing import StepTimes
 from hpc_dl.world.group import Group
 from scale.harness import SIZES, MirrorCommunicator, measured, node_of, roles
 from scale.phases_monitor import (
+    SteadyClock,
     compare_steps,
     exchange_speeds,
     heartbeats,
@@ -74,9 +76,63 @@ def test_the_summary_never_hides_a_straggler():
     assert outcomes - {(False, True)} == {(True, True), (False, False)}
 
 
-def test_a_large_group_gathers_times_only_while_a_straggler_comes_or_goes(tmp_path, monkeypatch):
+def test_a_histogram_finds_the_straggler_that_all_times_show():
+    rng, hosts, jobs = np.random.default_rng(0), "aaabbbcc", []
+    for slow in ([], [0], [4], [3, 4, 5], [6, 7], [1, 6], [0, 1, 2, 7]):
+        for phase, delay in [(0, 0.2), (0, 3.0), (1, 2.0), (2, 500.0)]:
+            own = rng.uniform(1, 1.01, (len(hosts), 3))
+            own[slow, phase] += delay
+            waits = own.sum(1).max() - own.sum(1)
+            jobs.append(
+                [StepTimes(1, *x[:2], 0.5, w, x[2]) for x, w in zip(own, waits, strict=True)]
+            )
+
+    def judge(comm, job):
+        mine = job[comm.rank]
+        outlier = step_monitor.find_outlier(comm, hosts, [mine.data, mine.compute, mine.checkpoint])
+        return step_monitor.judge_outlier(outlier, job[0].total)
+
+    found = run_threads(len(hosts), lambda comm: [judge(comm, job) for job in jobs])
+    assert all(suspects == found[0] for suspects in found)
+    assert {suspect and suspect.whole_host for suspect in found[0]} == {None, False, True}
+    for job, suspect in zip(jobs, found[0], strict=True):
+        wanted = find_late(job, hosts)
+        assert suspect == (
+            wanted and wanted._replace(factor=pytest.approx(wanted.factor, rel=0.02))
+        )
+
+
+def test_no_outlier_is_named_after_a_rank_was_lost():
+    found = run_threads(3, lambda comm: step_monitor.find_outlier(comm, "abcd", [1.0 + comm.rank]))
+    assert found == [None] * 3
+
+
+@pytest.mark.parametrize("role", roles(64))
+def test_looking_for_a_straggler_and_a_slow_link_costs_the_same_at_every_size(role, monkeypatch):
+    summarize, costs = step_monitor.summarize, set()
+    suspicious = {"may_have_straggler": True, "on_links": 10.0}
+    monkeypatch.setattr(step_monitor, "summarize", lambda *a: summarize(*a)._replace(**suspicious))
+    monkeypatch.setattr(step_monitor, "next_probe_bytes", lambda *args: 1)
+    monkeypatch.setattr(step_monitor, "FEWEST_BYTES", 1)
+    monkeypatch.setattr(ProbeSchedule, "is_due", lambda *args: True)
+    monkeypatch.setattr(MirrorCommunicator, "_alltoall_flat", lambda self, x, counts: x)
+    for size in SIZES:
+        clock = SteadyClock()
+        clock.measuring_links, clock.met_others = nullcontext, lambda begin: None
+        comm, usage = compare_steps(size, roles(size)[role], clock, lines=True)
+        assert comm.calls.keys() == {"allreduce", "barrier"}
+        costs.add((comm.received, usage.lines))
+    assert len(costs) == 1
+
+
+@pytest.mark.parametrize("cause", ["data", "network"])
+def test_a_large_group_gathers_times_only_to_record_them(cause, tmp_path, monkeypatch):
     here = threading.local()
-    monkeypatch.setattr(step_monitor, "clock", SimpleNamespace(times=lambda: here.times))
+    clock = SimpleNamespace(times=lambda: here.times, measuring_links=nullcontext)
+    monkeypatch.setattr(step_monitor, "clock", clock)
+    monkeypatch.setattr(step_monitor, "node_name", lambda: here.host)
+    monkeypatch.setattr(step_monitor, "FEWEST_BYTES", 8)
+    monkeypatch.setattr(step_monitor, "seconds_of", lambda call, device: (call(), here.link)[1])
     monkeypatch.setattr(step_monitor, "time_torch_loaders", lambda: None)
     monkeypatch.setattr(step_monitor, "is_initialized", lambda: False)
     monkeypatch.setattr(step_monitor, "RANKS_PER_SECOND", 1e-6)
@@ -84,20 +140,23 @@ def test_a_large_group_gathers_times_only_while_a_straggler_comes_or_goes(tmp_pa
 
     def main(comm):
         comm.name, here.times, gathered = "unshared clocks", StepTimes(), []
+        here.host = node_of(comm.rank, 3)
         monitor = step_monitor.StepMonitor(Group(comm))
         gather = monitor._gather
         monitor._gather = lambda row: gathered.append(here.times.steps) or gather(row)
         for step in range(1, 26):
             delay = 20.0 * (10 <= step < 18)
-            own = delay * (comm.rank == 7)
+            own = delay * (comm.rank == 6)
             took = StepTimes(1, data=own, compute=20.0, waiting=delay - own)
+            if cause == "network":
+                took, here.link = StepTimes(1, compute=20.0, reduction=delay), 0.03 + own
             here.times = StepTimes(*np.add(here.times, took).tolist())
             monitor.end_step()
         return gathered
 
-    assert run_threads(RANKS, main) == [[5, 10, 11, 12, 18, 19, 20]] * RANKS
+    assert run_threads(RANKS, main) == [[5, 12, 20]] * RANKS
     lines = [(line.step, line.slow and line.slow[:3:2]) for line in record.read(tmp_path)]
-    assert lines == [(5, None), (12, (7, "data")), (20, None)]
+    assert lines == [(5, None), (12, (6, cause)), (20, None)]
 
 
 def test_healthy_links_of_a_large_job_are_seldom_probed():
