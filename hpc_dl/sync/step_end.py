@@ -118,7 +118,8 @@ class StepEnd:
             its reducers and create new ones.
         """
         meter, self._meter = self._meter, None
-        phases = None if meter is None else meter.end_reduction()
+        # Loading a choice of ``auto`` may have ended the measurement in the middle of a step.
+        phases = meter.end_reduction() if meter is not None and self.is_measuring else None
         if began is not None:
             end_step(self._group, began, device)
         if flush is not None and self._compression.has_pending_residuals:

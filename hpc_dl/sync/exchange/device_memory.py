@@ -64,7 +64,7 @@ class DeviceMemory(Memory):
     def zeros(self, size: int) -> Any:
         """Return a flat float32 tensor of zeros."""
         with self.in_stream():
-            return torch.zeros(size, device=self.device)
+            return torch.zeros(size, dtype=torch.float32, device=self.device)
 
     def residual(self, kind: str, size: int) -> Residual | None:
         """Create a zero residual, or return None if ``kind`` is ``off``."""

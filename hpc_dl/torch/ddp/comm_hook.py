@@ -263,9 +263,10 @@ class CommHookState:
 
     def select_rank_state(self, state: Saved) -> Saved:
         """Return a rank's saved state if it had this rank's shards, and otherwise only its mark."""
-        if states_of_copies([state], self._shards):
+        if not state or states_of_copies([state], self._shards):
             return state
-        return {name: entry for name, entry in state.items() if name == _MARK}
+        # An unsharded model's state gets an empty mark, so that loading warns that it is dropped.
+        return {_MARK: state.get(_MARK, {"digest": np.empty(0, np.uint8)})}
 
     def load_rank_states(self, states: Sequence[Saved], rank: int, size: int) -> None:
         """Load per-rank state; the world size may have changed."""

@@ -6,10 +6,11 @@ import numpy as np
 import pytest
 import torch
 
+import hpc_dl.torch as hvd
 from hpc_dl.arrays import Parameter, host_view, plan
 from hpc_dl.comm import Op
 from hpc_dl.comm.threads import ThreadsCommunicator
-from hpc_dl.compress import Limits, make
+from hpc_dl.compress import Limits, make, only
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.sync import reshard
 from hpc_dl.sync.auto.cost import MeasuredCosts, StepLoad, network_of_link, predict
@@ -160,6 +161,46 @@ def test_shared_momentum_is_replicated(device):
     np.testing.assert_allclose(nested, train(scheme, 4, 1, range(3), device)[0], atol=0.01)
     for state in states:
         np.testing.assert_array_equal(state["a"]["shared"], nested[-1][: 33 * 127])
+
+
+def test_sums_are_scaled_once(device):
+    run = partial(train, make("int8:warmup=1"), 2, 3, range(2), device)
+    np.testing.assert_allclose(run(op=Op.SUM, scale=0.5)[0], 3 * run()[0], rtol=1e-6)
+
+
+def test_padded_slices_lose_nothing_whatever_the_default_dtype(device):
+    assert BUCKET.size % 9
+    torch.set_default_dtype(torch.bfloat16)
+    try:
+        results, states, _ = train(make("topk:ratio=0.4"), 2, 9, [0], device)
+    finally:
+        torch.set_default_dtype(torch.float32)
+    np.testing.assert_allclose(results[0] + owed(states), exact(18, [0]), atol=1e-5)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_rank_that_has_joined_contributes_zeros(dtype):
+    def main(comm):
+        hvd.init(on_nodes(comm, 2))
+        try:
+            weight, found = torch.nn.Parameter(torch.zeros(1001, dtype=dtype)), []
+            optimizer = hvd.DistributedOptimizer(
+                torch.optim.SGD([weight], lr=0.1),
+                compression=[only("*", "int8", min_bytes=0, min_ndim=0)],
+                gradient_predivide_factor=2.0,
+            )
+            for _ in range(4 - comm.rank):
+                optimizer.zero_grad()
+                (weight * (comm.rank + 1)).sum().backward()
+                optimizer.step()
+                found.append(weight.grad.float().mean().item())
+            hvd.join()
+            assert comm._by_node is not None
+            return found
+        finally:
+            hvd.shutdown()
+
+    assert run_threads(4, main)[0] == pytest.approx([2.5, 1.5, 0.75, 0.25], rel=0.01)
 
 
 def test_a_snapshot_restores_single_parameters(device):

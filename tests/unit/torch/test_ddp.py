@@ -4,13 +4,14 @@ import gc
 import weakref
 from typing import NamedTuple
 
+import numpy as np
 import pytest
 import torch
 
 import hpc_dl.torch.ddp.reducer as ddp
 from hpc_dl.comm import run_threads
 from hpc_dl.compress import policy_of
-from hpc_dl.torch.ddp.comm_hook import _find_owners
+from hpc_dl.torch.ddp.comm_hook import CommHookState, Shards, _find_owners, mark_state
 from hpc_dl.torch.ddp.reducer import connect
 
 
@@ -60,6 +61,18 @@ def step(parameters, reduced, value: float) -> list[torch.Tensor]:
         for number, given in enumerate([parameters[2:], parameters[:2]])
     ]
     return [work.wait() for work in [reduced.start(bucket) for bucket in buckets]]
+
+
+@pytest.mark.parametrize("saved_as", ["aa", "bb", None])
+def test_a_hook_selects_only_the_state_of_its_own_shards(saved_as, caplog):
+    state, residuals = CommHookState("onebit"), {"a": {"residual": np.ones(2, np.float32)}}
+    state._shards = Shards("aa", True, 0, 1)
+    saved = mark_state(residuals, saved_as and Shards(saved_as, True, 0, 2))
+    selected = state.select_rank_state(saved)
+    assert ("a" in selected) == (saved_as == "aa")
+    state.load_rank_states([selected] * 2, 0, 1)
+    assert ("a" in state.rank_state()) == (saved_as == "aa")
+    assert ("sharded differently" in caplog.text) == (saved_as != "aa")
 
 
 def test_each_bucket_is_averaged_where_it_lies():

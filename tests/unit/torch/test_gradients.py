@@ -7,6 +7,7 @@ import warnings
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch.nn.utils import clip_grad_norm_
@@ -16,6 +17,8 @@ import hpc_dl.torch as hvd
 from hpc_dl.comm import run_threads
 from hpc_dl.compress import only
 from hpc_dl.errors import HpcDlError, MismatchError, UnsupportedError
+from hpc_dl.sync.auto.selector import CHOICE_KEY
+from hpc_dl.torch.parameters import MICROBATCHES
 
 
 class Own(hvd.Compressor):
@@ -674,3 +677,32 @@ def test_learning_rates_that_ranks_choose_by_themselves(guard) -> None:
             on_ranks(main)
     else:
         on_ranks(main)
+
+
+def test_a_pipeline_stage_resumes_with_only_its_own_residuals():
+    states = [{name: {"residual": np.full(4, x, np.float32)}} for name in "ab" for x in (1, 3)]
+
+    def main(rank):
+        weight = torch.nn.Parameter(torch.zeros(4))
+        sgd = torch.optim.SGD([weight], lr=0.1)
+        optimizer = hvd.DistributedOptimizer(sgd, [("b", weight)], **LOSSY)
+        assert optimizer.select_rank_state(states[0]) is states[0]  # Loading will reject it.
+        setattr(weight, MICROBATCHES, 1)
+        assert optimizer.select_rank_state(states[0]) == {}
+        optimizer.load_rank_states(states, rank, 2)
+        return {name: x["residual"].tolist() for name, x in optimizer.rank_state().items()}
+
+    assert on_ranks(main) == [{"b": [2] * 4}] * 2
+
+
+def test_the_choice_of_auto_is_loaded_after_an_unfinished_first_step():
+    def main(rank):
+        weight = torch.nn.Parameter(torch.zeros(4))
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=0.1), compression="auto")
+        optimizer._synchronizer.reduction.complete([weight])  # An error ends backward here.
+        optimizer.load_state_dict(optimizer.state_dict())
+        optimizer.load_compression_state({CHOICE_KEY: {"chosen": np.array("none")}})
+        (weight * rank).sum().backward()
+        return weight.grad.tolist()
+
+    assert on_ranks(main) == [[0.5] * 4] * 2
