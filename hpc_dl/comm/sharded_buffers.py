@@ -52,7 +52,16 @@ class GatheredBuffers(Protocol):
         """
 
 
-def host_shards(comm: Communicator) -> "HostShards | AllReduceShards":
+class ScatteredBuffers(GatheredBuffers, Protocol):
+    """``GatheredBuffers`` that can also be reduce-scattered."""
+
+    def reduce_scatter(
+        self, buffer: Buffer, bounds: Sequence[int], outs: Sequence[Any], op: Op, scale: float
+    ) -> None:
+        """Reduce the buffers of all ranks; see ``HostShards.reduce_scatter``."""
+
+
+def host_shards(comm: Communicator) -> ScatteredBuffers:
     """Return the collectives for host buffers that suit the world size. Collective."""
     if comm.size > MAX_EXCHANGING_RANKS:
         return AllReduceShards(comm, comm.allocate)
@@ -177,7 +186,7 @@ class HostShards:
 
 
 class AllReduceShards:
-    """``GatheredBuffers`` built on all-reduce, whose cost in Python is independent of the job size.
+    """``ScatteredBuffers`` built on all-reduce, with no Python loop over the ranks.
 
     This serves host buffers in large jobs, communicators without a native all-gather of device
     tensors, such as Horovod, and shards that are too uneven for one. For the other device buffers,
@@ -196,6 +205,16 @@ class AllReduceShards:
         """Return a zeroed byte buffer."""
         own = self._allocate(nbytes)
         return Buffer(own, [own])
+
+    def reduce_scatter(
+        self, buffer: Buffer, bounds: Sequence[int], outs: Sequence[Any], op: Op, scale: float
+    ) -> None:
+        """All-reduce the buffer in place, and copy this rank's shard to ``outs``."""
+        self._comm.allreduce(buffer.own, op, scale)
+        start = bounds[self._comm.rank]
+        for out in outs:
+            out[:] = buffer.own[start : start + len(out)]
+            start += len(out)
 
     def allgather(self, buffer: Buffer, ranges: Sequence[Ranges]) -> None:
         """All-gather the ranges, which together must cover every byte except padding."""
@@ -219,7 +238,7 @@ class PrivateHostBuffers:
             return
         comm, own = self._comm, buffer.own
         if comm.size > MAX_EXCHANGING_RANKS:
-            # On a copy, because the survivors of a rank failure need their shards to try again.
+            # Use a copy, because the survivors of a rank failure need their shards to try again.
             own[:] = _gather_by_allreduce(comm, concatenate([own]), ranges[comm.rank])
             return
         sent = concatenate([own[:0], *(own[lo:hi] for lo, hi in ranges[comm.rank])])
@@ -232,7 +251,7 @@ class PrivateHostBuffers:
 
 
 def _gather_by_allreduce(comm: Communicator, flat: Any, own: Ranges) -> Any:
-    """Zero the bytes outside this rank's ranges, then take their maximum over the ranks."""
+    """Zero the bytes outside this rank's ranges, then combine them over the ranks."""
     end = 0
     for lo, hi in (*sorted(own), (len(flat), len(flat))):
         gap, end = flat[end:lo], hi
@@ -240,7 +259,12 @@ def _gather_by_allreduce(comm: Communicator, flat: Any, own: Ranges) -> Any:
             gap.fill(0)
         else:
             gap.zero_()
-    comm.allreduce(flat, Op.MAX)
+    if isinstance(flat, np.ndarray) and flat.nbytes % 4 == 0:
+        # Horovod would all-gather every rank's full buffer to reduce bytes on the host. Each byte
+        # is nonzero on at most one rank, so a sum of words never carries.
+        comm.allreduce(flat.view(np.int32), Op.SUM)
+    else:
+        comm.allreduce(flat, Op.MAX)
     return flat
 
 

@@ -232,3 +232,15 @@ def test_a_model_may_keep_a_layer_on_the_cpu(device):
         for _ in range(STEPS):
             step(net, optimizer, x, clip=0.01)
     assert_same(*nets)
+
+
+def test_cpu_buckets_take_turns_however_many_device_buckets_are_between(device, monkeypatch):
+    """Device collectives do not block the host, so other ranks may still read the first buffer."""
+    monkeypatch.setattr(reduce_scatter, "BUCKET_BYTES", 1 << 18)
+    places = "cpu", device, device, "cpu"
+    weights = [nn.Parameter(torch.ones(256, 256, device=where)) for where in places]
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(weights, 0.1), shard="gradients")
+    exchange = reduce_scatter.BufferedExchange(optimizer._sharded, 1.0, 1.0)
+    exchange.plan(dict.fromkeys(weights, torch.float32))
+    first, _, _, last = (placed.views[0].data_ptr() for placed in exchange._placed)
+    assert first != last

@@ -22,7 +22,7 @@ class RowAccumulation(Accumulation):
         super().__init__(passes, op)
         self._sharded, self._parts = sharded, list[VariableShard]()
         self._share = ranks if op is Op.AVERAGE else 1
-        """The factor on this rank's rows that reducing the saved states of all ranks would undo."""
+        """Saved rows are multiplied by this, so that averaging the ranks' states restores them."""
         self._totals: Sequence[Array] = ()
         """The loaded states, reduced over the ranks."""
 

@@ -131,9 +131,7 @@ class Slots:
         return [self.of(variable) for variable in self._optimizer.variables]
 
     def of(self, variable: Any) -> Slot:
-        """Return the slot for a variable of the optimizer, or of a ``LossScaleOptimizer`` around
-        it.
-        """
+        """Return the slot for a variable of the optimizer or of its ``LossScaleOptimizer``."""
         place = self._places.get(id(variable))
         copies = () if place is None else tuple(copy.at(place) for copy in self.copies)
         return Slot(variable, self._owners.get(id(variable)), copies)

@@ -53,7 +53,7 @@ class ShardedUpdates:
 
         Args:
             optimizer: The optimizer that has the slots, not a ``LossScaleOptimizer`` around it.
-            options: Their ``process_set`` is the ranks to shard across.
+            options: The gradient options; the state is sharded across their ``process_set``.
             elementwise: Whether variables may be split.
             is_local: Returns whether each rank trains a variable independently.
             label: The name of the optimizer in error messages.

@@ -117,12 +117,12 @@ def make_parts(
         if known and (mine is None or len(known) > 1):
             with backend.outside_graph():
                 own = weights.cut(variable, *((0, 0) if mine is None else mine[1:]))
-            _name_alike(own, variable)
+            _copy_name(own, variable)
         parts.append(VariableShard(variable, own, known, mine))
     return parts
 
 
-def _name_alike(own: Any, variable: Any) -> None:
+def _copy_name(own: Any, variable: Any) -> None:
     """Name a shard after its variable, since optimizers choose and name their slots by it."""
     own._name = variable.name
     own._path = getattr(variable, "path", variable.name.replace(":", "_"))

@@ -126,33 +126,30 @@ def lay_out(
 def ranges_by_rank(
     places: Mapping[K, WeightOffset], rows: Mapping[K, Sequence[RowShard]], ranks: int
 ) -> list[Ranges]:
-    """Return ``ranges_of`` for every rank, in one pass over the shards."""
+    """Return the byte ranges that each rank updates; those that only padding separates are merged.
+
+    Args:
+        places: The parameters of a buffer, in the order of their offsets.
+    """
     found: list[list[tuple[int, int]]] = [[] for _ in range(ranks)]
-    for key, place in places.items():
-        for part in rows[key]:
-            if 0 <= part.rank < ranks:
-                _add_range(found[part.rank], place, part)
+    previous_end = 0
+    for key, (start, row) in places.items():
+        for rank, first, stop in rows[key]:
+            if 0 <= rank < ranks:
+                own = found[rank]
+                if first == 0 and own and own[-1][1] == previous_end:
+                    own[-1] = own[-1][0], start + stop * row
+                else:
+                    own.append((start + first * row, start + stop * row))
+        previous_end = start + rows[key][-1].stop * row
     return list(found)
 
 
 def ranges_of(
     places: Mapping[K, WeightOffset], rows: Mapping[K, Sequence[RowShard]], rank: int
 ) -> Ranges:
-    """Return the byte ranges that a rank updates, with adjacent ones merged."""
-    found: list[tuple[int, int]] = []
-    for key, place in places.items():
-        for part in rows[key]:
-            if part.rank == rank:
-                _add_range(found, place, part)
-    return found
-
-
-def _add_range(ranges: list[tuple[int, int]], place: WeightOffset, part: RowShard) -> None:
-    first, stop = place.start + part.first * place.row, place.start + part.stop * place.row
-    if ranges and first - ranges[-1][1] < BUFFER_ALIGNMENT:  # Only padding separates them.
-        ranges[-1] = ranges[-1][0], stop
-    else:
-        ranges.append((first, stop))
+    """Return the byte ranges that one rank updates; see ``ranges_by_rank``."""
+    return ranges_by_rank(places, rows, rank + 1)[rank] if rank >= 0 else []
 
 
 def sent_ranges(ranges: Sequence[Ranges], senders: Senders) -> Sequence[Ranges]:

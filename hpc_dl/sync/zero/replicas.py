@@ -101,7 +101,7 @@ def place_replicas(nodes: Sequence[str]) -> tuple[int, ...]:
     if size < 2:
         return ()
     # Shifting by the size of the largest node moves every replica to another node, unless that
-    # node has most of the ranks. Its replicas then go round the other nodes several times.
+    # node has most of the ranks. Its replicas then wrap around the other nodes several times.
     shift = len(groups[0]) if len(groups) > 1 else 1
     found = [0] * size
     for index, rank in enumerate(order):
@@ -163,7 +163,7 @@ def exchange_rows(
     row = np.array([own.updates, own.ranks, *own.parts], np.int64)
     everyone = [theirs.tolist() for theirs in comm.allgather(row)]
     size, updates = len(everyone), next((row[0] for row in everyone if row[0] >= 0), -1)
-    # By world size and shard, how many ranks after this one the nearest holder comes.
+    # The distance from this rank to the nearest holder, by world size and partition.
     holders: dict[int, dict[int, int]] = {}
     for distance in range(size):
         their_updates, ranks, *parts = everyone[(comm.rank + distance) % size]

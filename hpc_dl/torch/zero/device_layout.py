@@ -13,7 +13,7 @@ import torch
 
 from hpc_dl.sync.zero.partition import ALIGNMENT, SMALL, RowShard
 
-#: A parameter is sharded once padding it for every rank would take this many elements.
+#: A parameter is sharded if its size times the world size reaches this number of elements.
 _PADDED_ELEMENTS = 1 << 19
 #: Parameters of fewer elements are never sharded.
 _TINY = 1 << 12
@@ -91,7 +91,7 @@ class Block(NamedTuple):
     def within(self, flat: torch.Tensor, chunk: int) -> torch.Tensor:
         """View the position of ``of(x)`` in a buffer that has ``chunk`` elements per rank."""
         p = self.parameter
-        # RowShard keep the memory format of the parameter, such as channels-last.
+        # Shards keep the memory format of the parameter, such as channels-last.
         shape = (self.rows, *p.shape[1:]) if p.ndim else ()
         strides = (self.width, *p.stride()[1:]) if p.ndim else ()
         if len(self.ranks) > 1:
@@ -114,9 +114,9 @@ class ChunkLayout:
         """Plan the layout.
 
         Args:
-            rows: the shards of each parameter. Dimension 0 must be outermost in its memory.
-            ranks: the world size.
-            dtype: the type of the buffer.
+            rows: The shards of each parameter. Dimension 0 must be outermost in its memory.
+            ranks: The world size.
+            dtype: The dtype of the buffer.
         """
         align, ends = max(1, _OFFSET_ALIGNMENT // dtype.itemsize), [0] * ranks
         unplaced = [block for p, shards in rows.items() for block in _blocks(p, shards)]
@@ -179,7 +179,7 @@ class DeviceGather:
         """Prepare the views of the weights.
 
         Args:
-            weights: the memory of each parameter, with a version counter of its own.
+            weights: The memory of each parameter, with a version counter of its own.
         """
         self._comm, self._layout = comm, layout
         self._own = layout.blocks_of(comm.rank)

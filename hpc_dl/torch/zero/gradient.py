@@ -241,7 +241,7 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
 
 
 class OpenGradients:
-    """Sharded gradients to which a further backward pass of the same step may add.
+    """Lets further backward passes of a step accumulate into gradients that are already sharded.
 
     Any pass may turn out to be the last one, so a script must find proxies in ``p.grad`` after each
     of them. Autograd cannot accumulate into a proxy, so they are removed when the next pass reaches
@@ -252,7 +252,7 @@ class OpenGradients:
         """Start without open gradients.
 
         Args:
-            on_pass: a method that is called at the start of a further pass, with the parameters
+            on_pass: A method that is called at the start of a further pass, with the parameters
                 whose gradients the script has kept. It is referenced weakly.
         """
         self._on_pass = weakref.WeakMethod(on_pass)
@@ -272,7 +272,7 @@ class OpenGradients:
                 self._hooks[p] = p.register_hook(partial(_call, weakref.WeakMethod(self._hide)))
 
     def close(self) -> None:
-        """Leave the gradients as they are: the step has ended, or a pass has added to them."""
+        """Stop tracking the gradients, because the step has ended or a pass has added to them."""
         self._shown, self._hidden = {}, {}
 
     def _hide(self) -> None:

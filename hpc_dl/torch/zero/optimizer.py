@@ -160,8 +160,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         if not is_dropped:
             self._sharded.show_pieces()
             try:
-                # The other ranks have already sent the effects of these hooks on gradients and
-                # rates.
+                # The other ranks have already sent the effects of these hooks.
                 with _without(self._optimizer_step_pre_hooks):
                     super().step()
             finally:
@@ -195,7 +194,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         """Add and shard a parameter group. Collective: every rank must add the same one.
 
         Raises:
-            UnsupportedError: the optimizer cannot be sharded with the options of this group.
+            UnsupportedError: The optimizer cannot be sharded with the options of this group.
         """
         super().add_param_group(param_group)
         if "_sharded" in self.__dict__:
@@ -218,7 +217,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         """Return the state that ``consolidate_state_dict`` has gathered on this rank.
 
         Raises:
-            UnsupportedError: the state has not been gathered on this rank since the last step.
+            UnsupportedError: The state has not been gathered on this rank since the last step.
         """
         if self._whole_state is None:
             raise UnsupportedError(
@@ -232,7 +231,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         """Gather the full optimizer state on one rank. Collective: every rank must call it.
 
         Args:
-            to: the rank on which ``state_dict`` then returns the state.
+            to: The rank on which ``state_dict`` then returns the state.
         """
         self.follow_ranks()
         group, own = self._sharded.group, self.sharded_state()
@@ -311,12 +310,12 @@ class ShardedOptimizer(torch.optim.Optimizer):
         """Load this rank's shard of a full optimizer state. Collective: every rank must call it.
 
         Args:
-            state_dict: the state dict of an unsharded optimizer, or one from a checkpoint, whose
+            state_dict: The state dict of an unsharded optimizer, or one from a checkpoint, whose
                 tensors are read lazily. On a rank that enters an elastic job, its ``state`` is
                 None; the other ranks send the shards before the next update.
 
         Raises:
-            OptionError: the state belongs to an optimizer with other parameter groups.
+            OptionError: The state belongs to an optimizer with other parameter groups.
         """
         saved, own = state_dict["param_groups"], self._sharded.wholes
         if [len(group["params"]) for group in saved] != [len(group) for group in own]:
@@ -376,10 +375,10 @@ class ShardedOptimizer(torch.optim.Optimizer):
         """Reshard the state if an elastic job's ranks have changed. Every rank must call it.
 
         Args:
-            leaving: the member ids of ranks that are about to leave.
+            leaving: The member ids of ranks that are about to leave.
 
         Raises:
-            HpcDlError: a shard and its replica were both lost. It is raised on every rank.
+            HpcDlError: A shard and its replica were both lost. It is raised on every rank.
         """
         self._sharded.follow_ranks(leaving)
 
@@ -419,10 +418,11 @@ class ShardedOptimizer(torch.optim.Optimizer):
             return None
         return {number for number, p in self._sharded.numbered() if p in self._sharded.pieces}
 
-    def local_rows(self) -> dict[int, list[slice]] | None:
-        """Return the rows of each parameter whose state this rank loads; None if unknown."""
-        if self.is_replicated:  # Loading reshards across the current ranks.
-            return None
+    def local_rows(self) -> dict[int, list[slice]]:
+        """Return the rows of each parameter whose state this rank holds, for prefetching.
+
+        Loading reads the same rows, unless the ranks of an elastic job have just changed.
+        """
         return {n: [x.rows for x in self._sharded.held(p)] for n, p in self._sharded.numbered()}
 
     def whole_parameters(self) -> Sequence[Sequence[torch.Tensor]]:

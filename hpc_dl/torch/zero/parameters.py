@@ -160,7 +160,7 @@ class ShardedParameters:
         """Check that ``take`` would give every rank a parameter of each of these groups.
 
         Raises:
-            UnsupportedError: it would not. It is raised on every rank.
+            UnsupportedError: Some rank would get none. It is raised on every rank.
         """
         rows = self._divide([p for group in groups for p in group["params"]], self._ranks)
         for group in groups:
@@ -282,9 +282,7 @@ class ShardedParameters:
             piece.values.grad = None
 
     def gradient_rows(self, p: torch.Tensor, rows: slice) -> torch.Tensor:
-        """Return the memory for some rows of this rank's gradient shard, allocating it if
-        necessary.
-        """
+        """Return some rows of this rank's gradient shard, which is allocated on first use."""
         piece = self.pieces[p]
         if p not in self._gradients:
             self._gradients[p] = torch.empty_like(piece.values, requires_grad=False)

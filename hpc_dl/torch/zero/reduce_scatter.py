@@ -7,10 +7,10 @@
 * ``BufferedExchange`` serves all other cases, with the ``BufferRing`` that Keras also uses.
 """
 
+import itertools
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import groupby
 from typing import Any, NamedTuple, Protocol, cast
 
 import numpy as np
@@ -37,7 +37,7 @@ CHUNK_BYTES = 1 << 19
 
 
 class Bucket(NamedTuple):
-    """The gradients of one collective, as far as scheduling is concerned."""
+    """The information about a bucket that ``ShardedReduction`` needs to schedule it."""
 
     parameters: tuple[torch.Tensor, ...]
     """The parameters whose gradients must be complete before the bucket is sent."""
@@ -80,7 +80,7 @@ class BucketExchange(Protocol):
 
 
 class DeviceBucket(NamedTuple):
-    """The gradients of one collective."""
+    """The gradients of one collective on an accelerator, and their layout."""
 
     parameters: tuple[torch.Tensor, ...]
     dtype: torch.dtype
@@ -96,7 +96,7 @@ class DeviceBucket(NamedTuple):
 
 
 class _Buffers(NamedTuple):
-    """The memory that a bucket uses."""
+    """The buffer of a ``DeviceBucket``, and the views into it."""
 
     flat: torch.Tensor
     views: list[torch.Tensor]
@@ -128,8 +128,8 @@ class DeviceExchange:
         """Create an exchange without buffers.
 
         Args:
-            before: a factor on the gradients of each rank.
-            after: a factor on their sum.
+            before: A factor on the gradients of each rank.
+            after: A factor on their sum.
         """
         self._sharded, self._before, self._after = sharded, before, after
         self._comm: Any = sharded.group.comm
@@ -267,8 +267,8 @@ class InPlaceExchange:
         """Create an exchange; ``plan`` allocates its memory.
 
         Args:
-            before: a factor on the gradients of each rank.
-            after: a factor on their sum.
+            before: A factor on the gradients of each rank.
+            after: A factor on their sum.
         """
         self._sharded, self._before, self._after = sharded, before, after
         self._comm = sharded.group.comm
@@ -371,8 +371,8 @@ class BufferedExchange:
         """Create an exchange; ``plan`` allocates its buffers.
 
         Args:
-            before: a factor on the gradients of each rank.
-            after: a factor on their sum.
+            before: A factor on the gradients of each rank.
+            after: A factor on their sum.
         """
         self._sharded, self._before, self._after = sharded, before, after
         self._comm = sharded.group.comm
@@ -397,7 +397,13 @@ class BufferedExchange:
         for device in dict.fromkeys(p.device for p in sent):
             nbytes = max(x.size * dtype.itemsize for x, where, dtype in planned if where == device)
             self._comm.run(partial(self._rings[device].reserve, nbytes))
-        self._placed = [self._place(number, *bucket) for number, bucket in enumerate(planned)]
+        # Each ring counts its own turns. A device collective does not block the host, so it is no
+        # proof that the other ranks have finished reading a buffer in shared memory.
+        turns = {device: itertools.count() for device in self._rings}
+        self._placed = [
+            self._place(next(turns[device]), layout, device, dtype)
+            for layout, device, dtype in planned
+        ]
         last = {part.key: n for n, (layout, _, _) in enumerate(planned) for part in layout.slices}
         buckets = []
         for number, (layout, _, dtype) in enumerate(planned):
@@ -408,14 +414,14 @@ class BufferedExchange:
 
     def _place(
         self,
-        number: int,
+        turn: int,
         layout: ScatterBucket[torch.Tensor],
         device: torch.device,
         dtype: torch.dtype,
     ) -> PlacedBucket:
         ring, on_host = self._rings[device], is_host_device(device)
         kind = host_view(torch.empty(0, dtype=dtype, device=device)).dtype if on_host else dtype
-        buffer = ring.buffer(number, layout, kind)
+        buffer = ring.buffer(turn, layout, kind)
         flat = as_tensor(buffer.own)
         views = [
             part.within(flat).view(take_rows(part.key.detach(), part.rows).shape)
@@ -463,7 +469,7 @@ def _runs(sent: Mapping[torch.Tensor, torch.dtype]) -> Iterator[tuple[list[torch
 
     Only a run that starts with a parameter larger than a bucket has more than one.
     """
-    for (_, dtype), parameters in groupby(sent, lambda p: (p.device, sent[p])):
+    for (_, dtype), parameters in itertools.groupby(sent, lambda p: (p.device, sent[p])):
         run, free, count = list[torch.Tensor](), 0, 0
         for p in parameters:
             nbytes = p.numel() * dtype.itemsize

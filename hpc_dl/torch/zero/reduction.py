@@ -171,9 +171,7 @@ class ShardedReduction(UnfusedReduction):
             self._count_waiting(self._send())
 
     def _count_waiting(self, seconds: float) -> None:
-        """Record time spent waiting for other ranks, so that this one does not look like a
-        straggler.
-        """
+        """Record time spent waiting for others, so that this rank is not taken for a straggler."""
         self._waited += seconds
         clock.reduction += seconds
 
@@ -295,10 +293,14 @@ class ShardedReduction(UnfusedReduction):
     ) -> bool:
         """Find out which gradients exist on any rank, and expose those to the optimizer.
 
-        The ranks compare a hash, and exchange one flag per parameter only if they differ. This
-        cannot be part of the first bucket's agreement: only afterward can backward raise an error,
-        and a rank that then calls ``join()`` must stop the others from clipping and all-gathering
-        without an agreement, which it could not follow.
+        The ranks compare a hash, and exchange one flag per parameter only if they differ.
+
+        On GPUs this is the step's second host collective. The flags could travel in the last
+        bucket, as they do without sharding, but ``joins`` cannot, because every host would have to
+        wait for its device to read it. A rank that joins after an error in backward still owns
+        shards, so the others must announce their clipping and all-gather to it. The first bucket's
+        agreement comes too early for that, and cannot be dropped either: the buckets would be
+        issued without a rank that has joined since the last step.
 
         Args:
             present: The parameters for which this rank has sent a gradient.

@@ -42,7 +42,7 @@ class _Run(NamedTuple):
     weights: list[dict[int, torch.Tensor]]
     """The parameters after each step, by number."""
     options: dict[Any, torch.Tensor]
-    """The numbers in the group, and in the state outside that of parameters."""
+    """The numeric options of the group, and the numeric state that belongs to no parameter."""
     attributes: dict[Any, torch.Tensor]
     """The numeric attributes of the optimizer."""
 
@@ -53,10 +53,10 @@ def find_sharding(
     """Return how some parameter groups of an optimizer may be sharded.
 
     Args:
-        kind: the user's class; ``optimizer`` may be an instance of a subclass.
+        kind: The user's class; ``optimizer`` may be an instance of a subclass.
 
     Raises:
-        UnsupportedError: sharding could change the optimizer's results.
+        UnsupportedError: Sharding could change the optimizer's results.
     """
     if callable(getattr(kind, "train", None)) and callable(getattr(kind, "eval", None)):
         raise refusal(kind, "its train() and eval() change the weights outside step()")
@@ -78,6 +78,11 @@ def find_sharding(
             with torch.random.fork_rng(devices=[]), torch.compiler.set_stance("force_eager"):
                 needs_parameters |= _try_group(recipe, options, shapes)
     return Sharding(Scope.TENSORS, needs_parameters)
+
+
+def find_scope(optimizer: torch.optim.Optimizer) -> Scope:
+    """Return the scope of an optimizer's update, over all its groups; see ``find_sharding``."""
+    return find_sharding(optimizer, type(optimizer), optimizer.param_groups).scope
 
 
 def refusal(kind: type, reason: str) -> UnsupportedError:
@@ -203,7 +208,7 @@ def _train(
                 step(scale)
             count += skipped + len(_SCALES)
     except (ArithmeticError, LookupError, RuntimeError, ValueError):
-        pass  # It has a last step, or needed the skipped ones. The steps so far are compared.
+        pass  # The optimizer has a step limit or cannot skip steps; compare the steps so far.
     shared = {k: v for k, v in made.state.items() if not isinstance(k, torch.Tensor)}
     return _Run(weights, _leaves({"group": made.param_groups[0], **shared}), _leaves(vars(made), 1))
 

@@ -41,14 +41,34 @@ def test_each_rank_gets_the_sum_of_its_rows(most_exchanging, bucket_bytes, monke
 
 @pytest.mark.parametrize("most_exchanging", [RANKS, 0], ids=["all-gather", "all-reduce"])
 @pytest.mark.parametrize("make", [sharded_buffers.host_shards, sharded_buffers.PrivateHostBuffers])
-def test_all_ranks_get_the_weights_of_the_others(make, most_exchanging, monkeypatch):
+@pytest.mark.parametrize("size", [6, 8], ids=["bytes", "words"])
+def test_all_ranks_get_the_weights_of_the_others(size, make, most_exchanging, monkeypatch):
     monkeypatch.setattr(sharded_buffers, "MAX_EXCHANGING_RANKS", most_exchanging)
 
     def run(comm):
         shards = make(comm)
-        buffer = shards.allocate(6)
+        buffer = shards.allocate(size)
         buffer.own[:] = 200 + comm.rank
-        shards.allgather(buffer, [[(4, 6), (0, 1)], [], [(1, 4)]])
+        shards.allgather(buffer, [[(4, size), (0, 1)], [], [(1, 4)]])
         return buffer.own.tolist()
 
-    assert run_threads(RANKS, run) == [[200, 202, 202, 202, 200, 200]] * RANKS
+    assert run_threads(RANKS, run) == [[200, 202, 202, 202] + [200] * (size - 4)] * RANKS
+
+
+def test_ranges_are_merged_over_padding_but_not_over_a_short_shard():
+    shard = partition.RowShard
+    rows = {"split": [shard(0, 0, 15), shard(1, 15, 16)], "a": [shard(0, 0, 3)]}
+    rows["b"] = rows["a"]
+    layout = partition.lay_out({"split": (64, 16), "a": (12, 3), "b": (12, 3)}, rows, 2)
+    assert layout.ranges == [[(0, 60), (64, 140)], [(60, 64)]]
+
+
+def test_allreduce_shards_reduce_scatter_a_buffer_that_is_ordered_by_rank():
+    def run(comm):
+        shards, bounds = sharded_buffers.AllReduceShards(comm, comm.allocate), [0, 3, 3, 4]
+        buffer = sharded_buffers.Buffer(np.arange(4.0) * comm.rank, [])
+        out = np.empty(bounds[comm.rank + 1] - bounds[comm.rank])
+        shards.reduce_scatter(buffer, bounds, [out[:1], out[1:]], Op.SUM, 2.0)
+        return out.tolist()
+
+    assert run_threads(RANKS, run) == [[0, 6, 12], [], [18]]
