@@ -86,12 +86,12 @@ class Unit(NamedTuple):
 
     @property
     def label(self) -> str:
-        """A name that is the same on all ranks."""
+        """The unit's name, which is the same on all ranks."""
         return self.segments[0].name if self.segments else ""
 
 
 class Step(NamedTuple):
-    """Identifies a training step and the rank that takes it."""
+    """A training step, and the rank that takes it."""
 
     number: int
     """Number of preceding optimizer steps, which is the same on all ranks."""

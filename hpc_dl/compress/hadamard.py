@@ -47,7 +47,7 @@ def _transform(a: Any, b: Any) -> None:
 
 @called_by_loops
 def _butterflies(a: Any) -> None:
-    """Transform the columns of 32 by 32 entries."""
+    """Transform the columns of a 32 x 32 matrix."""
     half = BLOCK // 2
     while half >= SIDE:
         for base in range(0, BLOCK, 2 * half):
@@ -76,7 +76,7 @@ def _encode(x: Any, key: int, rows: Any, out: Any) -> None:
 
 
 def transform(blocks: Floats) -> Floats:
-    """Return the transform of each row of 1024."""
+    """Return the Hadamard transform of each row of 1024 values."""
     a = blocks.reshape(-1, SIDE, SIDE)
     for _ in range(2):
         half = SIDE // 2

@@ -177,7 +177,7 @@ class PowerSgd(AllReduced):
         for matrix, out in zip(layout.matrices, layout.qs(q_all), strict=True):
             name = matrix.segment.name
             q = state.get(f"q.{name}") if self.warm_start else None
-            if q is None or q.shape != out.shape:  # Saved with another rank.
+            if q is None or q.shape != out.shape:  # It was saved with a different matrix rank.
                 out[:] = self._random_q(matrix, name, step.seed, step.number)
                 continue
             out[:] = q

@@ -107,7 +107,7 @@ class Sketch(AllReduced):
 
 
 class _Linear(ABC):
-    """A linear sketch of a gradient; its random numbers follow from its key."""
+    """A linear sketch of a gradient, whose random numbers are derived from its key."""
 
     length: int
 
@@ -117,7 +117,7 @@ class _Linear(ABC):
 
     @abstractmethod
     def recover(self, sketch: Floats, out: Floats, step: Step) -> float:
-        """Fill ``out``; return the factor that brings it nearest to the sketched gradient."""
+        """Recover the gradient into ``out``, and return the scale that best fits the sketch."""
 
 
 class _Count(_Linear):

@@ -71,7 +71,7 @@ class DeviceCodec(ABC):
 
     @abstractmethod
     def _encode(self, values: torch.Tensor, draws: torch.Tensor) -> Encoded:
-        """Encode; ``draws`` holds 24 random bits for each value or group of them, or is empty."""
+        """Encode a tensor. ``draws`` holds 24 random bits per value or group, or is empty."""
 
     @abstractmethod
     def _decode(self, encoded: Encoded, size: int) -> torch.Tensor:

@@ -70,7 +70,7 @@ class DeviceLevels(DeviceCodec):
 
     def _range(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Return each block's midpoint, its step size, and the number of levels on each side."""
-        # As integers in the same order, since torch does not define which of two zeros is less.
+        # Compare as integers, since torch does not define the order of -0.0 and 0.0.
         places = _order(rows.view(torch.int32))
         least = _order(places.amin(1)).view(torch.float32).clamp(min=-_LIMIT)
         largest = _order(places.amax(1)).view(torch.float32).clamp(max=_LIMIT)
