@@ -50,7 +50,7 @@ class Snapshot(NamedTuple):
 
 
 class BucketCompression:
-    """Averages the compressed buckets of a layout; a guard suspends compression if it does harm."""
+    """Averages the compressed buckets of a layout, under a guard that may suspend compression."""
 
     def __init__(
         self,

@@ -113,14 +113,14 @@ class CompressionGuard:
         if self._not_finite >= self._limits.max_not_finite:
             times, self._not_finite = self._not_finite, 0
             return f"gradients are not finite, {times} measurements in a row"
-        if total.not_finite:  # A loss scaler may cause one such step; it says nothing else.
+        if total.not_finite:  # A loss scaler may cause an occasional overflow.
             return None
         if overflows:
-            return "finite gradients come out as not finite"
+            return "finite gradients overflow in the exchange"
         both = math.sqrt(total.corrected * total.sent)
         cosine = total.product / both if both > 0 else 1.0
         if cosine < self._limits.min_cosine:
-            return f"the cosine of a gradient and what is sent of it is {cosine:.3g}"
+            return f"the cosine similarity of the gradient and its compressed form is {cosine:.3g}"
         ratio = math.sqrt(total.residual / total.gradient) if total.gradient > 0 else 0.0
         if ratio > self._limits.max_residual:
             return f"the residual is {ratio:.3g} times the gradient"
@@ -143,7 +143,7 @@ class CompressionGuard:
             log.warning(
                 "step %d: compression is suspended %s, gradients are sent as bfloat16: %s",
                 step,
-                "for good" if final else f"for {self._limits.pause} steps",
+                "permanently" if final else f"for {self._limits.pause} steps",
                 reason,
             )
 

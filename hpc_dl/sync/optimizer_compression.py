@@ -142,7 +142,8 @@ class Compression:
         warn_of_dropped_state(dropped, self.policy)
 
     def final_cast(self, names: Collection[str]) -> str | None:
-        """Return the name of the cast, if these gradients will never need more than that.
+        """Return the name of the cast, if these gradients will need no other compression from now
+        on.
 
         Returns None if they are or may again be compressed, or if any rank has a residual for them.
         A state that only this rank has loaded does not change the result.
@@ -332,7 +333,7 @@ class Compression:
         self._detached_traffic, self._loss = other.traffic(), other._loss
         self._error = other._error
 
-    # --- the record -----------------------------------------------------------------
+    # --- loss and traffic -----------------------------------------------------------
 
     def report_loss(self, loss: float) -> None:
         """Pass this rank's loss to the compression guards of present and future reducers."""

@@ -214,9 +214,7 @@ class Buckets:
 
 
 class BucketedAllReduce(ChunkedReduction):
-    """All-reduces one step's gradients in buckets; the results are views, valid until the next
-    step.
-    """
+    """All-reduces one step's gradients in buckets, and returns views that the next step reuses."""
 
     def __init__(
         self,

@@ -28,7 +28,7 @@ NamedArrays = Iterable[tuple[str, Array]]
 
 
 class ReplicaGuard:
-    """Compares the replicas after selected steps, at a cost far below that of training."""
+    """Compares a hash of the parameters across ranks after selected steps."""
 
     @renamed_keywords(all_present="none_joined")
     def __init__(
@@ -85,12 +85,11 @@ def check_replicas(comm: Communicator, named: NamedArrays, when: int | str) -> N
         listed += f" and {len(ranks) - _LISTED_RANKS} more"
     time = when if isinstance(when, str) else f"step {when}"
     raise ReplicaDivergenceError(
-        f"after {time} the replicas differ: {int(differing.sum())} of {len(names)} "
-        f"parameters, first {names[first]!r}, on rank(s) {listed} against "
-        "rank 0. Usual causes: no broadcast of the initial parameters, an optimizer that "
-        "is not wrapped, a random layer that changes weights, gradients that a rank has changed "
-        "for itself, or a rank-dependent step. "
-        "Where ranks are meant to differ pass guard=False"
+        f"after {time} the replicas differ: {int(differing.sum())} of {len(names)} parameters, "
+        f"first {names[first]!r}, on rank(s) {listed} against rank 0. Usual causes: no broadcast "
+        "of the initial parameters, an optimizer that is not wrapped, a random layer that "
+        "changes weights, gradients that a rank modifies after the reduction, or a "
+        "rank-dependent step. If the ranks are meant to differ, pass guard=False"
     )
 
 

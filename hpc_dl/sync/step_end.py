@@ -16,7 +16,7 @@ from hpc_dl.world.group import Group
 
 
 class StepPhases(NamedTuple):
-    """The start times of a step's phases, as values of ``time.perf_counter``."""
+    """The timing of a step's phases; start times are values of ``time.perf_counter``."""
 
     first_gradient: float
     end_of_backward: float
@@ -27,8 +27,8 @@ class StepPhases(NamedTuple):
 class StepMeter:
     """Times backward and the wait for its gradients, with events if they are on an accelerator.
 
-    The host's clock would only see them being enqueued. It waits for the device once in each
-    measured step, so this is for the first steps of a run.
+    The host's clock would measure only how long it takes to enqueue them. The meter synchronizes
+    with the device once per measured step, so it is used only for the first steps of a run.
     """
 
     def __init__(self, device: Any = None):

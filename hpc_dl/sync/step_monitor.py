@@ -72,7 +72,7 @@ RANKS_PER_COMPARISON = 160
 
 
 class ProbeSchedule:
-    """Decides at which comparisons the links are probed; all ranks must give it the same inputs."""
+    """Decides at which comparisons the links are probed; its inputs must be equal on all ranks."""
 
     def __init__(self) -> None:
         self._left_out, self._on_links = 0, 0.0
@@ -234,7 +234,8 @@ class Outlier(NamedTuple):
     median: list[float]
     """The seconds of the median rank among the others, to within one histogram bin."""
     on_host: list[float] | None
-    """The seconds of the fastest other rank on its host; None if that host has no or all others."""
+    """The seconds of the fastest other rank on its host; None if it is alone, or there is one host.
+    """
 
 
 def find_outlier(
@@ -375,7 +376,7 @@ class StepMonitor:
         return means
 
     def _record_line(self, step: int, mine: StepTimes, changed: bool) -> None:
-        """Gather the times for ``step-times.jsonl``; only rank 0 looks at them."""
+        """Gather the times for ``step-times.jsonl``, which only rank 0 processes."""
         means = self._gather_means(mine)
         if self._group.comm.rank == 0 and len(means) == len(self._hosts):
             ranks = separate_waiting([StepTimes(1, *row) for row in means.tolist()])
@@ -481,7 +482,7 @@ class StepMonitor:
 
 
 def report_slow_rank(slow: SlowRank | None) -> None:
-    """Log a straggler, or that there is none anymore, and exclude its node if so configured."""
+    """Log that a straggler has appeared or recovered, and exclude its node if so configured."""
     if slow is None:
         log.warning("there is no straggler anymore")
         return
@@ -512,4 +513,4 @@ def _number(variable: str, default: float) -> float:
     with suppress(ValueError):
         if 0 <= (value := float(text)) < math.inf:
             return value
-    raise OptionError(f"{variable}={text!r}; give a number, 0 or more (0: never)")
+    raise OptionError(f"{variable}={text!r}; give a positive number, or 0 to disable it")

@@ -34,8 +34,7 @@ def _pinned_like(x: torch.Tensor) -> torch.Tensor:
 
 
 def buffer_of(tensor: torch.Tensor) -> tuple[Any, torch.Tensor]:
-    """Return a buffer with the values of ``tensor``, and a contiguous tensor that shares its
-    memory.
+    """Return a buffer with a tensor's values, and a contiguous tensor that shares its memory.
 
     The buffer is a NumPy array, or the tensor itself on an accelerator. Both are copies if
     ``tensor`` is not contiguous.

@@ -137,9 +137,9 @@ class SharedMomentum(torch.optim.Optimizer, ABC):
             return grad
         if not self.sparse_as_dense:
             raise UnsupportedError(
-                f"{type(self).__name__} got a sparse gradient, whose momentum is dense all the "
-                "same; make the embedding with sparse=False, or give DistributedOptimizer "
-                "sparse_as_dense=True"
+                f"{type(self).__name__} got a sparse gradient, but its momentum is dense; create "
+                "the embedding with sparse=False, or pass sparse_as_dense=True to "
+                "DistributedOptimizer"
             )
         return to_dense(grad)
 
@@ -193,7 +193,7 @@ class SharedMomentum(torch.optim.Optimizer, ABC):
         if without:
             log.warning(
                 "%s: %d parameters have had no gradient in the %d steps of the warm-up, and will "
-                "not change from now on; raise freeze_step if they are to learn",
+                "not change from now on; increase freeze_step to train them",
                 type(self).__name__,
                 without,
                 self.freeze_step,
@@ -380,8 +380,8 @@ def _check_beta(groups: Sequence[Group]) -> float:
     betas = {float(group["betas"][0]) for group in groups}
     if len(betas) > 1:
         raise OptionError(
-            f"groups of parameters have the first betas {sorted(betas)}; give one for all, as "
-            "their momentum is compressed together"
+            f"the parameter groups have different first betas, {sorted(betas)}; use the same for "
+            "all, because their momentum is compressed together"
         )
     return betas.pop()
 

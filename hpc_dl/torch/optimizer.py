@@ -160,7 +160,7 @@ class _Distributed(SharedParamGroups):
 
     _synchronizer: GradientSynchronizer
     averages_residuals = True
-    """Informs a ``Checkpointer`` that ``load_rank_states`` needs only the mean of the residuals."""
+    """Lets a ``Checkpointer`` pass only the mean of the residuals to ``load_rank_states``."""
 
     def step(self, closure: Any = None) -> Any:
         """Finish reducing the gradients, then update the parameters.
@@ -176,8 +176,8 @@ class _Distributed(SharedParamGroups):
                 self.synchronize()
             else:
                 warnings.warn(
-                    "step() comes after synchronize(), which has reduced the gradients already; "
-                    "write `with optimizer.skip_synchronize(): optimizer.step()`",
+                    "step() was called after synchronize(), which has already reduced the "
+                    "gradients; write `with optimizer.skip_synchronize(): optimizer.step()`",
                     stacklevel=2,
                 )
         result = synchronizer.take_step(lambda: own_step(closure))
@@ -257,8 +257,8 @@ class _Distributed(SharedParamGroups):
         compressor = options.compression
         if options.op is not Op.ADASUM and compatible_compression(traits, compressor) != compressor:
             raise OptionError(
-                f"parameters with momentum={momentum:g} leave compression='auto' fewer candidates "
-                "than it has begun with; add them before the optimizer is wrapped"
+                f"parameters with momentum={momentum:g} rule out some candidates that "
+                "compression='auto' has started with; add them before the optimizer is wrapped"
             )
 
     # --- state --------------------------------------------------------------------------
@@ -274,9 +274,9 @@ class _Distributed(SharedParamGroups):
         buckets = self._synchronizer.buckets
         if buckets is not None and buckets.discard_residuals():
             log.warning(
-                "load_state_dict(): the residuals of the steps before are dropped, as they do not "
-                "belong to the state that was loaded; give load_compression_state() what was saved "
-                "beside that"
+                "load_state_dict(): the residuals of earlier steps are dropped, because they do "
+                "not belong to the loaded state; pass the compression state that was saved with "
+                "it to load_compression_state()"
             )
         self._load_momentum()
 
@@ -377,7 +377,7 @@ class _Distributed(SharedParamGroups):
             "optimizer.state_dict(), and load it into a new optimizer"
         )
 
-    # --- record, and what strategies have -----------------------------------------------
+    # --- traffic, and the interface shared with strategies ------------------------------
 
     @property
     def _parameter_names(self) -> dict[torch.Tensor, str]:

@@ -48,7 +48,7 @@ def name_parameters(
         if any(not isinstance(entry, tuple) for entry in entries):
             raise OptionError(
                 "named_parameters must be tuples (name, parameter), as model.named_parameters() "
-                f"makes them; got {type(entries[0]).__name__}"
+                f"returns them; got {type(entries[0]).__name__}"
             )
         names = [name for name, _ in entries]
         twice = sorted({name for name in names if names.count(name) > 1})

@@ -18,8 +18,7 @@ class ParallelLayout(NamedTuple):
     stages: int = 1
     """The number of pipeline stages; 1 without a pipeline."""
     shard: str = ""
-    """The sharding within a stage: none, ``optimizer`` (ZeRO-1), ``gradients`` or ``node`` (HSDP).
-    """
+    """The sharding of a stage: empty, ``optimizer`` (ZeRO-1), ``gradients`` or ``node`` (HSDP)."""
     microbatches: int = 1
 
     @property

@@ -170,7 +170,8 @@ def price(strategy: Strategy) -> tuple[Price, Copies]:
     """
     if strategy.name not in PRICES:
         raise OptionError(
-            f"--strategy {strategy.name}: what it sends is not known; valid: {', '.join(PRICES)}"
+            f"--strategy {strategy.name}: its communication cannot be modeled; valid: "
+            f"{', '.join(PRICES)}"
         )
     return PRICES[strategy.name]
 

@@ -56,7 +56,7 @@ class Precision(NamedTuple):
     copy: int
     """The bytes of the copy that autocast makes of a weight."""
     kept: int
-    """Activation bytes per token, layer and unit of width, in a transformer with fused attention.
+    """The activation bytes per token, layer and hidden unit of a transformer with fused attention.
     """
 
 

@@ -166,9 +166,9 @@ class Prediction(NamedTuple):
 
     name: str
     sent: float
-    """Bytes that a rank sends."""
+    """The bytes that a rank sends per step."""
     network: float
-    """Seconds of communication."""
+    """The seconds of communication per step."""
     kernels: float
     """Seconds spent encoding, decoding and casting."""
     step: float

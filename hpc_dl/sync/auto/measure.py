@@ -44,7 +44,7 @@ Prepare = Callable[[int], Callable[[], object]]
 
 
 def _no_barrier() -> None:
-    """Wait for no other rank."""
+    """Return immediately, in place of a barrier."""
 
 
 def measure_network(comm: Communicator, narrow: Iterable[str] = (), device: Any = None) -> Network:
@@ -157,7 +157,7 @@ def slowest(comm: Communicator, *seconds: float) -> list[float]:
 
 
 def schemes_of(plans: Iterable[BucketPlan]) -> list[Scheme]:
-    """Return the schemes whose exchanges must be measured, each once."""
+    """Return the distinct schemes whose exchanges must be measured."""
     every = (scheme for plan in plans for scheme in plan.schemes)
     return list(dict.fromkeys(scheme for scheme in every if scheme is not None))
 

@@ -149,7 +149,7 @@ class StepRecorder:
             Path(folder).mkdir(parents=True, exist_ok=True)
             found.write(Path(folder))
         except OSError as error:
-            log.warning("the measured steps cannot be written into %s: %s", folder, error)
+            log.warning("cannot write the measured steps to %s: %s", folder, error)
 
 
 def _most_memory(device: Any) -> int:

@@ -53,7 +53,7 @@ Health.__new__ = renamed_keywords(whole="corrected", left="residual")(Health.__n
 
 
 class StepState(NamedTuple):
-    """A working copy of a rank's persistent state, which is committed only if the step counts."""
+    """A working copy of a rank's persistent state, committed only if the step is finite."""
 
     residual: Floats | None
     """The unsent remainder; None without error feedback, or if it is known to be zero."""
@@ -164,7 +164,7 @@ class Exchange(ABC):
         return Attempt(sent, counts, new, warming, dense)
 
     def _conclude(self, bucket: Floats, attempt: Attempt) -> None:
-        """Commit the state if the step counts, and finish the result."""
+        """Commit the state if the step was finite on all ranks, and scale the result."""
         _, counts, new, warming, dense = attempt
         self.memory.fill_nan_unless(counts, bucket)
         # Values between parameters would count as gradients in the next step.
@@ -176,7 +176,7 @@ class Exchange(ABC):
         if self.factor != 1:
             bucket *= self.factor
 
-    # --- the parts of a step --------------------------------------------------------
+    # --- the phases of a step -------------------------------------------------------
 
     def _copy_state(self) -> StepState:
         """Copy the persistent state, except for the residuals."""
@@ -185,11 +185,11 @@ class Exchange(ABC):
         return StepState(None, None, momentum, compressor)
 
     def _with_residuals(self, new: StepState) -> StepState:
-        """Add copies of the residuals."""
+        """Return the working state with copies of the residuals."""
         return new if self.residual is None else new._replace(residual=self.residual.load())
 
     def _with_input(self, bucket: Floats, new: StepState) -> StepState:
-        """Add the residuals in the form in which ``_average`` reads them."""
+        """Return the working state with the residuals in the form that ``_average`` reads."""
         return self._with_residuals(new)
 
     def _prepare(self, bucket: Floats, new: StepState, warming: bool) -> None:
@@ -247,7 +247,7 @@ class Exchange(ABC):
         """
 
     def _commit(self, new: StepState) -> None:
-        """Store the state of a step that counts."""
+        """Store the state of a step that was finite on all ranks."""
         if self.residual is not None and new.residual is not None:
             self.residual.store(new.residual)
         self.momentum, self.state = new.momentum, new.compressor
@@ -325,7 +325,7 @@ class Exchange(ABC):
         return saved
 
     def load_arrays(self, saved: dict[str, Array]) -> None:
-        """Load the result of ``arrays``."""
+        """Load a state that ``arrays`` has returned."""
         with self.memory.in_stream():
             self._load(saved)
 

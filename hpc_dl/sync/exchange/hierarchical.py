@@ -69,7 +69,7 @@ def find_node_split(comm: Communicator, device: Any = None) -> NodeSplit | None:
     """
     if not isinstance(comm, BaseCommunicator) or comm.negotiates:
         return None
-    # A rank failure would neither abort nor rebuild the two further communicators.
+    # A rank failure would neither abort nor rebuild the two subcommunicators.
     if as_elastic(comm) is not None or ROSTER in os.environ:
         return None
     if not (comm.homogeneous and comm.local_size > 1 and comm.cross_size > 1):
@@ -125,8 +125,8 @@ class HierarchicalExchange(Exchange):
                 bucket += self._carry
             mine = self._reduce_scatter(_padded(self.memory, bucket, self._width * self._node.size))
         attempt = inner._attempt(mine, number, measure, wire)
-        # A step must be dropped on all slices or on none, so NaN in a slice's first element tells
-        # the other ranks of the node.
+        # A step must be dropped on all slices or on none, so NaN in a slice's first element signals
+        # it to the other ranks of the node.
         self.memory.fill_nan_unless(attempt.counts, mine[:1])
         slices = self._allgather(mine)
         counts = (slices[:, 0] == slices[:, 0]).all()
@@ -142,7 +142,7 @@ class HierarchicalExchange(Exchange):
         return self._node.allgather_into_array(mine)
 
     def _end_attempt(self, counts: Any) -> None:
-        """Adopt the slice's measurements, and drop the carry if the step has sent it."""
+        """Adopt the slice's health statistics, and free the carry if the step has sent it."""
         self.health = self._inner.health
         if counts:
             self._carry = None
@@ -169,7 +169,7 @@ class HierarchicalExchange(Exchange):
     def _with_slice(
         self, own: dict[str, Array], inner: dict[str, Array], carry: Array | None
     ) -> dict[str, Array]:
-        """Add the inner exchange's residuals to ``own``, at their place in the full bucket."""
+        """Add the inner exchange's residuals to ``own``, at their offset in the full bucket."""
         here = self._here
         for key, value in inner.items():
             has_carry = key == "residual" and carry is not None

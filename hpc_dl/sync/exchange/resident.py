@@ -60,7 +60,9 @@ class ResidentExchange(Exchange):
         super().__init__(*args)
         self.device = self.memory.device
         self.statistics: torch.Tensor | None = None
-        """Replaces ``health``: its fields, and then 1 if the result was not finite, as float64."""
+        """The fields of ``Health`` and an overflow flag, as float64 on the device; replaces
+        ``health``.
+        """
         self._tensors: Tensors = {}
         """The compressor's state."""
 
@@ -78,7 +80,8 @@ class ResidentExchange(Exchange):
             sent = self._send_dense(bucket, new, None if warming else wire)
             counts = all_finite(bucket)
         else:
-            # It is never reset, as the step that flushes the residuals may be discarded.
+            # This flag is never reset, because the step that flushes the residuals may be
+            # discarded.
             self._has_residual = True
             new = self._with_residuals(new)
             sent, counts = self._compress(bucket, new, number, finite, measure)
@@ -119,11 +122,11 @@ class ResidentExchange(Exchange):
 
     @abstractmethod
     def _average(self, bucket: Any, new: StepState, step: Step, finite: Any) -> tuple[int, Any]:
-        """See ``Exchange._average``; ``finite`` and the returned flag are on the device."""
+        """Average a bucket as ``Exchange._average`` does, with the flags on the device."""
 
     @abstractmethod
     def _decoded(self, x: Any, step: Step) -> Any:
-        """See ``Exchange._decoded``."""
+        """Encode and decode a gradient on the device, to measure the compression error."""
 
     def sum_later(self, rows: Sequence[Any], tail: Sequence[float]) -> Callable[[], Array]:
         """Start summing ``statistics`` over buckets and ranks. Collective.

@@ -55,7 +55,7 @@ class RoundsExchange(Exchange):
         return self._input
 
     def _decoded(self, x: Floats, step: Step) -> Floats:
-        """Return the result that a single rank would get."""
+        """Return the gradient that compression would produce on a single rank."""
         out: Floats = self.memory.zeros(len(x))
         state = {key: value.copy() for key, value in self.state.items()}
         with np.errstate(all="ignore"):
@@ -71,9 +71,11 @@ class RoundsExchange(Exchange):
 
 
 class LowRankExchange(RoundsExchange):
-    """PowerSGD on the host, in place: the bits of ``RoundsExchange`` with fewer memory passes.
+    """PowerSGD on the host, in place: bit-identical to ``RoundsExchange``, with fewer memory
+    passes.
 
-    The factors show whether a step counts before the residual is written, so it needs no copy.
+    The factors show whether a step is finite before the residual is written, so the residual needs
+    no copy.
     """
 
     def _with_input(self, bucket: Floats, new: StepState) -> StepState:

@@ -1,7 +1,9 @@
 """A communication hook that compresses gradients under ``DistributedDataParallel`` and FSDP2.
 
-model = torch.nn.parallel.DistributedDataParallel(model)
-model.register_comm_hook(*hvd.comm_hook(compression="powersgd:rank=4"))
+Usage::
+
+    model = torch.nn.parallel.DistributedDataParallel(model)
+    model.register_comm_hook(*hvd.comm_hook(compression="powersgd:rank=4"))
 
 During backward, DDP calls the hook with each full bucket, in the same order on all ranks, and waits
 for the results at the end. On the CPU a background thread reduces the bucket. On an accelerator the
@@ -114,7 +116,7 @@ class CommHookState:
     """
 
     averages_residuals = True
-    """Informs a ``Checkpointer`` that ``load_rank_states`` needs only the mean of the residuals."""
+    """Lets a ``Checkpointer`` pass only the mean of the residuals to ``load_rank_states``."""
 
     def __init__(self, compression: Any, guard: bool = True, saved: Saved | None = None):
         """Validate the options; the ranks connect when the first bucket is reduced.
@@ -220,8 +222,8 @@ class CommHookState:
         """Return the model that has this hook; a module may have been wrapped several times."""
         if not models:
             raise UnsupportedError(
-                "this communication hook was called for a model that is in no "
-                "DistributedDataParallel; pass it to the register_comm_hook() of one"
+                "this communication hook was called for a model that is not wrapped in "
+                "DistributedDataParallel; wrap it, and pass the hook to its register_comm_hook()"
             )
         own = [m for m in models if any(s is self for _, s in getattr(m, "_comm_hooks", ()))]
         return (own or models)[-1]
@@ -291,7 +293,7 @@ class CommHookState:
         """Give each copy of the model its own state."""
         return type(self), (self._policy, self._guard, self._state())
 
-    # --- record ---------------------------------------------------------------------
+    # --- loss and traffic -----------------------------------------------------------
 
     def report_loss(self, loss: float) -> None:
         """Report this rank's loss to the guard, which suspends compression if the loss spikes."""

@@ -76,7 +76,7 @@ def shard_groups(model: torch.nn.Module) -> list[ShardGroup]:
         if len(groups) > 1:
             raise UnsupportedError(
                 f"a {type(module).__name__} has parameters on {len(groups)} meshes (from "
-                "shard_placement_fn); call fully_shard() on the modules of each mesh by themselves"
+                "shard_placement_fn); call fully_shard() separately on the modules of each mesh"
             )
         for fsdp in groups:
             own = tuple(names.get(id(p.sharded_param), "") for p in fsdp.fsdp_params)

@@ -474,7 +474,7 @@ class DdpReduction:
     def _different(self) -> list[DdpBucket]:
         return list(dict.fromkeys(self._buckets.values()))
 
-    # --- state and record -----------------------------------------------------------
+    # --- state and traffic ----------------------------------------------------------
 
     def state(self) -> Saved:
         """Return this rank's compression state, by parameter."""

@@ -707,7 +707,7 @@ class BucketReduction(Reduction):
         self._device = self._common_device()
         self._outdated = False
 
-    # --- state and record -----------------------------------------------------------
+    # --- state and traffic ----------------------------------------------------------
 
     def traffic(self) -> Traffic:
         """Return the steps, bytes sent and seconds waited so far."""
@@ -753,9 +753,7 @@ class BucketReduction(Reduction):
         self._stepped, self._loaded = other._stepped, other._loaded
 
     def discard_residuals(self) -> bool:
-        """Discard the residuals accumulated since the last load, and return whether any was
-        nonzero.
-        """
+        """Discard the residuals of steps since the last load; return whether any was nonzero."""
         if not self._stepped:
             return False
         dropped = any(

@@ -13,9 +13,7 @@ Gradients = Sequence[torch.Tensor | None]
 
 
 def can_hook(parameters: Sequence[torch.Tensor]) -> bool:
-    """Return whether all parameters require gradients and share a device, and so an autograd
-    thread.
-    """
+    """Return whether all parameters require gradients and share a device's autograd thread."""
     return all(p.requires_grad and p.device == parameters[0].device for p in parameters)
 
 

@@ -83,7 +83,7 @@ class Reduction(Protocol):
                 p.grad = p.grad + result
 
     def stop_tracking_passes(self) -> None:
-        """Note that gradients are now reduced in ``step()``, so no rank can be incomplete."""
+        """Record that gradients are now reduced in ``step()``, after all backward passes."""
         return
 
     def begin_step(self) -> None:

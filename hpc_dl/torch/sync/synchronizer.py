@@ -323,8 +323,7 @@ class GradientSynchronizer:
         self._in_hook = threading.RLock()
         self._ready = ReadyGradients(self._on_gradients)
         self._reduced: tuple[torch.Tensor, torch.Tensor | None] | None = None
-        """After the reduction, one parameter and its gradient; a different gradient means a new
-        step.
+        """A parameter and its reduced gradient; if that gradient is replaced, a new step has begun.
         """
         self._incomplete = False
         """Whether backward may add gradients on any rank after the reduction."""
@@ -628,7 +627,7 @@ class GradientSynchronizer:
         if self.options.op is not Op.AVERAGE:
             raise OptionError(
                 f"count_samples({number:g}) with op={self.options.op.value}: only an average has "
-                "weights; leave out one of them"
+                "weights; use op=Average, or remove the call"
             )
         is_late = self._reduced is not None and self._is_same_step(*self._reduced)
         self._samples.count(number, is_late)
@@ -748,7 +747,7 @@ class GradientSynchronizer:
         self._from_others.clear()
         self._late.clear()
 
-    # --- state and record ---------------------------------------------------------------
+    # --- state and traffic --------------------------------------------------------------
 
     def compression_state(self) -> Saved:
         """Return this rank's compression state, by parameter."""
