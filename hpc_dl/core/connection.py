@@ -44,7 +44,7 @@ class AuthenticatedListener:
         host: Address to listen on, or "" for all addresses of this machine.
         secret: The job's secret.
         serve: Called with each connection, which is closed when the call returns.
-        timeout: Seconds allowed for a handshake.
+        timeout: Seconds allowed for a handshake, by default ``HANDSHAKE_TIMEOUT``.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class AuthenticatedListener:
         host: str,
         secret: str,
         serve: Callable[[socket.socket], object],
-        timeout: float = HANDSHAKE_TIMEOUT,
+        timeout: float | None = None,
     ):
         self._secret, self._serve, self._timeout = secret.encode(), serve, timeout
         self._socket = close_after_fork(socket.create_server((host, 0), backlog=_BACKLOG))
@@ -104,17 +104,15 @@ class AuthenticatedListener:
             shut_down(link)
 
 
-def connect(
-    host: str, port: int, secret: bytes, timeout: float = HANDSHAKE_TIMEOUT
-) -> socket.socket:
+def connect(host: str, port: int, secret: bytes) -> socket.socket:
     """Open an authenticated connection to an ``AuthenticatedListener``.
 
     Raises:
         OSError: No process that knows the secret listens there.
     """
-    link = close_after_fork(socket.create_connection((host, port), timeout))
+    link = close_after_fork(socket.create_connection((host, port), HANDSHAKE_TIMEOUT))
     try:
-        authenticate(link, secret, caller=True, timeout=timeout)
+        authenticate(link, secret, caller=True)
     except OSError:
         link.close()
         raise
@@ -138,18 +136,20 @@ def connect_to_first(addresses: str, secret: str) -> socket.socket:
 
 
 def authenticate(
-    link: socket.socket, secret: bytes, caller: bool, timeout: float = HANDSHAKE_TIMEOUT
+    link: socket.socket, secret: bytes, caller: bool, timeout: float | None = None
 ) -> None:
     """Run the mutual handshake. The secret is never sent: each side signs the other's nonce.
 
     Args:
         caller: Whether this side opened the connection. The role is signed too, so that a
             signature cannot be reflected back to its author.
+        timeout: Seconds allowed for the handshake, by default ``HANDSHAKE_TIMEOUT``.
 
     Raises:
         ConnectionError: The peer does not know the secret, or closed the connection.
         TimeoutError: The handshake took longer than ``timeout`` seconds.
     """
+    timeout = HANDSHAKE_TIMEOUT if timeout is None else timeout
     deadline = time.monotonic() + timeout
     link.settimeout(timeout)
     link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

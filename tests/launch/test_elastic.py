@@ -224,7 +224,7 @@ if comm.allreduce(np.array([watcher.reason_to_stop(0.0) or 0]))[0]: raise Interr
     _, errors = job.communicate(timeout=TIMEOUT)
     assert job.returncode == 75, errors
     assert "hpc-dl launch: saved" in errors
-    assert "joined" not in errors
+    assert "admitted" not in errors
 
 
 def test_a_job_with_too_few_ranks_starts_again(launch_elastic: Launch) -> None:

@@ -120,15 +120,17 @@ def _rare_thread_switches():
     sys.setswitchinterval(before)
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.usefixtures("_rare_thread_switches")
 def test_256_members_start_lose_a_node_admit_another_and_exit(monkeypatch):
-    size, lost = 256, range(8, 16)
+    size, lost, timeout = 256, range(8, 16), 300
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     # All members share one interpreter, which heartbeats alone could saturate on a busy machine.
     monkeypatch.setattr("hpc_dl.comm.tcp.member.HEARTBEAT_SECONDS", 10.0)
     monkeypatch.setattr("hpc_dl.comm.tcp.roster.MIN_TIMEOUT", 120.0)
     monkeypatch.setattr("hpc_dl.comm.tcp.relay._FLUSH_TIMEOUT", 60.0)
+    monkeypatch.setattr("hpc_dl.core.connection.HANDSHAKE_TIMEOUT", 120.0)
     # Coalesce the departures as in a real job, where members do not leave one after the other.
     monkeypatch.setattr("hpc_dl.comm.tcp.roster._UPDATE_PAUSE", 2e-3)
     roster, send, sent = Roster(size), PeerConnections.send, []
@@ -161,17 +163,16 @@ def test_256_members_start_lose_a_node_admit_another_and_exit(monkeypatch):
     with ThreadPoolExecutor(size) as pool:
 
         def each(call, items):
-            return list(pool.map(call, items, timeout=120))
+            return list(pool.map(call, items, timeout=timeout))
 
         before = connection_threads()
         try:
             comms = each(start, range(size))
-            assert sorted(relayed) == sorted(
-                2 * list(range(0, size, PER_NODE))
-            )  # state, rendezvous
+            # Each node's first member receives the state and the first rendezvous.
+            assert sorted(relayed) == sorted(2 * list(range(0, size, PER_NODE)))
             # Until the first collective, members connect only to and from their node's relay.
             links = 2 * (size - size // PER_NODE)
-            assert wait_until(lambda: len(connection_threads() - before) <= links, 60)
+            assert wait_until(lambda: len(connection_threads() - before) <= links, timeout)
 
             assert each(count_ranks, comms) == [size] * size
             assert len(sent) == 2 * 2 * (size - 1)  # up and down the tree, for the sum and the vote
@@ -184,12 +185,14 @@ def test_256_members_start_lose_a_node_admit_another_and_exit(monkeypatch):
             assert each(count_ranks, comms) == [size - len(lost)] * len(comms)
 
             later = each(start, [roster.reserve_number() for _ in lost])
-            joins = [pool.submit(comm.wait_for_admission) for comm in later]
+            admissions = [pool.submit(comm.wait_for_admission) for comm in later]
             for comm in comms:
-                assert comm.member.wait(lambda m=comm.member: len(m.view.waiting) == len(lost), 60)
+                assert comm.member.wait(
+                    lambda m=comm.member: len(m.view.waiting) == len(lost), timeout
+                )
             each(ElasticCommunicator.change_members, comms)
-            for join in joins:
-                join.result(120)
+            for admission in admissions:
+                admission.result(timeout)
             comms += later
             assert each(count_ranks, comms) == [size] * size
             assert {comm.view() for comm in comms} == {roster.view}

@@ -5,8 +5,8 @@ import logging
 import socket
 import struct
 import threading
+import time
 from collections.abc import Callable
-from contextlib import suppress
 
 import numpy as np
 import xxhash
@@ -131,9 +131,7 @@ class PeerConnections:
         peer = self.peers[dest]
         link = None
         while link is None and dest in self.peers:
-            # A peer that loads a library may not answer. The roster decides whether it has failed.
-            with suppress(TimeoutError):
-                link = connection.connect(peer.host, peer.port, self._secret)
+            link = self._try_connect(peer)
         with self._lock:
             if link is not None and not self._closed and dest in self.peers:
                 self._outgoing[dest] = link
@@ -141,6 +139,24 @@ class PeerConnections:
         if link is not None:
             link.close()
         raise ConnectionError("it is lost")
+
+    def _try_connect(self, peer: Peer) -> socket.socket | None:
+        """Open a connection to a peer, or return None if either side was too slow.
+
+        Loading a library can hold the GIL for longer than a handshake may take. That is not a
+        failure: only the roster decides whether a silent member is lost.
+        """
+        deadline = time.monotonic() + connection.HANDSHAKE_TIMEOUT
+        try:
+            link = connection.connect(peer.host, peer.port, self._secret)
+        except OSError as error:
+            if isinstance(error, TimeoutError) or time.monotonic() > deadline:
+                return None
+            raise
+        if time.monotonic() > deadline:  # The peer may have given up after sending its signature.
+            link.close()
+            return None
+        return link
 
     def _receive(self, link: socket.socket) -> None:
         """Put the messages of one connection into their mailboxes."""

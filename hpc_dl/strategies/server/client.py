@@ -142,7 +142,7 @@ class SnapshotSender:
     """
 
     def __init__(self, group: ServerGroup, snapshot: Callable[[int], ShardSnapshot]):
-        self._snapshot, self._closed = snapshot, False
+        self._group, self._snapshot, self._closed = group, snapshot, False
         self._requests = MessageChannel(group.comm, TO_SNAPSHOT_SENDERS)
         self._to_servers = MessageChannel(group.comm, TO_SERVERS)
         threading.Thread(target=self._serve, name="hpc_dl.snapshots", daemon=True).start()
@@ -167,7 +167,13 @@ class SnapshotSender:
             self._to_servers.send(request.source, kind, 0, request.value, body, extra=extra)
 
     def _poll(self) -> Any:
-        return self._closed or self._requests.poll()
+        if self._closed:
+            return True
+        request = self._requests.poll()
+        if request is not None and request.extra[1] > self._group.view().number:
+            self._requests.put_back(request)  # A reply to a server that is not known yet is lost.
+            return None
+        return request
 
 
 class WorkerShard:

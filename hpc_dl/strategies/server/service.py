@@ -92,7 +92,7 @@ class ThreadService(Service):
         """Start this rank's server, if it has one that is not running."""
         if self._server is None or self._thread is not None:
             return
-        if self._is_reset:  # A checkpoint has this rank's shard among the states of this rank.
+        if self._is_reset:  # In a checkpoint, this server's shard is in this rank's state.
             self._server.begin({self._rank: snapshot(self._rank)})
             self._period, self._is_reset = 0, False
         is_finished = partial(self._server.has_ended, self._period)
@@ -211,11 +211,11 @@ class _WorkersAsServers(ServerGroup):
         self._view = MembershipView(-1, ())
 
     def view(self) -> MembershipView:
-        now = self._member.view
-        if now.number != self._view.number:
+        now, view = self._member.view, self._view  # Several threads call this.
+        if now.number != view.number:
             present = tuple(number for number in self._members if number in now.workers)
-            self._view = MembershipView(now.number, present, present, lost=now.lost)
-        return self._view
+            view = self._view = MembershipView(now.number, present, present, lost=now.lost)
+        return view
 
     def owners(self, shard: int, view: MembershipView) -> list[int]:
         """Assign owners round-robin. The next worker holds the replica and takes over."""

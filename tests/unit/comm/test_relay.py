@@ -1,7 +1,9 @@
 """Membership updates that travel through one member per node, which may die or stop."""
 
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 
 import numpy as np
@@ -11,9 +13,15 @@ from waiting import wait_until
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp import roster as roster_module
 from hpc_dl.comm.tcp import updates
-from hpc_dl.comm.tcp.communicator import TcpCommunicator
+from hpc_dl.comm.tcp.communicator import MemberMessages, TcpCommunicator
+from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.tcp.relay import Relay
-from hpc_dl.comm.tcp.roster import Roster
+from hpc_dl.comm.tcp.roster import Peer, Roster
+from hpc_dl.core import connection
+from hpc_dl.strategies.messages import MessageChannel
+from hpc_dl.strategies.server import protocol
+from hpc_dl.strategies.server.client import SnapshotSender
+from hpc_dl.strategies.server.placement import ProcessServers
 from hpc_dl.testing.members import MemberOnNode
 
 SIZE, PER_NODE, TIMEOUT = 6, 3, 30
@@ -138,3 +146,45 @@ def test_a_new_rank_is_answered_by_a_worker_that_does_not_know_it_yet(job):
     comms.append(new)
     assert job.each(lambda comm: comm.allreduce(np.ones(1))[0], comms) == [SIZE + 1] * (SIZE + 1)
     job.each(ElasticCommunicator.close, comms)
+
+
+def test_a_new_server_gets_a_snapshot_from_a_worker_that_does_not_know_it_yet(job):
+    worker = job.each(job.connect, range(SIZE))[0]
+    group = ProcessServers(MemberMessages(worker, "label"), lambda: worker.view, 0)
+    sender = SnapshotSender(group, lambda shard: protocol.ShardSnapshot(0, 0, np.zeros(1)))
+    with closing(sender):
+        with worker._updating:
+            server = job.connect(job.roster.reserve_number())
+            job.roster.retire(SIZE - 1)  # any change of the view
+            assert server.wait(lambda: server.view.retiring, TIMEOUT)
+            messages, received = MemberMessages(server, "label"), threading.Event()
+            poll = sender._requests.poll
+            sender._requests.poll = lambda: (found := poll()) and (received.set() or found)
+            MessageChannel(messages, protocol.TO_SNAPSHOT_SENDERS).send(
+                0, protocol.MessageKind.NEED_SNAPSHOT, extra=(0, server.view.number, 0)
+            )
+            assert received.wait(TIMEOUT)
+            replies = MessageChannel(messages, protocol.TO_SERVERS)
+            assert not wait_until(replies.poll, 0.1)
+        assert wait_until(replies.poll, TIMEOUT)
+
+
+@pytest.mark.parametrize("step", ["authenticate", "_sign"])
+def test_a_sender_that_stalls_in_a_handshake_connects_again(monkeypatch, step):
+    """A relay connects in the background, while an import may hold the GIL for a long time."""
+    monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT", 0.2)
+    original, stalls = getattr(connection, step), [0.4]
+
+    def stalling(*args, **kwargs):
+        if stalls and threading.current_thread() is threading.main_thread():
+            time.sleep(stalls.pop())
+        return original(*args, **kwargs)
+
+    monkeypatch.setattr(connection, step, stalling)
+    unreachable = []
+    sender, receiver = (PeerConnections("127.0.0.1", "secret", unreachable.append) for _ in "ab")
+    with closing(sender), closing(receiver):
+        sender.update({1: Peer("127.0.0.1", receiver.port, "node")})
+        sender.send(1, "label", 0, 0, np.ones(1))
+        assert not unreachable
+        assert wait_until(lambda: receiver.mailbox("label").probe(0, 0), TIMEOUT)
