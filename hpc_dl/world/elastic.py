@@ -314,7 +314,7 @@ class _ElasticRun:
             has_changed = True
 
     def _meet_others(self) -> None:
-        """Admit and retire ranks. Here, no rank knows how far the others got."""
+        """Admit and retire ranks, which may have been interrupted at different points."""
         comm = self._comm
         if comm.is_new:
             enter_job(comm)

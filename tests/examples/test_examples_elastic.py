@@ -1,4 +1,4 @@
-"""The elastic examples go on without a rank that is killed, and take in another one."""
+"""The elastic examples survive a killed rank and admit a replacement."""
 
 import os
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "elastic"
 TIMEOUT = 180
-#: For each example a change with which it trains until another rank has joined.
+#: For each example, an edit that makes it train until a new rank is admitted.
 ENDLESS = {
     "digits.py": ("while sampler.epoch < EPOCHS", "while sampler.epoch < EPOCHS or hvd.size() < 2"),
     "keras_digits.py": ("epochs=EPOCHS,", "epochs=EPOCHS if hvd.size() == 2 else 10**6,"),

@@ -117,7 +117,7 @@ def plan_build(request: BuildRequest, environ: Mapping[str, str]) -> BuildPlan:
     return BuildPlan(frameworks, gpu, tools, tools.mpi, key)
 
 
-#: Variables that cmake reads, beside Horovod's own HOROVOD_BUILD_*.
+#: Variables that cmake reads, besides Horovod's own HOROVOD_BUILD_*.
 _COMPILER_VARIABLES = (
     *("CC", "CXX", "CFLAGS", "CXXFLAGS", "CPPFLAGS", "LDFLAGS"),
     *("CUDACXX", "CUDAFLAGS", "CUDAHOSTCXX"),

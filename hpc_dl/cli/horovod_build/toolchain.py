@@ -166,9 +166,9 @@ MIN_CMAKE = (3, 18)
 #: The oldest GCC that current frameworks support.
 MIN_GCC = 9
 DEFAULT_NVCC = Path("/usr/local/cuda/bin/nvcc")
-#: GB of memory that compiling the largest source file takes.
+#: Memory needed to compile the largest source file, in GB.
 MEMORY_PER_JOB = 2.0
-#: GB of disk space that a build takes.
+#: Disk space needed for a build, in GB.
 DISK_SPACE = 1.0
 
 

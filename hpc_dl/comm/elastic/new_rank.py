@@ -20,7 +20,7 @@ from hpc_dl.comm.tcp.member import Member
 from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.core.launcher_env import find_place
 
-#: Up to this many ranks, sums are really computed, which also compiles their kernels for the job.
+#: Up to this many ranks, sums are actually computed, which also compiles their kernels for the job.
 _SUMMED_RANKS = 64
 
 

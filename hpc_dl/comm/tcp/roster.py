@@ -373,7 +373,7 @@ class Roster:
             stopped = elapsed > STOPPED_TIMEOUT and self._is_stopped(number)
             if stopped or elapsed > timeout:
                 self._evict(number, f"it sent no heartbeat for {elapsed:.1f} s")
-                self._on_evicted(number)  # also if it has left, and its process hangs
+                self._on_evicted(number)  # even if it has left, because its process hangs
 
     def _evict(self, number: int, reason: str) -> None:
         """Close the connection of a member, and count it as lost unless it has left."""
@@ -419,8 +419,8 @@ class Roster:
 
     def _admissible(self, workers: tuple[int, ...], retiring: tuple[int, ...]) -> tuple[int, ...]:
         """Return the waiting members that fit within the maximum number of workers."""
-        room = max(0, self._most_workers - len(workers) + len(retiring))
-        return tuple(self._waiting[:room])
+        free = max(0, self._most_workers - len(workers) + len(retiring))
+        return tuple(self._waiting[:free])
 
     def _update_waiting(self) -> None:
         waiting = self._admissible(self._view.workers, self._view.retiring)
@@ -623,7 +623,7 @@ def local_addresses(interface: str = "") -> list[str]:
     found = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         for _, name in socket.if_nameindex():
-            with contextlib.suppress(OSError):  # it has none
+            with contextlib.suppress(OSError):  # The device has no IPv4 address.
                 request = struct.pack("256s", name.encode())
                 answer = fcntl.ioctl(any_socket.fileno(), _SIOCGIFADDR, request)
                 found[name] = socket.inet_ntoa(answer[20:24])

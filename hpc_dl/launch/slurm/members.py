@@ -92,7 +92,7 @@ class SlurmNodes:
         )
         nodes = dict(line.split() for line in listed.splitlines() if len(line.split()) == 2)
         if self._own_job not in nodes:
-            raise LaunchError(f"Slurm does not list job {self._own_job}, among those that run")
+            raise LaunchError(f"Slurm does not list job {self._own_job} as running")
         excluded = self._run / "slurm" / "excluded"
         lost = set(excluded.read_text().split()) if excluded.exists() else set()
         found: dict[str, str] = {}
@@ -169,8 +169,8 @@ class StepStarter:
 
     Args:
         nodes: The nodes of the job.
-        cores: The cores of each rank; 0 for Slurm's default.
-        options: More options for srun, as for an ordinary job.
+        cores: Cores per rank, or 0 for Slurm's default.
+        options: Additional options for srun, as for an ordinary job.
         report: Called with warnings.
     """
 
@@ -242,7 +242,7 @@ class StepStarter:
         addresses = ",".join(f"{host}:{self._listener.port}" for host in roster.hosts)
         environment = {k: v for k, v in os.environ.items() if k not in _OF_THE_JOB}
         environment[ROSTER_SECRET] = roster.secret
-        # Where srun itself fails, as for a lost node, and not the script.
+        # A failure of srun itself, as for a lost node, must not look like one of the script.
         environment |= dict.fromkeys(("SLURM_EXIT_ERROR", "SLURM_EXIT_IMMEDIATE"), str(_LOST))
         self._started += 1
         srun = [
@@ -313,7 +313,7 @@ class StepStarter:
     def _check_slots(self, now: float) -> None:
         for (_, local_rank), rank in self._ranks.items():
             if rank.code is None and rank.agent is None and local_rank not in rank.step.awaited:
-                # Its agent never came. The exit code of srun tells whether a retry can help.
+                # Its agent never connected. The exit code of srun shows whether a retry can help.
                 rank.code = max(0, rank.step.process.returncode or 0) or _LOST
         hosts = self._nodes.hosts or {}
         for slot, agent in list(self._agents.items()):

@@ -32,7 +32,7 @@ HEARTBEAT = 5.0
 
 
 class Agent:
-    """Executes commands. Each public method except `end` is one, and may raise ``OSError``."""
+    """Executes the coordinator's commands: its public methods, which may raise ``OSError``."""
 
     def __init__(self, disk: Disk, address: str, secret: str) -> None:
         self.disk, self.listener = disk, Listener(address, secret, self._serve)
@@ -232,7 +232,7 @@ def main() -> None:
     address = coordinator.socket.getsockname()[0]
     everywhere = ipaddress.ip_address(address).is_loopback or ":" in address
     agent = Agent(Disk(job), "" if everywhere else address, secret)
-    keep = True  # without a coordinator the ranks may still run
+    keep = True  # If the coordinator is lost, the ranks may still be running.
     with suppress(OSError):
         coordinator.send(
             {

@@ -168,7 +168,7 @@ class Worker(StrategyRunner):
         self._model.assign(self._weights)
 
     def _receive(self, requests: Mapping[int, Request]) -> None:
-        """Update the weights with the replies to some requests."""
+        """Send requests, and update the weights from the replies."""
         for number, reply in self._client.call(requests):
             with self._weights_lock:
                 self._weights = self._shards[number].update(reply, self._weights)
@@ -179,7 +179,7 @@ class Worker(StrategyRunner):
     # --- the end of a training period -------------------------------------------------
 
     def finish(self) -> None:
-        """Wait until all workers have left the period, and take the last weights of the servers."""
+        """Wait until all workers have left the period, and load the servers' final weights."""
         self._start_servers()
         steps: dict[int, int] = {}
         if not self._servers_lost:
@@ -217,7 +217,7 @@ class Worker(StrategyRunner):
             self._weights = comm.allreduce(own, Op.AVERAGE)
             if not self._servers_lost:
                 self._continue_without_servers()
-        if len(set(digests)) > 1:  # One of them asked a server without a state of that period.
+        if len(set(digests)) > 1:  # One worker asked a server that has no state for that period.
             steps = {}
         self.lost = {rank: steps.get(member, 0) for rank, member in missing.items()}
 
