@@ -150,4 +150,4 @@ def outcome(run: Callable[[], object], log: pytest.LogCaptureFixture) -> str:
     except (OptionError, UnsupportedError) as error:
         print(error)  # Pytest shows the reason if the page disagrees.
         return "no"
-    return "ignored" if re.search("shares stay equal|saves no more memory", log.text) else "yes"
+    return "ignored" if re.search("sizes stay equal|saves no more memory", log.text) else "yes"

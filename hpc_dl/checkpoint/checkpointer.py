@@ -101,7 +101,7 @@ class Checkpointer:
         """
         for name, value in (("keep", keep), ("keep_every", keep_every)):
             if value is not None and value < 1:
-                raise OptionError(f"{name}={value}: give 1 or more, or None")
+                raise OptionError(f"{name}={value}: must be at least 1, or None")
         self._folder = RunFolder(directory, node_local, redundancy)
         self._interval = Interval(every_steps, every_seconds, overhead, node_failure_seconds)
         self._retention, self._async_save = Retention(keep, keep_every), async_save
@@ -308,7 +308,7 @@ class Checkpointer:
         except Exception as error:
             if not ranks_changed:
                 raise
-            log.warning("a save has failed while the ranks changed: %s", error)
+            log.warning("a save failed during a membership change: %s", error)
         return False
 
     @property
@@ -335,7 +335,7 @@ class Checkpointer:
         """
         writer, self.stopping = self._writer, True
         report = log.warning if self._ranks.rank == 0 else log.debug
-        report("stopping %s: saving step %d; the same signal again ends it at once", reason, step)
+        report("stopping %s: saving step %d; repeat the signal to exit immediately", reason, step)
         try:
             writer.finish()
         except (CheckpointError, PeerFailedError) as error:

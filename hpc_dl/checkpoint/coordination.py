@@ -195,8 +195,8 @@ def job_group() -> Group:
     launcher = find_launcher()
     if launcher is not None and (launcher.size or 1) > 1:
         raise NotInitializedError(
-            f"{launcher.name} started {launcher.size} ranks, which do not know each other yet; "
-            "call hvd.init() before making a Checkpointer"
+            f"{launcher.name} started {launcher.size} ranks, but hpc_dl is not initialized; call "
+            "hvd.init() before creating a Checkpointer"
         )
     return Group(SerialCommunicator())
 

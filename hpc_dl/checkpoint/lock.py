@@ -90,8 +90,9 @@ class Lock:
         latest = _latest(self._root)
         if not latest.is_of(self.owner):
             raise CheckpointError(
-                f"{self._root} is no longer this job's: {latest.owner or 'someone'} has taken it, "
-                "as this job sent no heartbeat; stop one of them, or use separate directories"
+                f"this job has lost the lock on {self._root}: {latest.owner or 'another process'} "
+                "took it over after this job's heartbeats stopped; stop one of the jobs, or use "
+                "separate directories"
             )
 
     def release(self) -> None:
@@ -189,7 +190,7 @@ class LockState(NamedTuple):
     owner: Owner | None = None
     """None if the lock is free."""
     heartbeat: float = 0.0
-    """When the owner sent its last heartbeat, in seconds since 1970."""
+    """The time of the owner's last heartbeat, as a Unix time."""
 
     def is_of(self, owner: Owner) -> bool:
         """Return whether ``owner`` holds it."""
@@ -229,7 +230,9 @@ def _latest_abandoned(root: Path, new: Owner, lease: float, lost: str) -> int:
                 continue
             alive = latest != before
         if alive:
-            raise CheckpointError(f"{root} is used by {owner}; wait for it, or use another one")
+            raise CheckpointError(
+                f"{root} is used by {owner}; wait for it to finish, or use another directory"
+            )
         break
     return latest.number
 

@@ -261,4 +261,4 @@ class ElasticRanks:
 
     def withdraw(self, error: BaseException) -> None:
         """Withdraw this new rank after an error, without affecting the others."""
-        self.comm.member.withdraw(f"it could not join the others: {error}")
+        self.comm.member.withdraw(f"it could not enter the job: {error}")

@@ -15,15 +15,15 @@ def write_classes(run: Path, names: Sequence[str]) -> None:
     """Write the class names to the run directory.
 
     Raises:
-        CheckpointError: it cannot be written.
+        CheckpointError: It cannot be written.
     """
     text = json.dumps(list(names), indent=0, ensure_ascii=False)
     try:  # Bytes of a directory name that are not UTF-8 become JSON escapes.
         replace_file(run / CLASSES, [text.encode(errors="backslashreplace"), b"\n"])
     except OSError as error:
         raise CheckpointError(
-            f"{run / CLASSES} cannot be written ({error.strerror}); free space, or give another "
-            "--run-dir"
+            f"{run / CLASSES} cannot be written ({error.strerror}); free some space, or pass "
+            "another --run-dir"
         ) from error
 
 

@@ -190,15 +190,15 @@ class Planner:
             different = [path for path, checksum in found[0].items() if checksum]
             if different:
                 log.warning(
-                    "ranks have different copies of the same parts of %d tensors, such as %s; that "
-                    "of the first rank is saved",
+                    "replicas of the same shard differ for %d tensors, such as %s; the lowest "
+                    "rank's copy is saved",
                     *(len(different), different[0]),
                 )
             union = union_of(found[1], plan.equal | plan.sharded) if senders else None
             divisions.append(Division(self._job.equal, self._job.divided(set(different)), union))
             return different, begin()
 
-        different, begun = ranks.run_and_reduce("dividing the state", check, _merge_checks, finish)
+        different, begun = ranks.run_and_reduce("planning the save", check, _merge_checks, finish)
         return plan.assignment(flat, set(different)), next(iter(divisions), None), begun
 
     def _replan(
@@ -216,7 +216,7 @@ class Planner:
             return jobs[0].messages(ranks.size)
 
         turns, (pieces, copies) = ranks.run_and_scatter(
-            "dividing the state", describe, _merge_groups, plan
+            "planning the save", describe, _merge_groups, plan
         )
         own = {
             path: _Copy(copies[2 * column], copies[2 * column + 1], turn)
@@ -371,12 +371,11 @@ class _Sharding:
         self._tables: dict[Any, BoxTable] = {}
         if not tiles(self._boxes, shape):
             shown = ", ".join(
-                f"{box[len(shape) :]} from {box[: len(shape)]} on"
-                for box in self._boxes[:4].tolist()
+                f"{box[len(shape) :]} at {box[: len(shape)]}" for box in self._boxes[:4].tolist()
             )
             raise CheckpointError(
-                f"{path}: the parts that ranks have ({shown or 'none'}) overlap or leave gaps in "
-                f"the tensor of shape {list(shape)}; each element belongs to one part"
+                f"{path}: the ranks' shards ({shown or 'none'}) overlap or leave gaps in the "
+                f"tensor of shape {list(shape)}; each element must belong to exactly one shard"
             )
 
     def writers(self, itemsize: int) -> int:
@@ -482,13 +481,13 @@ class _JobPlan:
 def _only_kind(
     path: str, kinds: Mapping[tuple[str, tuple[int, ...]], int]
 ) -> tuple[str, tuple[int, ...]]:
-    """Return a tensor's dtype and shape, given the lowest rank that has each that occurs."""
+    """Return a tensor's dtype and shape; ``kinds`` maps each variant to its lowest rank."""
     if len(kinds) > 1:
         shown = ", ".join(
             f"{dtype}{list(shape)} on rank {r}" for (dtype, shape), r in kinds.items()
         )
         raise CheckpointError(
-            f"{path} is divided among the ranks, but is not the same tensor on all: {shown}; give "
-            "all parts the type and shape of the whole"
+            f"{path} is sharded, but its dtype or full shape differs between ranks: {shown}; all "
+            "shards must declare the same dtype and full shape"
         )
     return next(iter(kinds))

@@ -115,8 +115,8 @@ def _candidates(
     }
     if on_nodes and not any(found):
         log.warning(
-            "%s is empty, and the run resumes from the checkpoints on its nodes; for a new run "
-            "use another directory",
+            "%s is empty, so the run resumes from its node-local checkpoints; to start a new "
+            "run, use another directory",
             store.root,
         )
     every = [_Candidate(c.attempt, c.step, c.diverged, c) for c in on_nodes.values()]
@@ -138,7 +138,8 @@ def _candidates(
     if step is not None and not wanted:
         steps = ", ".join(map(str, sorted({candidate.step for candidate in every})))
         raise CheckpointError(
-            f"there is no checkpoint of step {step} in {store.root}; there are: {steps or 'none'}"
+            f"there is no checkpoint of step {step} in {store.root}; available steps: "
+            f"{steps or 'none'}"
         )
     if found.unreadable and not wanted:
         raise CheckpointError(

@@ -289,16 +289,16 @@ def write_shards(
 
 
 def read_back(saved: Saved) -> None:
-    """Read the files that this rank wrote again, and compare their hashes.
+    """Reread the files that this rank wrote, and verify their hashes.
 
     Raises:
-        CheckpointError: they differ.
+        CheckpointError: A file differs from what was written.
     """
     for own in saved.own:
         if digest_of(saved.folder / own.name) != own[1:]:
             raise CheckpointError(
-                f"{saved.folder / own.name} is not what was written a moment ago: the disk "
-                "or its server fails. Older checkpoints are kept"
+                f"{saved.folder / own.name} differs from what was just written; the disk or its "
+                "server may be failing. Older checkpoints are kept"
             )
 
 
@@ -345,7 +345,7 @@ def write_to_nodes_first(
         own, manifest = _write_to_nodes(step, attempt, state, ranks, facts, level, planner)
     except CheckpointError as error:
         if ranks.rank == 0:
-            log.warning("%s. Step %d goes to %s only", error, step, store.root)
+            log.warning("%s. Step %d is saved only to %s", error, step, store.root)
         return write_to_store(step, state, store, ranks, facts, attempt, planner)
     return _copy_to_shared(step, attempt, own, manifest, store, ranks, level)
 
@@ -404,7 +404,7 @@ def _write_to_nodes(
         share, _ = divide_state(state, ranks, planner=planner)
         listed = to_leaders(f"saving step {step} on the nodes", write, json.dumps)
         files = [FileRecord(*record) for record in json.loads(listed or "[]")]
-        text = to_leaders(f"protecting step {step}", add_parity, describe)
+        text = to_leaders(f"writing the parity of step {step}", add_parity, describe)
         ranks.run_and_reduce(f"completing step {step} on the nodes", commit)
     except CheckpointError:
         if leads:
@@ -432,7 +432,9 @@ def _copy_to_shared(
     def copy() -> FileRecord:
         written = write_durably(folder / own.name, pieces_of(source))
         if written != own[1:]:
-            raise CheckpointError(f"{source} is not what was written a moment ago: the disk fails")
+            raise CheckpointError(
+                f"{source} differs from what was just written; the disk may be failing"
+            )
         return own
 
     def describe(*_: object) -> Manifest:

@@ -58,21 +58,21 @@ class Interval:
     def __post_init__(self) -> None:
         if self.every_steps is not None and self.every_seconds is not None:
             raise OptionError(
-                f"every_steps={self.every_steps} and every_seconds={self.every_seconds:g}: give "
-                "one of them, or none to let the cost of a save decide"
+                f"every_steps={self.every_steps} and every_seconds={self.every_seconds:g}: pass "
+                "only one, or neither to derive the interval from the cost of a save"
             )
         if self.every_steps is not None and self.every_steps < 1:
-            raise OptionError(f"every_steps={self.every_steps}: give 1 or more")
+            raise OptionError(f"every_steps={self.every_steps}: must be at least 1")
         if self.every_seconds is not None and not self.every_seconds > 0:
-            raise OptionError(f"every_seconds={self.every_seconds:g}: give more than 0")
+            raise OptionError(f"every_seconds={self.every_seconds:g}: must be positive")
         if not 0 < self.overhead < 1:
             raise OptionError(
-                f"overhead={self.overhead:g}: give a part of the run's time between 0 and 1, such "
-                "as 0.035"
+                f"overhead={self.overhead:g}: must be a fraction of the run time between 0 and 1, "
+                "such as 0.035"
             )
         if not self.node_failure_seconds > 0:
             raise OptionError(
-                f"node_failure_seconds={self.node_failure_seconds:g}: give more than 0"
+                f"node_failure_seconds={self.node_failure_seconds:g}: must be positive"
             )
 
     def seconds(self, measured: "MeasuredTimes", nodes: int) -> float:
@@ -176,7 +176,7 @@ class SaveScheduler:
         return True
 
     def begin_step(self) -> None:
-        """Note that the next step begins."""
+        """Start timing the next step."""
         self._step_began = self._now()
 
     def status(
@@ -203,8 +203,8 @@ class SaveScheduler:
         """Schedule the next exchange; return whether to save now.
 
         Args:
-            agreed: what `RankStatus.agree` returned.
-            exchange_seconds: how long that took on this rank.
+            agreed: The result of `RankStatus.agree`.
+            exchange_seconds: The duration of that call on this rank.
         """
         self._exchange_seconds = exchange_seconds
         step, previous = agreed.step, self._exchanged_step
@@ -217,7 +217,7 @@ class SaveScheduler:
         return due
 
     def save_begins(self) -> None:
-        """Note that a save begins."""
+        """Record the start of a save."""
         self._save_began = self._now()
 
 
@@ -244,7 +244,7 @@ class RankStatus(NamedTuple):
     reason: int
     """The ``Reason`` to stop, or 0."""
     failed: bool
-    """A save has failed."""
+    """Whether the last save failed."""
     elapsed: float
     """Seconds since the last save began, or since the start."""
     exchange_seconds: float
@@ -299,9 +299,9 @@ class Timings(NamedTuple):
     disturbed: tuple[float, ...] = ()
     """The latest step times during a background save."""
     stall: float = 0.0
-    """How long the latest save kept the training waiting."""
+    """The time for which the latest save blocked training."""
     write: float = 0.0
-    """How long it then took until the save was complete."""
+    """The time that the latest save then took in the background."""
 
     def with_step(self, seconds: float, writing: bool) -> "Timings":
         """Return a copy with another step time, which excludes stalls for saving."""
@@ -325,15 +325,15 @@ class MeasuredTimes(NamedTuple):
     step: float
     """The step time without a background save, or 0 if it is unknown."""
     step_writing: float
-    """A step while a save is being written."""
+    """The step time during a background save."""
     stall: float
-    """How long a save keeps the training waiting."""
+    """The time for which a save blocks training."""
     write: float
     """The background time of a save. It and ``stall`` are 0 before the first save."""
 
     @property
     def save(self) -> float:
-        """How long a save takes from beginning to end."""
+        """The total duration of a save."""
         return self.stall + self.write
 
     @property

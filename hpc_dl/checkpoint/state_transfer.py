@@ -53,7 +53,7 @@ class Offer(NamedTuple):
 
     member: int
     step: int
-    """The steps that are complete."""
+    """The number of completed steps."""
     shared: Description
     """The replicated state."""
     own: Description
@@ -66,7 +66,7 @@ class ReceivedState(NamedTuple):
     """The training state that a new rank has received."""
 
     step: int
-    """The steps that are complete."""
+    """The number of completed steps."""
     states: list[dict[str, Any]]
     """The states of the other ranks. Only the first includes the replicated state."""
 
@@ -153,7 +153,7 @@ class StateReceiver:
             yield array.reshape(-1)[part.first : part.first + part.elements]
 
     def remove_members(self, members: set[int]) -> None:
-        """Raise an error in ``wait`` if it waits for a member that is lost."""
+        """Make ``wait`` raise an error if it is waiting for a failed member."""
         for member in members & self._labels.keys():
             self._connections.mailbox(self._labels[member]).abort(
                 f"member {member} was lost while it sent its state"
@@ -231,7 +231,7 @@ def _label(comm: ElasticCommunicator, sender: int) -> str:
 
 
 def _sample(flat: Flat) -> str:
-    """Return a hash of the first numbers of each tensor that is large enough to be divided."""
+    """Return a hash of the first elements of each tensor that is large enough to be split."""
     sources = {path: memory_of(tensor) for path, tensor in flat.tensors.items()}
     first = {
         path: source.reshape(-1)[:_COMPARED_ELEMENTS]

@@ -69,8 +69,8 @@ class StopWatcher:
         self._process = os.getpid()
         if threading.current_thread() is not threading.main_thread():
             log.warning(
-                "signals do not stop this run in good order, as only the main thread may watch for "
-                "them: make the Checkpointer there"
+                "signals will not stop this run gracefully, because only the main thread can "
+                "handle them; create the Checkpointer on the main thread"
             )
             return self
         for number in SIGNALS:
@@ -78,14 +78,18 @@ class StopWatcher:
             if previous is signal.SIG_IGN:
                 continue
             if previous is None:
-                log.warning("%s is left to the library that handles it", number.name)
+                log.warning(
+                    "%s is handled by a native library, so it will not trigger a checkpoint",
+                    number.name,
+                )
                 continue
             other = isinstance(getattr(previous, "__self__", None), StopWatcher)
             if hasattr(previous, "received"):  # `hpc_dl.launch.worker.DeferredSignal`
                 self._reason = Reason(number) if previous.received else self._reason
             elif not other and previous not in (signal.SIG_DFL, signal.default_int_handler):
                 log.warning(
-                    "%s now means to save and stop; %s, which handled it, is back afterwards",
+                    "%s now saves a checkpoint and stops; its previous handler %s is restored "
+                    "afterwards",
                     number.name,
                     previous,
                 )
@@ -100,7 +104,7 @@ class StopWatcher:
         trace: TracebackType | None,
     ) -> None:
         if isinstance(error, Interrupted):
-            return  # a copy of the signal would otherwise kill a process that is about to end
+            return  # A duplicate signal would otherwise kill the process while it exits.
         for number in list(self._previous_handlers):
             self._restore_handler(number)
 
@@ -118,12 +122,12 @@ class StopWatcher:
         return Reason.TIME if left < 2 * save_seconds + next_check + SHUTDOWN_SECONDS else None
 
     def ignore_signals(self) -> None:
-        """Ignore signals to the end of this process, as it has saved and is about to exit.
+        """Ignore signals for the rest of this process, which has saved and is about to exit.
 
-        When the first rank exits, launchers send the others SIGTERM. Ignoring it, unlike a handler
-        in Python, lasts until the very end, where MPI's ranks wait for each other.
+        When the first rank exits, launchers send SIGTERM to the others. Unlike a Python handler,
+        ``SIG_IGN`` stays in effect during ``MPI_Finalize``, where the ranks wait for each other.
         """
-        # A signal that comes just now counts as a copy.
+        # A signal that arrives meanwhile counts as a duplicate.
         self._first_received = dict.fromkeys(self._previous_handlers, math.inf)
         for number in self._previous_handlers:
             # A handler that was installed since then stays.
@@ -161,7 +165,7 @@ def exit_after_save(step: int, reason: Reason, rank: int) -> NoReturn:
     Raises:
         Interrupted: Always. Python exits with code 75.
     """
-    message = f"saved at step {step} {reason}; run the same command again to go on"
+    message = f"saved at step {step} {reason}; run the same command again to resume"
     launcher = find_launcher()
     if rank == 0 and (launcher is None or launcher.name != "hpc-dl launch"):
         log.warning("%s", message)  # `hpc-dl launch` prints it itself

@@ -109,7 +109,9 @@ class Store:
         last = max((attempt for attempt, _, _ in found), default=0)
         folder = self.folder(step, attempt or last + 1)
         if not make_folder(folder):
-            raise CheckpointError(f"another job has just made {folder}; use separate directories")
+            raise CheckpointError(
+                f"another job has just created {folder}; use separate directories"
+            )
         self._writing.add(folder)
         return folder
 
@@ -143,7 +145,7 @@ class Store:
         """Read the manifests of all checkpoints.
 
         Raises:
-            CheckpointError: the directory cannot be read.
+            CheckpointError: The directory cannot be read.
         """
         found = Contents([], {}, [])
         for _, _, folder in self._folders():
@@ -161,7 +163,7 @@ class Store:
         """Return one complete checkpoint; ``text`` is its manifest, if that was read already.
 
         Raises:
-            CheckpointError: its manifest is missing, damaged or too new.
+            CheckpointError: Its manifest is missing, damaged or too new.
         """
         try:
             return _entry(folder, text)
@@ -172,7 +174,7 @@ class Store:
         """Return the complete checkpoints, newest first.
 
         Raises:
-            CheckpointError: the directory cannot be read.
+            CheckpointError: The directory cannot be read.
         """
         return self.contents().complete
 

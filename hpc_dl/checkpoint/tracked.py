@@ -32,7 +32,7 @@ class TrackedObjects:
         for name, thing in things.items():
             if name == GENERATORS or name in self.by_name:
                 raise OptionError(
-                    f"track({name}=...): there is a {name!r} already; use another name"
+                    f"track({name}=...): the name {name!r} is already in use; choose another one"
                 )
             part_of(name, thing)
         self.by_name.update(things)
@@ -71,9 +71,9 @@ class TrackedObjects:
         for name, part in leaves_of(self._part()):
             if reads_parts(part) and flatten(state_for_new_rank(part)).places:
                 raise UnsupportedError(
-                    f"{name}: each rank has a part of its tensors, so an elastic job cannot go on "
-                    "without a rank, or take in another. Start the job without --elastic; it "
-                    "resumes from its checkpoints on any number of ranks"
+                    f"{name} is sharded without replicas, so an elastic job can neither recover "
+                    "from a rank failure nor admit new ranks. Start the job without --elastic; "
+                    "it resumes from its checkpoints on any number of ranks"
                 )
 
     @property
@@ -144,7 +144,7 @@ class TrackedObjects:
         return merged
 
     def unknown_names(self, state: dict[str, Any]) -> dict[str, list[str]]:
-        """Return by object the names in a state that it does not know."""
+        """Return, for each object, the names in a state that it does not know."""
         return unknown_names(self._part(), state)
 
     def _part(self) -> NamedParts:
@@ -193,14 +193,14 @@ def _has_parts(state: Any) -> bool:
 
 
 def unknown_names(part: Part, state: Any) -> dict[str, list[str]]:
-    """Return the names in a state that a part does not know, by the place of the part."""
+    """Return the names in a state that each part does not know, by the part's path."""
     return {place: sorted(set(saved).difference(own)) for place, own, saved in _named(part, state)}
 
 
 def _named(
     part: Part, state: Any, place: str = ""
 ) -> Iterator[tuple[str, Collection[str], Iterable[str]]]:
-    """Yield for each part with names its place, its names, and those in the state."""
+    """Yield the path, the names and the saved names of each part that has names."""
     if isinstance(part, NamedParts):
         for key, inner in part.parts.items():
             if isinstance(state, Mapping) and key in state:

@@ -57,7 +57,7 @@ class Writer:
         self.last_complete: int | None = None
         """The step of the last checkpoint that is known to be complete."""
         self.stall = self.write = 0.0
-        """Seconds that the last save kept the training waiting, and that it then took."""
+        """Seconds for which the last save blocked training, and that it then took to write."""
         self._retention, self._background = retention, background
         self._buffer, self._pinned = HostBuffer(), PinnedBuffer()
         self._has_reserved = False
@@ -66,7 +66,7 @@ class Writer:
 
     @property
     def background(self) -> bool:
-        """Whether the training goes on while a checkpoint is written."""
+        """Whether training continues while a checkpoint is written."""
         return self._background and self.destination.ranks.concurrent
 
     @property
@@ -81,7 +81,7 @@ class Writer:
 
     @property
     def step_under_way(self) -> int | None:
-        """The step that was saved last, unless ``finish`` was called since then."""
+        """The step of the pending save, or None after ``finish``."""
         return None if self._task is None else self._task.step
 
     @property
@@ -204,7 +204,7 @@ class Writer:
         if self.destination.ranks.rank == 0:
             log.log(
                 logging.INFO if first else logging.DEBUG,
-                "saved step %d in %s: the training waited for %.2f s, writing took %.2f s",
+                "saved step %d in %s: training was blocked for %.2f s, writing took %.2f s",
                 saved.step,
                 saved.folder,
                 self.stall,
@@ -241,18 +241,18 @@ class SaveTask:
 
     @property
     def running(self) -> bool:
-        """Whether the thread is still at work."""
+        """Whether the thread is still running."""
         return self._thread.is_alive()
 
     def wait(self) -> None:
-        """Wait for the end of the thread; log a warning if that takes long."""
+        """Wait for the thread to finish, and log a warning if that takes long."""
         timeout = WARN_AFTER
         while self.running:
             self._thread.join(timeout)
             if self.running:
                 log.warning(
-                    "waiting for more than %.0f s for step %d to be written: is the disk, or its "
-                    "server, alive?",
+                    "still waiting after %.0f s for step %d to be written; check that the disk "
+                    "and its server are responding",
                     timeout,
                     self.step,
                 )

@@ -219,8 +219,8 @@ def export_command(folder: Path, target: Path, part: str, step: int | None) -> N
     click.echo(f"{target}: {plural(len(weights), 'tensor')} of step {entry.step}, {size}")
     if target.suffix != ".safetensors":
         click.echo(
-            f"Warning: {target} is in the safetensors format, whatever its name. Read it with "
-            "safetensors.torch.load_file, or give it the suffix .safetensors.",
+            f"Warning: {target} is in the safetensors format, regardless of its name. Read it "
+            "with safetensors.torch.load_file, or rename it to end in .safetensors.",
             err=True,
         )
 
@@ -245,7 +245,7 @@ def _root(folder: Path) -> Path:
 
 
 def _open_store(folder: Path) -> tuple[Store, Contents]:
-    """Return the content of the directory; only the checkpoint itself if ``folder`` is one."""
+    """Open a checkpoint directory and list it; if ``folder`` is a checkpoint, list only that."""
     store = Store(_root(folder))
     found = store.contents()
     if (folder / MANIFEST).exists():
@@ -260,7 +260,7 @@ def _open_store(folder: Path) -> tuple[Store, Contents]:
 
 
 def _find_entry(folder: Path, step: int | None) -> tuple[Store, Entry]:
-    """Return the checkpoint that a job would resume from, or that of a step."""
+    """Return the checkpoint of ``step``, or the one that a job would resume from."""
     store, found = _open_store(folder)
     matching = [entry for entry in found.complete if step in (None, entry.step)]
     if matching:

@@ -161,7 +161,9 @@ def _read(folder: Path, manifest: Manifest, split: str, number: int) -> Sample:
             with ShardFile(folder, shard) as file:
                 return file.read(rest)
         rest -= shard.samples
-    raise OptionError(f"{split} has no sample {number}; give 0 to {manifest.samples(split) - 1}")
+    raise OptionError(
+        f"{split} has no sample {number}; valid indices are 0 to {manifest.samples(split) - 1}"
+    )
 
 
 def _values(manifest: Manifest, sample: Sample) -> Iterator[tuple[str, str]]:

@@ -18,12 +18,12 @@ _INTERVAL = 30.0
 
 
 def counted(count: int, noun: str) -> str:
-    """Return ``1 shard`` or ``2,000 shards``."""
+    """Format a count with its noun, as in ``1 shard`` or ``2,000 shards``."""
     return f"{count:,} {noun}{'' if count == 1 else 'es' if noun.endswith('s') else 's'}"
 
 
 def printable(text: str) -> str:
-    """Escape what a terminal would not show as it is."""
+    """Escape the characters that are not printable."""
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
@@ -69,7 +69,7 @@ class _Echo(logging.Handler):
 
 @contextmanager
 def notes() -> Iterator[None]:
-    """Print what the package logs."""
+    """Print the package's log messages to stderr within the block."""
     log, handler = logging.getLogger("hpc_dl"), _Echo()
     level = log.level
     log.addHandler(handler)

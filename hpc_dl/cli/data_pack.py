@@ -197,7 +197,7 @@ def _class_names(path: Path) -> tuple[str, ...]:
     twice = [name for name, count in Counter(names).items() if count > 1]
     if twice or not names:
         state = f"has {twice[0]!r} twice" if twice else "is empty"
-        raise OptionError(f"--class-names {path} {state}; give a file with a name on each line")
+        raise OptionError(f"--class-names {path} {state}; pass a file with one class name per line")
     return names
 
 
@@ -215,4 +215,4 @@ def _announce(plan: PackPlan) -> None:
     seconds = duration(max(1, expected.seconds(plan.workers)))
     click.echo(f"time     about {seconds} with {counted(plan.workers, 'worker')}")
     if expected.space > plan.free:
-        click.echo("Warning: the disk will be full before the end; free some space", err=True)
+        click.echo("Warning: the disk will be full before packing ends; free some space", err=True)

@@ -27,11 +27,11 @@ def batches(
     """Yield batches of the given samples, in order; the last batch may be smaller.
 
     Args:
-        source: the dataset.
-        indices: the sample indices, for example from `shard_indices`.
-        batch_size: the number of images in a batch.
-        epoch: seeds the random augmentation, if the dataset has any.
-        ahead: the number of batches to prefetch in a background thread. 0 disables prefetching,
+        source: The dataset.
+        indices: The sample indices, for example from `shard_indices`.
+        batch_size: The number of images in a batch.
+        epoch: Seeds the random augmentation, if the dataset has any.
+        ahead: The number of batches to prefetch in a background thread. 0 disables prefetching,
             which is fastest for images in memory.
 
     Raises:
@@ -39,8 +39,8 @@ def batches(
     """
     if batch_size < 1 or ahead < 0:
         raise OptionError(
-            f"batches(batch_size={batch_size}, ahead={ahead}): give a batch_size of 1 or more "
-            "and 0 or more ahead"
+            f"batches(batch_size={batch_size}, ahead={ahead}): batch_size must be at least 1, and "
+            "ahead must not be negative"
         )
     return read_batches(source, split_indices(indices, batch_size), epoch, ahead)
 
@@ -103,17 +103,18 @@ def keep_order(loader: Iterable[T], warn: bool) -> Iterable[T]:
         return loader
     if warn:
         log.warning(
-            "%s of the loader is off: a resumed run could not know which batches are done",
+            "the loader's %s is ignored, because a resumed run could not know which batches were "
+            "consumed",
             option,
         )
     return cast(Iterable[T], given)
 
 
 def generator_reset(loader: object) -> Callable[[], object]:
-    """Return a function that resets the generator of a loader to its present state.
+    """Return a function that resets a loader's RNG to its current state.
 
-    A loop that begins in the middle of an epoch draws a number that an uninterrupted run does not,
-    after which dropout, for example, would differ.
+    Starting a loader mid-epoch draws a random number that an uninterrupted run does not, which
+    would change later draws such as dropout masks.
     """
     torch = sys.modules.get("torch")
     if torch is None:

@@ -28,7 +28,7 @@ def open_stream(path: str) -> Iterator[tuple[Any, Position]]:
     """Open a file for reading its bytes, decompressed.
 
     Raises:
-        DataError: it cannot be read, or its compression is damaged.
+        DataError: It cannot be read, or its compression is damaged.
     """
     with stream_errors(path), open(path, "rb") as file:
         if (decompressor := _decompressor(path, file)) is None:
@@ -47,12 +47,12 @@ def stream_errors(path: str) -> Iterator[None]:
         if isinstance(error, OSError) and error.errno is not None:
             raise DataError(f"{path}: cannot be read ({error.strerror})") from error
         raise DataError(
-            f"{path} is cut off or damaged ({error}); copy or download it again"
+            f"{path} is truncated or damaged ({error}); copy or download it again"
         ) from error
 
 
 def _decompressor(path: str, file: io.BufferedReader) -> Callable[[IO[bytes]], Any] | None:
     begin = file.peek(16)
     if begin.startswith(_ZSTD):
-        raise DataError(f"{path} is compressed by Zstandard; decompress it first, with `zstd -d`")
+        raise DataError(f"{path} is compressed with Zstandard; decompress it first with `zstd -d`")
     return next((each for magic, each in _DECOMPRESSORS.items() if re.match(magic, begin)), None)

@@ -44,12 +44,12 @@ def require_pillow() -> None:
 
 
 def decode_image(path: str | os.PathLike[str]) -> "Image.Image":
-    """Decode an image into RGB: upright, and on a white background where it is transparent.
+    """Decode an image to RGB, applying its EXIF orientation and flattening it onto white.
 
-    Gray values of more than 8 bits are scaled to 8.
+    Grayscale values of more than 8 bits are scaled to 8 bits.
 
     Raises:
-        DataError: it cannot be read or decoded; names it.
+        DataError: The file cannot be read or decoded.
     """
     try:
         # Given a name, Pillow 13 would map an uncompressed TIFF, and garble one that is rotated.
@@ -63,7 +63,7 @@ def decode_image_file(file: BinaryIO, rgb: bool = True) -> "Image.Image":
     """Decode an open file as `decode_image` does; without ``rgb`` the pixel values stay.
 
     Raises:
-        ValueError: it cannot be decoded; says why.
+        ValueError: It cannot be decoded.
     """
     from PIL import Image, UnidentifiedImageError
 
@@ -73,7 +73,7 @@ def decode_image_file(file: BinaryIO, rgb: bool = True) -> "Image.Image":
             turn = _transposition(opened)
             image = _to_rgb(opened) if rgb else opened.copy()
     except UnidentifiedImageError as error:
-        raise ValueError("it has none of the formats that Pillow reads") from error
+        raise ValueError("its format is not supported by Pillow") from error
     except (*DAMAGED, Image.DecompressionBombError) as error:
         raise ValueError(str(error)) from error
     return image if turn is None else image.transpose(Image.Transpose(turn))
@@ -83,7 +83,7 @@ def decode_image_bytes(content: bytes) -> "Image.Image":
     """Decode the content of a file as `decode_image` does.
 
     Raises:
-        ValueError: it cannot be decoded; says why.
+        ValueError: It cannot be decoded.
     """
     from PIL import Image
 
@@ -98,7 +98,7 @@ def decode_image_bytes(content: bytes) -> "Image.Image":
 
 
 def _plain_jpeg_size(content: bytes) -> tuple[int, int] | None:
-    """Return width and height of a JPEG file with 3 x 8 bits and no metadata that may turn it."""
+    """Return the width and height of an 8-bit RGB JPEG without EXIF data, or else None."""
     if not content.startswith(b"\xff\xd8"):
         return None
     at, size = 2, None

@@ -57,7 +57,7 @@ class DecodedImages(ABC):
         warning names the file.
 
         Raises:
-            DataError: too many images cannot be decoded.
+            DataError: Too many images cannot be decoded.
         """
 
         def load(index: np.int64) -> tuple[Pixels, int]:
@@ -79,7 +79,7 @@ class DecodedImages(ABC):
             uint8 pixels of shape (batch, size, size, 3), and the labels.
 
         Raises:
-            DataError: too many images cannot be decoded.
+            DataError: Too many images cannot be decoded.
         """
         pixels = np.empty((len(indices), self.size, self.size, 3), np.uint8)
         labels = np.empty(len(indices), np.int64)
@@ -116,10 +116,10 @@ class DecodedImages(ABC):
         self._broken.add(index)
         if len(self._broken) > min(BROKEN + len(self) // 100, len(self) - 1):
             raise DataError(
-                f"{error}. So far {len(self._broken)} of {len(self)} images are like that"
+                f"{error}. So far, {len(self._broken)} of {len(self)} images could not be decoded"
             ) from error
         if not known:
-            log.warning("%s. The next image takes its place", error)
+            log.warning("%s. The next image is used instead", error)
 
     def _crop(self, image: "Image.Image", index: int, epoch: int) -> NDArray[np.uint8]:
         box, mirrored = centre_crop(*image.size), False
@@ -179,25 +179,25 @@ def image_folder(
     """Open the images under ``folder/CLASS/...`` as a dataset that decodes them on demand.
 
     Args:
-        folder: a directory with one subdirectory per class; their sorted names define the labels.
-        size: height and width of the returned images, in pixels.
-        augment: if True, apply a random resized crop and a random horizontal flip, determined by
+        folder: A directory with one subdirectory per class; their sorted names define the labels.
+        size: Height and width of the returned images, in pixels.
+        augment: If True, apply a random resized crop and a random horizontal flip, determined by
             the seed, the epoch and the image's index. If False, take a center crop of 7/8 of the
             shorter side.
-        seed: the seed of the augmentation.
-        workers: the number of decoding threads.
-        listing: the result of ``list_images``, from any rank. By default, it is called now.
+        seed: The seed of the augmentation.
+        workers: The number of decoding threads.
+        listing: The result of ``list_images``, from any rank. By default, it is called now.
 
     Returns:
         A dataset of float32 images of shape (3, size, size), with ImageNet's normalization.
 
     Raises:
-        DataError: there are no class directories, or one of them has no images.
+        DataError: There are no class directories, or one of them has no images.
         MissingComponentError: Pillow is not installed.
         OptionError: ``size`` or ``workers`` is less than 1.
     """
     if size < 1 or workers < 1:
-        raise OptionError(f"image_folder(size={size}, workers={workers}): give 1 or more of each")
+        raise OptionError(f"image_folder(size={size}, workers={workers}): both must be at least 1")
     require_pillow()
     found = list_images(folder) if listing is None else listing
     return ImageFolder(Path(folder), found, size, augment, seed, workers)

@@ -43,9 +43,9 @@ class ArrayImages:
     """An in-memory dataset of labeled images.
 
     Args:
-        images: normalized images of shape (n, channels, height, width).
-        labels: class indices of shape (n,), from 0 to ``classes`` - 1.
-        classes: the number of classes.
+        images: Normalized images of shape (n, channels, height, width).
+        labels: Class indices of shape (n,), from 0 to ``classes`` - 1.
+        classes: The number of classes.
     """
 
     images: Pixels
@@ -55,8 +55,8 @@ class ArrayImages:
     def __post_init__(self) -> None:
         if self.images.ndim != 4 or self.labels.shape != self.images.shape[:1]:
             raise DataError(
-                f"images of shape {self.images.shape} and labels of shape {self.labels.shape}; "
-                "give (n, channels, height, width) and (n,)"
+                f"images have shape {self.images.shape} and labels have shape "
+                f"{self.labels.shape}; expected (n, channels, height, width) and (n,)"
             )
         if len(self.labels) and not 0 <= self.labels.min() <= self.labels.max() < self.classes:
             raise DataError(
@@ -112,11 +112,11 @@ def synthetic_images(
     """Create a dataset of noise for benchmarks; it repeats 64 images, so a model can memorize it.
 
     Args:
-        count: the length of the dataset.
-        size: height and width, in pixels.
-        classes: labels run from 0 to ``classes`` - 1.
-        channels: the number of color channels.
-        seed: the seed of the noise.
+        count: The length of the dataset.
+        size: Height and width, in pixels.
+        classes: Labels run from 0 to ``classes`` - 1.
+        channels: The number of color channels.
+        seed: The seed of the noise.
 
     Raises:
         OptionError: ``count``, ``size``, ``classes`` or ``channels`` is less than 1.
@@ -125,7 +125,7 @@ def synthetic_images(
         ("count", count), ("size", size), ("classes", classes), ("channels", channels)
     ):  # fmt: skip
         if value < 1:
-            raise OptionError(f"synthetic_images({name}={value}): give 1 or more")
+            raise OptionError(f"synthetic_images({name}={value}): must be at least 1")
     generator = np.random.Generator(random_bits(Purpose.SYNTHETIC, seed))
     distinct = min(count, DISTINCT)
     images = generator.standard_normal((distinct, channels, size, size), np.float32)

@@ -91,7 +91,7 @@ def list_folders(folder: str | os.PathLike[str]) -> list[str]:
     """Return the sorted names of the subdirectories that are not hidden.
 
     Raises:
-        DataError: it cannot be read.
+        DataError: It cannot be read.
     """
     return [name for name in _folders(folder) if not name.startswith(".")]
 
@@ -126,8 +126,8 @@ def _labels_by_folder(root: Path, here: Sequence[str], classes: Sequence[str]) -
     unknown = [name for name, label in labels.items() if label is None]
     if unknown:
         raise DataError(
-            f"{root} has classes that the training images do not have: {shortened(unknown)}; "
-            f"those have {shortened(classes)}; both need the same directories"
+            f"{root} has classes that the training images do not have: {shortened(unknown)}; the "
+            f"training classes are {shortened(classes)}; use the same class directories in both"
         )
     return {name: label for name, label in labels.items() if label is not None}
 
@@ -161,21 +161,19 @@ class _Folders:
         #: Real paths of the directory and of all that contain it.
         self._above = {Path(os.path.realpath(root)), *Path(os.path.realpath(root)).parents}
         self.others: Counter[str] = Counter()
-        """Number of files that are not images, by their endings."""
+        """The number of files that are not images, by extension."""
 
     def classes(self) -> tuple[str, ...]:
         """Return the directories of the classes, sorted."""
         folders, files = self._entries(self._root, self._above)
         if not folders:
-            raise DataError(
-                f"{self._root} has no subdirectories; it needs one with the images of each class"
-            )
+            raise DataError(f"{self._root} has no subdirectories; it needs one per class")
         if files:
             self.others["files beside the directories"] = len(files)
         return tuple(folders)
 
     def images(self, name: str) -> Iterator[str]:
-        """Yield the images of a class, sorted; those of a directory come before its subfolders'."""
+        """Yield a class's images in sorted order, with files before subdirectories."""
         return self._images(os.path.join(self._root, name), self._above)
 
     def _images(self, folder: str, above: set[Path]) -> Iterator[str]:
@@ -186,7 +184,7 @@ class _Folders:
             if name.lower().endswith(self._endings):
                 yield os.path.join(folder, name)
             else:
-                self.others[os.path.splitext(name)[1].lower() or "without an ending"] += 1
+                self.others[os.path.splitext(name)[1].lower() or "without an extension"] += 1
         for name in folders:
             yield from self._images(os.path.join(folder, name), above)
 
@@ -200,7 +198,7 @@ class _Folders:
                 self._unreadable(str(folder))
                 return [], []
             raise DataError(
-                f"{folder}: cannot be read ({error.strerror}); let your user read it, or remove it"
+                f"{folder}: cannot be read ({error.strerror}); fix its permissions, or remove it"
             ) from error
         folders, files = list[str](), list[str]()
         for entry in shown:
@@ -234,7 +232,7 @@ def find_splits(folder: str | os.PathLike[str]) -> SplitFolders:
     if train is None:
         raise DataError(
             f"{folder} has no directory train/ with one directory of images for each class; it has "
-            f"{', '.join(names[:5]) or 'no folders'}{' ...' if len(names) > 5 else ''}"
+            f"{', '.join(names[:5]) or 'no directories'}{' ...' if len(names) > 5 else ''}"
         )
     classes = {normalise_name(name) for name in _folders(train)}
     for name in TEST:
@@ -243,7 +241,7 @@ def find_splits(folder: str | os.PathLike[str]) -> SplitFolders:
             name == "val" or classes & set(map(normalise_name, _folders(there[name])))
         ):
             return SplitFolders(train, there[name])
-    log.info("%s: no images for a test in %s", folder, ", ".join(f"{name}/" for name in TEST))
+    log.info("%s: no test images in %s", folder, ", ".join(f"{name}/" for name in TEST))
     return SplitFolders(train, None)
 
 

@@ -57,7 +57,7 @@ def find_pair(folder: Path, name: str) -> tuple[Path, Path]:
     """Return the files with the images and the labels of ``train`` or ``t10k``.
 
     Raises:
-        DataError: one is missing.
+        DataError: One is missing.
     """
     return _find(folder, f"{name}-images", "idx3"), _find(folder, f"{name}-labels", "idx1")
 
@@ -66,7 +66,7 @@ def read_pair(images_path: Path, labels_path: Path) -> tuple[NDArray[Any], NDArr
     """Return pixels (n, height, width) and labels (n,), both uint8.
 
     Raises:
-        DataError: a file is damaged or does not fit the other.
+        DataError: A file is damaged or does not fit the other.
     """
     pixels, labels = read_idx(images_path), read_idx(labels_path)
     for path, array, dimensions in ((images_path, pixels, 3), (labels_path, labels, 1)):
@@ -89,8 +89,8 @@ def _find(folder: Path, name: str, kind: str) -> Path:
             if found.is_file():
                 return found
     raise DataError(
-        f"{folder} has no {name}-{kind}-ubyte (or .gz); name the directory that holds the four IDX "
-        "files of MNIST. They are not downloaded for you"
+        f"{folder} has no {name}-{kind}-ubyte (or .gz); pass the directory that holds the four "
+        "IDX files of MNIST. They are not downloaded automatically"
     )
 
 
@@ -103,14 +103,14 @@ def read_idx(path: str | os.PathLike[str]) -> NDArray[np.generic]:
     content = _content(Path(path))
     if len(content) < 4:
         raise DataError(
-            f"{path}: {len(content)} bytes; an IDX file begins with 4. Download it again"
+            f"{path}: has only {len(content)} bytes, too few for an IDX header. Download it again"
         )
     zeros, code, dimensions = struct.unpack_from(">HBB", content)
     if zeros != 0 or code not in _TYPES:
         known = ", ".join(f"0000{code:02x}" for code in _TYPES)
         raise DataError(
-            f"{path}: begins with {content[:4].hex()}, so it is not an IDX file; one begins with "
-            f"one of {known} and the number of dimensions"
+            f"{path}: begins with {content[:4].hex()}, so it is not an IDX file; expected one of "
+            f"{known}, followed by the number of dimensions"
         )
     start = 4 + 4 * dimensions
     if len(content) < start:

@@ -32,7 +32,7 @@ def said(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, str]:
 def test_resumes_with_the_next_batch(said: Mapping[str, str], library: str) -> None:
     assert library in said, "one before it has failed"
     assert "FAILED" not in said[library], said[library]
-    assert "; run the same command again to go on" in said[library]
+    assert "; run the same command again to resume" in said[library]
 
 
 def check_differential(output: str) -> None:

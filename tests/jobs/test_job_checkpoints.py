@@ -26,7 +26,7 @@ def test_goes_on_to_the_same_bits(framework: str, run_job: RunJob, tmp_path: Pat
     told = run_job(*call, folder=folder, by=[SIGNALLED, 21, int(signal.SIGTERM)])
     assert told.code == os.EX_TEMPFAIL, told.out + told.err
     assert "resumes after step 5 of" in told.out
-    assert "run the same command again to go on" in told.out + told.err
+    assert "run the same command again to resume" in told.out + told.err
     resumed = run_job(*call, folder=folder)
     assert "resumes after step" in resumed.out
     for same in ("weights_digest", "bytes_sent", "bytes_dense"):

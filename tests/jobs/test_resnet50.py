@@ -111,7 +111,7 @@ def test_folders_of_different_classes_are_refused(pictures: Path, run_job: RunJo
     (pictures / "val" / "dog").rename(pictures / "val" / "wolf")
     run = run_job("resnet50", "--data", pictures, "--image-size", 32, ranks=0)
     assert run.code == 2
-    assert "both need the same directories" in run.err
+    assert "use the same class directories" in run.err
 
 
 def test_a_missing_folder_is_refused(tmp_path: Path, run_job: RunJob) -> None:

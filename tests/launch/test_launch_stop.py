@@ -46,7 +46,7 @@ def test_a_signal_to_the_launcher_saves_everywhere(start: Start, number: signal.
     assert job.returncode == 75, err
     assert out.count("saved") == 2
     assert err.count("run the same command again") == 1
-    assert f"on {number.name}; run the same command again to go on\n" in err
+    assert f"on {number.name}; run the same command again to resume\n" in err
     assert "Traceback" not in err
     assert "mpirun" not in err
     assert not any(map(alive, pids))

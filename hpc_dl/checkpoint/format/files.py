@@ -23,7 +23,7 @@ PIECE = 8 << 20
 #: Advice for the user, by errno.
 _REMEDIES = {
     errno.ENOSPC: "free some space, keep fewer checkpoints, or use another directory",
-    errno.EDQUOT: "your quota is exhausted: remove some files, or use another directory",
+    errno.EDQUOT: "your quota is exceeded: remove some files, or use another directory",
     errno.EROFS: "use a writable directory",
     errno.EACCES: "use a directory that you may write to",
     errno.EPERM: "use a directory that you may write to",
@@ -73,7 +73,7 @@ def digest_of(path: Path, span: range | None = None) -> Written:
     """Read a file, or the bytes in ``span``, and return the length and hash.
 
     Raises:
-        CheckpointError: it cannot be read.
+        CheckpointError: It cannot be read.
     """
     digest, total = xxhash.xxh3_128(), 0
     for piece in pieces_of(path, span):
@@ -86,7 +86,7 @@ def pieces_of(path: Path, span: range | None = None) -> Iterator[memoryview]:
     """Read a file, or the bytes in ``span``, piece by piece; each overwrites the previous one.
 
     Raises:
-        CheckpointError: it cannot be read.
+        CheckpointError: It cannot be read.
     """
     left = sys.maxsize if span is None else len(span)
     buffer = memoryview(bytearray(min(PIECE, left)))
@@ -148,7 +148,7 @@ def remove_file(path: Path) -> None:
     """Remove a file, if it exists.
 
     Raises:
-        CheckpointError: it cannot be removed.
+        CheckpointError: It cannot be removed.
     """
     try:
         with suppress(FileNotFoundError):

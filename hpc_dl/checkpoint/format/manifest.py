@@ -32,8 +32,8 @@ from hpc_dl.observe.provenance import git_commit, versions
 SCHEMA = 3
 #: The schema in which all ranks have the same, unsharded tensors.
 _ALIKE = 1
-#: The version that lists the pieces of sharded tensors as plain JSON, and the most that it is
-#: chosen for. The next one has compressed tables instead, and packs.
+#: The schema that lists the pieces of sharded tensors as plain JSON, and the most pieces for which
+#: it is used. The next schema has compressed tables instead, and packs.
 _LISTED, _MOST_LISTED = 2, 10_000
 #: The key in `Manifest.facts` that marks non-finite parameters. Older releases ignore it.
 DIVERGED_KEY = "diverged"
@@ -116,13 +116,13 @@ class BoxTable(Sequence[BoxRecord]):
         return hash(self.rows.shape)
 
     def overlapping(self, offsets: Sequence[int], shape: Sequence[int]) -> list[BoxRecord]:
-        """Return the boxes that have elements in common with the given one."""
+        """Return the boxes that overlap the given one."""
         begins, lengths = np.hsplit(self.rows[self._edges[:-1], 3:], 2)
         meets = (begins < np.add(offsets, shape)) & (begins + lengths > np.array(offsets))
         return [self[number] for number in np.flatnonzero(meets.all(axis=1)).tolist()]
 
     def fits(self, shape: Sequence[int], capacities: Integers) -> bool:
-        """Return whether the pieces have each element of a tensor once.
+        """Return whether the pieces contain each element of a tensor exactly once.
 
         Args:
             capacities: The most elements that each file can hold.
@@ -145,8 +145,8 @@ class BoxTable(Sequence[BoxRecord]):
 def tiles(boxes: Integers, shape: Sequence[int]) -> bool:
     """Return whether non-empty boxes, each a row of offsets and shape, tile a tensor.
 
-    Each corner of a box counts as +1 or -1, by the number of sides at whose end it is. The sums
-    at all points determine how many boxes have each element, as differences determine a function.
+    Each corner of a box counts as +1 or -1, as in a summed-area table. The boxes tile the tensor
+    exactly if their corners cancel those of the full tensor.
 
     >>> tiles(np.array([[0, 0, 2, 1], [0, 1, 2, 2]]), (2, 3))
     True
@@ -248,19 +248,19 @@ class Manifest:
             object.__setattr__(self, "schema", SCHEMA if is_large else schema)
 
     def span(self, rank: int) -> range | None:
-        """Return the bytes of its pack that a rank's shard occupies, or None if it is in none."""
+        """Return the byte range of a rank's shard in its pack, or None if it is not packed."""
         offset = self.offsets[rank] if self.offsets else None
         return None if offset is None else range(offset, offset + self.files[rank].bytes)
 
     @property
     def divergence(self) -> Divergence | None:
-        """When the parameters stopped being finite; None if they are, or were not checked."""
+        """When the parameters stopped being finite; None if they are finite or were not checked."""
         mark = self.facts.get(DIVERGED_KEY)
         return None if mark is None else Divergence(*(mark[name] for name in Divergence._fields))
 
     def encode(self) -> bytes:
-        """Return the text of the file, with a checksum of itself."""
-        # Every version of the format has these two and "schema".
+        """Return the content of the manifest file, including its checksum."""
+        # Every schema has "written_by", "xxh3" and "schema".
         text = {entry.name: getattr(self, entry.name) for entry in fields(self)}
         text["written_by"] = f"hpc_dl {__version__}"
         if self.schema == _ALIKE:
@@ -294,7 +294,7 @@ class Manifest:
             checksum, schema, writer = read.pop("xxh3"), read["schema"], read["written_by"]
             whole = checksum == _checksum(read)
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-            raise CheckpointError("its manifest is damaged: it is no longer JSON") from error
+            raise CheckpointError("its manifest is damaged: it is not valid JSON") from error
         if not whole:
             raise CheckpointError("its manifest is damaged: it does not match its checksum")
         if schema not in range(_ALIKE, SCHEMA + 1):
@@ -318,7 +318,7 @@ def _checked(read: dict[str, Any]) -> Manifest:
     """Build a manifest from JSON, and check its consistency."""
     files = tuple(FileRecord(*record) for record in read["files"])
     if len(files) != read["size"] or any("/" in record.name for record in files):
-        raise ValueError(f"its files are {[record.name for record in files]}")
+        raise ValueError(f"invalid file list {[record.name for record in files]}")
     rooms = [file.bytes for file in files]
     equal, divided = {}, {}
     for path, (dtype, shape, pieces) in read["equal"].items():
@@ -333,7 +333,7 @@ def _checked(read: dict[str, Any]) -> Manifest:
                 BoxTable.of(boxes, ndim) if texts is None else BoxTable.decode(texts[boxes], ndim)
             )
             if not table.fits(shape, lengths // max(1, type_of(dtype).itemsize)):
-                raise ValueError(f"the parts of {path!r} do not fit")
+                raise ValueError(f"the shards of {path!r} do not fit")
             checked[key] = table
         divided[path] = DividedRecord(dtype, tuple(shape), checked[key])
     offsets = tuple(read.get("offsets", ()))
@@ -354,7 +354,7 @@ def _pieces(
             raise ValueError(f"the pieces of {path!r} do not fit")
         end += piece.elements
     if end != math.prod(shape):
-        raise ValueError(f"{path!r} is not whole")
+        raise ValueError(f"{path!r} is incomplete")
     return found
 
 

@@ -224,8 +224,8 @@ class TensorInFiles(StoredTensor):
             for first, length, whole in zip(begin, lengths, self.shape, strict=True)
         ):
             raise CheckpointError(
-                f"a tensor of shape {list(self.shape)} has no part of shape {list(lengths)} from "
-                f"{list(begin)} on"
+                f"a block of shape {list(lengths)} at offsets {list(begin)} is out of bounds for "
+                f"a tensor of shape {list(self.shape)}"
             )
         if expected := self.files.prefetched.get(WantedBox(self, begin, lengths).key):
             result = expected.pop()

@@ -203,4 +203,4 @@ def read_structure(file: TensorFile) -> Json:
     try:
         return json.loads(file.metadata[STRUCTURE])
     except (KeyError, ValueError, RecursionError) as error:
-        raise file.damaged("it does not say what its tensors belong to") from error
+        raise file.damaged("its header lacks the structure of the state") from error

@@ -62,7 +62,7 @@ def type_name(dtype: Type) -> str:
 
 
 def is_ml_dtype(dtype: Type) -> bool:
-    """Return whether a number type is one of ml_dtypes, such as bfloat16."""
+    """Return whether a dtype comes from ml_dtypes, such as bfloat16."""
     return dtype.isbuiltin == 2
 
 
@@ -70,12 +70,12 @@ def type_of(name: str) -> Type:
     """Return the dtype for a name from `type_name`.
 
     Raises:
-        ValueError: there is none, or it has objects or fields.
+        ValueError: There is none, or it has objects or fields.
     """
     try:
         dtype = type_named(name)
     except TypeError as error:
-        raise ValueError(f"NumPy and ml_dtypes have no {name!r}") from error
+        raise ValueError(f"{name!r} is not a dtype of NumPy or ml_dtypes") from error
     if dtype.hasobject or dtype.fields is not None:
         raise ValueError(f"{name!r} is not a numeric dtype")
     return dtype
@@ -134,8 +134,8 @@ def encode_tensors(
     text += b" " * (-len(text) % 8)
     if len(text) > _LONGEST_HEADER:
         raise CheckpointError(
-            f"{what} would need a header of {len(text) / 1e6:.0f} MB, and readers take at most "
-            f"{_LONGEST_HEADER / 1e6:.0f}; keep long lists of numbers in arrays"
+            f"{what} would need a header of {len(text) / 1e6:.0f} MB, but safetensors allows at "
+            f"most {_LONGEST_HEADER / 1e6:.0f} MB; store long lists of numbers as arrays"
         )
 
     def chunks() -> Iterator[bytes | memoryview]:
@@ -147,7 +147,7 @@ def encode_tensors(
 
 
 def _parts(tensor: Array | StoredTensor | ChunkedTensor) -> Iterator[Array]:
-    """Yield a tensor in C order, as one array or as several that are short enough to be read."""
+    """Yield a tensor in C order, as one array or in chunks of bounded size."""
     if isinstance(tensor, np.ndarray):
         yield tensor
     elif isinstance(tensor, ChunkedTensor):
@@ -160,7 +160,7 @@ def _parts(tensor: Array | StoredTensor | ChunkedTensor) -> Iterator[Array]:
 def _boxes(
     shape: tuple[int, ...], longest: int
 ) -> Iterator[tuple[tuple[int, ...], tuple[int, ...]]]:
-    """Divide a tensor into boxes of at most ``longest`` elements that follow each other.
+    """Split a tensor into consecutive boxes of at most ``longest`` elements.
 
     >>> list(_boxes((3, 2), 4))
     [((0, 0), (2, 2)), ((2, 0), (1, 2))]
@@ -242,7 +242,7 @@ class TensorFile:
         return self.locations[name]
 
     def digest(self) -> Written:
-        """Return the length and hash of the whole file, without opening it again."""
+        """Return the length and hash of the file, without reopening it."""
         digest, buffer = xxhash.xxh3_128(), memoryview(bytearray(min(PIECE, self._size)))
         for begin in range(0, self._size, PIECE):
             piece = buffer[: self._size - begin]
@@ -256,7 +256,7 @@ class TensorFile:
             while target:
                 count = os.preadv(self._file.fileno(), [target], begin)
                 if not count:
-                    raise self.damaged("it ends too early")
+                    raise self.damaged("it is truncated")
                 target, begin = target[count:], begin + count
         except OSError as error:
             raise disk_error("read", self._path, error) from error
@@ -307,7 +307,7 @@ class TensorFile:
 
 
 def _location(entry: Mapping[str, Any], true_type: str | None, data: int) -> TensorLocation:
-    """Return a checked entry of a header; raises ``ValueError``, ``TypeError`` or ``KeyError``."""
+    """Validate a header entry; raises ``ValueError``, ``TypeError`` or ``KeyError``."""
     dtype, shape = type_named(TYPES[entry["dtype"]]), tuple(entry["shape"])
     begin, end = entry["data_offsets"]
     if not all(type(number) is int and 0 <= number < 2**63 for number in (*shape, begin, end)):
@@ -319,7 +319,7 @@ def _location(entry: Mapping[str, Any], true_type: str | None, data: int) -> Ten
         if entry["dtype"] != "U8" or shape[-1:] != (dtype.itemsize,):
             raise ValueError(f"{shape} cannot be {dtype}")
         shape = shape[:-1]
-    # For an empty array NumPy limits the product of its other lengths.
+    # NumPy limits the product of the nonzero dimensions even for an empty array.
     if math.prod(number for number in shape if number) * dtype.itemsize >= 2**63:
         raise ValueError(f"{shape} is too large")
     return TensorLocation(dtype, shape, data + begin, end - begin)
@@ -328,10 +328,10 @@ def _location(entry: Mapping[str, Any], true_type: str | None, data: int) -> Ten
 def read_tensors(
     path: Path, names: Container[str] | None = None
 ) -> tuple[dict[str, Array], dict[str, str]]:
-    """Read the arrays of a file, all or those in ``names``, and the texts of its header.
+    """Read a file's arrays, or only those in ``names``, and its header's metadata.
 
     Raises:
-        CheckpointError: the file cannot be read, or is damaged.
+        CheckpointError: The file cannot be read, or is damaged.
     """
     with TensorFile(path) as file:
         chosen = [name for name in file.locations if names is None or name in names]

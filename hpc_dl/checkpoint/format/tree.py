@@ -27,7 +27,7 @@ Json: TypeAlias = Any
 OF_RANK = "of rank"
 #: The key of the process's RNG states.
 GENERATORS = "generators"
-#: Every reader of JSON reads integers up to this one exactly; larger ones are written in hex.
+#: The largest integer that every JSON parser reads exactly; larger ones are written in hex.
 _EXACT = 2**53
 
 
@@ -57,7 +57,7 @@ def flatten(state: Any) -> Flat:
     """Split a nested state into its structure and its tensors.
 
     Args:
-        state: dicts, lists, tuples, None, bool, int, float, str, bytes, NumPy scalars and arrays,
+        state: Dicts, lists, tuples, None, bool, int, float, str, bytes, NumPy scalars and arrays,
             torch tensors, types and sizes, TensorFlow tensors, Keras variables, and shards as
             ``TensorShard``.
 
@@ -65,7 +65,7 @@ def flatten(state: Any) -> Flat:
         The tensors themselves, not copies. One that occurs several times has one path.
 
     Raises:
-        CheckpointError: the state holds something else; the error names its path.
+        CheckpointError: The state holds something else; the error names its path.
     """
     flattening = _Flattening()
     try:
@@ -76,7 +76,7 @@ def flatten(state: Any) -> Flat:
 
 
 class _Flattening:
-    """One walk over a state."""
+    """The state of one call of `flatten`."""
 
     def __init__(self) -> None:
         self.tensors: dict[str, Any] = {}
@@ -122,7 +122,7 @@ class _Flattening:
             raise _unsupported(path, x, "a state")
         memory = _memory_key(x), place
         if memory not in self._paths:
-            # A tensor's name is text that every reader can show; keys such as 1 and "1" are apart.
+            # Tensor names must be valid UTF-8 and unique, even for keys such as 1 and "1".
             path = path.encode(errors="replace").decode()
             while path in self.tensors:
                 path += "'"
@@ -136,7 +136,8 @@ class _Flattening:
 def _unsupported(path: str, x: object, role: str) -> CheckpointError:
     return CheckpointError(
         f"{path.strip('/') or 'the state'} is of type {type(x).__name__}, which {role} cannot "
-        "hold; give numbers, strings, bytes, None, dense tensors, or dicts, lists, tuples of them"
+        "hold; use numbers, strings, bytes, None, dense tensors, or dicts, lists and tuples of "
+        "them"
     )
 
 
@@ -148,8 +149,9 @@ def _place_of(shard: TensorShard, path: str) -> ShardPosition:
         for first, length, whole in zip(place.offsets, own, place.shape, strict=True)
     ):
         raise CheckpointError(
-            f"{path.strip('/')}: a part of shape {list(own)} from {list(place.offsets)} on does "
-            f"not fit in a tensor of shape {list(place.shape)}; give offsets and shape of the whole"
+            f"{path.strip('/')}: a shard of shape {list(own)} at offsets {list(place.offsets)} "
+            f"does not fit in a tensor of shape {list(place.shape)}; pass the shard's offsets and "
+            "the shape of the full tensor"
         )
     return place
 
@@ -174,7 +176,7 @@ def _is_tensor(x: Any) -> str:
 
 
 def _memory_key(x: Any) -> Any:
-    """Return a key that is equal for two tensors if they are the same numbers in memory."""
+    """Return a key that is equal for two tensors if they are identical views of the same memory."""
     if _is_torch(x, "Tensor") and x.numel() and x.data_ptr():
         return (x.device, x.data_ptr(), x.dtype, x.shape, x.stride(), x.is_conj(), x.is_neg())
     if isinstance(x, np.ndarray) and x.size:
@@ -185,7 +187,7 @@ def _memory_key(x: Any) -> Any:
 def tensor_paths(
     structure: Json, place: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], Any]]:
-    """Yield (keys, path) of each tensor in a structure, also of those that share their memory."""
+    """Yield (keys, path) for each tensor in a structure, including tensors that share memory."""
     if isinstance(structure, list):
         for number, item in enumerate(structure):
             yield from tensor_paths(item, (*place, str(number)))
@@ -208,15 +210,15 @@ def unflatten(
     """Rebuild a nested state: the inverse of `flatten`.
 
     Args:
-        structure: from `flatten`.
+        structure: From `flatten`.
         tensors: NumPy arrays by path; they are not copied. A `LazyTensor` stays one.
-        places: the positions of the arrays that are shards.
+        places: The positions of the arrays that are shards.
 
     Returns:
         The state; torch's tensors on the CPU, those of TensorFlow and Keras as NumPy arrays.
 
     Raises:
-        CheckpointError: a tensor is missing, or the structure is not from `flatten`.
+        CheckpointError: A tensor is missing, or the structure is not from `flatten`.
     """
     made: dict[Any, Any] = {}  # a tensor that occurs several times is made once
 
@@ -261,7 +263,7 @@ def unflatten(
     try:
         return build(structure)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-        raise CheckpointError(f"the state cannot be put together again: {error!r}") from error
+        raise CheckpointError(f"the state cannot be rebuilt: {error!r}") from error
 
 
 @runtime_checkable
@@ -279,7 +281,9 @@ def tensor_of(kind: str, array: Array) -> Any:
 
 def _torch() -> Any:
     if "torch" not in sys.modules:
-        raise CheckpointError("the checkpoint is one of torch; import torch before it is read")
+        raise CheckpointError(
+            "the checkpoint contains torch tensors; import torch before restoring it"
+        )
     return sys.modules["torch"]
 
 

@@ -74,8 +74,8 @@ def open_level(
     if node_local is None:
         if scheme is not None:
             raise OptionError(
-                f"redundancy {redundancy!r} protects checkpoints on the nodes' own disks; say with "
-                "node_local, or --checkpoint-local of a job, where those are"
+                f"redundancy {redundancy!r} applies only to node-local checkpoints; set "
+                "node_local, or pass --checkpoint-local to the job"
             )
         return None
     if scheme is not None:
@@ -140,7 +140,7 @@ def find_nodes(node_local: Path, shared: Path, ranks: Ranks) -> tuple[Path, Node
         hosts = sorted({seen[rank][1] for rank in members})
         if len(hosts) > 1:
             raise OptionError(
-                f"node_local {str(node_local)!r} is one directory for the hosts "
-                f"{', '.join(hosts[:8])}; name one on each node's own disk, or /dev/shm"
+                f"node_local {str(node_local)!r} is shared by the hosts {', '.join(hosts[:8])}; "
+                "use a directory on each node's local disk, or /dev/shm"
             )
     return folder, Nodes(list(nodes.values()))

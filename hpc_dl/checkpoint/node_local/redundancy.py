@@ -39,7 +39,7 @@ _TAG = 3
 
 
 class Scheme(NamedTuple):
-    """Nodes form sets of ``set`` or more, and ``lost`` nodes of each may be lost."""
+    """A redundancy scheme: sets of at least ``set`` nodes, each surviving ``lost`` failures."""
 
     set: int
     lost: int
@@ -49,7 +49,7 @@ def parse_scheme(text: str) -> Scheme:
     """Parse ``partner``, ``xor:set=4`` or ``rs:k=2,set=8``.
 
     Raises:
-        OptionError: an unknown scheme or option, or a number out of range.
+        OptionError: An unknown scheme or option, or a number out of range.
 
     >>> parse_scheme("partner"), parse_scheme("rs:k=3")
     (Scheme(set=2, lost=1), Scheme(set=8, lost=3))
@@ -62,12 +62,14 @@ def parse_scheme(text: str) -> Scheme:
     size, lost = options["set"], options["k"]
     for name, value, least in (("set", size, 2), ("k", lost, 1)):
         if type(value) is not int or not least <= value <= LARGEST:
-            raise OptionError(f"redundancy {text!r}: {name} is a number from {least} to {LARGEST}")
+            raise OptionError(
+                f"redundancy {text!r}: {name} must be an integer from {least} to {LARGEST}"
+            )
     assert isinstance(size, int)
     assert isinstance(lost, int)
     if lost >= size:
         raise OptionError(
-            f"redundancy {text!r}: of a set of {size} nodes at most {size - 1} can be lost; give a "
+            f"redundancy {text!r}: a set of {size} nodes can lose at most {size - 1}; use a "
             "smaller k or a larger set"
         )
     return Scheme(size, lost)
@@ -79,15 +81,15 @@ def divide_into_sets(nodes: int, scheme: Scheme) -> list[list[int]]:
     Nodes that follow each other often share a chassis or a switch, and go into different sets.
 
     Raises:
-        OptionError: there are too few nodes.
+        OptionError: There are too few nodes.
 
     >>> divide_into_sets(5, Scheme(set=2, lost=1))
     [[0, 2, 4], [1, 3]]
     """
     if nodes <= scheme.lost:
         raise OptionError(
-            f"redundancy against the loss of {scheme.lost} needs {scheme.lost + 1} nodes or more, "
-            f"and this job has {nodes}; leave it out, or start more nodes"
+            f"redundancy with k={scheme.lost} needs at least {scheme.lost + 1} nodes, but this "
+            f"job has {nodes}; omit it, or use more nodes"
         )
     count = max(1, nodes // scheme.set)
     return [list(range(first, nodes, count)) for first in range(count)]
@@ -97,10 +99,10 @@ class NodeLayout(NamedTuple):
     """The placement of a checkpoint's files on the nodes of the job that wrote it.
 
     Attributes:
-        ranks: the ranks on each node.
-        sets: the nodes that repair each other; none without redundancy.
-        lost: how many of a set may be lost.
-        parity: the parity file of each node.
+        ranks: The ranks on each node.
+        sets: The nodes that repair each other; none without redundancy.
+        lost: How many of a set may be lost.
+        parity: The parity file of each node.
     """
 
     ranks: Sequence[Sequence[int]]
@@ -113,16 +115,16 @@ class NodeLayout(NamedTuple):
         """Read the layout from a manifest.
 
         Raises:
-            CheckpointError: it has none.
+            CheckpointError: It has none.
         """
         try:
             layout = cls(**manifest.facts[LAYOUT_KEY])
         except (KeyError, TypeError) as error:
-            raise CheckpointError("it does not say what each node has written") from error
+            raise CheckpointError("its manifest lacks the layout of the nodes") from error
         return layout._replace(parity=[FileRecord(*record) for record in layout.parity])
 
     def own(self, node: int, files: Sequence[FileRecord]) -> list[FileRecord]:
-        """Return those files that a node has written."""
+        """Return the files that a node wrote."""
         return [files[rank] for rank in self.ranks[node]]
 
     def node_sets(self, files: Sequence[FileRecord]) -> dict[int, "NodeSet"]:
@@ -135,7 +137,7 @@ class NodeLayout(NamedTuple):
         return result
 
     def node_files(self, files: Sequence[FileRecord], folder: Path) -> dict[int, "NodeFiles"]:
-        """Return the files of each node, as far as they are in ``folder``."""
+        """Return a reader for each node's files in ``folder``."""
         return {
             node: NodeFiles(
                 folder,
@@ -153,19 +155,19 @@ def parity_name(node: int) -> str:
 
 
 class Block(NamedTuple):
-    """A part of a node's data: the number of the node in the job, and that of the block."""
+    """A block of a node's data, identified by the node's index in the job and the block's index."""
 
     node: int
     number: int
 
 
 class NodeSet(NamedTuple):
-    """Nodes that repair each other.
+    """A redundancy set: nodes that can rebuild each other's files.
 
     Attributes:
-        nodes: their numbers in the job.
-        lost: how many of them may be lost.
-        length: bytes of a block.
+        nodes: Their numbers in the job.
+        lost: How many of them may be lost.
+        length: Bytes of a block.
     """
 
     nodes: Sequence[int]
@@ -178,14 +180,14 @@ class NodeSet(NamedTuple):
         return ErasureCode(len(self.nodes) - self.lost, self.lost)
 
     def stripe(self, block: Block) -> list[Block]:
-        """Return the blocks, by number, of the stripe that has this one."""
+        """Return the blocks of the stripe that contains ``block``, in order."""
         stripe = self.nodes.index(block.node) - block.number
         size = len(self.nodes)
         return [Block(self.nodes[(stripe + number) % size], number) for number in range(size)]
 
 
 class NodeFiles:
-    """The files of one node, read as if they were one: its own, then its parity file."""
+    """Reads a node's shards, followed by its parity file, as one byte sequence."""
 
     def __init__(self, folder: Path, own: Sequence[FileRecord], parity: str, parity_begin: int):
         """Read from the checkpoint directory ``folder``.
@@ -222,12 +224,12 @@ def _fill(target: memoryview, path: Path, offset: int) -> None:
         while target:
             count = os.preadv(file.fileno(), [target], offset)
             if not count:
-                raise OSError(None, "it ends too early")
+                raise OSError(None, "it is truncated")
             target, offset = target[count:], offset + count
 
 
 class ErasureCode(NamedTuple):
-    """Blocks 0 to ``data - 1`` of a stripe hold data, the ``parity`` ones after them redundancy.
+    """An erasure code over stripes of ``data`` data blocks and ``parity`` parity blocks.
 
     Any ``data`` of them determine all (Reed and Solomon, "Polynomial Codes over Certain Finite
     Fields", 1960). With one parity this is the exclusive or, as in RAID 5.
@@ -238,19 +240,19 @@ class ErasureCode(NamedTuple):
 
     @property
     def piece(self) -> int:
-        """How many bytes of each block to compute at a time.
+        """The number of bytes of each block to compute at a time.
 
         Reed-Solomon holds the GIL for a few milliseconds per piece, which blocks training.
         """
         return 1 << 20 if self.parity == 1 else 1 << 18
 
     def rebuild(self, wanted: int, numbers: Sequence[int], blocks: Sequence[Array]) -> Any:
-        """Return the bytes of a block.
+        """Compute a block from the other blocks of its stripe.
 
         Args:
-            wanted: its number.
-            numbers: those of the known blocks: ``data`` others, in ascending order.
-            blocks: the bytes of these, all of one length.
+            wanted: The index of the block to compute.
+            numbers: The indices of ``data`` known blocks, in ascending order.
+            blocks: The contents of the known blocks, all of equal length.
         """
         if self.parity == 1:
             return functools.reduce(np.bitwise_xor, blocks)
@@ -270,21 +272,22 @@ def _coders(data: int, blocks: int) -> tuple[Any, Any]:
 
 
 def check_installed(parity: int, ranks: Ranks) -> None:
-    """Check that all ranks can rebuild blocks, as the others would wait for one that cannot.
+    """Check that all ranks can rebuild blocks, because the others would wait for one that cannot.
 
     Raises:
-        MissingComponentError: on all ranks: a library is missing, or messages beside the training.
+        MissingComponentError: zfec is missing, or the communicator cannot send messages in the
+            background. Raised on every rank.
     """
     if not ranks.concurrent:
         raise MissingComponentError(
-            "redundancy sends checkpoints between nodes beside the training, and here are no "
-            "messages for that; run `pip install 'hpc_dl[mpi]'` and start the job with "
-            "`hpc-dl launch`, mpirun or srun, or leave redundancy out"
+            "redundancy needs point-to-point messages from a background thread, which this "
+            "communicator does not support; run `pip install 'hpc_dl[mpi]'` and start the job "
+            "with `hpc-dl launch`, mpirun or srun, or omit redundancy"
         )
     if parity > 1 and not ranks.run_on_all_ranks("looking for zfec", _has_zfec, all):
         raise MissingComponentError(
-            "redundancy 'rs' needs zfec, which cannot be imported on all nodes; run "
-            "`pip install 'hpc_dl[reed-solomon]'`, or use 'xor', which survives the loss of one"
+            "redundancy 'rs' needs zfec, which cannot be imported on all nodes; run `pip install "
+            "'hpc_dl[reed-solomon]'`, or use 'xor', which survives one node failure per set"
         )
 
 
@@ -309,7 +312,7 @@ class BlockRebuild(NamedTuple):
 
 
 class LostFiles(NamedTuple):
-    """Files of one node that are lost, the rank that writes them again, and their blocks."""
+    """One node's lost files, the rank that rewrites them, and the blocks to rebuild."""
 
     files: Sequence[FileRecord]
     rank: int
@@ -356,10 +359,10 @@ def rebuild_files(
     layout: NodeLayout,
     ranks: RanksOverMessages,
 ) -> None:
-    """Write lost files into ``folder`` on one node; all ranks that read files call it.
+    """Rebuild lost files in ``folder`` on one node. Every rank that reads files must call it.
 
     Raises:
-        CheckpointError: they cannot be written, or do not match their checksums.
+        CheckpointError: They cannot be written, or do not match their checksums.
     """
     waves = [[rebuild] for rebuild in lost.rebuilds]
     with rebuilt_bytes(waves, layout.node_files(files, folder), ranks) as stream:
@@ -370,7 +373,7 @@ def rebuild_files(
 
 
 class FileAvailability:
-    """Which ranks can read which files of a checkpoint; the same on all ranks."""
+    """Tracks which ranks can read each file of a checkpoint. It is equal on all ranks."""
 
     def __init__(
         self, files: Sequence[FileRecord], layout: NodeLayout, readers: Mapping[str, Sequence[int]]
@@ -386,24 +389,26 @@ class FileAvailability:
         return self._reader(self._own[node])
 
     def add(self, lost: LostFiles) -> None:
-        """Note that these files are rebuilt."""
+        """Record that files have been rebuilt."""
         for file in lost.files:
             self._readers.setdefault(file.name, []).append(lost.rank)
 
     def next_lost(self, writers: Sequence[int], *, parity: bool) -> LostFiles | None:
-        """Return the lost files of one node; None: no file is lost.
+        """Return the lost files of one node, or None if no file is lost.
 
         Args:
-            writers: by node, the rank that writes its files again.
-            parity: look for parity files, not for the nodes' own files.
+            writers: For each node, the rank that rewrites its files.
+            parity: Look for parity files instead of shards.
 
         Raises:
-            CheckpointError: more is lost than can be rebuilt.
+            CheckpointError: Too many files are lost to be rebuilt.
         """
         for node, files in enumerate(self._parity if parity else self._own):
             if self._reader(files) is None:
                 if node not in self._sets:
-                    raise CheckpointError(f"{files[0].name} is lost, and there was no redundancy")
+                    raise CheckpointError(
+                        f"{files[0].name} is lost, and the checkpoint has no redundancy"
+                    )
                 node_set = self._sets[node]
                 data, size = node_set.code.data, len(node_set.nodes)
                 numbers = range(data, size) if parity else range(data)
@@ -420,8 +425,8 @@ class FileAvailability:
                 sources.append((reader, other))
         if len(sources) < node_set.code.data:
             raise CheckpointError(
-                f"{self._own[block.node][0].name} is lost with more than {node_set.lost} of the "
-                f"{len(node_set.nodes)} nodes that repair each other"
+                f"{self._own[block.node][0].name} cannot be rebuilt: more than {node_set.lost} of "
+                f"the {len(node_set.nodes)} nodes in its redundancy set are lost"
             )
         return BlockRebuild(block, rank, node_set, sources[: node_set.code.data])
 
@@ -436,15 +441,15 @@ def rebuilt_bytes(
     node_files: Mapping[int, NodeFiles],
     ranks: RanksOverMessages,
 ) -> Iterator["ByteStream"]:
-    """Yield the blocks that this rank computes in all ``waves``, one after the other.
+    """Yield a stream of the blocks that this rank computes in all ``waves``.
 
     Args:
-        waves: what is rebuilt at the same time; see `rebuild_blocks`.
-        node_files: the files that this rank reads, by node.
-        ranks: those of the job.
+        waves: Groups of blocks that are rebuilt concurrently; see `rebuild_blocks`.
+        node_files: The files that this rank reads, by node.
+        ranks: The ranks of the job.
 
     Raises:
-        CheckpointError: at the end: a file of this rank could not be read.
+        CheckpointError: On exit, if this rank could not read a file.
     """
     pieces = chain.from_iterable(rebuild_blocks(wave, node_files, ranks) for wave in waves)
     try:
@@ -491,7 +496,7 @@ def rebuild_blocks(
         _PieceExchange(rebuilds, begin, begin + step, node_files, ranks)
         for begin in range(0, max(rebuild.node_set.length for rebuild in rebuilds), step)
     )
-    # The next messages are under way while the last ones are worked on.
+    # Overlap the next exchange with the computation on this one.
     for exchange, _ in pairwise(chain(exchanges, [None])):
         assert exchange is not None
         yield from exchange.finish()
@@ -534,7 +539,7 @@ class _PieceExchange:
                     self._pieces.append(piece)
 
     def finish(self) -> Iterator[memoryview]:
-        """Wait for the messages, and yield the piece that this rank computes, if it does."""
+        """Wait for the messages, and yield this rank's computed piece, if any."""
         for work in self._pending:
             wait_polling(work)
         if self._own is not None:

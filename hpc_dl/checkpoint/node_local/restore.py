@@ -30,19 +30,19 @@ from hpc_dl.errors import CheckpointError, MissingComponentError
 log = logging.getLogger("hpc_dl.checkpoint")
 #: Bytes of a tensor that are sent at a time.
 PIECE = 64 << 20
-#: States are sent as rows of so many bytes: MPI can count more rows than bytes.
+#: States are sent in rows of this many bytes, so that MPI's 32-bit counts do not overflow.
 ROW = 4096
 
 
 class NodeCheckpoint(NamedTuple):
-    """A checkpoint whose manifest some node has.
+    """A checkpoint whose manifest is stored on some node.
 
     Attributes:
-        attempt: the number of the save.
-        step: training steps that were complete.
-        manifest: the checksum of the manifest, which tells saves of the same number apart.
-        rank: one that has the manifest.
-        diverged: whether its parameters are not finite.
+        attempt: The sequence number of the save.
+        step: The number of completed training steps.
+        manifest: The manifest's checksum, which distinguishes saves with the same number.
+        rank: A rank that can read the manifest.
+        diverged: Whether its parameters are not finite.
     """
 
     attempt: int
@@ -125,7 +125,10 @@ def _complete(
             if reader == ranks.rank:
                 written = write_durably(target / own.name, pieces_of(folder / own.name))
                 if written != own[1:]:
-                    raise CheckpointError(f"{folder / own.name} has changed: the disk fails")
+                    raise CheckpointError(
+                        f"{folder / own.name} changed after it was verified; the disk may be "
+                        "failing"
+                    )
 
     def commit(_: object) -> None:
         shared.commit(target, manifest)
@@ -175,7 +178,7 @@ def _rebuild_lost(
     level: Level,
     ranks: Ranks,
 ) -> None:
-    """Rebuild lost files on the nodes where the ranks that wrote them run now."""
+    """Rebuild lost files on the nodes that now host the ranks that wrote them."""
     writers = [level.nodes.members(own[0] % ranks.size)[0] for own in layout.ranks]
     leads = level.nodes.leads(ranks.rank)
 
@@ -185,7 +188,7 @@ def _rebuild_lost(
             check_installed(layout.lost, ranks)
             assert isinstance(ranks, RanksOverMessages)
             if ranks.rank == 0:
-                log.warning("%s: %s from what other nodes have", folder.name, what)
+                log.warning("%s: %s from the other nodes' data", folder.name, what)
             # Create the directory first: a rank that failed to do so would keep the others waiting.
             ranks.run_on_all_ranks(what, partial(make_folder_for, lost))
             ranks.run_on_all_ranks(what, partial(rebuild, lost, ranks))
@@ -211,11 +214,13 @@ def _rebuild_lost(
         ranks.run_on_all_ranks(f"completing {folder.name} on the nodes", commit)
     except (CheckpointError, MissingComponentError) as error:  # the state itself is complete
         if ranks.rank == 0:
-            log.warning("%s. Until the next save a lost node may not be repaired", error)
+            log.warning(
+                "%s. Until the next save, a failed node's files may be unrecoverable", error
+            )
 
 
 def _readers(layout: NodeLayout, available: FileAvailability, level: Level) -> list[int]:
-    """Return which rank reads each file: if it can, the one with the same number."""
+    """Return the rank that reads each shard, preferring the rank that saved it."""
     readers = {}
     for node, own in enumerate(layout.ranks):
         leader = available.reader(node)

@@ -4,7 +4,7 @@
 |---|---|---|
 | torch module | parameters, persistent buffers | |
 | torch optimizer | its state and options | residuals of compression |
-| torch learning-rate schedule | its numbers, no functions | |
+| torch LR scheduler | its values, but not its functions | |
 | Keras model | variables, also of its optimizers; vocabularies | seeds of layers such as Dropout |
 | Keras optimizer | slots, steps, learning rate | residuals of compression |
 | ``random.Random``, generators of NumPy, torch, TensorFlow, Keras | | their state |
@@ -25,15 +25,15 @@ __all__ = ["Part", "PerRank", "generators", "part_of"]
 def part_of(name: str, thing: object) -> Part:
     """Return the part that saves and loads an object.
 
-    Pass objects that belong together as one dict: an optimizer of Keras then finds the variables
-    of its model, and all are loaded in an order that works.
+    Pass objects that belong together as one dict: a Keras optimizer then finds its model's
+    variables, and the objects are loaded in dependency order.
 
     Args:
-        name: what errors call the object.
-        thing: a ``Part``, or one of the objects in the table above.
+        name: The object's name in error messages.
+        thing: A ``Part``, or one of the objects in the table above.
 
     Raises:
-        CheckpointError: any other object.
+        CheckpointError: The object is of an unsupported type.
 
     >>> import random
     >>> dice = random.Random(1)
@@ -50,7 +50,7 @@ def part_of(name: str, thing: object) -> Part:
     if isinstance(thing, list | tuple):
         return _combined(name, {str(number): entry for number, entry in enumerate(thing)})
     found: Part | None = None
-    if "keras" in sys.modules:  # First: its layers may be modules of torch too.
+    if "keras" in sys.modules:  # Keras comes first, because its layers may also be torch modules.
         from hpc_dl.checkpoint.parts import on_keras
 
         found = on_keras.part_of(name, thing)
@@ -66,9 +66,9 @@ def part_of(name: str, thing: object) -> Part:
     if hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict"):
         return StateDictPart(name, thing)
     raise CheckpointError(
-        f"{name}={thing!r} of type {type(thing).__name__} cannot be saved; give a module, "
-        "optimizer or schedule of torch, a model or optimizer of Keras 3, a generator of random "
-        "numbers, an object with state_dict() and load_state_dict(), or a dict or list of these"
+        f"{name}={thing!r} of type {type(thing).__name__} cannot be saved; pass a torch module, "
+        "optimizer or LR scheduler, a Keras 3 model or optimizer, a random number generator, an "
+        "object with state_dict() and load_state_dict(), or a dict or list of these"
     )
 
 
@@ -87,7 +87,7 @@ def _combined(name: str, things: Mapping[str, object]) -> Part:
 
 
 def generators() -> Part:
-    """Return the generators of Python, NumPy, torch, accelerators, TensorFlow and Keras.
+    """Return the part for the global RNGs of Python, NumPy, the frameworks and the accelerators.
 
     Each rank resumes its own. For another world size, see `generators.state_for_rank`.
     """

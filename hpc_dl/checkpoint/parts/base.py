@@ -15,7 +15,7 @@ LOAD_FIRST, LOAD_NEXT, LOAD_LAST = range(3)
 
 @runtime_checkable
 class PerRank(Protocol):
-    """An object with a state of its own on each rank, such as a compressor's residuals."""
+    """An object with per-rank state, such as a compressor's residuals."""
 
     def rank_state(self) -> Any:
         """Return the state that is specific to this rank, or None if there is none."""
@@ -77,8 +77,7 @@ class LibraryPart:
             self.thing.load_rank_states(entries_of_all(states), rank, size)
         elif entries_of_all(states) and rank == 0:
             log.warning(
-                "%s: the checkpoint has what each rank kept for itself; this %s keeps nothing, so "
-                "that is dropped",
+                "%s: the checkpoint has per-rank state, which is dropped because this %s has none",
                 self.name,
                 type(self.thing).__name__,
             )
@@ -99,15 +98,15 @@ class StateDictPart(LibraryPart):
         """Pass the state to ``load_state_dict``, which may keep it.
 
         Raises:
-            CheckpointError: the object refuses it.
+            CheckpointError: The object refuses it.
         """
         try:
             self.thing.load_state_dict(state)
         except (KeyError, RuntimeError, TypeError, ValueError) as error:
             raise CheckpointError(
-                f"{self.name}: {type(self.thing).__name__}.load_state_dict() refused the state of "
-                f"the checkpoint ({type(error).__name__}: {error}); make the object as the run did "
-                "that saved it"
+                f"{self.name}: {type(self.thing).__name__}.load_state_dict() rejected the "
+                f"checkpoint's state ({type(error).__name__}: {error}); create the object as in "
+                "the run that saved it"
             ) from error
 
 
@@ -132,7 +131,7 @@ class NamedParts:
         """Load each part.
 
         Raises:
-            CheckpointError: the checkpoint has other parts, or one of them does not fit.
+            CheckpointError: The checkpoint has different parts, or one of them does not match.
         """
         check_names(self.name or "the checkpoint", state, self.parts)
         for key, part in self._in_load_order():
@@ -206,24 +205,25 @@ def entries_of_all(states: Sequence[Any], key: str | None = None) -> list[Any]:
 
 
 def check_names(name: str, saved: Iterable[str], own: Iterable[str]) -> None:
-    """Check that a saved state has the entries of an object.
+    """Check that a saved state has exactly the entries that an object expects.
 
     Raises:
-        CheckpointError: names the first one that is missing or unexpected.
+        CheckpointError: An entry is missing or unexpected.
     """
     saved, own = list(saved), list(own)
     known, wanted = set(saved), set(own)
     missing = next((key for key in own if key not in known), None)
     if missing is not None:
         raise CheckpointError(
-            f"{name} has no {missing!r}, but {_shortened(saved)}; make the same objects as the run "
-            "that saved it, or start a new run in another directory"
+            f"{name} has no {missing!r} (it has {_shortened(saved)}); create the same objects as "
+            "in the run that saved it, or start a new run in another directory"
         )
     unexpected = next((key for key in saved if key not in wanted), None)
     if unexpected is not None:
         raise CheckpointError(
-            f"{name} has {unexpected!r}, which is none of those here: {_shortened(own)}; make the "
-            "same objects as the run that saved it, or start a new run in another directory"
+            f"{name} has an unexpected entry {unexpected!r} (expected {_shortened(own)}); create "
+            "the same objects as in the run that saved it, or start a new run in another "
+            "directory"
         )
 
 
@@ -233,17 +233,17 @@ def _shortened(names: Sequence[str]) -> str:
 
 
 def check_types(name: str, saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
-    """Check that saved tensors have the types and shapes of an object's own.
+    """Check that saved tensors have the same dtypes and shapes as an object's tensors.
 
     Raises:
-        CheckpointError: names the first one that has not.
+        CheckpointError: A dtype or shape differs.
     """
     for key, value in own.items():
         here, there = type_and_shape(value), type_and_shape(saved[key])
         if here and there and here != there:
             raise CheckpointError(
-                f"{name}: {key!r} is {there} in the checkpoint and {here} here; make the same "
-                "model as the run that saved it, or start a new run in another directory"
+                f"{name}: {key!r} is {there} in the checkpoint and {here} here; create the same "
+                "model as in the run that saved it, or start a new run in another directory"
             )
 
 

@@ -31,16 +31,16 @@ class SavableGenerator(Protocol):
         """Set the state in place."""
 
     def seeded(self, seed: int) -> Any:
-        """Return the state of a generator that begins with a seed below 2**63."""
+        """Return the initial state for a seed below 2**63."""
 
 
 class ProcessGenerators:
-    """All generators of this process by name; each rank has its own."""
+    """The part for this process's global RNGs, which are per-rank state."""
 
     load_order = LOAD_LAST
 
     def state(self) -> None:
-        """Return nothing: ranks have no generator in common."""
+        """Return None: RNGs have no replicated state."""
 
     def load(self, state: Any) -> None:
         """Do nothing."""
@@ -65,7 +65,7 @@ class ProcessGenerators:
 
 
 class GeneratorPart:
-    """A single generator; each rank has its own."""
+    """The part for a single RNG, which is per-rank state."""
 
     load_order = LOAD_LAST
 
@@ -73,7 +73,7 @@ class GeneratorPart:
         self._generator = generator
 
     def state(self) -> None:
-        """Return nothing: ranks have no generator in common."""
+        """Return None: RNGs have no replicated state."""
 
     def load(self, state: Any) -> None:
         """Do nothing."""
@@ -118,7 +118,7 @@ def _fingerprint(state: Any) -> str:
 
 
 def savable_generator(thing: object) -> SavableGenerator | None:
-    """Return the adapter of a generator, None for any other object."""
+    """Return the adapter for an RNG, or None for any other object."""
     torch, tf, keras = (sys.modules.get(name) for name in ("torch", "tensorflow", "keras"))
     if isinstance(thing, random.Random):
         return PythonGenerator(thing)
@@ -136,7 +136,7 @@ def savable_generator(thing: object) -> SavableGenerator | None:
 
 
 class _Adapter:
-    """Holds the generator of a library."""
+    """The base class of the RNG adapters."""
 
     def __init__(self, generator: Any):
         self.generator = generator
@@ -146,7 +146,7 @@ class PythonGenerator(_Adapter):
     """Adapter for ``random`` and ``random.Random``."""
 
     def read(self) -> Any:
-        """Return version, words and the second of a pair of normal numbers."""
+        """Return the version, the Mersenne Twister state and the cached Gaussian."""
         return self._packed(self.generator.getstate())
 
     def write(self, state: Any) -> None:
@@ -166,17 +166,17 @@ class NumpyGenerator(_Adapter):
     """Adapter for ``numpy.random.Generator``."""
 
     def read(self) -> Any:
-        """Return the state of the bit generator, and the seeds from which it spawns others."""
+        """Return the bit generator's state and its seed sequence."""
         return self._with_seeds(self.generator.bit_generator)
 
     def write(self, state: Any) -> None:
         bits, seeds = self.generator.bit_generator, state.get("seeds")
-        if seeds is None:  # as in checkpoints of 0.1, or its seeds are not NumPy's
+        if seeds is None:  # A checkpoint of version 0.1, or a custom seed sequence.
             bits.state = state
             return
         try:  # no attribute sets the seeds; unpickling calls this
             bits.__setstate__((state, np.random.SeedSequence(**seeds)))
-        except (TypeError, ValueError):  # NumPy 1 keeps its own seeds: at least repeat no child
+        except (TypeError, ValueError):  # NumPy 1 keeps its seeds; avoid repeated children.
             bits.state = state
             bits.seed_seq.spawn(
                 max(0, seeds["n_children_spawned"] - bits.seed_seq.n_children_spawned)
@@ -197,7 +197,7 @@ class NumpyRandomState(_Adapter):
     """Adapter for ``numpy.random`` and ``numpy.random.RandomState``."""
 
     def read(self) -> Any:
-        """Return the state of the bit generator, and the second of a pair of normal numbers."""
+        """Return the bit generator's state and the cached Gaussian."""
         return self.generator.get_state(legacy=False)
 
     def write(self, state: Any) -> None:
@@ -248,7 +248,7 @@ class TensorFlowGenerator(_Adapter):
         return self.generator.state.numpy()
 
     def write(self, state: Any) -> None:
-        """Continue from a state, also in functions that were traced with this generator."""
+        """Set the state in place, so that functions traced with this generator see it too."""
         self.generator.reset(state)
 
     def seeded(self, seed: int) -> Any:
@@ -256,7 +256,7 @@ class TensorFlowGenerator(_Adapter):
 
 
 class KerasSeedGenerator(_Adapter):
-    """The variable in which a ``keras.random.SeedGenerator`` holds its seed and count of uses."""
+    """Adapter for the state variable of a ``keras.random.SeedGenerator``: a seed and a counter."""
 
     def read(self) -> Any:
         return np.array(host_array(self.generator))
@@ -270,10 +270,10 @@ class KerasSeedGenerator(_Adapter):
 
 
 def _process_generators() -> dict[str, SavableGenerator]:
-    """Return the generators of the libraries that are loaded.
+    """Return the global RNGs of the libraries that are imported.
 
-    A generator that a framework creates at its first use is not created here: that would draw from
-    another generator, or take the memory of an accelerator.
+    RNGs that a framework creates lazily are not created here, because that would draw from another
+    RNG or allocate device memory.
     """
     found: dict[str, SavableGenerator] = {}
     if "tensorflow" in sys.modules:
@@ -313,12 +313,12 @@ class LazyGenerator:
     def __init__(
         self, find: Callable[[], Any], replace: Callable[[Any], None], make: Callable[[], Any]
     ):
-        """Prepare to save it.
+        """Wrap a lazily created generator.
 
         Args:
-            find: returns the generator; None before its first use.
-            replace: sets the generator, or None.
-            make: returns a new one.
+            find: Returns the generator, or None before its first use.
+            replace: Replaces the generator, or resets it with None.
+            make: Creates a new generator.
         """
         self._find, self._replace, self._make = find, replace, make
 
@@ -374,7 +374,7 @@ class TensorFlowSeed:
     """
 
     def read(self) -> dict[str, Any]:
-        """Return the seed, and the state of the generator of operations' seeds."""
+        """Return the global seed, and the state of the RNG that generates op-level seeds."""
         context = self._context()
         if context._seed is None:
             return {"seed": None}

@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 import keras
 import numpy as np
 
-#: Arrays by name; None: the layer has not learned anything yet.
+#: Arrays by name, or None if the layer has not been adapted yet.
 LayerState = dict[str, Any] | None
 
 
@@ -24,12 +24,12 @@ class StateAccess(NamedTuple):
 
 
 def read_layers(thing: Any) -> list[tuple[str, LayerState]]:
-    """Return (name, state) of the layers that may have such a state, in their order."""
+    """Return (name, state) for each layer that may keep state outside its variables, in order."""
     return [(layer.name, kind.read(layer)) for layer, kind in _stateful_layers(thing)]
 
 
 def write_layers(thing: Any, saved: Sequence[tuple[str, LayerState]]) -> None:
-    """Load what ``read_layers`` returned for an equal model, and call ``refresh_layers``."""
+    """Load the result of `read_layers` into an identical model, then call `refresh_layers`."""
     for (layer, kind), (_, state) in zip(_stateful_layers(thing), saved, strict=True):
         if state is not None or kind.write is _set_own_state:
             kind.write(layer, state or {})
@@ -37,9 +37,9 @@ def write_layers(thing: Any, saved: Sequence[tuple[str, LayerState]]) -> None:
 
 
 def refresh_layers(thing: Any) -> None:
-    """Let layers read their variables again after these were assigned.
+    """Make layers reread their variables after an assignment.
 
-    Functions that Keras has compiled hold the old values, so they are compiled again.
+    Compiled functions have captured the old values, so they are recompiled.
     """
     layers = thing._flatten_layers()
     readers = [layer for layer in layers if hasattr(layer, "finalize_state") and layer.weights]
@@ -115,7 +115,7 @@ def _set_boundaries(layer: Any, state: Mapping[str, Any]) -> None:
 
 
 def _moments(layer: Any) -> LayerState:
-    """Return mean and variance that were passed to the layer, perhaps from one rank's data."""
+    """Return the mean and variance that were passed to the layer, which may be one rank's."""
     given = {"mean": layer.input_mean, "variance": layer.input_variance}
     return {name: np.array(keras.ops.convert_to_numpy(value)) for name, value in given.items()}
 
@@ -127,7 +127,7 @@ def _set_moments(layer: Any, state: Mapping[str, Any]) -> None:
 
 
 def _buffers(layer: Any) -> LayerState:
-    """Return what a torch module saves besides its parameters, such as means of BatchNorm."""
+    """Return a torch module's state other than its parameters, such as BatchNorm statistics."""
     parameters = dict(layer.module.named_parameters(remove_duplicate=False))
     state = layer.module.state_dict()
     return {name: value for name, value in state.items() if name not in parameters}
@@ -144,13 +144,13 @@ def _has_own_loading(layer: Any) -> bool:
 
 
 def _own_state(layer: Any) -> LayerState:
-    """Return what a layer saves besides its variables, which are saved in any case."""
+    """Return the state that a layer saves in addition to its variables."""
     store = _store(layer)
     return {name: value for name, value in store.items() if not isinstance(value, keras.Variable)}
 
 
 def _set_own_state(layer: Any, state: Mapping[str, Any]) -> None:
-    """Let the layer load ``state``, and its present values for all else, such as variables."""
+    """Load ``state`` into a layer, keeping the current values of its variables."""
     layer.load_own_variables({**_store(layer), **state})
 
 

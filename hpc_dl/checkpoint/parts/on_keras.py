@@ -1,6 +1,6 @@
 """Checkpointing of Keras 3 models and optimizers, on any backend.
 
-An optimizer is that of ``compile``, another one in an attribute of a model, or tracked by itself.
+An optimizer may be passed to ``compile``, stored in a model attribute, or tracked separately.
 """
 
 import re
@@ -33,10 +33,10 @@ PART = "part"
 
 
 def part_of(name: str, thing: object) -> Part | None:
-    """Return the part of an object of Keras, None for any other.
+    """Return the part for a Keras object, or None for any other object.
 
     Raises:
-        CheckpointError: Keras divides its variables among the ranks, and not on torch.
+        CheckpointError: The variables are sharded on a backend other than torch.
     """
     if isinstance(thing, keras.layers.Layer | keras.optimizers.Optimizer):
         check_distribution(name)
@@ -48,10 +48,10 @@ def part_of(name: str, thing: object) -> Part | None:
 
 
 def link_parts(parts: Sequence[Part]) -> None:
-    """Let parts that are saved together know each other.
+    """Link the models and optimizers that are saved together.
 
-    An optimizer needs the variables of its model. The model's part leaves out an optimizer that has
-    a part of its own.
+    An optimizer needs its model's variables, and a model omits optimizers that are tracked
+    separately.
     """
     models = [part for part in parts if isinstance(part, Model)]
     optimizers = [part for part in parts if isinstance(part, Optimizer)]
@@ -87,10 +87,10 @@ class ShardedOptimizer(Protocol):
 
 
 class Optimizer(LibraryPart):
-    """The slots, the steps and the learning rate of an optimizer."""
+    """The part for a Keras optimizer: its slots, step count and learning rate."""
 
     reads_parts = True
-    #: Models that are saved beside it.
+    #: The models that are tracked together with it.
     models: Sequence[Any] = ()
 
     def state(self) -> dict[str, Any]:
@@ -117,17 +117,17 @@ class Optimizer(LibraryPart):
         return by_path([slot for slot in self.thing.sharded_variables() if slot.is_everywhere])
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Assign to the variables; an optimizer without slots is built first.
+        """Assign the saved variables, building the optimizer first if necessary.
 
         Raises:
-            CheckpointError: the state is that of another optimizer, or of other variables.
+            CheckpointError: The state belongs to a different optimizer or model.
         """
         self._build()
         if not self.thing.built and len(state) > len(self.thing.variables):
             raise CheckpointError(
-                f"{self.name}: this {type(self.thing).__name__} knows no variables yet, so it has "
-                "no place for the state of the checkpoint; call "
-                "optimizer.build(model.trainable_variables) first"
+                f"{self.name}: this {type(self.thing).__name__} is not built yet, so it cannot "
+                "load the checkpoint's state; call optimizer.build(model.trainable_variables) "
+                "first"
             )
         if ON_ALL_RANKS in state:
             assign(self.name, restored(state[ON_ALL_RANKS]), self._on_all_ranks())
@@ -135,9 +135,8 @@ class Optimizer(LibraryPart):
         lacking = [path for path, value in state.items() if isinstance(value, dict) and not value]
         if lacking:
             raise CheckpointError(
-                f"{self.name}: this is what one rank had of an optimizer that the ranks had "
-                f"divided, without {lacking[0]!r}; load the states of all, as "
-                "Checkpointer.restore() does"
+                f"{self.name}: this is only one rank's state of a sharded optimizer, and it lacks "
+                f"{lacking[0]!r}; load the states of all ranks with Checkpointer.restore()"
             )
         saved = {k: v[PART] if isinstance(v, dict) else v for k, v in state.items()}
         if isinstance(self.thing, ShardedOptimizer):
@@ -183,10 +182,10 @@ class ModelOptimizer(LibraryPart):
         return {**self.state(), "variables": variables}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Assign to the variables; an optimizer that does not know what it trains is built first.
+        """Assign the saved variables, building the optimizer first if necessary.
 
         Raises:
-            CheckpointError: the state is that of another optimizer, or it trains other variables.
+            CheckpointError: The state belongs to a different optimizer or set of variables.
         """
         if state["trains"]:
             build_optimizer(self.thing, self._model, state["trains"])
@@ -198,7 +197,7 @@ class ModelOptimizer(LibraryPart):
 
 
 class Model(LibraryPart):
-    """A model or a layer, and the optimizers that train it."""
+    """The part for a Keras model or layer, including the optimizers that train it."""
 
     load_order = LOAD_FIRST
     reads_parts = True
@@ -236,10 +235,10 @@ class Model(LibraryPart):
         return [thing for part in parts for thing in part.replicated()]
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Assign to the variables; a model that is not built yet is built first.
+        """Assign the saved variables, building the model first if necessary.
 
         Raises:
-            CheckpointError: the state is that of another model.
+            CheckpointError: The state belongs to a different model.
         """
         in_parts = ("variables", "optimizer", "optimizers")
         state = {key: value if key in in_parts else restored(value) for key, value in state.items()}
@@ -250,9 +249,9 @@ class Model(LibraryPart):
         saved = state.get("learned", [(name, None) for name, _ in layers])
         if len(saved) != len(layers):
             raise CheckpointError(
-                f"{self.name}: the checkpoint has {len(saved)} layers that learn without "
-                f"variables, such as StringLookup, this model {len(layers)}; make the same model "
-                "as the run that saved it, or start a new run in another directory"
+                f"{self.name}: the checkpoint has {len(saved)} layers with state outside their "
+                f"variables, such as StringLookup, but this model has {len(layers)}; create the "
+                "same model as in the run that saved it, or start a new run in another directory"
             )
         write_layers(self.thing, saved)
         optimizer = self._optimizer()
@@ -293,7 +292,7 @@ class Model(LibraryPart):
         return {key: kept for key, kept in state.items() if kept is not None} or None
 
     def load_rank_states(self, states: Sequence[Any], rank: int, size: int) -> None:
-        """Load the seeds; ranks that are new get seeds of their own."""
+        """Load the seeds and the optimizers' per-rank states; additional ranks get fresh seeds."""
         seeds = entries_of_all(states, "seeds")
         for number, generator in enumerate(self._seeds() if seeds else ()):
             generator.write(state_for_rank([state[number] for state in seeds], rank, generator))
@@ -346,9 +345,9 @@ def _plain(config: Any) -> Any:
 
 
 def trained_variables(optimizer: Any, model: Any) -> list[int] | None:
-    """Return the numbers of a model's variables that an optimizer was built for.
+    """Return the indices of the model's variables that an optimizer was built for.
 
-    None: it also trains variables that are not the model's.
+    Returns None if the optimizer also trains variables outside the model.
     """
     places = {id(v): place for place, v in enumerate(model.variables)}
     trained = optimizer._trainable_variables if optimizer.built else ()
@@ -357,7 +356,7 @@ def trained_variables(optimizer: Any, model: Any) -> list[int] | None:
 
 
 def build_optimizer(optimizer: Any, model: Any, numbers: Sequence[int]) -> None:
-    """Build an optimizer for what ``trained_variables`` returned, unless it is built."""
+    """Build an optimizer for the indices from `trained_variables`, unless it is already built."""
     if not optimizer.built:
         variables = model.variables
         optimizer.build([variables[number] for number in numbers])
@@ -407,13 +406,13 @@ def by_path(variables: Sequence[Any]) -> dict[str, Any]:
 
 
 def assign(name: str, saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
-    """Assign the saved values to variables.
+    """Assign saved values to variables, by path or, if the paths differ, by position.
 
-    Keras numbers the names of layers throughout a process (``dense_4``), and a model that was
-    loaded from a file has other paths. So where the paths differ, the order decides.
+    Paths may differ because Keras numbers layers per process (``dense_4``), and renames them when a
+    model is loaded from a file.
 
     Raises:
-        CheckpointError: names the first variable that does not fit.
+        CheckpointError: A variable does not match.
     """
     pairs = list(zip(saved, own, strict=False))
     if set(saved) == set(own):
@@ -423,22 +422,22 @@ def assign(name: str, saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
         if _variable_role(there) != _variable_role(here) or (new and old != new):
             raise CheckpointError(
                 f"{name}: the checkpoint has {there!r}, {old}, where this object has {here!r}, "
-                f"{new}; make the same model and optimizer as the run that saved it, or begin a "
-                "new run in another directory"
+                f"{new}; create the same model and optimizer as in the run that saved it, or "
+                "start a new run in another directory"
             )
     if len(saved) != len(own):
         more, what = (saved, "here") if len(saved) > len(own) else (own, "in the checkpoint")
         raise CheckpointError(
-            f"{name}: the checkpoint has {len(saved)} variables, this object {len(own)}; "
-            f"{list(more)[len(pairs)]!r} is missing {what}. Make the same model and optimizer as "
-            "the run that saved it, or start a new run in another directory"
+            f"{name}: the checkpoint has {len(saved)} variables, but this object has {len(own)}; "
+            f"{list(more)[len(pairs)]!r} is missing {what}. Create the same model and optimizer "
+            "as in the run that saved it, or start a new run in another directory"
         )
     for there, here in pairs:
         set_variable(own[here], saved[there])
 
 
 def _variable_role(path: str) -> str:
-    """Return what a variable is to its layer: ``kernel`` of ``net/dense_4/kernel``."""
+    """Return a variable's role in its layer, such as ``kernel`` for ``net/dense_4/kernel``."""
     return re.split(r"[/_]", re.sub(r"[_#]\d+", "", path))[-1]
 
 
@@ -451,17 +450,17 @@ def is_model_parallel() -> bool:
 
 
 def check_distribution(name: str) -> None:
-    """Check that the variables of an object can be saved.
+    """Check that an object's variables can be saved.
 
     Raises:
-        CheckpointError: Keras divides them among the ranks, on another backend than torch.
+        CheckpointError: The variables are sharded on a backend other than torch.
     """
     backend = keras.config.backend()
     if backend != "torch" and is_model_parallel() and is_initialized() and current().comm.size > 1:
         raise CheckpointError(
-            f"{name}: keras.distribution.ModelParallel divides the variables among the ranks, and "
-            f"a Checkpointer can read and write their parts on torch only, not on {backend}; set "
-            "KERAS_BACKEND=torch, or leave out ModelParallel"
+            f"{name}: keras.distribution.ModelParallel shards the variables, and a Checkpointer "
+            f"supports sharded variables only on the torch backend, not on {backend}; set "
+            "KERAS_BACKEND=torch, or do not use ModelParallel"
         )
 
 
@@ -483,7 +482,7 @@ def set_variable(variable: Any, saved: Any) -> None:
 
         read_into(variable.value, saved)
     elif isinstance(variable, keras.Variable) and isinstance(saved, StoredTensor):
-        variable.assign(saved.read())  # as an array: what torch has saved needs no torch
+        variable.assign(saved.read())  # Read as an array, which does not need torch.
     else:
         variable.assign(saved)
 

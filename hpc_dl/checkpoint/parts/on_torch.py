@@ -47,10 +47,10 @@ Names = Sequence[Sequence[str]]
 
 
 def part_of(name: str, thing: object) -> Part | None:
-    """Return the part of an object of PyTorch, None for any other."""
+    """Return the part for a PyTorch object, or None for any other object."""
     if isinstance(thing, torch.nn.Module):
         return Module(name, thing)
-    if isinstance(getattr(thing, "module", None), torch.nn.Module):  # as of hpc_dl's Pipeline
+    if isinstance(getattr(thing, "module", None), torch.nn.Module):  # such as a Pipeline
         return Module(name, thing.module)  # type: ignore[attr-defined]
     distributed = sys.modules.get("torch.distributed.optim")
     if isinstance(thing, getattr(distributed, "ZeroRedundancyOptimizer", ())):
@@ -63,7 +63,7 @@ def part_of(name: str, thing: object) -> Part | None:
 
 
 def link_parts(parts: Iterable[Part]) -> None:
-    """Let optimizers know the models that are saved beside them, for the names of parameters."""
+    """Link optimizers to the models that are saved with them, which provide the parameter names."""
     parts = list(parts)
     models = [part for part in parts if isinstance(part, Module)]
     for part in parts:
@@ -78,7 +78,7 @@ class Module(LibraryPart):
     reads_parts = True
 
     def state(self) -> dict[str, Any]:
-        """Return the tensors by name; tied ones under each of their names."""
+        """Return the tensors by name; tied tensors appear under each of their names."""
         return dict(as_shards(self.name, dict(self._plain().state_dict())))
 
     def named_parameters(self) -> Iterator[tuple[str, torch.nn.Parameter]]:
@@ -90,10 +90,10 @@ class Module(LibraryPart):
         return self._plain().state_dict().keys()
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Copy into the module's own tensors.
+        """Copy the saved tensors into the module in place.
 
         Raises:
-            CheckpointError: the state is that of another model.
+            CheckpointError: The state belongs to a different model.
         """
         module, state = self._plain(), rebuild_wrappers(self.name, dict(state))
         own = module.state_dict()
@@ -107,7 +107,7 @@ class Module(LibraryPart):
                 loaded[key] = value
         whole = {key: value for key, value in state.items() if key not in loaded}
         loaded.update(restored(whole))
-        # Modules find there which of their versions wrote the state.
+        # `load_state_dict` reads the modules' versions from this attribute.
         loaded._metadata = own._metadata  # type: ignore[attr-defined]
         module.load_state_dict(loaded)
 
@@ -136,16 +136,16 @@ class ShardedOptimizer(Protocol):
 
 
 class Optimizer(LibraryPart):
-    """The state of an optimizer for each parameter, and the options of its groups."""
+    """The part for a torch optimizer: its per-parameter state and its group options."""
 
     reads_parts = True
-    #: Models that are saved beside it.
+    #: The models that are tracked together with it.
     models: Sequence[Module] = ()
 
     def state(self) -> dict[str, Any]:
-        """Return ``state_dict()``, and the shapes and names of the parameters.
+        """Return ``state_dict()``, plus the parameters' shapes and names.
 
-        Where other ranks have other layers, the entries have names instead of numbers.
+        In a pipeline, the entries are keyed by name instead of by index.
         """
         sharded = isinstance(self.thing, ShardedOptimizer)
         found = self.thing.sharded_state() if sharded else self.thing.state_dict()
@@ -167,10 +167,10 @@ class Optimizer(LibraryPart):
         return {**state, "state": None} if self.replicated() else state
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Load an optimizer, whether it has made steps or not.
+        """Load the optimizer state, whether or not the optimizer has taken a step.
 
         Raises:
-            CheckpointError: the state is for other parameters.
+            CheckpointError: The state belongs to different parameters.
         """
         if BY_NAME in state or self._has_some_layers():
             state = by_number(self.name, state, self._names())
@@ -219,9 +219,9 @@ class Optimizer(LibraryPart):
                         yield from matching_boxes(box.tensor, shard) if is_sharded else [box]
 
     def constant_tensors(self) -> Iterator[torch.Tensor]:
-        """Yield trained parameters and their state, if this optimizer is one of all ranks.
+        """Yield the trained parameters and their state, if the optimizer is distributed.
 
-        Others may change in the next forward pass, such as the second encoder of MoCo.
+        Other tensors may change in the next forward pass, as MoCo's momentum encoder does.
         """
         is_distributed = isinstance(self.thing, PerRank)
         for group in self.thing.param_groups if is_distributed else ():
@@ -277,16 +277,16 @@ class Optimizer(LibraryPart):
         if [len(group) for group in saved] != [len(group) for group in own]:
             raise CheckpointError(
                 f"{self.name}: the checkpoint has groups of {[len(group) for group in saved]} "
-                f"parameters, this optimizer of {[len(group) for group in own]}; give it the same "
-                "parameters in the same groups as the run that saved it"
+                f"parameters, but this optimizer has {[len(group) for group in own]}; use the "
+                "same parameter groups as in the run that saved it"
             )
         for number, (there, here) in enumerate(zip(saved, own, strict=True)):
             for index, (old, new) in enumerate(zip(there, here, strict=True)):
                 if old != new:
                     raise CheckpointError(
-                        f"{self.name}: parameter {index} of group {number} has the shape {old} in "
-                        f"the checkpoint and {new} here; give the optimizer the same parameters in "
-                        "the same order as the run that saved it"
+                        f"{self.name}: parameter {index} of group {number} has shape {old} in the "
+                        f"checkpoint and {new} here; pass the parameters to the optimizer in the "
+                        "same order as in the run that saved it"
                     )
 
 
@@ -384,23 +384,23 @@ class Schedule(LibraryPart):
     """A learning-rate scheduler's plain values, without the functions and objects it refers to."""
 
     def state(self) -> dict[str, Any]:
-        """Return the numbers of ``state_dict()``, and the name of the schedule's class."""
+        """Return the plain values in ``state_dict()``, and the scheduler's class name."""
         return {
             "class": type(self.thing).__name__,
             "state": _without_objects(self.thing.state_dict()),
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Load the schedule; the learning rate itself comes with its optimizer.
+        """Load the scheduler state. The learning rate itself is restored with the optimizer.
 
         Raises:
-            CheckpointError: the state is that of another schedule.
+            CheckpointError: The state belongs to a different scheduler class.
         """
         kind = type(self.thing).__name__
         if state["class"] != kind:
             raise CheckpointError(
-                f"{self.name}: the checkpoint has the state of a {state['class']}, this is a "
-                f"{kind}; make the same schedule as the run that saved it"
+                f"{self.name}: the checkpoint has the state of a {state['class']}, but this is a "
+                f"{kind}; create the same scheduler as in the run that saved it"
             )
         self.thing.load_state_dict(_with_types_of(self.thing.state_dict(), state["state"]))
 
@@ -438,11 +438,11 @@ def _with_types_of(own: Any, saved: Any) -> Any:
 
 
 def by_name(state: Mapping[str, Any], names: Names) -> dict[str, Any]:
-    """Return the state of an optimizer by the names of its parameters.
+    """Key an optimizer state by parameter name.
 
     Args:
-        state: as ``state_dict`` returns it, with the ``shapes`` of the parameters by group.
-        names: those of the parameters, by group.
+        state: The result of ``state_dict``, plus the parameters' ``shapes`` by group.
+        names: The parameter names, by group.
     """
     entries: dict[str, Any] = {}
     groups = zip(state["param_groups"], names, state["shapes"], strict=True)
@@ -458,20 +458,20 @@ def by_name(state: Mapping[str, Any], names: Names) -> dict[str, Any]:
 
 
 def by_number(name: str, saved: Mapping[str, Any], names: Names | None) -> dict[str, Any]:
-    """Return a saved state as that of an optimizer with these parameters.
+    """Key a saved optimizer state by the indices of the given parameters.
 
     Args:
-        name: what errors call the optimizer.
-        saved: a state by names, or one by numbers that has names, too.
-        names: those of the optimizer's parameters, by group; None: they are not known.
+        name: The optimizer's name in error messages.
+        saved: A state keyed by name, or one keyed by index that also lists the names.
+        names: The optimizer's parameter names by group, or None if they are unknown.
 
     Raises:
-        CheckpointError: the state lacks a parameter, or has it in another group.
+        CheckpointError: A parameter is missing from the state, or is in another group.
     """
     if names is None:
         raise CheckpointError(
-            f"{name}: the checkpoint has its state by the names of parameters, as ranks had "
-            "different layers; track the model beside the optimizer, so that the names are known"
+            f"{name}: a pipeline's optimizer state is stored by parameter name; track the model "
+            "together with the optimizer, so that the names are known"
         )
     entries = saved[BY_NAME] if BY_NAME in saved else _named(name, saved)
     others = saved.get(GLOBAL) or saved.get("state") or {}
@@ -489,8 +489,7 @@ def by_number(name: str, saved: Mapping[str, Any], names: Names | None) -> dict[
                 there = "missing" if entry is None else f"in group {entry['group']}"
                 raise CheckpointError(
                     f"{name}: parameter {parameter!r} of group {group} is {there} in the "
-                    "checkpoint; give the optimizer the same parameters in the same groups as the "
-                    "run that saved it"
+                    "checkpoint; use the same parameter groups as in the run that saved it"
                 )
             shapes[-1].append(entry["shape"])
             if "state" in entry:
@@ -507,9 +506,9 @@ def by_number(name: str, saved: Mapping[str, Any], names: Names | None) -> dict[
 def _named(name: str, saved: Mapping[str, Any]) -> dict[str, Any]:
     if NAMES not in saved:
         raise CheckpointError(
-            f"{name}: the checkpoint does not name the parameters of this optimizer, and here are "
-            "only those of some layers. Restore it once without a pipeline, with the model tracked "
-            "beside the optimizer, and save it again"
+            f"{name}: the checkpoint does not name the parameters of this optimizer, so it cannot "
+            "be split among pipeline stages. Restore it once without a pipeline, tracking the "
+            "model together with the optimizer, and save it again"
         )
     entries: dict[str, Any] = by_name(saved, saved[NAMES])[BY_NAME]
     return entries

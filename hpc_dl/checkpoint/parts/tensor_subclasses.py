@@ -81,7 +81,7 @@ def _find_class(base: Any, name: str) -> Any:
 
 
 def is_dtensor(value: object) -> bool:
-    """Return whether a value is a ``DTensor``, without importing what defines them."""
+    """Return whether a value is a ``DTensor``, without importing ``torch.distributed``."""
     return isinstance(value, torch.Tensor) and hasattr(value, "full_tensor")
 
 
@@ -101,7 +101,7 @@ def shard_of(name: str, value: Any) -> TensorShard:
             "shard the optimizer with DistributedOptimizer(shard=...) instead"
         )
     try:
-        (chunk,) = value.__create_chunk_list__()  # by which torch's own checkpoints find it
+        (chunk,) = value.__create_chunk_list__()  # as torch.distributed.checkpoint does
         offsets, shape = tuple(chunk.offsets), tuple(chunk.sizes)
     except (RuntimeError, ValueError, AssertionError) as error:
         raise _unsupported(name, value, str(error)) from error
@@ -116,8 +116,8 @@ def shard_of(name: str, value: Any) -> TensorShard:
 
 def _unsupported(name: str, value: Any, why: str) -> CheckpointError:
     return CheckpointError(
-        f"{name}: a tensor with the placements {value.placements} has no single part on this rank "
-        f"({why}); divide it by Shard or Replicate"
+        f"{name}: a DTensor with placements {value.placements} has no single shard on this rank "
+        f"({why}); use only Shard and Replicate placements"
     )
 
 

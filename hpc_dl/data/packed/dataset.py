@@ -156,7 +156,7 @@ class PackedDataset:
             return [None for _ in next(iter(members.values()))]
         if name not in self._images:
             return list(map(self._decoder(column), members[suffix]))
-        # An image takes the place of its file, whose memory then serves the next one.
+        # Replace each encoded image in place, so that its memory can be reused for the next.
         values: list[Any] = members[suffix]
         decode = self._decoder(column)
         for number, content in enumerate(values):
@@ -345,7 +345,8 @@ def read_ahead(reader: SplitReader, block: int, batches: Iterator[Indices]) -> I
             if len(waiting) > BATCHES:
                 yield waiting.popleft()
         yield from waiting
-    except GeneratorExit:  # Else the loader may still be working on the last batches.
+    # Only on an early exit: otherwise the loader may still need the last blocks.
+    except GeneratorExit:
         ended.set()
         raise
     finally:
@@ -420,6 +421,6 @@ def _check_same(data: Sequence[tuple[str, str]]) -> None:
     other = next((folder for folder, checksum in data if checksum != data[0][1]), None)
     if other is not None:
         raise DataError(
-            f"the ranks have different data: {other} on one node is not what {data[0][0]} is on "
-            "that of the first rank; give all the same dataset and split, or copy it again"
+            f"the ranks have different data: {other} on one node differs from {data[0][0]} on "
+            "rank 0's node; use the same dataset and split on all ranks, or copy it again"
         )

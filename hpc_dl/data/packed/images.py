@@ -77,7 +77,7 @@ def packed_images(
         OptionError: The split does not exist, or ``size`` or ``workers`` is less than 1.
     """
     if size < 1 or workers < 1:
-        raise OptionError(f"packed_images(size={size}, workers={workers}): give 1 or more of each")
+        raise OptionError(f"packed_images(size={size}, workers={workers}): both must be at least 1")
     manifest = read_manifest(folder)
     images = [column for column in manifest.columns if column.type == "image" and not column.label]
     labels = [column for column in manifest.labels if column.classes]
@@ -85,7 +85,7 @@ def packed_images(
         there = ", ".join(f"{column.name} ({column.type})" for column in manifest.columns)
         raise DataError(
             f"{folder} has no {'label with classes' if images else 'images'}; its columns are "
-            f"{there}. Pack images with a class for each"
+            f"{there}. Pack a dataset with images and class labels"
         )
     columns = KEY, images[0].name, labels[0].name
     data = PackedDataset(folder, split, columns=columns, transform=_listed)

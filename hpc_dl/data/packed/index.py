@@ -38,7 +38,7 @@ def read_index(folder: str | os.PathLike[str], shard: Shard) -> Offsets:
     """Return the ``shard.samples + 1`` offsets of a shard.
 
     Raises:
-        DataError: the index is missing, or differs from its checksum.
+        DataError: The index is missing, or differs from its checksum.
     """
     path = Path(folder, shard.index)
     try:
@@ -83,7 +83,7 @@ class ShardFile:
         """Return a sample by its number in this shard.
 
         Raises:
-            DataError: it cannot be read, or its headers are damaged.
+            DataError: It cannot be read, or its headers are damaged.
         """
         if number < 0:
             raise IndexError(f"sample {number} of {self.path}")
@@ -98,13 +98,13 @@ class ShardFile:
             raise self._damaged(number) from error
 
     def read_range(self, begin: int, end: int) -> list[Sample]:
-        """Return the samples from ``begin`` to before ``end``, which are read at once."""
+        """Return the samples in ``[begin, end)`` with a single read."""
         data = self.read_bytes(begin, end)
         places = (self.offsets[begin : end + 1] - self.offsets[begin]).tolist()
         return [self._decode(n, data, *span) for n, span in enumerate(pairwise(places), begin)]
 
     def read_bytes(self, begin: int, end: int) -> bytes:
-        """Return the part of the tar file with the samples from ``begin`` to before ``end``."""
+        """Return the raw tar bytes of the samples in ``[begin, end)``."""
         if not 0 <= begin <= end < len(self.offsets):
             raise IndexError(f"samples {begin} to {end - 1} of {self.path}, which has {len(self)}")
         return self._read(self.places[begin], self.places[end])
@@ -115,7 +115,7 @@ class ShardFile:
             while len(data) < last - first:  # one call reads 2 GB at most
                 more = os.pread(self.descriptor, last - first - len(data), first + len(data))
                 if not more:
-                    raise DataError(f"{self.path} ends within a sample; {_REPAIR}")
+                    raise DataError(f"{self.path} is truncated within a sample; {_REPAIR}")
                 data += more
         except OSError as error:
             raise DataError(f"{self.path}: cannot be read ({error.strerror})") from error

@@ -21,7 +21,7 @@ class PackedLoader:
             OptionError: ``workers`` is negative.
         """
         if workers < 0:
-            raise OptionError(f"workers={workers}: give 0 or more")
+            raise OptionError(f"workers={workers}: must not be negative")
         self.data, self.sampler, self.workers = data, sampler, workers
 
     def __len__(self) -> int:
@@ -83,22 +83,23 @@ def keras_dataset(data: PackedDataset, sampler: ShardedSampler, workers: int = 2
                 self._batches = iter(loader)
             elif index != self._next:
                 raise OptionError(
-                    f"batch {index} is asked for out of its turn: pass shuffle=False to fit. The "
-                    "sampler shuffles, and a resumed run has to know which batches are done"
+                    f"batch {index} was requested out of order; pass shuffle=False to fit(). The "
+                    "sampler already shuffles, and a resumed run must know which batches were "
+                    "consumed"
                 )
             self._next = index + 1
             for batch in self._batches:
                 return _arrays(batch)
             raise OptionError(
-                f"the sampler has {index} batches left, and had {self._left} when this dataset "
-                "was made; call keras_dataset again after a checkpoint is restored"
+                f"the sampler has {index} batches left, but had {self._left} when this dataset "
+                "was created; call keras_dataset again after restoring a checkpoint"
             )
 
     return PackedBatches()
 
 
 def _arrays(batch: Any, name: str = "the result of transform") -> Any:
-    """Return a batch that consists of arrays alone."""
+    """Convert all values of a batch to arrays."""
     if isinstance(batch, dict):
         return {key: _arrays(value, repr(key)) for key, value in batch.items()}
     if isinstance(batch, tuple):
@@ -109,6 +110,6 @@ def _arrays(batch: Any, name: str = "the result of transform") -> Any:
         return np.array(batch, object)
     kinds = dict.fromkeys(str(getattr(value, "shape", type(value).__name__)) for value in batch)
     raise OptionError(
-        f"{name} cannot be one tensor: a batch has {', '.join(list(kinds)[:3])}. Give the dataset "
-        "a transform that makes arrays of one shape, or leave it out with columns="
+        f"{name} cannot be stacked into one tensor: a batch has {', '.join(list(kinds)[:3])}. "
+        "Pass a transform that returns arrays of equal shape, or exclude it with columns="
     )

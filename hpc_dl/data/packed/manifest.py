@@ -23,18 +23,18 @@ def home_shards(shard_sample_counts: Sequence[int], node: int, nodes: int) -> ra
     A shard on the border between two parts belongs to both nodes.
 
     Args:
-        shard_sample_counts: the samples of each shard of one split.
-        node: from 0, in the order of the ranks.
-        nodes: how many there are.
+        shard_sample_counts: The samples of each shard of one split.
+        node: From 0, in the order of the ranks.
+        nodes: How many there are.
 
     Raises:
-        OptionError: there is no such node.
+        OptionError: There is no such node.
 
     >>> [home_shards([10, 10, 10], node, 2) for node in range(2)]
     [range(0, 2), range(1, 3)]
     """
     if not 0 <= node < nodes:
-        raise OptionError(f"home_shards(node={node}, nodes={nodes}): give 0 <= node < nodes")
+        raise OptionError(f"home_shards(node={node}, nodes={nodes}): expected 0 <= node < nodes")
     starts = [0, *accumulate(shard_sample_counts)]
     first, end = starts[-1] * node // nodes, -(-starts[-1] * (node + 1) // nodes)
     if first == end:
@@ -120,10 +120,10 @@ class Manifest:
         return next((name for name in TEST if name in self.splits), None)
 
     def shards(self, split: str | None = None) -> tuple[Shard, ...]:
-        """Return the shards of a split in their order; None: of all splits.
+        """Return the shards of a split in order, or of all splits if ``split`` is None.
 
         Raises:
-            OptionError: there is no such split.
+            OptionError: There is no such split.
         """
         if split is None:
             return tuple(shard for shards in self.splits.values() for shard in shards)
@@ -132,7 +132,7 @@ class Manifest:
         return self.splits[split]
 
     def samples(self, split: str | None = None) -> int:
-        """Return the number of samples in a split; None: in all."""
+        """Return the number of samples in a split, or in all splits if ``split`` is None."""
         return sum(shard.samples for shard in self.shards(split))
 
 
@@ -165,13 +165,13 @@ def read_manifest(folder: str | os.PathLike[str]) -> Manifest:
         reason = f"it lacks {error}" if isinstance(error, KeyError) else error
         raise DataError(f"{path} is damaged ({reason}); copy or pack the dataset again") from error
     raise DataError(
-        f"{path} has version {stored['version']} of the format, and this hpc_dl reads up to "
+        f"{path} has format version {stored['version']}, but this hpc_dl reads only up to "
         f"{VERSION}; upgrade hpc_dl"
     )
 
 
 def write_manifest(folder: Path, manifest: Manifest) -> None:
-    """Write the manifest in one step; raises ``OSError``."""
+    """Write the manifest atomically; may raise ``OSError``."""
     stored = {"format": FORMAT, "version": VERSION, **asdict(manifest)}
     replace_file(folder / MANIFEST, [json.dumps(stored, indent=1).encode(), b"\n"])
 
@@ -179,13 +179,13 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
 def _why_no_manifest(folder: Path) -> str:
     if (folder / UNFINISHED).exists():
         return (
-            f"{folder} is not completely packed; wait for `hpc-dl data pack`, or run it again as "
-            "before, which resumes it"
+            f"{folder} is not completely packed; wait for `hpc-dl data pack`, or rerun the same "
+            "command to resume it"
         )
     if not folder.exists():
-        return f"{folder} does not exist; give the directory that `hpc-dl data pack` has written"
+        return f"{folder} does not exist; pass the directory that `hpc-dl data pack` has written"
     return (
-        f"{folder} is not a packed dataset: it has no {MANIFEST}; give the directory that "
+        f"{folder} is not a packed dataset: it has no {MANIFEST}; pass the directory that "
         "`hpc-dl data pack SOURCE OUT` has written"
     )
 
@@ -200,7 +200,7 @@ def _parse(stored: dict[str, Any]) -> Manifest:
             raise ValueError(f"column {column.name!r} has the unknown type {column.type!r}")
     for name in stored["splits"]:
         if "/" in name or "\0" in name:  # files are named after it
-            raise ValueError(f"{name!r} is not a name of a split")
+            raise ValueError(f"{name!r} is not a valid split name")
     splits = {name: tuple(map(_parse_shard, shards)) for name, shards in stored["splits"].items()}
     return Manifest(columns, splits, dict(stored["details"]))
 

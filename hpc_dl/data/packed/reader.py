@@ -73,7 +73,7 @@ class SplitReader:
         """Open shards lazily, so that thousands of nodes do not all stat every shard."""
         self.folder, self.shards, self._verifies = folder, shards, verify
         self.starts: Indices = np.cumsum([0, *(shard.samples for shard in shards)], dtype=np.int64)
-        """The number of each shard's first sample, then that of all samples."""
+        """The index of each shard's first sample, followed by the total number of samples."""
         self._original = _original_folder(folder)
         self._offsets: dict[int, Offsets] = {}
         self._files: dict[int, ShardFile] = {}
@@ -94,8 +94,8 @@ class SplitReader:
         """Return samples by their numbers in the split.
 
         Raises:
-            IndexError: there is no such sample.
-            DataError: a shard is missing or damaged; names it.
+            IndexError: There is no such sample.
+            DataError: A shard is missing or damaged.
         """
         opened = self._files.get
         return [
@@ -128,7 +128,7 @@ class SplitReader:
             return None
 
     def _read_encoded(self, indices: Indices) -> Iterator[bytes]:
-        """Yield what one call reads of each sample, unchecked: checks would take as long again."""
+        """Yield each sample's raw bytes from one read, unchecked: checks would double the time."""
         opened, pread = self._files.get, os.pread
         for shard, number in self._locate(indices):
             if (file := opened(shard)) is None:
@@ -164,10 +164,10 @@ class SplitReader:
                 at += sent
 
     def check(self) -> None:
-        """Check that each shard is there, and has its size.
+        """Check that every shard exists and has the expected size.
 
         Raises:
-            DataError: one has not; names it.
+            DataError: A shard is missing or has the wrong size.
         """
         for shard in self.shards:
             ShardFile(self._folder_with(shard.path), shard, np.zeros(1, np.uint64)).close()
@@ -178,10 +178,10 @@ class SplitReader:
         return self._folder_with(shard.path) / shard.path
 
     def verify_shard_of(self, index: int) -> None:
-        """Compare the shard of a sample with its checksum, which reads all of it once.
+        """Verify the checksum of a sample's shard, which reads the full shard once.
 
         Raises:
-            DataError: it differs.
+            DataError: The checksum does not match.
         """
         number = self._shard_of(index)
         self._verify(self._folder_with(self.shards[number].path), self.shards[number])

@@ -59,7 +59,7 @@ def encode_sample(sample: Sample) -> bytes:
     """Return the headers and contents of a sample whose key is from `valid_key`.
 
     Raises:
-        DataError: it has no member, or one that a ustar file cannot hold.
+        DataError: It has no member, or one that a ustar file cannot hold.
     """
     if not sample.members:
         raise DataError(f"sample {sample.key} has no value in any column; fill or remove it")
@@ -70,8 +70,9 @@ def encode_sample(sample: Sample) -> bytes:
         ending, size = suffix.encode(), len(content)
         if not 0 < len(ending) <= LONGEST_SUFFIX or b"/" in ending or size > _LARGEST:
             raise DataError(
-                f"{sample.key}.{suffix} ({size} bytes) does not fit into a shard: a member has "
-                f"less than 8 GiB, and a suffix of 1 to {LONGEST_SUFFIX} bytes without a slash"
+                f"{sample.key}.{suffix} ({size} bytes) does not fit into a shard: a member must "
+                f"be smaller than 8 GiB, and have a suffix of 1 to {LONGEST_SUFFIX} bytes without "
+                "a slash"
             )
         name = (stem + b"." + ending).ljust(_NAME, b"\0")
         first = b"%s%s%011o\0%011o\0" % (name, _MODE_AND_OWNER, size, 0)
@@ -89,7 +90,7 @@ def decode_sample(data: bytes, begin: int = 0, end: int | None = None) -> Sample
     """Decode the sample in ``data[begin:end]``; the inverse of `encode_sample`.
 
     Raises:
-        ValueError: these bytes are no sample.
+        ValueError: The bytes are not a valid sample.
     """
     end = len(data) if end is None else end
     members, stem, at = {}, b"", begin
@@ -104,12 +105,12 @@ def decode_sample(data: bytes, begin: int = 0, end: int | None = None) -> Sample
 
 
 def split_members(samples: Iterable[bytes], suffixes: Sequence[str]) -> dict[str, list[bytes]]:
-    """Return by suffix the contents of encoded samples that all have these members, in this order.
+    """Return the members of encoded samples by suffix; all must have ``suffixes``, in this order.
 
-    To compare names is faster than to parse them, as `decode_sample` does.
+    Comparing names is faster than parsing them, as `decode_sample` does.
 
     Raises:
-        ValueError: a sample has other members, or is none.
+        ValueError: A sample has different members, or is invalid.
     """
     members: dict[str, list[bytes]] = {suffix: [] for suffix in suffixes}
     endings = [f".{suffix}\0".encode() for suffix in members]
@@ -132,10 +133,10 @@ def read_sample(read: Callable[[int, int], bytes], begin: int, end: int) -> Samp
     """Read a sample member by member, which avoids copying large members.
 
     Args:
-        read: returns the bytes from one offset to another.
+        read: Returns the bytes from one offset to another.
 
     Raises:
-        ValueError: those from ``begin`` to ``end`` are no sample.
+        ValueError: The bytes from ``begin`` to ``end`` are not a valid sample.
     """
     members, stem, header, at = {}, b"", b"", begin
     while at + BLOCK <= end:

@@ -25,12 +25,12 @@ def shard_name(split: str, number: int) -> str:
 def write_shard(folder: Path, name: str, samples: Iterable[Sample]) -> Shard:
     """Write ``name.tar`` and its index, each atomically.
 
-    Keys are made valid. One that the sample before has, too, gets a number, as WebDataset would
-    take the two for one sample.
+    Keys are sanitized. A key that equals the previous one gets a number, because WebDataset would
+    otherwise merge the two samples.
 
     Raises:
-        DataError: a sample does not fit into a tar file.
-        OSError: the files cannot be written.
+        DataError: A sample does not fit into a tar file.
+        OSError: The files cannot be written.
     """
     offsets, digest = [0], xxhash.xxh3_128()
 

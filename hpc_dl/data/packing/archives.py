@@ -207,5 +207,5 @@ def _zip_errors(path: str) -> Iterator[None]:
         raise DataError(f"{path} cannot be read ({error}); extract it with unzip first") from error
     except (zipfile.BadZipFile, zlib.error, lzma.LZMAError, EOFError, OSError) as error:
         raise DataError(
-            f"{path} is cut off, damaged or unreadable ({error}); copy or download it again"
+            f"{path} is truncated, damaged or unreadable ({error}); copy or download it again"
         ) from error

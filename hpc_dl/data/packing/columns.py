@@ -70,10 +70,10 @@ def is_mask_name(name: str) -> bool:
 
 
 def choose_columns(found: Mapping[str, Found], options: Options) -> dict[str, Column]:
-    """Return the columns to pack by their names in the table, still without suffixes and classes.
+    """Return the columns to pack by their source names, without suffixes or classes yet.
 
     Raises:
-        OptionError: one is named that the table does not have.
+        OptionError: An option names a column that does not exist.
     """
     labels, others = named_types(options.label), named_types(options.column)
     aliases = {each.name: name for name, each in found.items() if each.name}
@@ -112,14 +112,14 @@ def make_fields(
     """Assign suffixes and class names to the selected columns.
 
     Args:
-        found: the columns of the table.
-        columns: from `choose_columns`.
-        values_of: returns the different values in a column of classes.
-        options: with the names of classes, if they are given.
+        found: The columns of the table.
+        columns: From `choose_columns`.
+        values_of: Returns the different values in a column of classes.
+        options: With the names of classes, if they are given.
 
     Raises:
-        DataError: the values of a column are no classes.
-        OptionError: class names are given, and no column has classes.
+        DataError: The values of a column are no classes.
+        OptionError: Class names are given, and no column has classes.
     """
     fields, taken, given = [], Counter[str](), options.class_names
     typed = {name for name, kind in named_types([*options.column, *options.label]).items() if kind}
@@ -150,35 +150,35 @@ def make_fields(
         image = kind if stored is not made else None
         fields.append(Field(name, stored, prefix, found[name].dtype, by_name, signed, image))
     if given:
-        raise OptionError("--class-names needs a column of classes; name one: --label NAME:class")
+        raise OptionError("--class-names needs a class column; select one with --label NAME:class")
     return fields
 
 
 def text_column(columns: Mapping[str, Column], options: Options) -> str | None:
-    """Return the column whose texts are joined and cut into samples; None: each row is a sample.
+    """Return the column to concatenate and cut into samples, or None if each row is a sample.
 
     Raises:
-        OptionError: there is a tokenizer, and no column of texts or several.
+        OptionError: There is a tokenizer, but not exactly one text column.
     """
     texts = [name for name, column in columns.items() if column.type == "tokens"]
     if options.tokenizer is None:
         return None
     if not texts:
         raise OptionError(
-            f"--tokenizer needs a column of texts, and none of {shortened(list(columns))} is one; "
-            "name it: --column NAME:text"
+            "--tokenizer needs a text column, but there is none among "
+            f"{shortened(list(columns))}; select one with --column NAME:text"
         )
     if len(options.column) > 1 or any(
         column.label or column.type == "image" for column in columns.values()
     ):
         if options.length != Options.length:
             raise OptionError(
-                "--length is for texts that are joined, and here each row stays a sample, as it "
-                f"has labels or images; leave it out, or pack the texts alone: --column {texts[0]}"
+                "--length applies only to concatenated text, but each row stays a sample because "
+                f"it has labels or images; omit it, or pack only the text with --column {texts[0]}"
             )
         return None
     if len(texts) > 1 and "text" not in texts:
-        raise OptionError(f"{shortened(texts)} all hold texts; name the one to pack with --column")
+        raise OptionError(f"{shortened(texts)} all hold text; select the one to pack with --column")
     return "text" if "text" in texts else texts[0]
 
 
@@ -190,7 +190,7 @@ def is_unlabeled(value: object) -> bool:
 
 
 def class_name(value: object) -> str:
-    """Return a value as the name of a class: names that look the same are the same."""
+    """Normalize a value to a class name, so that names that look equal compare equal."""
     return normalise_name(str(value).strip())
 
 
@@ -206,7 +206,7 @@ def _is_regression_target(name: str, values: Collection[Any]) -> bool:
     indices = -1 <= low <= 1 and high < 2 * len(values) and len(values) <= MOST_CLASSES
     if not indices or len(values) > _MANY_CLASSES:
         log.warning(
-            "the label %s has integers from %d to %d and is packed as %s; give --label %s:%s to "
+            "the label %s has integers from %d to %d and is packed as %s; pass --label %s:%s to "
             "pack it as %s",
             *(name, low, high),
             *(
@@ -224,7 +224,7 @@ def _classes(
     """Return the names of the classes, if there are any, and whether the values are these names."""
     if len(values) > MOST_CLASSES:
         raise DataError(
-            f"the column {name} has more than {MOST_CLASSES} values, too many for classes; give "
+            f"the column {name} has more than {MOST_CLASSES} values, too many for classes; specify "
             f"its type: --label {name}:text or --label {name}:integer"
         )
     numeric = all(isinstance(value, int | float) for value in values)
@@ -235,12 +235,12 @@ def _classes(
         if wrong:
             raise DataError(
                 f"the column {name} has the value {min(wrong)}, which is not a class index; "
-                f"give its type: --label {name}:integer or --label {name}:float"
+                f"specify its type: --label {name}:integer or --label {name}:float"
             )
         if -1 in values and not given:
             log.warning(
                 "the label -1 in the column %s means that a sample has no class; if -1 is a class, "
-                "list all values in --class-names, or give --label %s:integer",
+                "list all values in --class-names, or pass --label %s:integer",
                 *(name, name),
             )
         return tuple(given), False
@@ -250,7 +250,7 @@ def _classes(
     if not given and sum(each.count(" ") > 2 for each in names) > max(100, len(names) / 2):
         log.warning(
             "the column %s seems to hold sentences, and each becomes a class; to keep them as "
-            "texts, give --label %s:text",
+            "texts, pass --label %s:text",
             *(name, name),
         )
     spellings: dict[str, str] = {}

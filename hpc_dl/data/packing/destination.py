@@ -58,16 +58,19 @@ def check_destination(source: Path, out: Path) -> None:
     """
     if source.is_dir() and out.resolve().is_relative_to(source.resolve()):
         raise OptionError(
-            f"{out} is inside the source {source}, and would become a part of it; give a directory "
-            "outside"
+            f"{out} is inside the source {source}, and would be packed with it; choose a "
+            "directory outside the source"
         )
     if out.resolve() in source.resolve().parents and (out / UNFINISHED).exists():
-        raise OptionError(f"the source {source} is inside {out}; give a directory outside")
+        raise OptionError(
+            f"the source {source} is inside {out}; choose an output directory that does not "
+            "contain it"
+        )
     if os.path.lexists(out) and not out.is_dir():
-        raise OptionError(f"{out} exists and is not a directory; give a new or an empty directory")
+        raise OptionError(f"{out} exists and is not a directory; choose a new or empty directory")
     names = sorted(set(os.listdir(out)) - {"lost+found"}) if out.exists() else []
     if names and not {MANIFEST, UNFINISHED} & set(names):
-        raise OptionError(f"{out} is not empty: it has {shortened(names)}; give a new directory")
+        raise OptionError(f"{out} is not empty: it has {shortened(names)}; choose a new directory")
 
 
 @contextmanager
@@ -77,7 +80,7 @@ def locked(out: Path) -> Iterator[int]:
     If an error comes before anything is complete, the directory is left as it was found.
 
     Raises:
-        DataError: another pack writes into it.
+        DataError: Another pack writes into it.
     """
     state, new = out / UNFINISHED, not out.exists()
     descriptor = _lock(out)
@@ -114,12 +117,14 @@ def _lock(out: Path) -> int:
             if error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP):
                 os.close(descriptor)
                 raise
-            log.warning("%s: its file system has no locks; start no second pack into it", out)
+            log.warning(
+                "%s: the file system does not support locks; do not run a second pack into it", out
+            )
             return descriptor
         os.close(descriptor)
         if time.monotonic() > end:
             raise DataError(
-                f"another pack is writing {out}; wait for it, or give another directory"
+                f"another pack is writing {out}; wait for it, or choose another directory"
             )
         time.sleep(0.05)
 
@@ -141,7 +146,7 @@ def record_arguments(out: Path, arguments: Mapping[str, Any]) -> None:
             if earlier.get(name) != value
         ]
         raise OptionError(
-            f"{out} holds another pack that is not complete: {'; '.join(differing)}. Give the same "
+            f"{out} holds another pack that is not complete: {'; '.join(differing)}. Pass the same "
             "arguments to resume it, or remove the directory"
         )
     replace_file(state / _ARGUMENTS, [json.dumps(given).encode()])

@@ -71,7 +71,7 @@ def detect_format(source: Path, tokenized: bool, listed: Sequence[str] | None = 
     if _zarr_stores(source, listed):
         return "zarr"
     if not listed:
-        raise DataError(f"{source} is empty; give the directory or the file with the data")
+        raise DataError(f"{source} is empty; pass the directory or file with the data")
     tables = {str(format_of(table)): table for table in _label_tables(source, listed)}
     if len(tables) > 1:
         choices = ", ".join(f"--format {kind} for {table}" for kind, table in tables.items())
@@ -102,8 +102,8 @@ def detect_format(source: Path, tokenized: bool, listed: Sequence[str] | None = 
     if any("-ubyte" in file for file in files):
         return "mnist"
     raise DataError(
-        f"{source} has no file in a format that can be packed, but {_endings(listed)}. The formats "
-        f"are {', '.join(FORMATS)}; convert the data, or specify its format with --format"
+        f"{source} has no file in a format that can be packed (found {_endings(listed)}). The "
+        f"formats are {', '.join(FORMATS)}; convert the data, or specify its format with --format"
     )
 
 
@@ -124,8 +124,8 @@ def find_files(source: Path, format: str, listed: Sequence[str] | None = None) -
         found = [file for file in files if file.lower().endswith(".json")]
     if not found:
         raise DataError(
-            f"{source} has no files that end with {shortened(FILE_ENDINGS[format])}, but "
-            f"{_endings(files) or 'none at all'}; give another path or another --format"
+            f"{source} has no files that end with {shortened(FILE_ENDINGS[format])} (found "
+            f"{_endings(files) or 'no files'}); pass another path or another --format"
         )
     return found
 

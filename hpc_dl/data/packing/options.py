@@ -86,17 +86,17 @@ class Options:
         needs = {"quality": "resize", "length": "tokenizer", "end_token": "tokenizer"}
         for name, needed in needs.items():
             if name in given and needed not in given:
-                raise OptionError(f"{flag(name)} has no effect without {flag(needed)}; give both")
+                raise OptionError(f"{flag(name)} has no effect without {flag(needed)}; pass both")
         if self.pixels == "raw" and self.resize is not None:
             raise OptionError("--pixels raw stores images unchanged; omit it or --resize")
         if self.split is not None and not self.split.replace("-", "").replace("_", "").isalnum():
-            raise OptionError(f"--split {self.split!r}: give a name of letters, digits, - and _")
+            raise OptionError(f"--split {self.split!r}: use only letters, digits, - and _")
         try:
             codecs.lookup(self.encoding)
             "".encode(self.encoding)
         except LookupError:
             raise OptionError(
-                f"--encoding {self.encoding!r} is unknown; give one such as utf-8 or cp1252"
+                f"--encoding {self.encoding!r} is unknown; use one such as utf-8 or cp1252"
             ) from None
 
     @property

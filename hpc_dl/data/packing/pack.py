@@ -145,7 +145,7 @@ def pack(
     options, workers = options or Options(), workers or Workers()
     if not source.is_dir() and not source.is_file():
         state = "is not a regular file" if source.exists() else "does not exist"
-        raise DataError(f"{source} {state}; give the directory or the file with the data")
+        raise DataError(f"{source} {state}; pass the directory or file with the data")
     source = Path(os.path.abspath(source))  # a later try may have another working directory
     options = replace(options, masks=options.masks and Path(os.path.abspath(options.masks)))
     with _writing(out):
@@ -312,7 +312,7 @@ class _Pack:
         else:
             source = self._open_table(format, find_files(path, format, self.listed))
         if not source.parts:
-            raise DataError(f"{path} has no samples; give the directory or file with the data")
+            raise DataError(f"{path} has no samples; pass the directory or file with the data")
         return source
 
     def _open_table(self, format: str, files: Sequence[str]) -> Source:
@@ -361,10 +361,11 @@ class _Pack:
         manifest = read_manifest(self.out)
         if manifest.details.get("fingerprint") != fingerprint:
             raise OptionError(
-                f"{self.out} holds a packed dataset already, of another source, of this one "
-                "before it changed, or with other options; remove the directory, or give another"
+                f"{self.out} already holds a packed dataset, made from another source, from an "
+                "earlier version of this one, or with other options; remove the directory, or "
+                "choose another"
             )
-        log.info("%s is packed already", self.out)
+        log.info("%s is already packed", self.out)
         return manifest
 
     def _kept(self, tasks: Sequence[Conversion]) -> dict[str, Receipt]:
@@ -372,7 +373,9 @@ class _Pack:
         found = [(t, destination.read_receipt(self.out, t.folder, t.name)) for t in tasks]
         kept = {task.name: r for task, r in found if r and r.made_from == task.made_from}
         if changed := sum(receipt is not None for _, receipt in found) - len(kept):
-            log.warning("the source has changed since the last try: %d parts are redone", changed)
+            log.warning(
+                "the source has changed since the last attempt: repacking %d parts", changed
+            )
         if kept:
             log.info("resuming: %d of %d parts are done", len(kept), len(tasks))
         return kept
@@ -413,8 +416,8 @@ def _writing(out: Path) -> Iterator[None]:
         yield
     except OSError as error:
         full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-        advice = "free some space and run the command again: it resumes" if full else (
-            "give a directory that you may write"
+        advice = "free some space and run the command again to resume" if full else (
+            "choose a writable directory"
         )  # fmt: skip
         raise DataError(f"{out}: cannot be written ({error.strerror}); {advice}") from error
 

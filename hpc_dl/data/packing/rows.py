@@ -113,7 +113,7 @@ class RowConverter:
             except (ValueError, TypeError, KeyError, OverflowError) as error:
                 raise DataError(
                     f"{where}: {repr(value)[:60]} does not fit the type {field.column.type} "
-                    f"({error}); correct it, or give another type, such as {field.source}:json"
+                    f"({error}); correct it, or specify another type, such as {field.source}:json"
                 ) from error
         if (size := sum(map(len, members.values()))) > self.options.max_sample_size:
             raise BrokenSampleError(too_large(f"{row.path}, row {row.number}", size, self.options))

@@ -58,7 +58,7 @@ class SourcePart(NamedTuple):
     files: Sequence[str]
     """All files that the part reads."""
     state: str
-    """`digest_of` the states of these files when the pack began."""
+    """A digest of the files' sizes and modification times when the pack began."""
 
 
 @dataclass(frozen=True)
@@ -72,9 +72,9 @@ class Source:
     """Whether the parts are already in their final order, as for sources with random access."""
     details: Mapping[str, Any] = field(default_factory=dict)
     column_of: Callable[[str], Column] | None = None
-    """For sources whose columns show only when they are read: the column of a suffix."""
+    """Maps a suffix to its column, for sources whose columns are discovered while reading."""
     tokenizer_file: Path | None = None
-    """Is copied into the packed dataset, so that its tokens can be decoded anywhere."""
+    """The tokenizer to copy into the packed dataset, so that its tokens can be decoded anywhere."""
 
 
 def file_state(path: str | os.PathLike[str]) -> FileState:

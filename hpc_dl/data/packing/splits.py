@@ -29,10 +29,10 @@ def by_split(
     Files without such a name are ``train``; if others are named so, they are ``other``.
 
     Args:
-        source: the directory of the files, or the only one.
-        files: their paths.
-        forced: the split of all.
-        by_majority: if most bytes have no such name, all is ``train``. For documents, whose names
+        source: The directory of the files, or the only one.
+        files: Their paths.
+        forced: The split of all.
+        by_majority: If most bytes have no such name, all is ``train``. For documents, whose names
             have these words by chance.
     """
     root = source if source.is_dir() else source.parent
@@ -157,6 +157,6 @@ def _warn_of_configurations(root: Path, files: Sequence[str]) -> None:
     if len(folders) > 1:
         log.warning(
             "the directories %s are packed as one dataset; if they are different ones, such as "
-            "languages or versions, give one of them as the source",
+            "languages or versions, pass one of them as the source",
             shortened(sorted(folders)),
         )

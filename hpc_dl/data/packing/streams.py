@@ -36,10 +36,10 @@ class Span(NamedTuple):
 
 
 def spans_of(path: str, encoding: str, size: int) -> Iterator[Span]:
-    """Cut a file into spans of about ``size`` bytes, unless compression or encoding forbid it.
+    """Split a file into spans of about ``size`` bytes, if its compression and encoding allow it.
 
     Raises:
-        DataError: it cannot be read.
+        DataError: It cannot be read.
     """
     with open_stream(path) as (file, _):
         encoding = marked_encoding(file.read(4), encoding)
@@ -62,7 +62,7 @@ def read_span(span: Span, by_line: bool) -> Iterator[tuple[str, int]]:
     All kinds of line ends become ``\\n``.
 
     Raises:
-        DataError: it cannot be read, or is not in its encoding.
+        DataError: It cannot be read, or is not in its encoding.
     """
     lines = 0
     with open_stream(span.path) as (file, position):
@@ -87,7 +87,7 @@ def read_span(span: Span, by_line: bool) -> Iterator[tuple[str, int]]:
             line = 1 + lines_before(span) + lines
             raise out_of_memory(f"{span.path}, line {line}") from None
         except UnicodeError as error:
-            raise DataError(f"{span.path} is not in {span.encoding} ({error})") from error
+            raise DataError(f"{span.path} is not valid {span.encoding} ({error})") from error
 
 
 def too_long(where: str) -> DataError:

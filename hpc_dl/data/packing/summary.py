@@ -63,13 +63,13 @@ def skipped_samples(receipts: Sequence[Receipt], any_number: bool) -> dict[str, 
     """Warn about skipped samples, and return their entry in the manifest.
 
     Raises:
-        DataError: there are too many, or there are no others.
+        DataError: There are too many, or there are no others.
     """
     skipped = sum(receipt.skipped for receipt in receipts)
     total = skipped + sum(receipt.shard.samples for receipt in receipts)
     reasons = [reason for receipt in receipts for reason in receipt.reasons][:_REASONS]
     if not total:
-        raise DataError("the source has no samples; give the directory or the file with the data")
+        raise DataError("the source has no samples; pass the directory or file with the data")
     for reason in reasons[:_SHOWN]:
         log.warning("left out %s", reason)
     if skipped == total:
@@ -77,7 +77,7 @@ def skipped_samples(receipts: Sequence[Receipt], any_number: bool) -> dict[str, 
     if skipped > BROKEN + total // 100 and not any_number:
         raise DataError(
             f"{skipped} of {total} samples are broken; the first is {reasons[0]}. Repair them, or "
-            "run the command again with --skip-broken, which resumes it"
+            "resume with --skip-broken"
         )
     return {"skipped": skipped, "skipped_reasons": reasons} if skipped else {}
 
@@ -86,7 +86,7 @@ def final_columns(source: Source, receipts: Sequence[Receipt]) -> tuple[Column, 
     """Return the columns with the suffixes that occur; classes without names get their numbers.
 
     Raises:
-        DataError: a class has a number for which there is no name.
+        DataError: A class has a number for which there is no name.
     """
     highest: dict[str, int] = {}
     for receipt in receipts:
@@ -117,7 +117,7 @@ def _classes(column: Column, count: int) -> tuple[str, ...]:
 
 
 def merged(columns: Iterable[Column]) -> list[Column]:
-    """Join columns of the same name and type; one whose name is taken is named by its suffix."""
+    """Merge columns of equal name and type; on a name clash, use the suffix as the name."""
     found: dict[tuple[str, str], Column] = {}
     for column in columns:
         if (known := found.get((column.name, column.type))) is None:

@@ -447,7 +447,7 @@ def table_source(
         OptionError: An option names a column that does not exist.
     """
     if not table.found or not table.chunks:
-        raise DataError(f"{source} has no samples; give a table with at least one row")
+        raise DataError(f"{source} has no samples; pass a table with at least one row")
     probe, index = _probe(table), FileIndex(source, listed)
     references = find_references(table.found, probe, index, options)
     named = named_types([*options.column, *options.label])
@@ -761,7 +761,7 @@ def _row_splits(
                 shared.append(f"{file} ({other_split} and {split})")
             elif other != row.path and not options.split:
                 raise DataError(
-                    f"{other} and {row.path} both list {file}, so it would be packed twice; give "
+                    f"{other} and {row.path} both list {file}, so it would be packed twice; pass "
                     "one of the two tables as the source, or pass --format images or --format "
                     "files to use neither"
                 )

@@ -32,7 +32,7 @@ def convert(task: Conversion, report: Report) -> Receipt:
     """Write the samples of a part as a shard.
 
     Raises:
-        DataError: the part cannot be read, or has changed since the pack began.
+        DataError: The part cannot be read, or has changed since the pack began.
     """
     suffixes, reasons = dict[str, int](), list[str]()
 
@@ -55,9 +55,9 @@ def convert(task: Conversion, report: Report) -> Receipt:
         raise out_of_memory(f"a sample from {task.part.files[0]}") from None
     if state_of(task.part.files) != task.part.state:
         raise DataError(
-            f"the source has changed while it was packed ({task.part.files[0]}"
+            f"the source changed during packing ({task.part.files[0]}"
             f"{' or a file that is read with it' if task.part.files[1:] else ''}); run the command "
-            "again when nothing writes to it"
+            "again once nothing is writing to it"
         )
     receipt = Receipt(task.made_from, shard, suffixes, len(reasons), reasons, list(omitted))
     write_receipt(task.out, receipt)

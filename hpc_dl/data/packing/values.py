@@ -66,7 +66,7 @@ def naming_memory_errors(where: str) -> Iterator[None]:
     except MemoryError as error:
         raise DataError(
             f"{where} does not fit in memory; run the command again with more memory or fewer "
-            "--workers, which resumes it"
+            "--workers to resume"
         ) from error
 
 
@@ -121,7 +121,7 @@ def prepare_image(
             if "out of memory" in str(error):  # as Pillow's decoders report it
                 raise MemoryError from error
             unknown = isinstance(error, UnidentifiedImageError)
-            reason = "it is in none of the formats that Pillow reads" if unknown else error
+            reason = "its format is not supported by Pillow" if unknown else error
             hint = "; if it is intact, pack it as an array with --pixels raw"
             hint = hint if is_tiff(content) and options.pixels != "raw" else ""
             raise BrokenSampleError(f"{where}: cannot be decoded ({reason}){hint}") from error
@@ -233,19 +233,19 @@ def prepare_array(content: bytes, where: str) -> bytes:
 
 
 def refuse_pickle(suffix: str, where: str, content: bytes = b"") -> None:
-    """Refuse a member by its name, and NumPy's files by their headers; nothing is loaded.
+    """Reject pickles by their suffix, and NumPy object arrays by their header, without loading.
 
     Raises:
-        DataError: it is a pickle, or holds one.
-        BrokenSampleError: it is none of NumPy's files, though named so.
+        DataError: The file is a pickle, or contains one.
+        BrokenSampleError: The file has a NumPy suffix but is not a NumPy file.
     """
     endings = suffix.lower().split(".")
     last = endings[-2] if endings[-1] in ("gz", "bz2", "xz") and endings[1:] else endings[-1]
     if last in PICKLES or (content and _has_objects(endings[-1], where, content)):
         raise DataError(
-            f"{where} is {'a pickle' if last in PICKLES else 'an array of pickled objects'}, which "
-            "can run any code when it is loaded; save it as .npy with numbers or as .json, or name "
-            "the other columns with --column and --label"
+            f"{where} is {'a pickle' if last in PICKLES else 'an array of pickled objects'}, "
+            "which can run arbitrary code when it is loaded; save it as a numeric .npy file or "
+            "as .json, or select the other columns with --column and --label"
         )
 
 
@@ -257,7 +257,7 @@ def _has_objects(ending: str, where: str, content: bytes) -> bool:
                 return any(_is_object_array(archive.open(name)) for name in names)
         return ending == "npy" and _is_object_array(io.BytesIO(content))
     except Exception as error:  # of zipfile, its decompressors, and Python's parser
-        raise BrokenSampleError(f"{where}: is no .{ending} file ({error})") from error
+        raise BrokenSampleError(f"{where}: is not a valid .{ending} file ({error})") from error
 
 
 def _is_object_array(file: IO[bytes]) -> bool:
@@ -319,7 +319,7 @@ def choose_pixels(paths: Sequence[str], options: Options) -> Options:
     for path in tiffs[:: max(1, len(tiffs) // _SAMPLED)]:
         with suppress(OSError), open(path, "rb") as file:  # packing it reports the error
             if is_tiff(file.read(4)) and (what := _beyond_rgb(file)):
-                require("tifffile", f"TIFF files with {what}", "tiff", ", or give --pixels rgb")
+                require("tifffile", f"TIFF files with {what}", "tiff", ", or pass --pixels rgb")
                 log.info(
                     "%s has %s, so the images are stored as arrays of their own type and shape; "
                     "--pixels rgb decodes them to 8-bit RGB instead",

@@ -122,8 +122,8 @@ class Workers:
         except (EOFError, ConnectionError) as error:
             processes[pipe].join(5)
             raise DataError(
-                f"a worker has ended with the code {processes[pipe].exitcode}; -9 often means too "
-                "little memory. Run the command again, with fewer --workers: it resumes"
+                f"a worker exited with code {processes[pipe].exitcode}; -9 often means out of "
+                "memory. Run the command again with fewer --workers to resume"
             ) from error
         finally:
             for pipe, process in processes.items():

@@ -36,8 +36,8 @@ class Balance:
     def __post_init__(self) -> None:
         if self.multiple_of < 1 or self.smallest < 1 or self.largest < 0:
             raise OptionError(
-                f"balance={self}: give multiple_of and smallest of 1 or more, and a largest of 0 "
-                "(any) or more"
+                f"balance={self}: multiple_of and smallest must be at least 1, and largest must "
+                "be positive, or 0 for no limit"
             )
 
     def __str__(self) -> str:
@@ -63,18 +63,18 @@ class Balance:
         least, most = (n * self.multiple_of for n in (self._least, self._most(samples)))
         if samples % self.multiple_of:
             raise OptionError(
-                f"balance={self}: a step of all {size} ranks has {samples} samples, which is no "
-                f"multiple of {self.multiple_of}; change the batch size or multiple_of"
+                f"balance={self}: the global batch of {size} ranks has {samples} samples, which "
+                f"is not a multiple of {self.multiple_of}; change the batch size or multiple_of"
             )
         if not size * least <= samples <= size * most:
             raise OptionError(
-                f"balance={self}: a step has {samples} samples, and with {least} to {most} on each "
-                f"of {size} ranks these have {size * least} to {size * most}; change the batch "
-                "size, smallest or largest"
+                f"balance={self}: the global batch has {samples} samples, but {size} ranks with "
+                f"{least} to {most} each can take only {size * least} to {size * most}; change "
+                "the batch size, smallest or largest"
             )
 
     def equal(self, samples: int, size: int) -> Shares:
-        """Return the shares of ranks of the same speed."""
+        """Return the batch sizes for equally fast ranks."""
         if self.multiple_of == 1 or samples % (self.multiple_of * size) == 0:
             return ()
         return self.divide(samples, np.ones(size))
@@ -116,7 +116,7 @@ def parse_balance(given: str | Balance | None) -> Balance | None:
     """Parse the ``balance`` option. None means equal batch sizes.
 
     Raises:
-        OptionError: an unknown name or option, or a bad value.
+        OptionError: An unknown name or option, or a bad value.
 
     >>> parse_balance("speed:multiple_of=8")
     Balance(multiple_of=8, smallest=1, largest=0)
@@ -124,7 +124,10 @@ def parse_balance(given: str | Balance | None) -> Balance | None:
     if given is None or isinstance(given, Balance):
         return given
     if not isinstance(given, str):
-        raise OptionError(f"balance={given!r}: give 'speed' or 'speed:multiple_of=8,largest=96'")
+        raise OptionError(
+            f"balance={given!r}: expected a string such as 'speed' or "
+            "'speed:multiple_of=8,largest=96'"
+        )
     spec = parse(given)
     if spec.name != "speed":
         raise OptionError.unknown("balance", spec.name, ["speed"])

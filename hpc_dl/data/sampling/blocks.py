@@ -52,8 +52,8 @@ class Blocks:
     def __post_init__(self) -> None:
         if self.block < 1 or self.window < 1 or min(self.shards, default=0) < 0:
             raise OptionError(
-                f"Blocks(block={self.block}, window={self.window}): give 1 or more of each, and "
-                "shards of 0 or more samples"
+                f"Blocks(block={self.block}, window={self.window}): both must be at least 1, and "
+                "shard sizes must not be negative"
             )
 
     def check(self, samples: int, size: int) -> None:
@@ -64,12 +64,13 @@ class Blocks:
         """
         if sum(self.shards) != samples:
             raise OptionError(
-                f"the shards of blocks= have {sum(self.shards)} samples, and the sampler "
-                f"{samples}; give it the blocks of its own dataset"
+                f"the shards of blocks= have {sum(self.shards)} samples, but the sampler has "
+                f"{samples}; pass the blocks of the sampler's dataset"
             )
         if isinstance(self.nodes, Sequence) and len(self.nodes) != size:
             raise OptionError(
-                f"nodes= names {len(self.nodes)} nodes for {size} ranks; give that of each rank"
+                f"nodes= has {len(self.nodes)} entries for {size} ranks; pass one node name per "
+                "rank"
             )
 
     def nodes_of(self, members: Iterable[int]) -> tuple[int, ...]:

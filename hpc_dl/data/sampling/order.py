@@ -68,12 +68,11 @@ def check_shard(caller: str, n: int, rank: int, size: int, remainder: Remainder)
     """Check the arguments that `shard_indices` and ``ShardedSampler`` share.
 
     Raises:
-        OptionError: a number out of range, or an unknown ``remainder``.
+        OptionError: A number out of range, or an unknown ``remainder``.
     """
     if n < 0 or size < 1 or not 0 <= rank < size:
         raise OptionError(
-            f"{caller}(n={n}, rank={rank}, size={size}): n must be 0 or more, size 1 or "
-            "more, rank from 0 to size - 1"
+            f"{caller}(n={n}, rank={rank}, size={size}): expected n >= 0 and 0 <= rank < size"
         )
     if remainder not in get_args(Remainder):
         raise OptionError.unknown("remainder", remainder, get_args(Remainder))
@@ -133,8 +132,8 @@ class Order:
                 most = math.inf
         if not 0 <= self.length <= most:
             raise OptionError(
-                f"an epoch of {self.length} samples: 0 to {most} can be drawn; give fewer draws, "
-                "or weights with replacement"
+                f"cannot draw {self.length} samples per epoch, only 0 to {most}; reduce draws, or "
+                "pass weights with replacement=True"
             )
 
     def __call__(self, epoch: int) -> NDArray[np.int64]:
@@ -163,11 +162,13 @@ class Order:
     def _check_weights(self, weights: Weights) -> None:
         if weights.shape != (self.samples,) or not np.all(np.isfinite(weights) & (weights >= 0)):
             raise OptionError(
-                f"weights of shape {weights.shape} for {self.samples} samples: give one for each, "
-                "finite and 0 or more"
+                f"weights of shape {weights.shape} for {self.samples} samples: expected one "
+                "finite, non-negative weight per sample"
             )
         if not self.shuffle:
-            raise OptionError("weights draw at random: leave out shuffle=False, or the weights")
+            raise OptionError(
+                "weighted sampling is always random; omit shuffle=False or the weights"
+            )
 
     def _repeated(self, bits: np.random.Philox) -> NDArray[np.int64]:
         """Draw each sample independently, in proportion to its weight."""
@@ -227,10 +228,10 @@ def random_bits(purpose: Purpose, seed: int, epoch: int = 0, index: int = 0) -> 
     """Return the random bits for (purpose, seed, epoch, index), the same on all ranks.
 
     Raises:
-        OptionError: a negative number, or one above 64 bits.
+        OptionError: A negative number, or one above 64 bits.
     """
     for name, value in (("seed", seed), ("epoch", epoch), ("index", index)):
         if not 0 <= value < 1 << 64:
-            raise OptionError(f"{name}={value}; give an integer from 0 to 2**64 - 1")
+            raise OptionError(f"{name}={value}: must be an integer from 0 to 2**64 - 1")
     counter = np.array([0, index, 0, purpose], np.uint64)
     return np.random.Philox(key=np.array([seed, epoch], np.uint64), counter=counter)

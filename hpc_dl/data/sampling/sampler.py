@@ -98,7 +98,7 @@ class ShardedSampler:
         check_shard("ShardedSampler", samples, rank, size, remainder)
         least = size if global_batch else 1
         if batch_size < least:
-            raise OptionError(f"ShardedSampler(batch_size={batch_size}): give {least} or more")
+            raise OptionError(f"ShardedSampler(batch_size={batch_size}): must be at least {least}")
         length = samples if draws is None else draws
         given = None if weights is None else np.asarray(weights, np.float64)
         order = Order(samples, length, seed, shuffle, given, replacement)
@@ -110,10 +110,9 @@ class ShardedSampler:
         if shares is not None:
             if blocks is not None and any(blocks.nodes_of(range(size))):
                 raise OptionError(
-                    f"balance={shares} with blocks on several nodes: each node gets its shards "
-                    "when an epoch begins, so its part of a step cannot follow its speed. Leave "
-                    "out balance; or give all ranks the same node in blocks: each node then reads "
-                    "all shards"
+                    f"balance={shares} is not supported with blocks on several nodes, because "
+                    "shards are assigned to nodes at the start of an epoch. Omit balance, or "
+                    "assign all ranks to one node in blocks, so that every node reads all shards"
                 )
             check_world(shares, division)
         self.batch_size, self._global_batch = batch_size, global_batch
@@ -143,8 +142,8 @@ class ShardedSampler:
         if rank == 0 and self._division.remainder == "uneven" and 0 < last < size:
             log.warning(
                 "ShardedSampler: the last step of an epoch has fewer samples (%d) than there are "
-                "ranks (%d), so some have a batch less, and all must call join() after it; "
-                "remainder='drop' or 'pad' gives all equally many",
+                "ranks (%d), so some ranks get one batch fewer, and all must call join() after "
+                "the epoch; remainder='drop' or 'pad' gives every rank the same number of batches",
                 last,
                 size,
             )
@@ -234,8 +233,9 @@ class ShardedSampler:
         """
         if self._balance is not None:
             raise OptionError(
-                f"rest() with balance={self._balance}: the shares of later steps are not known "
-                "yet; iterate over sampler.batches, or give it to a loader as batch_sampler"
+                f"rest() is not supported with balance={self._balance}, because later batch sizes "
+                "are not known yet; iterate over sampler.batches, or pass it to a loader as "
+                "batch_sampler"
             )
         return np.concatenate([NO_SAMPLES, *self._own_batches(epoch)])
 
@@ -318,22 +318,22 @@ class ShardedSampler:
             call()
         given = getattr(loader, "batch_size", None)
         if given is not None and (self._global_batch or self._balance is not None):
-            change = "grow when ranks are lost" if self._global_batch else "follow the ranks' speed"
+            change = "grow when ranks fail" if self._global_batch else "depend on the ranks' speed"
             option = "global_batch=True" if self._global_batch else f"balance={self._balance}"
             raise OptionError(
-                f"with {option} batches {change}: give the loader batch_sampler=sampler.batches "
-                "instead of a batch_size"
+                f"with {option}, batch sizes {change}; pass batch_sampler=sampler.batches to the "
+                "loader instead of batch_size"
             )
         if given is not None and given != self.batch_size:
             raise OptionError(
-                f"the loader has batch_size={given} and its sampler {self.batch_size}; steps are "
-                "counted in the sampler's batches: give both the same"
+                f"the loader has batch_size={given}, but its sampler has {self.batch_size}; steps "
+                "are counted in the sampler's batches, so use the same size for both"
             )
         if self._members and isinstance(loader, Iterator):
             raise OptionError(
-                f"count({type(loader).__name__}): in an elastic job, the loader may have "
-                "to begin again within an epoch; pass an object that can be iterated again, such "
-                "as a DataLoader, not an iterator"
+                f"count({type(loader).__name__}): in an elastic job, the loader may have to "
+                "restart mid-epoch; pass a reusable iterable, such as a DataLoader, not an "
+                "iterator"
             )
         epoch = self.epoch
         # Workers that persist draw no random number in later epochs.
@@ -363,9 +363,9 @@ class ShardedSampler:
                 break
             if not self._was_read:
                 raise OptionError(
-                    "the membership has changed, and the loader has restarted without asking "
-                    "its sampler which samples are left: give it sampler.batches, or call "
-                    "sampler.rest() whenever it begins"
+                    "the membership has changed, but the loader restarted without asking its "
+                    "sampler which samples are left; pass it sampler.batches, or call "
+                    "sampler.rest() whenever it starts"
                 )
             segment, began = self._segment, self._position
             own, samples = self.next_batch_size, self.advance()
@@ -384,16 +384,16 @@ class ShardedSampler:
                 self._shares.begin_step()
             if self._position != position:
                 raise OptionError(
-                    f"the position went from {position} to {self._position} within a loop over "
-                    "count(), which counts by itself. Leave out advance(); leave the loop after "
-                    "load_state_dict() or set_epoch()"
+                    f"the position changed from {position} to {self._position} inside a loop over "
+                    "count(), which advances it automatically. Do not call advance(), and break "
+                    "out of the loop after load_state_dict() or set_epoch()"
                 )
         self._before_batches = None  # also where the loop was empty
         if seen != expected:
             raise OptionError(
-                f"the loader has {'more' if seen > expected else seen} batches where its sampler "
-                f"has {expected}; make it with this sampler, and without drop_last: to leave out "
-                f"the last samples of an epoch, give the sampler draws={self._whole_batches}"
+                f"the loader has {'more' if seen > expected else seen} batches, but its sampler "
+                f"has {expected}; create it with this sampler and without drop_last. To drop the "
+                f"last samples of an epoch, pass draws={self._whole_batches} to the sampler"
             )
 
     @property
@@ -560,9 +560,9 @@ class ShardedSampler:
         """
         if self._uncounted > len(self.batches):
             raise OptionError(
-                f"{self._uncounted} batches were read and no step was counted, so the "
-                "sampler does not know the training's position. Iterate over "
-                "`sampler.count(loader)`, or call `sampler.advance()` after each step"
+                f"{self._uncounted} batches were read, but no step was counted, so the sampler's "
+                "position is unknown. Iterate over `sampler.count(loader)`, or call "
+                "`sampler.advance()` after each step"
             )
         state = SamplerState(self._position, self._segment, self._looped)
         if self._epoch_end is not None:

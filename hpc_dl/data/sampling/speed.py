@@ -100,9 +100,9 @@ class SharesBySpeed:
         self._balance, self._division = balance, division
         self._shares = self._before = balance.equal(division.per_step, division.size)
         self._after = self._last_read = Position(-1, 0)
-        """The last step with the shares before, and the last that the loader has read."""
+        """The last step with the former batch sizes, and the last step that the loader has read."""
         self._lock = threading.Lock()
-        """Held while the ranks agree, so that no loader reads on with the former shares."""
+        """Held during an exchange, so that no loader reads ahead with the former batch sizes."""
         self._shortest = min(MOST, FIRST * -(-division.size // RANKS_PER_INTERVAL))
         self._steps, self._interval = 0, self._shortest
         """Steps since the last exchange, and from it to the next one."""
@@ -117,7 +117,7 @@ class SharesBySpeed:
         or include an exchange."""
         self._has_warned = False
         self._gained = False
-        """Whether other shares would have been better at the last exchange, too."""
+        """Whether different batch sizes would also have been faster at the previous exchange."""
         self._former: Steps | None = None
         """The measurements before a change of the batch sizes, kept until the next exchange."""
         self._fixed = 0.0
@@ -192,7 +192,7 @@ class SharesBySpeed:
         self._steps, self._speeds, self._timed, self._is_warm = 0, [], [], False
 
     def _agree(self, position: Position) -> None:
-        """Exchange the speeds, and change the shares if that pays."""
+        """Exchange the speeds, and change the batch sizes if that saves enough time."""
         interval, self._interval = self._interval, min(2 * self._interval, MOST)
         last = max(self._last_read, position)
         rows = _exchange(Row(*_median(self._measured_speeds()), *last))
@@ -219,7 +219,9 @@ class SharesBySpeed:
         self._interval, self._gained = self._shortest, False
 
     def _estimate_fixed_part(self, steps: Steps, former: Steps) -> None:
-        """Compare steps with those before a change; in small changes drifts would count most."""
+        """Estimate the fixed cost from a change of batch sizes, ignoring changes that drift would
+        mask.
+        """
         # Without a logarithm, whose last bit may differ between the processors of the ranks.
         change = float(
             np.maximum(steps.samples / former.samples, former.samples / steps.samples).max()
@@ -229,7 +231,7 @@ class SharesBySpeed:
             self._fixed, self._confirmed = steps.fixed_parts(former)
 
     def _choose(self, steps: Steps) -> Shares:
-        """Return the shares of the next steps: equal ones, unless others pay."""
+        """Return the next batch sizes: equal ones, unless unequal ones save enough time."""
         balance, samples, fixed = self._balance, self._division.per_step, self._fixed
         best = balance.divide(samples, (steps.samples + fixed) / steps.seconds, fixed)
         equal = balance.equal(samples, self._division.size)
@@ -254,8 +256,9 @@ class SharesBySpeed:
     def _warn_of_unknown_speeds(self) -> None:
         if self._division.rank == 0 and not self._has_warned:
             log.warning(
-                "balance=%s: shares stay equal, as no steps could be timed. That needs gradients "
-                "that hvd.DistributedOptimizer reduces in each step, and several steps in an epoch",
+                "balance=%s: batch sizes stay equal because no steps could be timed. Timing "
+                "needs hvd.DistributedOptimizer to reduce gradients in every step, and several "
+                "steps per epoch",
                 self._balance,
             )
         self._has_warned = True
@@ -291,21 +294,25 @@ def check_world(balance: Balance, division: Division) -> None:
     balance.check(division.per_step, division.size)
     comm = current().comm if is_initialized() else None
     if comm is None or (comm.rank, comm.size) != (division.rank, division.size):
-        found = "init() has not been called" if comm is None else f"rank {comm.rank} of {comm.size}"
+        found = (
+            "init() has not been called"
+            if comm is None
+            else f"this is rank {comm.rank} of {comm.size}"
+        )
         raise OptionError(
-            f"balance={balance} for rank {division.rank} of {division.size}, and here is "
-            f"{found}: all ranks of the job measure their speeds. Call hvd.init() first, and give "
-            "hvd.rank() and hvd.size()"
+            f"balance={balance} needs a sampler over all ranks of the job, but it was created for "
+            f"rank {division.rank} of {division.size}, and {found}. Call hvd.init() first, and "
+            "pass hvd.rank() and hvd.size()"
         )
     if current().group.is_elastic:
         raise OptionError(
-            f"balance={balance} in an elastic job: ranks can share steps by speed only if none are "
-            "lost and none join. Leave it out, or start the job without --elastic and let it "
-            "resume from checkpoints"
+            f"balance={balance} is not supported in an elastic job, because it needs a fixed set "
+            "of ranks. Omit it, or start the job without --elastic and let it resume from "
+            "checkpoints"
         )
     if isinstance(comm, FaultTolerant) and comm.view().servers:
         raise OptionError(
-            f"balance={balance} in a job with separate servers: ranks can share steps by speed "
-            "only if none are lost, and there workers may be. Leave it out, or start the job "
-            "without --servers"
+            f"balance={balance} is not supported in a job with separate servers, where workers "
+            "may fail, because it needs a fixed set of ranks. Omit it, or start the job without "
+            "--servers"
         )

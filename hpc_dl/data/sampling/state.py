@@ -142,14 +142,14 @@ def parse_state(
     ]
     if differing:
         raise OptionError(
-            f"the state is of a sampler with {', '.join(differing)}. Use the same options; or, "
-            "to begin an epoch in another order, call set_epoch() instead"
+            f"the state was saved by a sampler with {', '.join(differing)}. Use the same options, "
+            "or call set_epoch() instead to start an epoch in a new order"
         )
     position = Position(int(state["epoch"]), int(state["consumed"]))
     if changed and position.consumed and warn:
         log.warning(
-            "there are %s samples now, and were %s when this training was saved: in the rest "
-            "of epoch %d some may come again and others not; from the next on each comes once",
+            "the dataset has %s samples, but had %s when the checkpoint was saved; the rest of "
+            "epoch %d may repeat or skip some samples, and later epochs use each once",
             now,
             before,
             position.epoch + 1,
@@ -171,16 +171,16 @@ def _parse_assignments(
 ) -> tuple[Assignment, ...]:
     if shards is None:
         raise OptionError(
-            "the state is of a sampler with blocks, in the middle of an epoch: without them it is "
-            "not known which samples are left. Use the sampler of the packed dataset; or, to "
-            "begin an epoch in another order, call set_epoch() instead"
+            "the state was saved mid-epoch by a sampler with blocks, which are needed to "
+            "determine the remaining samples. Use the packed dataset's sampler, or call "
+            "set_epoch() instead to start an epoch in a new order"
         )
     if state["shards"] == shards:
         return tuple(Assignment(**{**a, "nodes": tuple(a["nodes"])}) for a in state["assignments"])
     if warn:
         log.warning(
-            "the shards are others than when this training was saved: in the rest of epoch %d "
-            "some samples may come again and others not; from the next on each comes once",
+            "the dataset's shards have changed since the checkpoint was saved; the rest of epoch "
+            "%d may repeat or skip some samples, and later epochs use each once",
             int(state["epoch"]) + 1,
         )
     return ()

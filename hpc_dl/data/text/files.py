@@ -71,7 +71,7 @@ def find_texts(given: Sequence[Path], encoding: str = "utf-8") -> list[Path]:
         named = ", ".join(map(str, binary[:3])) + (", ..." if len(binary) > 3 else "")
         log.warning("skipped files that are not text (%d): %s", len(binary), named)
     if not found:
-        raise DataError(f"no text in {', '.join(map(str, given))}; give text files, or directories")
+        raise DataError(f"no text in {', '.join(map(str, given))}; pass text files or directories")
     return list(found.values())
 
 
@@ -159,8 +159,8 @@ def wrong_encoding(path: Path, encoding: str, error: UnicodeDecodeError, line: i
     wrong = error.object[error.start : error.end]
     after = error.object[: error.start].count(b"\n")
     return DataError(
-        f"{path} is not in {encoding}: near line {line + after} it has the bytes "
-        f"{wrong.hex(' ')}. Name its encoding, such as --encoding cp1252 for old Windows "
+        f"{path} is not valid {encoding}: near line {line + after} it has the bytes "
+        f"{wrong.hex(' ')}. Specify its encoding, such as --encoding cp1252 for old Windows "
         f"files, or convert it: iconv -f CP1252 -t UTF-8 {path.name} > new.txt"
     )
 

@@ -82,8 +82,8 @@ class TokenizerFile:
             from tokenizers import Tokenizer
         except ImportError as error:
             raise MissingComponentError(
-                "the texts of a pretrained model are read by the package tokenizers, which is not "
-                "installed; run `pip install 'hpc_dl[transformers]'`"
+                "a pretrained tokenizer needs the package tokenizers, which is not installed; "
+                "run `pip install 'hpc_dl[transformers]'`"
             ) from error
         try:
             content = path.read_text(encoding="utf-8")
@@ -237,7 +237,7 @@ def load_tokens(files: Sequence[Path], encoding: str, tokenizer: Tokenizer, cach
 
 
 def _lasting_name(file: Path) -> str:
-    """Return the path of a file; in staged data without the part that changes with each job."""
+    """Return a file's path, without the job-specific prefix if the file is staged."""
     staged = os.environ.get("HPC_DL_DATA")
     if staged and file.absolute().is_relative_to(staged):
         return str(file.absolute().relative_to(Path(staged).parent))
@@ -251,7 +251,7 @@ def _write(path: Path, parts: Iterable[Tokens]) -> None:
         replace_file(path, (part.data for part in parts), durable=False, several_writers=True)
     except OSError as error:
         raise DataError(
-            f"{path.parent}: the tokens of the texts cannot be written ({error.strerror}); set "
+            f"{path.parent}: the token cache cannot be written ({error.strerror}); set "
             "XDG_CACHE_HOME to a directory with more space"
         ) from error
 

@@ -344,7 +344,7 @@ def test_without_any_checkpoint_a_failing_last_save_is_an_error(
 def test_a_name_is_tracked_once(tmp_path: Path) -> None:
     with Checkpointer(tmp_path).track(a=Counter(0, 1)) as checkpoint:
         for name in ("a", "generators"):
-            with pytest.raises(OptionError, match="another name"):
+            with pytest.raises(OptionError, match="already in use"):
                 checkpoint.track(**{name: Counter(0, 1)})
         with pytest.raises(CheckpointError, match="state_dict"):
             checkpoint.track(b=object())

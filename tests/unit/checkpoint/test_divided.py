@@ -239,7 +239,7 @@ def test_elastic_jobs_refuse_what_a_lost_rank_would_take_along() -> None:
     tracked.add({"plain": {"dice": np.random.default_rng(0)}})
     tracked.check_whole()
     tracked.add({"tables": [Model(0, (1, 2, 1))]})
-    with pytest.raises(UnsupportedError, match=r"tables/0: each rank has a part .* --elastic"):
+    with pytest.raises(UnsupportedError, match=r"tables/0 is sharded without .* --elastic"):
         tracked.check_whole()
 
 
@@ -249,4 +249,4 @@ def test_of_copies_that_differ_that_of_the_first_rank_is_saved(
     parts = [TensorShard(np.full(2, rank), (2 * (rank == 2),), (4,)) for rank in range(3)]
     files = save_states(tmp_path, [{"x": part} for part in parts])
     assert files.tensors()["x",][1].read().tolist() == [0, 0, 2, 2]
-    assert "different copies of the same parts of 1 tensors, such as x" in caplog.text
+    assert "replicas of the same shard differ for 1 tensors, such as x" in caplog.text

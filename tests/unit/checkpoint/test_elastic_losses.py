@@ -97,7 +97,7 @@ def test_a_loss_does_not_hide_that_a_checkpoint_cannot_be_loaded(
         with Checkpointer(folder) as checkpoint:
             if member.number == 0:
                 kill_at_message(checkpoint, member, 10)
-            with pytest.raises(CheckpointError, match="make the same objects"):
+            with pytest.raises(CheckpointError, match="create the same objects"):
                 checkpoint.restore()
 
     assert set(Job(3, work, "numpy").run()) == {1, 2}

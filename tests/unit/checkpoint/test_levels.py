@@ -57,7 +57,7 @@ def test_the_files_of_lost_nodes_are_rebuilt(
             shutil.rmtree(cluster.disk(node))
         check(cluster.run(range(nodes), steps + 1), steps, steps + 1)
         steps += 1
-    assert "shared is empty, and the run resumes" in caplog.text
+    assert "shared is empty, so the run resumes" in caplog.text
 
 
 def files_of(folder: Path) -> dict[str, bytes]:
@@ -176,7 +176,7 @@ def test_with_full_nodes_a_save_goes_to_the_shared_disk(
     monkeypatch.setattr(module, name, full)
     cluster.run(range(3), 1)
     assert "No space left" in caplog.text
-    assert "Step 1 goes to" in caplog.text
+    assert "Step 1 is saved only to" in caplog.text
     assert not any(files_of(cluster.disk(node)) for node in range(3))
     check(cluster.run(range(3), 2), 1, 2)
 
@@ -269,11 +269,11 @@ def _lose(root: Path, comm: Communicator, sizes: list[int], lost: int, gone: Seq
     [
         ("raid", "unknown redundancy 'raid'; valid: partner, rs, xor"),
         ("xor:k=2", "unknown option 'k' for redundancy 'xor'; valid options: set"),
-        ("xor:set=1", "set is a number from 2 to 128"),
-        ("rs:k=0", "k is a number from 1 to 128"),
-        ("rs:k=two", "k is a number"),
-        ("rs:k=4,set=4", "at most 3 can be lost"),
-        ("rs:k=3", "needs 4 nodes or more, and this job has 2"),
+        ("xor:set=1", "set must be an integer from 2 to 128"),
+        ("rs:k=0", "k must be an integer from 1 to 128"),
+        ("rs:k=two", "k must be an integer"),
+        ("rs:k=4,set=4", "can lose at most 3"),
+        ("rs:k=3", "needs at least 4 nodes, but this job has 2"),
     ],
 )
 def test_invalid_redundancy_is_refused(tmp_path: Path, redundancy: str, message: str) -> None:
@@ -282,7 +282,7 @@ def test_invalid_redundancy_is_refused(tmp_path: Path, redundancy: str, message:
 
 
 def test_one_node_cannot_repair_itself(tmp_path: Path) -> None:
-    with pytest.raises(OptionError, match="needs 2 nodes or more, and this job has 1"):
+    with pytest.raises(OptionError, match="needs at least 2 nodes, but this job has 1"):
         Cluster(tmp_path, "partner").run([0], 1, per_node=2)
 
 
@@ -295,7 +295,7 @@ def test_a_folder_that_hosts_share_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(level.socket, "gethostname", lambda: threading.current_thread().name)
-    with pytest.raises(OptionError, match="is one directory for the hosts"):
+    with pytest.raises(OptionError, match="is shared by the hosts"):
         Cluster(tmp_path).run([0], 1, per_node=2)
 
 

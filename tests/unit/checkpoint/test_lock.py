@@ -135,7 +135,7 @@ def test_the_owner_sends_heartbeats_and_notices_that_it_has_lost_the_lock(tmp_pa
         folder = store.begin(1)
         leave(tmp_path, ELSEWHERE, number=2)
         for change in (lambda: store.begin(2), lambda: store.prune(1)):
-            with pytest.raises(CheckpointError, match=r"process .* on node9 .* has taken it"):
+            with pytest.raises(CheckpointError, match=r"process .* on node9 .* took it over"):
                 change()
         store.discard(folder)
         assert folder.exists()

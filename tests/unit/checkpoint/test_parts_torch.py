@@ -151,13 +151,13 @@ def test_another_model_is_refused_by_name() -> None:
 def test_another_optimizer_or_schedule_is_refused() -> None:
     optimizer = wide(3)[1]
     state = saved(part_of("optimizer", optimizer).state())
-    with pytest.raises(CheckpointError, match=r"parameter 0 of group 0 has the shape \[3, 2\]"):
+    with pytest.raises(CheckpointError, match=r"parameter 0 of group 0 has shape \[3, 2\]"):
         part_of("optimizer", wide(4)[1]).load(state)
     few = torch.optim.Adam(wide(3)[0][:1].parameters())
-    with pytest.raises(CheckpointError, match=r"groups of \[4\] parameters.* of \[2\]"):
+    with pytest.raises(CheckpointError, match=r"groups of \[4\] parameters.* has \[2\]"):
         part_of("optimizer", few).load(state)
     state = part_of("schedule", SCHEDULES["cosine"](optimizer)).state()
-    with pytest.raises(CheckpointError, match="of a CosineAnnealingLR, this is a MultiStepLR"):
+    with pytest.raises(CheckpointError, match="of a CosineAnnealingLR, but this is a MultiStepLR"):
         part_of("schedule", SCHEDULES["milestones"](optimizer)).load(state)
 
 

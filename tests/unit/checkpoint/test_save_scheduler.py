@@ -132,7 +132,7 @@ def test_steps_during_a_save_are_measured_separately() -> None:
         ({"every_steps": 0}, "every_steps=0"),
         ({"every_seconds": 0.0}, "every_seconds=0"),
         ({"every_seconds": math.nan}, "every_seconds=nan"),
-        ({"every_steps": 5, "every_seconds": 5.0}, "one of them"),
+        ({"every_steps": 5, "every_seconds": 5.0}, "only one"),
         ({"overhead": 0.0}, "overhead=0"),
         ({"overhead": 3.5}, "such as 0.035"),
         ({"node_failure_seconds": -1.0}, "node_failure_seconds=-1"),

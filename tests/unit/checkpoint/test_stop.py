@@ -83,7 +83,7 @@ def test_replacing_a_handler_of_the_program_is_logged(caplog: pytest.LogCaptureF
     before = signal.signal(signal.SIGUSR2, own)
     try:
         with StopWatcher():
-            assert "SIGUSR2 now means to save and stop" in caplog.text
+            assert "SIGUSR2 now saves a checkpoint and stops" in caplog.text
             signal.raise_signal(signal.SIGUSR2)
         assert received == []
         assert signal.getsignal(signal.SIGUSR2) is own
@@ -165,7 +165,7 @@ def test_exit_after_save_has_code_75_and_one_message(
     with pytest.raises(Interrupted) as caught:
         exit_after_save(1200, Reason.SIGTERM, rank)
     assert caught.value.code == os.EX_TEMPFAIL == 75
-    message = "saved at step 1200 on SIGTERM; run the same command again to go on"
+    message = "saved at step 1200 on SIGTERM; run the same command again to resume"
     assert caught.value.message == message
     assert caplog.messages == [message] * (rank == 0)
 
@@ -231,7 +231,7 @@ def test_python_ends_without_a_traceback() -> None:
     done = run("exit_after_save(3, Reason.TIME, 0)")
     assert done.returncode == 75
     expected = (
-        "saved at step 3 as the job's time is nearly over; run the same command again to go on\n"
+        "saved at step 3 as the job's time is nearly over; run the same command again to resume\n"
     )
     assert (done.stdout, done.stderr) == ("", expected)
 

@@ -172,7 +172,7 @@ def test_a_header_that_is_too_long_is_not_written(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("hpc_dl.checkpoint.format.tensors._LONGEST_HEADER", 999)
-    with pytest.raises(CheckpointError, match="keep long lists of numbers in arrays"):
+    with pytest.raises(CheckpointError, match="store long lists of numbers as arrays"):
         write_tensors(tmp_path / "x", {}, {"structure": "1" * 1000})
     assert list(tmp_path.iterdir()) == []
 

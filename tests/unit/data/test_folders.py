@@ -117,7 +117,7 @@ def test_test_images_get_the_labels_of_the_training_images(
     assert found.names == classes
     assert found.labels.tolist() == [1, 1, 2, 2, 2]
     assert "5 images in 2 classes; none of a, z" in caplog.text
-    with pytest.raises(DataError, match="images do not have: red; those have"):
+    with pytest.raises(DataError, match="images do not have: red; the training classes are"):
         list_images(folder, [composed])
 
 
@@ -247,7 +247,7 @@ def test_a_data_set_of_broken_images_is_refused(folder: Path) -> None:
     for path in found.listing.paths:
         (folder / path).unlink()
     for _ in range(2):
-        with pytest.raises(DataError, match="So far 5 of 5 images are like that"):
+        with pytest.raises(DataError, match="So far, 5 of 5 images could not be decoded"):
             found.batch(np.arange(5))
 
 

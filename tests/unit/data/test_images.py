@@ -58,7 +58,7 @@ def test_labels_of_the_split_have_all_classes() -> None:
 
 def test_array_images_must_match_their_labels() -> None:
     images = np.zeros((3, 1, 2, 2), np.float32)
-    with pytest.raises(DataError, match=r"labels of shape \(2,\)"):
+    with pytest.raises(DataError, match=r"labels have shape \(2,\)"):
         ArrayImages(images, np.zeros(2, np.int64), 10)
     with pytest.raises(DataError, match=r"must be in 0\.\.1"):
         ArrayImages(images, np.array([0, 1, 2]), 2)

@@ -101,7 +101,7 @@ def test_fit(tmp_path: Path) -> None:
 
 def test_arrays_of_different_shapes_are_an_error_that_says_what_to_do(tmp_path: Path) -> None:
     data = PackedDataset(numbered(tmp_path, 8), transform=lambda s: {"x": np.ones(s["n"])})
-    with pytest.raises(OptionError, match=r"'x' cannot be one tensor: a batch has \(.*a transform"):
+    with pytest.raises(OptionError, match=r"'x' cannot be stacked .* a batch has \(.*transform"):
         keras_dataset(data, sampler_of(data))[0]
 
 

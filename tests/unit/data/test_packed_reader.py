@@ -242,7 +242,7 @@ def test_a_shard_that_is_cut_after_it_was_opened_is_named(
         data = PackedDataset(tmp_path, raw=["image", "label", "n"])  # no decoder notices it
         assert data.batch(batch)["n"] == [b"%d" % n for n in batch]
         os.truncate(shard, size)
-        with pytest.raises(DataError, match=r"train-000001\.tar ends within a sample"):
+        with pytest.raises(DataError, match=r"train-000001\.tar is truncated within a sample"):
             data.batch(batch)
         assert data.batch([1, 0])["n"] == [b"1", b"0"]
 

@@ -129,7 +129,7 @@ def test_cells(content, options, expected, warning: str, tmp_path: Path, caplog)
         (b"PK\x03\x04", {}, "save the sheet as CSV"),
         ("a\n" + "x" * 200, {"max_sample_size": 100}, "line 2 exceeds.*--max-sample-size"),
         ("a\n1\n", {"header": 5}, "does not have that many lines"),
-        ("a\n1\n", {"delimiter": "ab"}, "give one character"),
+        ("a\n1\n", {"delimiter": "ab"}, "pass one character"),
         ("a,b\n", {}, "no samples"),
         ("", {}, "no samples"),
     ],

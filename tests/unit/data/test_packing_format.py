@@ -71,7 +71,7 @@ def test_adjacent_samples_never_have_one_key(tmp_path: Path) -> None:
     [
         ('"version": 1', '"version": 2', "upgrade hpc_dl"),
         ('"train-000000.tar"', '"../train-000000.tar"', "is outside the dataset"),
-        ('"train":', '"../train":', "is not a name of a split"),
+        ('"train":', '"../train":', "is not a valid split name"),
         ('"columns"', '"kolumns"', "lacks 'columns'"),
         ("}\n", "", "is damaged"),
     ],
@@ -111,7 +111,7 @@ def test_pack_list_and_show(tmp_path: Path) -> None:
     assert "PNG, 12 x 8, RGB" in shown
     assert "1 (dog)" in shown
     assert files(tmp_path / "saved") == {"train-4.png": picture(1001), "train-4.cls": b"1"}
-    assert "give 0 to 5" in data("show", out, 6).stderr
+    assert "valid indices are 0 to 5" in data("show", out, 6).stderr
     assert "valid: train" in data("show", out, "--split", "val").stderr
     assert "is not a packed dataset" in data("ls", source).stderr
 

@@ -186,7 +186,7 @@ def test_pickles_are_refused_by_name(suffix: str, content: bytes, source: Path, 
 def test_a_tar_that_is_cut_anywhere_is_refused(size: int, source: Path, out: Path) -> None:
     path = tar(source / "a.tar", [(f"{n}.bin", b"x" * 1000) for n in range(2)])
     write(path, path.read_bytes()[:size])
-    with pytest.raises(DataError, match=r"a\.tar is cut off"):
+    with pytest.raises(DataError, match=r"a\.tar is truncated"):
         packed(source, out)
 
 
@@ -197,7 +197,7 @@ def test_other_faults_of_tars(source: Path, out: Path) -> None:
     whole = tar(source / "a.tar", members[:2]).read_bytes()
     with pytest.raises(DataError, match="damaged"):
         packed(write(source / "a.tar", whole.replace(b"1.txt", b"2.txt")), out)
-    with pytest.raises(DataError, match="cut off"):
+    with pytest.raises(DataError, match="truncated"):
         packed(write(source / "a.tgz", gzip.compress(whole)[:-4]), out)
     with pytest.raises(OptionError, match="unknown column 'tex'"):
         packed(write(source / "a.tar", whole), out, label=("tex",))

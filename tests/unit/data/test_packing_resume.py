@@ -55,7 +55,7 @@ def fill_the_disk(source: Path, out: Path, monkeypatch: pytest.MonkeyPatch) -> N
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "write", write_or_fail)
-        with pytest.raises(DataError, match=r"No space left.*it resumes"):
+        with pytest.raises(DataError, match=r"No space left.*to resume"):
             packed(source, out, shard_size=SIZE)
 
 
@@ -113,7 +113,7 @@ def test_a_source_may_change_between_two_tries(
 def test_a_source_must_not_change_while_it_is_packed(tmp_path: Path, out: Path) -> None:
     source = class_folders(tmp_path / "source", 2)
     other = picture(5, shape=(3, 3))
-    with pytest.raises(DataError, match="has changed while it was packed"):
+    with pytest.raises(DataError, match="changed during packing"):
         pack(source, out, announce=lambda plan: write(source / "cat" / "0.png", other))
 
 
@@ -137,7 +137,7 @@ def test_what_is_there_is_never_overwritten(tmp_path: Path, out: Path) -> None:
     before = files(tmp_path)
     assert packed(source, out) == manifest
     for target, options, message in (
-        (out, {"seed": 1}, "holds a packed dataset already"),
+        (out, {"seed": 1}, "already holds a packed dataset"),
         (tmp_path / "link" / "out", {}, "is inside the source"),
         (tmp_path, {}, "is not empty"),
         (out / MANIFEST, {}, "is not a directory"),
@@ -191,7 +191,7 @@ def test_a_lost_worker_is_reported(tmp_path: Path, out: Path) -> None:
             child.kill()
 
     others, source = set(multiprocessing.active_children()), class_folders(tmp_path / "source", 20)
-    with pytest.raises(DataError, match="a worker has ended with the code -9"):
+    with pytest.raises(DataError, match="a worker exited with code -9"):
         pack(source, out, Options(shard_size=SIZE), Workers(2, True, kill))
     assert packed(source, out, shard_size=SIZE).samples() == 40
 

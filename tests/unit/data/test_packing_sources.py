@@ -64,7 +64,7 @@ def counts(manifest: Manifest) -> dict[str, int]:
     [
         ("cat/1.png dog/1.png test/1.png", {}, "into train/; for a class, pass --split train"),
         ("a/1.png b/1.png", {"labels": "file,label\n1.png,x\n"}, r"a/1\.png or .*b/1\.png"),
-        ("1.png 2.png", dict.fromkeys("ab", "file,label\n1.png,x\n2.png,y"), "give one of the two"),
+        ("1.png 2.png", dict.fromkeys("ab", "file,label\n1.png,x\n2.png,y"), "pass one of the two"),
         ("a.png b.png c.png", {"labels": "a.png,x\nb.png,y\nc.png,z\n"}, "no header row|--header"),
     ],
 )
@@ -233,7 +233,7 @@ def test_an_archive_is_extracted_once(source: Path, out: Path, monkeypatch) -> N
 def test_a_corrupt_zip_is_named(damage, source: Path, out: Path) -> None:
     with zipfile.ZipFile(write(source / "a.zip", b""), "w") as archive:
         archive.writestr("1.png", PNG)
-    with pytest.raises(DataError, match=r"a\.zip is cut off"):
+    with pytest.raises(DataError, match=r"a\.zip is truncated"):
         packed(write(source / "a.zip", damage((source / "a.zip").read_bytes())), out)
 
 

@@ -94,7 +94,7 @@ def test_a_broken_line_is_named_by_its_number_in_the_file(tmp_path: Path, out: P
         ('{"a": "x"}', {"label": ("a:float",)}, "row 1, column a: 'x' does not fit"),
         ('{"label": "x"}', {"class_names": ("y",)}, "not among the class names"),
         ('{"label": 1}', {"class_names": ("y",)}, "has the class 1"),
-        ('{"a": 1}', {"tokenizer": "bytes"}, "needs a column of texts"),
+        ('{"a": 1}', {"tokenizer": "bytes"}, "needs a text column"),
         ('{"a": 1}', {"masks": Path()}, "--masks is for the formats images"),
         ('{"a": 1}', {"length": 5}, "no effect without --tokenizer"),
     ],
@@ -213,5 +213,5 @@ def test_a_tokenizer_of_the_hub(
 
 
 def test_text_needs_a_tokenizer(tmp_path: Path, out: Path) -> None:
-    with pytest.raises(OptionError, match="name a tokenizer"):
+    with pytest.raises(OptionError, match="pass a tokenizer"):
         packed(write(tmp_path / "a.txt", "a"), out)

@@ -194,10 +194,10 @@ def test_a_position_past_the_end_of_shorter_epochs_is_the_next_one() -> None:
 
 def test_a_loader_with_other_batches_is_refused() -> None:
     sampler = ShardedSampler(10, 0, 1, 3)
-    with pytest.raises(OptionError, match="2 batches where its sampler has 4"):
+    with pytest.raises(OptionError, match="2 batches, but its sampler has 4"):
         list(sampler.count([[0], [1]]))
     sampler.set_epoch(1)
-    with pytest.raises(OptionError, match="more batches where its sampler has 4"):
+    with pytest.raises(OptionError, match="more batches, but its sampler has 4"):
         list(sampler.count(range(9)))
 
 
@@ -272,7 +272,7 @@ def test_a_data_set_without_one_sample_resumes_at_its_position(
     resumed = sampler(19)
     with caplog.at_level(logging.WARNING):
         resumed.load_state_dict(state)
-    assert "19 samples now, and were 20" in caplog.text
+    assert "has 19 samples, but had 20" in caplog.text
     assert (resumed.epoch, resumed.step) == (0, 2)
     assert resumed.rest().tolist() == sampler(19).rest()[8:].tolist()
 
@@ -282,7 +282,7 @@ def test_counting_twice_is_refused() -> None:
     loop = sampler.count(sampler.batches)
     next(loop)
     sampler.advance()
-    with pytest.raises(OptionError, match="counts by itself"):
+    with pytest.raises(OptionError, match="advances it automatically"):
         next(loop)
 
 
@@ -316,15 +316,15 @@ def test_a_state_of_another_order_is_refused(other: dict[str, Any], said: str) -
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"rank": 2}, "rank from 0 to size - 1"),
+        ({"rank": 2}, "0 <= rank < size"),
         ({"batch_size": 0}, "batch_size=0"),
         ({"remainder": "keep"}, "valid: drop, pad, uneven"),
-        ({"draws": 11}, "0 to 10 can be drawn"),
-        ({"weights": [1, 2]}, "one for each"),
-        ({"weights": [-1] * 10}, "0 or more"),
-        ({"weights": [0] * 10}, "0 to 0 can be drawn"),
-        ({"weights": [1] * 10, "shuffle": False}, "leave out shuffle"),
-        ({"weights": [1] * 5 + [0] * 5, "replacement": False}, "0 to 5 can be drawn"),
+        ({"draws": 11}, "only 0 to 10"),
+        ({"weights": [1, 2]}, "weight per sample"),
+        ({"weights": [-1] * 10}, "non-negative"),
+        ({"weights": [0] * 10}, "only 0 to 0"),
+        ({"weights": [1] * 10, "shuffle": False}, "omit shuffle"),
+        ({"weights": [1] * 5 + [0] * 5, "replacement": False}, "only 0 to 5"),
     ],
 )
 def test_invalid_options_are_refused(options: dict[str, Any], said: str) -> None:

@@ -248,12 +248,12 @@ def test_a_run_that_was_stopped_goes_on_with_other_ranks(clock: threading.local)
     [
         ({"balance": "sped"}, "unknown balance 'sped'; valid: speed; did you mean 'speed'"),
         ({"balance": "speed:most=3"}, "unknown option 'most'.*largest, multiple_of, smallest"),
-        ({"balance": "speed:largest=15"}, "32 samples, and with 1 to 15 on each of 2 ranks"),
-        ({"balance": "speed:smallest=17"}, "32 samples, and with 17 to 32 on each of 2 ranks"),
-        ({"balance": "speed:multiple_of=5"}, "32 samples, which is no multiple of 5"),
-        ({"balance": "speed:multiple_of=0"}, "give multiple_of and smallest of 1 or more"),
+        ({"balance": "speed:largest=15"}, "32 samples, but 2 ranks with 1 to 15 each"),
+        ({"balance": "speed:smallest=17"}, "32 samples, but 2 ranks with 17 to 32 each"),
+        ({"balance": "speed:multiple_of=5"}, "32 samples, which is not a multiple of 5"),
+        ({"balance": "speed:multiple_of=0"}, "multiple_of and smallest must be at least 1"),
         ({"balance": "speed:multiple_of=a"}, "multiple_of='a': give a int"),
-        ({"balance": 3}, "balance=3: give 'speed'"),
+        ({"balance": 3}, "balance=3: expected a string"),
     ],
 )
 def test_a_balance_that_cannot_be_is_refused(
@@ -264,7 +264,7 @@ def test_a_balance_that_cannot_be_is_refused(
 
 
 def test_only_the_ranks_of_a_job_can_measure_their_speeds(clock: threading.local) -> None:
-    with pytest.raises(OptionError, match=r"for rank 0 of 2, and here is init\(\) has not been"):
+    with pytest.raises(OptionError, match=r"for rank 0 of 2, and init\(\) has not been"):
         ShardedSampler(96, 0, 2, 8, balance="speed")
 
 

@@ -202,7 +202,7 @@ def test_a_state_without_blocks_goes_on_with_them_but_not_the_reverse() -> None:
     used = train(plain, 3)
     blocked = resumed(ranks_on([0, 1], [50, 50]), plain)
     used += train(blocked, 2)
-    with pytest.raises(OptionError, match="a sampler with blocks, in the middle of an epoch"):
+    with pytest.raises(OptionError, match="mid-epoch by a sampler with blocks"):
         resumed(plain, blocked)
     assert sorted(used + train(blocked, 1000)) == [*range(100)]
     assert resumed(plain, blocked)[0].epoch == 1
@@ -224,16 +224,16 @@ def test_other_shards_are_warned_of(caplog: pytest.LogCaptureFixture) -> None:
     train(before, 2)
     with caplog.at_level(logging.WARNING, "hpc_dl"):
         after = resumed(ranks_on([0], [30, 70]), before)
-    assert "the shards are others" in caplog.text
+    assert "shards have changed" in caplog.text
     assert len(set(train(after, 99))) == 92
 
 
 @pytest.mark.parametrize(
     ("blocks", "options", "message"),
     [
-        (Blocks([5]), {}, "have 5 samples, and the sampler 10"),
+        (Blocks([5]), {}, "have 5 samples, but the sampler has 10"),
         (Blocks([10], nodes=[0]), {}, "1 nodes for 2 ranks"),
-        (Blocks([10]), {"balance": "speed"}, "cannot follow its speed"),
+        (Blocks([10]), {"balance": "speed"}, "not supported with blocks on several nodes"),
     ],
 )
 def test_what_does_not_fit_is_refused(blocks: Blocks, options: Any, message: str) -> None:

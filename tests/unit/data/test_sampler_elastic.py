@@ -140,7 +140,7 @@ def test_a_global_batch_stays_when_ranks_are_lost_and_weights_average_over_sampl
 def test_a_loader_that_does_not_ask_for_the_samples_again_is_an_error() -> None:
     sampler = ShardedSampler(20, 0, 2, 2)
     sampler.follow_members([0, 1], 0)
-    with pytest.raises(OptionError, match="pass an object that can be iterated again"):
+    with pytest.raises(OptionError, match="pass a reusable iterable"):
         next(sampler.count(iter(sampler.batches)))
     loop = sampler.count(list(sampler.batches))
     next(loop)

@@ -84,7 +84,7 @@ class SlowAtFirst(Dataset[int]):
 def test_a_loader_with_another_batch_size_is_refused() -> None:
     sampler = ShardedSampler(SAMPLES, 0, 1, 3)
     loader: DataLoader[int] = DataLoader(range(SAMPLES), 6, sampler=sampler)  # type: ignore[arg-type]
-    with pytest.raises(OptionError, match="batch_size=6 and its sampler 3"):
+    with pytest.raises(OptionError, match="batch_size=6, but its sampler has 3"):
         next(sampler.count(loader))
 
 

@@ -89,9 +89,9 @@ def test_streams_of_two_purposes_differ() -> None:
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        ((-1, 0, 1), "n must be 0 or more"),
-        ((5, 2, 2), "rank from 0 to size - 1"),
-        ((5, 0, 0), "size 1 or more"),
+        ((-1, 0, 1), "expected n >= 0"),
+        ((5, 2, 2), "0 <= rank < size"),
+        ((5, 0, 0), "0 <= rank < size"),
         ((5, 0, 1, -1), "epoch=-1"),
         ((5, 0, 1, 0, 2**64), "seed="),
     ],

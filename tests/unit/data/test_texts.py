@@ -34,7 +34,7 @@ def test_encodings_and_line_ends(saved_as: str, name: str, line_end: str, tmp_pa
 def test_another_encoding_is_named_with_the_line(tmp_path: Path) -> None:
     path = tmp_path / "old.txt"
     path.write_bytes("one\ntwo\nGrüße\n".encode("cp1252"))
-    with pytest.raises(DataError, match=r"old\.txt is not in utf-8: near line 3 .* fc.*--encoding"):
+    with pytest.raises(DataError, match=r"old\.txt is not valid utf-8: near line 3 .* fc.*--enc"):
         read(path)
     assert read(path, "cp1252") == "one\ntwo\nGrüße\n"
 

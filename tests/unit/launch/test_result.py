@@ -220,7 +220,7 @@ def test_a_failure_while_the_job_ends_is_shown(ended: dict[str, object], code: i
 
 
 SAVED = ExitReport(
-    0, "saved at step 7 on SIGTERM; run the same command again to go on", resumable=True
+    0, "saved at step 7 on SIGTERM; run the same command again to resume", resumable=True
 )
 
 

@@ -426,7 +426,7 @@ def _column_folders(files: Sequence[str]) -> dict[str, str]:
 
 def _ambiguous(what: str) -> DataError:
     return DataError(
-        f"{what}, so it is unclear what a sample is. Give --samples files if each of them is one "
+        f"{what}, so it is unclear what a sample is. Pass --samples files if each of them is one "
         "sample, or --samples rows if each holds many samples along its first axis"
     )
 
@@ -528,7 +528,7 @@ def find_groups(files: Sequence[str], options: Options) -> tuple[list[Group], bo
     single, others = [f for f in files if _is_npy(f)], [f for f in files if not _is_npy(f)]
     if single and others:
         raise DataError(
-            f"there are both .npy and .npz files, such as {single[0]} and {others[0]}; give a "
+            f"there are both .npy and .npz files, such as {single[0]} and {others[0]}; pass a "
             "directory with one kind, or one file"
         )
     mode, groups = options.samples, []
@@ -743,7 +743,7 @@ def _aligned(group: Group, options: Options) -> dict[str, Stored]:
     if not main.shape:
         raise DataError(
             f"{main.path} has only scalars, so it has no axis of samples; if each file is one "
-            "sample, give --samples files"
+            "sample, pass --samples files"
         )
     aligned = {}
     for name, each in group.columns.items():
@@ -760,7 +760,7 @@ def _aligned(group: Group, options: Options) -> dict[str, Stored]:
             raise DataError(
                 f"{group.path}: {main} and {each} do not share their first axis, which must count "
                 "the samples. Choose arrays of one length with --column, among "
-                f"{shortened(list(group.columns), 20)}, or give --samples files if each file is "
+                f"{shortened(list(group.columns), 20)}, or pass --samples files if each file is "
                 "one sample"
             )
         axis = f"{main.dimension}, the first axis" if main.dimension else "the first axis"

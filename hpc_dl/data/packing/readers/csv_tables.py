@@ -239,13 +239,13 @@ def read_records(
                 offset += len(found.encode(layout.encoding))
             except UnicodeEncodeError as error:
                 raise DataError(
-                    f"{layout.path}, line {line} is not valid {layout.encoding}; give the file's "
+                    f"{layout.path}, line {line} is not valid {layout.encoding}; pass the file's "
                     "encoding, such as --encoding cp1252 or --encoding shift_jis"
                 ) from error
             if "\0" in found:
                 raise DataError(
                     f"{layout.path}, line {line} contains NUL bytes, so it is not text in "
-                    f"{layout.encoding}; save it as CSV again, or give its --encoding"
+                    f"{layout.encoding}; save it as CSV again, or pass its --encoding"
                 )
             # Concatenated files have byte order marks inside, and DOS ends a file with Ctrl-Z.
             yield "" if found.strip() == "\x1a" else found.removeprefix("\ufeff")
@@ -276,7 +276,7 @@ def read_records(
             except UnicodeError as error:
                 raise DataError(
                     f"{layout.path} is truncated or is not valid {layout.encoding} after line "
-                    f"{line}; copy it again, or give its --encoding"
+                    f"{line}; copy it again, or pass its --encoding"
                 ) from error
 
 
@@ -314,7 +314,7 @@ def detect_layout(path: str, options: Options, quoted: bool = True) -> tuple[Csv
     if number:
         log.warning(
             "%s: the table starts at line %d, and the lines above it (%r...) are skipped as a "
-            "title; if that is wrong, give the line of the column names with --header",
+            "title; if that is wrong, pass the line of the column names with --header",
             *(path, header.line, records[0].cells[0][:40]),
         )
         start = records[number - 1].end
@@ -333,7 +333,7 @@ def column_name(cell: str) -> str:
 def _given_delimiter(options: Options) -> str:
     given = {"tab": "\t", "\\t": "\t"}.get(str(options.delimiter), options.delimiter)
     if given is not None and (len(given) != 1 or given in '"\r\n'):
-        raise OptionError(f"--delimiter {given!r}: give one character, such as ';', or `tab`")
+        raise OptionError(f"--delimiter {given!r}: pass one character, such as ';', or `tab`")
     return given or ""
 
 
@@ -359,7 +359,7 @@ def _encoding(path: str, options: Options) -> tuple[str, int]:
         return "utf-8", 0
     log.warning(
         "%s is not UTF-8 and is read as Windows-1252 (Western European); if it has another "
-        "encoding, give it with --encoding",
+        "encoding, pass it with --encoding",
         path,
     )
     return "cp1252", 0
@@ -457,7 +457,7 @@ def _check_header(path: str, header: Record, rows: Sequence[Record]) -> None:
         if cell and (_VALUE.fullmatch(cell) or (number and not default) or repeated):
             raise DataError(
                 f"{path}, line {header.line} looks like data, not like column names: it has the "
-                f"value {cell!r}. Give --header 0 if the file has no header (the columns are then "
+                f"value {cell!r}. Pass --header 0 if the file has no header (the columns are then "
                 f"named column_1, column_2, ...), or --header {header.line} if these are the names"
             )
 
@@ -636,7 +636,7 @@ def _decimal_mark(file: _File, name: str, others: set[str], options: Options) ->
         return "."
     raise DataError(
         f"the column {name} has the ambiguous number {_example(file, name, '?.', '?,')}, whose "
-        "separator may mark decimals or thousands; give --decimal . or --decimal ,"
+        "separator may mark decimals or thousands; pass --decimal . or --decimal ,"
     )
 
 
@@ -680,7 +680,7 @@ def _refuse_unrelated(files: Sequence[_File]) -> None:
             raise DataError(
                 f"{first.layout.path} and {file.layout.path} have no column in common, so their "
                 "rows cannot be concatenated; if they describe the same samples, join them into "
-                "one table, and otherwise give one of them as the source"
+                "one table, and otherwise pass one of them as the source"
             )
 
 

@@ -44,7 +44,7 @@ def open_idx(source: Path, options: Options) -> Source:
     """Read the four files, and deal their images to shards.
 
     Raises:
-        DataError: a file is missing, damaged or does not fit the others.
+        DataError: A file is missing, damaged or does not fit the others.
     """
     require_pillow()
     parts = []

@@ -195,11 +195,9 @@ def open_folders(source: Path, options: Options, medium: Medium = IMAGE) -> Sour
     if medium == IMAGE:
         require_pillow()
     if not source.is_dir():
-        raise DataError(f"{source} is a single sample; give the directory with all of them")
+        raise DataError(f"{source} is a single sample; pass the directory with all of them")
     if options.masks is not None and not options.masks.is_dir():
-        raise OptionError(
-            f"--masks {options.masks} is not a directory; give the one with the masks"
-        )
+        raise OptionError(f"--masks {options.masks} is not a directory; pass the masks' directory")
     layout = _Layout(medium, options)
     layout.read(source)
     if medium == IMAGE:
@@ -280,7 +278,7 @@ class _Layout:
                 log.warning("%s has no labels; its files become the split %s", folder, split)
         if not entries and not self.splits:
             kinds = f"{self._medium.name} files ({', '.join(self._medium.endings)})"
-            raise DataError(f"{files} has no {kinds}; give another directory")
+            raise DataError(f"{files} has no {kinds}; pass another directory")
         self.splits.append((split, files, entries))
 
     def _is_sample(self, file: str) -> bool:
@@ -318,7 +316,7 @@ class _Layout:
                 return images, found
             raise DataError(
                 f"{found} has no masks for {images}, and its label files are in no supported "
-                f"format; list the labels in a metadata.csv, or give {images} alone"
+                f"format; list the labels in a metadata.csv, or pass {images} alone"
             )
         return folder, masks
 
@@ -418,7 +416,7 @@ def _warn_of_masks(folder: Path, entries: Sequence[Entry]) -> None:
     for path in sorted({os.path.dirname(entry.path) for entry in entries}):
         if any(map(_MASK_FOLDER.fullmatch, path.split("/"))):
             log.warning(
-                "the files in %s are packed as samples; if they are masks, give the directory of "
+                "the files in %s are packed as samples; if they are masks, pass the directory of "
                 "the images as the source, and that of the masks with --masks",
                 folder / path,
             )
@@ -437,7 +435,7 @@ def _check_classes_below_splits(root: Path, splits: Mapping[str, str]) -> None:
         if len(own) > 1 and len(shared := set.intersection(*own.values())) > 1:
             raise DataError(
                 f"{root} is ambiguous: {top}/ may be a class, or a dataset with the classes "
-                f"{shortened(sorted(shared))}. For a dataset, give {root / top} as the source; for "
+                f"{shortened(sorted(shared))}. For a dataset, pass {root / top} as the source; for "
                 f"a class, arrange the files as train/{top}/ and test/{top}/"
             )
 

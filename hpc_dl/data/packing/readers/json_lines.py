@@ -268,7 +268,7 @@ def read_json(files: Sequence[str], options: Options, workers: Workers) -> Table
         if kept and mixed and not chosen.get(name) and not kinds <= {"list", "ints", "floats"}:
             log.warning(
                 "the column %s mixes kinds of values, such as numbers and strings, and is packed "
-                "as JSON; correct them, or give it a type, such as %s:text",
+                "as JSON; correct them, or specify a type, such as %s:text",
                 *(name, name),
             )
     return Table(found, chunks, lambda name: whole.values.get(name, ()))

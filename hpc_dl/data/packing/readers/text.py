@@ -65,15 +65,15 @@ def _load(named: NamedTokenizer) -> Tokenizer:
 
 
 def find_tokenizer(name: str, end_token: str | None) -> NamedTokenizer:
-    """Find ``bytes``, a ``tokenizer.json``, a directory with one, or a model of Hugging Face's hub.
+    """Resolve ``bytes``, a ``tokenizer.json``, a directory with one, or a Hugging Face Hub model.
 
     Raises:
-        OptionError: there is none, or the token that ends a text is not known.
-        DataError: its file is damaged.
+        OptionError: The tokenizer is not found, or its end-of-text token is unknown.
+        DataError: Its file is corrupt.
     """
     if name == Bytes.name:
         if end_token is not None:
-            raise OptionError("--tokenizer bytes ends each text with 0; leave out --end-token")
+            raise OptionError("--tokenizer bytes always ends a text with token 0; omit --end-token")
         return NamedTokenizer(None, Bytes.name, Bytes.size, Bytes.end)
     path = Path(name) / TOKENIZER_FILE if Path(name).is_dir() else Path(name)
     path = path.absolute() if Path(name).exists() else _download(name)
@@ -83,11 +83,11 @@ def find_tokenizer(name: str, end_token: str | None) -> NamedTokenizer:
     end = next((vocabulary[token] for token in ends if token in vocabulary), None)
     if end is None:
         raise OptionError(
-            f"the tokenizer {name} has no token {' or '.join(ends)}; name the one that ends a text "
-            "with --end-token"
+            f"the tokenizer {name} has no token {' or '.join(ends)}; specify its end-of-text "
+            "token with --end-token"
         )
     found = NamedTokenizer(path, tokenizer.name, max(vocabulary.values()) + 1, end)
-    found.load()  # loaded now, its time is not taken for that of tokenizing
+    found.load()  # Load it now, so that the time estimate excludes loading.
     return found
 
 
@@ -182,12 +182,12 @@ def open_text(source: Path, options: Options) -> Source:
     """Find the text files of all splits.
 
     Raises:
-        DataError: there are none.
-        OptionError: no tokenizer is named.
+        DataError: There are none.
+        OptionError: No tokenizer is named.
     """
     if options.tokenizer is None:
         raise OptionError(
-            f"{source} is text; to pack it as tokens, name a tokenizer, such as --tokenizer "
+            f"{source} is text; to pack it as tokens, pass a tokenizer, such as --tokenizer "
             "openai-community/gpt2, --tokenizer tokenizer.json or --tokenizer bytes. For one "
             "sample per .txt file, with directories as classes, pass --format files"
         )

@@ -138,8 +138,8 @@ class TarReader:
                 )
             if key in seen and self._names(members).isdisjoint(self._names(seen[key])):
                 raise DataError(
-                    f"{self.path}: the members of the sample {key} do not follow one another; "
-                    "make the file again with `tar --sort=name`"
+                    f"{self.path}: the members of the sample {key} are not adjacent; create the "
+                    "archive again with `tar --sort=name`"
                 )
             seen[key] = tuple(members)
             try:
@@ -174,7 +174,7 @@ class TarReader:
                 )
             if column.type in ("image", "mask"):
                 options = self.suffixes.options
-                # The suffix stays, as it tells the column; decoders go by the content.
+                # Keep the suffix, which identifies the column; decoders detect the format.
                 content = prepare_image(content, where, options, column.type == "mask")[1]
             elif column.type == "class":
                 content = _class_number(content, where, suffix)
@@ -189,7 +189,7 @@ def _class_number(content: bytes, where: str, suffix: str) -> bytes:
         if -1 <= (number := int(content.decode("utf-8-sig"))) < MOST_CLASSES:
             return b"%d" % number
     raise DataError(
-        f"{where} holds {content[:40]!r}, which is not a number of a class; give its type, such as "
+        f"{where} holds {content[:40]!r}, which is not a class index; specify its type, such as "
         f"--label {suffix}:text or --label {suffix}:integer"
     )
 
@@ -268,8 +268,8 @@ def _tar_errors(path: str, position: Position) -> Iterator[None]:
         yield
     except (tarfile.TarError, _DamagedError) as error:
         raise DataError(
-            f"{path} is cut off, damaged or not a tar file ({error}, at byte {position()}); copy "
-            "or download it again"
+            f"{path} is truncated, damaged or not a tar file ({error}, at byte {position()}); "
+            "copy or download it again"
         ) from error
 
 
@@ -300,8 +300,8 @@ def open_tars(source: Path, options: Options, listed: Sequence[str] | None = Non
     """Find the tar files of all splits, and the columns of their first samples.
 
     Raises:
-        DataError: there are none, or the first is damaged.
-        OptionError: a column is named that the first samples do not have.
+        DataError: There are none, or the first is damaged.
+        OptionError: A column is named that the first samples do not have.
     """
     suffixes, details, packed = Suffixes(options), {}, {}
     if source.is_dir() and is_packed(source):
@@ -331,7 +331,7 @@ def open_tars(source: Path, options: Options, listed: Sequence[str] | None = Non
             raise unknown_column(name, names)
     columns = [column for suffix in seen if (column := suffixes.kept(suffix))]
     if options.class_names and not any(column.type == "class" for column in columns):
-        raise OptionError("--class-names needs a column of classes; name one: --label NAME:class")
+        raise OptionError("--class-names needs a class column; select one with --label NAME:class")
     named = packed or options.split
     unnamed = {f for own in splits.values() for f in own if not named and not split_of(source, f)}
     hinted = any(split_in(name) for sample in samples for name in sample.key.split("/")[:-1])
