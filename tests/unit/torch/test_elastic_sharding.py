@@ -15,6 +15,7 @@ from elastic_ranks import Job, KillingJob, kill
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint.format.reader import CheckpointFiles, TensorInFiles
 from hpc_dl.comm.tcp.member import Member
 
 torch.manual_seed(0)
@@ -91,6 +92,28 @@ def test_ranks_are_lost_join_and_leave(tmp_path: Path) -> None:
     assert results[5][0] > 3
     for _, weights in results.values():
         torch.testing.assert_close(weights, expected)
+
+
+def test_a_large_job_prefetches_only_the_shards_that_it_loads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_prefetched(tensor: Any, *box: Any, read: Any = TensorInFiles.read) -> Any:
+        opened.add(tensor.files)
+        return read(tensor, *box)
+
+    def main(comm: Any, member: Member) -> Any:
+        return train(member, tmp_path, lambda *_: None, shard="optimizer")
+
+    opened = set[CheckpointFiles]()
+    monkeypatch.setitem(globals(), "STEPS", 5)
+    monkeypatch.setattr("hpc_dl.checkpoint.restore.FEW_RANKS", 1)
+    monkeypatch.setattr(TensorInFiles, "read", read_prefetched)
+    expected = Job(3, main, "torch").run()[0][1]
+    for first, weights in Job(3, main, "torch").run().values():
+        assert first == 5
+        assert torch.equal(weights, expected)
+    assert len(opened) == 3
+    assert not [key for files in opened for key, unread in files.prefetched.items() if unread]
 
 
 def test_a_rank_is_lost_at_any_point_of_a_loop() -> None:
