@@ -8,6 +8,7 @@ from torch_training import batch, loss_of, model
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint.format.tensors import TensorFile
 
 STEPS = 9
 
@@ -94,7 +95,15 @@ def whole_state(net, optimizer):
     return [(x.full_tensor() if hasattr(x, "full_tensor") else x).detach() for x in tensors]
 
 
-def test_sharded_models_and_plain_ones_read_each_others_checkpoints(folder):
+@pytest.mark.parametrize("large", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_sharded_models_and_plain_ones_read_each_others_checkpoints(folder, monkeypatch, large):
+    def only_prefetched(file, name, first, array, read=TensorFile.read_elements):
+        assert array.dtype == "uint8", f"{name} was not prefetched"
+        read(file, name, first, array)
+
+    if large and hvd.size() > 1:
+        monkeypatch.setattr("hpc_dl.checkpoint.restore.FEW_RANKS", 1)
+        monkeypatch.setattr(TensorFile, "read_elements", only_prefetched)
     store = dist.FileStore(str(folder / "store"), hvd.size())
     dist.init_process_group("gloo", store=store, rank=hvd.rank(), world_size=hvd.size())
     expected = None

@@ -137,7 +137,7 @@ def test_too_few_nodes_for_copies_are_left_when_the_folder_is_opened(
 
 
 def test_a_job_that_begins_with_too_few_nodes_for_copies_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(OptionError, match="needs 2 nodes"):
+    with pytest.raises(OptionError, match="needs at least 2 nodes"):
         Job(1, lambda comm, member: with_copies(tmp_path, member), "numpy").run()
 
 

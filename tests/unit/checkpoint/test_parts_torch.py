@@ -141,7 +141,7 @@ def test_another_model_is_refused_by_name() -> None:
     for other, wrong in {
         wide(4)[0]: r"model: '0.weight' is float32\[3, 2\] in the checkpoint and float32\[4, 2\]",
         wide(3)[0].double(): r"'0.weight' is float32\[3, 2\] .* float64\[3, 2\]",
-        wide(3)[0][:1]: r"model in the checkpoint has '1.weight'",
+        wide(3)[0][:1]: r"has an unexpected entry '1.weight'",
         torch.nn.Sequential(*wide(3)[0], torch.nn.Linear(1, 1)): "has no '2.weight'",
     }.items():
         with pytest.raises(CheckpointError, match=wrong):

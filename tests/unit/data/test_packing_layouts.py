@@ -180,7 +180,7 @@ def test_a_source_in_the_destination_is_not_removed(out: Path) -> None:
     (out / UNFINISHED).mkdir(parents=True)  # of a pack that was killed
     source = tar(out / "mine-000000.tar", [("1.txt", b"a")])
     before = files(out)
-    with pytest.raises(OptionError, match="choose a directory outside"):
+    with pytest.raises(OptionError, match="choose an output directory"):
         packed(source, out)
     assert files(out) == before
 

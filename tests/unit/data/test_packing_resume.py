@@ -155,7 +155,7 @@ def test_sources_without_data(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="is empty"):
         pack(source, tmp_path / "out")
     write(source / "a.mat", "a,b")
-    with pytest.raises(DataError, match=r"but 1 \.mat"):
+    with pytest.raises(DataError, match=r"found 1 \.mat"):
         pack(source, tmp_path / "out")
 
 

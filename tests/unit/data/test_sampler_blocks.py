@@ -232,7 +232,7 @@ def test_other_shards_are_warned_of(caplog: pytest.LogCaptureFixture) -> None:
     ("blocks", "options", "message"),
     [
         (Blocks([5]), {}, "have 5 samples, but the sampler has 10"),
-        (Blocks([10], nodes=[0]), {}, "1 nodes for 2 ranks"),
+        (Blocks([10], nodes=[0]), {}, "1 entries for 2 ranks"),
         (Blocks([10]), {"balance": "speed"}, "not supported with blocks on several nodes"),
     ],
 )
