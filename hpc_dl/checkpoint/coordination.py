@@ -35,6 +35,8 @@ _RANKS_SHOWN = 8
 Combine = Callable[[Any, Any], Any]
 #: The rank that serves a request, followed by integers and strings that identify the data.
 Request = tuple[Any, ...]
+#: The cause that a `CheckpointError` names if a rank raised `MemoryError`.
+OUT_OF_MEMORY = "out of memory"
 
 
 def _unchanged(value: Any) -> Any:
@@ -404,6 +406,8 @@ def _by_rank(pairs: Sequence[Any]) -> list[Any]:
 def _try(call: Callable[[], Any]) -> tuple[dict[str, Any], Exception | None]:
     try:
         return {"result": call()}, None
+    except MemoryError as error:
+        return {"error": f"{OUT_OF_MEMORY} ({error!r})"}, error
     except Exception as error:
         known = isinstance(error, HpcDlError)
         return {"error": str(error) if known else f"{type(error).__name__}: {error}"}, error

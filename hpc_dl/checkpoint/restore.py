@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpc_dl.checkpoint.collective_read import Needs, assign_shards, read_together
-from hpc_dl.checkpoint.coordination import Ranks
+from hpc_dl.checkpoint.coordination import OUT_OF_MEMORY, Ranks
 from hpc_dl.checkpoint.format.files import disk_error
 from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.reader import CheckpointFiles
@@ -80,6 +80,8 @@ def restore(
                 return _read_from_store(found, store, ranks, needs)
             return _restored(*found, ranks)
         except (CheckpointError, MissingComponentError) as error:
+            if f": {OUT_OF_MEMORY} (" in str(error):
+                raise  # The checkpoint may be intact, and resuming an older one would prune it.
             if ranks.rank == 0:
                 log.warning("%s", error)
     if candidates:

@@ -549,3 +549,19 @@ def test_stored_checkpoints_are_read_completely(path):
         assert flat.tensors
         for name, array in flat.tensors.items():
             assert files.tensor(name, rank).read().tobytes() == array.tobytes()
+
+
+def test_a_rank_without_memory_does_not_discard_an_intact_checkpoint(tmp_path):
+    save_steps(tmp_path, 17, lambda rank, step: {"x": np.array([rank, step])}, (1, 2))
+    failures = [MemoryError("no 8 GiB")]
+
+    def main(ranks):
+        def needs():
+            if ranks.rank == 5 and failures:
+                raise failures.pop()
+            return Needs()
+
+        with pytest.raises(CheckpointError, match=r"step-0+2.* on rank 5 of 17: out of memory"):
+            restore(Store(tmp_path), ranks, needs=needs)
+
+    on_ranks(17, main)
