@@ -191,6 +191,15 @@ def test_to_wait_for_a_slow_rank_in_backward_is_not_to_compute():
     assert stands_out
 
 
+@several
+def test_the_allgather_of_the_weights_counts_as_reduction():
+    optimizer = optimizer_of(net := model(), shard="optimizer")
+    loss_of(net, 0).backward()
+    before = clock.reduction
+    optimizer.step()
+    assert clock.reduction > before
+
+
 @pytest.mark.parametrize("options", [{}, {"compression": "bf16", "backward_passes_per_step": 2}])
 def test_a_large_job_trains_to_the_same_weights_with_allreduces(options, monkeypatch):
     monkeypatch.setattr(reduction, "OVERLAP_BYTES", 0)

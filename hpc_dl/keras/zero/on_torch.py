@@ -6,6 +6,7 @@ from typing import Any
 import keras
 import torch
 
+from hpc_dl.core.step_clock import clock
 from hpc_dl.keras.zero.weights import ROWS, VariableShard
 from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.sync.zero.replicas import Replicas
@@ -64,7 +65,8 @@ class TorchWeights:
             self._weights.start_gathering()
         else:
             call = CallSignature("gather", f"{self._label}.weights")
-            self._group.run(call, self._weights.gather_all)
+            with clock.reducing():
+                self._group.run(call, self._weights.gather_all)
 
     def check_received(self) -> None:
         """Do nothing: each variable waits when it is read."""

@@ -231,7 +231,8 @@ class Weights:
         self._started, self._unawaited = {}, {}
         try:
             if not self.in_background:
-                self.agreement.run(call, first)
+                with clock.reducing():
+                    self.agreement.run(call, first)
                 return
             for number, buffer in enumerate(self._buffers):
                 gather = buffer.gather if number else first
