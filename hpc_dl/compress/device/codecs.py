@@ -204,7 +204,9 @@ class DeviceSignSgd(DeviceCodec):
         return Encoded(values.new_empty(0), _pack((values < 0).view(torch.uint8)) | zero)
 
     def _decode(self, encoded: Encoded, size: int) -> torch.Tensor:
-        scale = torch.full((size,), self._codec.scale, device=encoded.codes.device)
+        scale = torch.full(
+            (size,), self._codec.scale, dtype=torch.float32, device=encoded.codes.device
+        )
         return torch.where(_unpack(encoded.codes, size), -scale, scale)
 
 
@@ -263,7 +265,7 @@ class DeviceInt8Residual(DeviceResidual):
     def __init__(self, size: int, device: torch.device):
         self._size = size
         self._levels = torch.zeros(size, dtype=torch.int8, device=device)
-        self._scales = torch.zeros(-(-size // RESIDUAL_BLOCK), device=device)
+        self._scales = torch.zeros(-(-size // RESIDUAL_BLOCK), dtype=torch.float32, device=device)
 
     def load(self) -> Any:
         """Return the values as float32."""

@@ -52,7 +52,7 @@ class DeviceMatrixOps(MatrixOps):
 
     def empty(self, size: int) -> Any:
         """Return an uninitialized flat tensor."""
-        return torch.empty(size, device=self._device)
+        return torch.empty(size, dtype=torch.float32, device=self._device)
 
     def to_host(self, x: Any) -> Floats:
         """Return the values as an array on the host, which may share the memory of ``x``."""

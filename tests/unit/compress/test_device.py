@@ -484,7 +484,7 @@ def _reduced(
     spec: str, op: Op, device: torch.device | None, start: list[Saved] | None
 ) -> list[tuple[list[bytes], Saved]]:
     def buffers(layout: BucketLayout) -> list[torch.Tensor]:
-        return [torch.zeros(bucket.size, device=device) for bucket in layout.buckets]
+        return [torch.zeros(b.size, dtype=torch.float32, device=device) for b in layout.buckets]
 
     def main(comm: Communicator) -> tuple[list[bytes], Saved]:
         reducer = make_reducer(
@@ -522,6 +522,17 @@ def test_reducers_equal_those_on_the_host(spec: str, op: Op, device: torch.devic
     assert [outs for outs, _ in there] == [outs for outs, _ in first]
     there = _reduced(spec, op, device, [saved for _, saved in there])
     assert [outs for outs, _ in there] == [outs for outs, _ in host]
+
+
+@pytest.mark.parametrize("spec", ["signsgd:scale=0.1", "onebit:error_feedback=int8", "powersgd"])
+def test_the_default_dtype_changes_no_result(spec: str, device: torch.device) -> None:
+    expected = _reduced(spec, Op.AVERAGE, device, None)
+    torch.set_default_dtype(torch.bfloat16)
+    try:
+        found = _reduced(spec, Op.AVERAGE, device, None)
+    finally:
+        torch.set_default_dtype(torch.float32)
+    assert [outs for outs, _ in found] == [outs for outs, _ in expected]
 
 
 @needs_gpu
