@@ -41,6 +41,15 @@ def renamed_keywords(**current: str) -> Callable[[F], F]:
     return decorate
 
 
+def renamed_attribute(current: str) -> Any:
+    """Return a property that forwards an attribute's former name to its current one."""
+    return property(
+        lambda self: getattr(self, current),
+        lambda self, value: setattr(self, current, value),
+        doc=f"Alias of ``{current}``.",
+    )
+
+
 def install() -> None:
     """Register the import hook."""
     if FormerNames not in sys.meta_path:

@@ -50,6 +50,10 @@ class Checkpointer:
     a single rank. After a stop signal, or shortly before the job's time limit, ``step`` saves a
     checkpoint and exits with code 75.
 
+    In an elastic job, ``step`` also admits new ranks and releases leaving ones. A new rank waits
+    for its admission, and receives the tracked state from the others. Within ``hvd.elastic.run``,
+    that decorator changes the membership instead.
+
     If the parameters stop being finite, the log names the step. Later checkpoints are marked as
     diverged: they never displace finite ones, and ``restore`` skips them.
 
@@ -209,7 +213,7 @@ class Checkpointer:
             self._step(*deferred)
 
     def _step(self, step: int, synchronised: bool) -> None:
-        is_new, is_changed = self._follow_losses()
+        is_new, is_changed = self._reopen_if_membership_changed()
         if not self._membership.changes_here:
             current().state_saver = self
             if is_changed:
@@ -224,12 +228,16 @@ class Checkpointer:
             next_check = 0.0 if synchronised else scheduler.longest_gap
             reason = self._watcher.reason_to_stop(writer.save_seconds, next_check) or 0
             status = scheduler.status(
-                reason, writer.failed, writer.stall, writer.write, self.monitor.health
+                reason,
+                writer.failed,
+                writer.stall_seconds,
+                writer.write_seconds,
+                self.monitor.health,
             )
             agreed = status.agree(self._group)
             due = scheduler.schedule(agreed, time.monotonic() - start)
             self.monitor.update(agreed.health, step)
-            self._follow_losses()
+            self._reopen_if_membership_changed()
             if agreed.stop:
                 self._stop(step, agreed.stop, save_again=synchronised)
             if agreed.failed:
@@ -254,7 +262,7 @@ class Checkpointer:
         """
         self._deferred, self._last_step = None, step
         with clock.saving():
-            self._follow_losses()
+            self._reopen_if_membership_changed()
             self._membership.reshard(self._tracked)
             self._scheduler.save_begins()
             self._finish_save()
@@ -269,10 +277,10 @@ class Checkpointer:
         Raises:
             CheckpointError: The last save failed. Raised on every rank.
         """
-        self._follow_losses()
+        self._reopen_if_membership_changed()
         is_last = self._is_saving_last_step
         if self._membership.is_interrupted(self._writer.finish):
-            self._follow_losses()
+            self._reopen_if_membership_changed()
             self._repeat_last_save(is_last)
 
     def _save_now(self, step: int, tidy: bool = True) -> None:
@@ -283,7 +291,7 @@ class Checkpointer:
             self._writer.save_now(step, self._tracked.state, tidy)
 
         while self._membership.is_interrupted(save):
-            self._follow_losses()
+            self._reopen_if_membership_changed()
 
     def _finish_save(self, ranks_changed: bool = False) -> bool:
         """Wait for the pending save, and return whether a rank failure aborted it.
@@ -314,7 +322,7 @@ class Checkpointer:
     @property
     def _is_saving_last_step(self) -> bool:
         """Whether the pending save is of the current state, so that it can be repeated."""
-        return self._writer.step_under_way == self._last_step
+        return self._writer.pending_step == self._last_step
 
     def _repeat_last_save(self, is_lost: bool) -> None:
         """Save again if any rank reports that a rank failure aborted the last save."""
@@ -342,7 +350,7 @@ class Checkpointer:
             report("%s", error)
         if self.elastic is not None:
             writer.last_complete = self.elastic.last_saved(writer.last_complete)
-            self._follow_losses()
+            self._reopen_if_membership_changed()
         if save_again or writer.last_complete != step:
             try:
                 self._save_now(step, tidy=False)
@@ -413,7 +421,7 @@ class Checkpointer:
 
     def _load(self, step: int | None, skip: list[int]) -> tuple[int, bool] | None:
         """Load one checkpoint; return its step, and whether any rank's parameters contain NaN."""
-        self._follow_losses()
+        self._reopen_if_membership_changed()
         self._membership.follow(self._tracked.by_name.values())
         store, ranks, _, level, _ = self._writer.destination
         found = self._on_all_ranks(restore, store, ranks, step, level, skip, self._tracked.needs)
@@ -564,7 +572,7 @@ class Checkpointer:
         """Whether a tracked sampler redistributes the samples when the ranks change."""
         return any(isinstance(x, FollowsMembers) for x in self._tracked.by_name.values())
 
-    def _follow_losses(self) -> tuple[bool, bool]:
+    def _reopen_if_membership_changed(self) -> tuple[bool, bool]:
         """Reopen the directory if the membership has changed since the last call.
 
         Returns:
@@ -611,7 +619,7 @@ class Checkpointer:
             admitted = elastic.update(lambda: self.stop_requested)
         except TooFewRanksError as error:
             log.warning("%s", error)
-            self._follow_losses()
+            self._reopen_if_membership_changed()
             self._stop(step, Reason.RANKS, save_again=False)
         except SystemExit:  # This rank is leaving, but the pending save needs its shard.
             self._finish_save(ranks_changed=True)
@@ -623,7 +631,7 @@ class Checkpointer:
             self._reopen()
             self._scheduler.follow_ranks(step)
         else:
-            self._follow_losses()
+            self._reopen_if_membership_changed()
 
     def end_with_too_few_ranks(self) -> NoReturn:
         """Save and exit after ``hvd.elastic.run`` has timed out waiting for more ranks.
@@ -635,7 +643,7 @@ class Checkpointer:
         """
         # Some ranks noticed the failure before `step`, others after it.
         self._last_step = self._membership.latest(self._last_step)
-        self._follow_losses()
+        self._reopen_if_membership_changed()
         self._stop(self._last_step, Reason.RANKS, save_again=True)
 
     def _enter_job(self) -> int | None:
@@ -643,7 +651,7 @@ class Checkpointer:
         elastic = self.elastic
         assert elastic is not None
         try:
-            elastic.join()
+            elastic.wait_for_admission()
             elastic.follow(self._tracked.by_name.values())
             receiver = StateReceiver(elastic.comm)
             self._start(is_new=True)

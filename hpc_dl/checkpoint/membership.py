@@ -226,7 +226,7 @@ class ElasticRanks:
     @property
     def changes_here(self) -> bool:
         """Whether the checkpointer applies membership changes, rather than ``hvd.elastic.run``."""
-        return self.comm.repeats
+        return self.comm.retries_collectives
 
     @property
     def change_is_due(self) -> bool:
@@ -254,10 +254,12 @@ class ElasticRanks:
         update_members(self.comm, stop)
         return set(self.members) - before
 
-    def join(self) -> None:
+    def wait_for_admission(self) -> None:
         """On a new rank, wait until the job admits it."""
         enter_job(self.comm)
         self._steps = self.comm.confirmed_steps
+
+    join = wait_for_admission  # the released name
 
     def withdraw(self, error: BaseException) -> None:
         """Withdraw this new rank after an error, without affecting the others."""

@@ -25,6 +25,7 @@ from hpc_dl.checkpoint.snapshot import (
     wrap_device_tensors,
 )
 from hpc_dl.core.arrays import gpu_module
+from hpc_dl.former_names import renamed_attribute
 from hpc_dl.observe.divergence import Divergence
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -56,7 +57,7 @@ class Writer:
         """Set if the last checkpoint has non-finite parameters."""
         self.last_complete: int | None = None
         """The step of the last checkpoint that is known to be complete."""
-        self.stall = self.write = 0.0
+        self.stall_seconds = self.write_seconds = 0.0
         """Seconds for which the last save blocked training, and that it then took to write."""
         self._retention, self._background = retention, background
         self._buffer, self._pinned = HostBuffer(), PinnedBuffer()
@@ -72,7 +73,7 @@ class Writer:
     @property
     def save_seconds(self) -> float:
         """The total duration of the last save."""
-        return self.stall + self.write
+        return self.stall_seconds + self.write_seconds
 
     @property
     def busy(self) -> bool:
@@ -80,8 +81,11 @@ class Writer:
         return self._task is not None and self._task.running
 
     @property
-    def step_under_way(self) -> int | None:
-        """The step of the pending save, or None after ``finish``."""
+    def pending_step(self) -> int | None:
+        """The step of the save that ``finish`` has yet to collect, even if it is already written.
+
+        It is None after ``finish``, and 0 after ``reserve``.
+        """
         return None if self._task is None else self._task.step
 
     @property
@@ -111,21 +115,21 @@ class Writer:
         destination, transfer = self.destination, Transfer(self._pinned.copy)
         divergence = self._check(step)
         copy = _defer_error(lambda: self._snapshot(state(), transfer))
-        self.stall, self._has_reserved = time.monotonic() - start, True
+        self.stall_seconds, self._has_reserved = time.monotonic() - start, True
 
         def write() -> None:
             try:
                 saved = destination.save(step, copy, divergence)
             finally:
                 transfer.cancel()
-            self.write = max(0.0, time.monotonic() - start - self.stall)
+            self.write_seconds = max(0.0, time.monotonic() - start - self.stall_seconds)
             self._record(saved)
             destination.remove_old(saved, self._retention)
 
         self._task, self._began_with = SaveTask(step, write), destination
         if transfer.is_needed:
             transfer.serve()
-            self.stall = time.monotonic() - start
+            self.stall_seconds = time.monotonic() - start
 
     def _check(self, step: int) -> Divergence | None:
         return None if self._monitor is None else self._monitor.check(step)
@@ -158,7 +162,7 @@ class Writer:
         divergence = self._check(step)
         flat = _defer_error(lambda: self._snapshot(state(), None))
         saved = self.destination.save(step, flat, divergence)
-        self.stall, self.write = time.monotonic() - start, 0.0
+        self.stall_seconds, self.write_seconds = time.monotonic() - start, 0.0
         self._record(saved)
         if tidy:
             self.destination.remove_old(saved, self._retention)
@@ -207,9 +211,13 @@ class Writer:
                 "saved step %d in %s: training was blocked for %.2f s, writing took %.2f s",
                 saved.step,
                 saved.folder,
-                self.stall,
-                self.write,
+                self.stall_seconds,
+                self.write_seconds,
             )
+
+    # Released names.
+    stall, write = renamed_attribute("stall_seconds"), renamed_attribute("write_seconds")
+    step_under_way = pending_step
 
 
 def _defer_error(prepare: Callable[[], Flat]) -> Callable[[], Flat]:

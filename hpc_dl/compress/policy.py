@@ -145,12 +145,20 @@ class Policy(NamedTuple):
 
     @property
     def cast(self) -> str | None:
-        """The name of the cast if all gradients use the same one, otherwise None."""
+        """The name of the cast if all gradients use the same one, otherwise None.
+
+        No compression counts as the cast ``"none"``.
+        """
         if not self.rules:
             return "none" if self.auto is None else None
         rule = self.rules[0]
         everything = rule.pattern == "*" and not rule.min_bytes and not rule.min_ndim
         return rule.scheme.name if everything and not self.lossy else None
+
+    @property
+    def is_dense_or_cast(self) -> bool:
+        """Whether all gradients are sent uncompressed, or with the same cast."""
+        return self.cast is not None
 
     def describe_type(self, dtype: Any) -> str:
         """Describe a gradient's data type and compression, for comparison between ranks."""

@@ -8,9 +8,14 @@ A gradient takes this path:
 
 1. ``OptimizerWrapper.apply`` accumulates backward passes, and sets local variables aside.
 2. ``KerasSynchronizer`` (``synchronizer``) holds the compression state and selects the backend.
-3. ``TorchReduction`` (``torch_reduction``) or ``TensorFlowReduction``
+3. ``KerasTorchReduction`` (``torch_reduction``) or ``TensorFlowReduction``
    (``hpc_dl.tensorflow.gradients``) copies the gradients into buckets, during backward if possible.
-4. ``hpc_dl.sync.Reducer`` all-reduces the buckets.
+4. ``ReducerCache`` (``hpc_dl.sync.reducer_cache``) holds one ``Reducer`` for each set of gradients,
+   which all-reduces its buckets.
+
+On torch, backward ends before ``apply`` is called. ``patches.overlap_with_backward`` therefore
+wraps Keras's ``train_step`` in ``OptimizerWrapper.watching``, whose autograd hooks start steps 3
+and 4 early.
 
 With ``strategy=``, ``StrategySteps`` replaces steps 2 to 4. With ``shard=``, step 3 returns only
 this rank's rows, and ``hpc_dl.keras.zero`` updates them.

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, Protocol
 
 from hpc_dl.comm import Op
 from hpc_dl.errors import OptionError
@@ -14,8 +14,26 @@ from hpc_dl.sync.bucket_compression import rename_state_keys
 from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import Gradient, GradientOptions, is_overwritten_by_gradient, unique_names
 from hpc_dl.sync.parameters import DeferredReplicaGuard
+from hpc_dl.sync.reducer_cache import ReducerCache
 from hpc_dl.sync.zero.reduce_scatter import FindRows
 from hpc_dl.world import Group
+
+
+class BackendReduction(Protocol):
+    """The gradient reduction of a Keras backend; see ``make_reduction`` for the implementations."""
+
+    reducers: ReducerCache
+
+    def __call__(
+        self, gradients: Sequence[Gradient], guard: DeferredReplicaGuard, step: Any = None
+    ) -> list[Any]:
+        """Return the reduced gradients, or this rank's rows of them. None stays None."""
+
+    def watching(self, variables: Sequence[Gradient]) -> AbstractContextManager[None]:
+        """Return a context in which backward starts to reduce the gradients of these variables."""
+
+    def traffic(self) -> Traffic:
+        """Return the steps taken, the bytes sent and the seconds spent waiting so far."""
 
 
 class KerasSynchronizer:
@@ -41,7 +59,7 @@ class KerasSynchronizer:
         self._find_rows, self._shard = find_rows, shard
         self._optimizer, self._options, self._label = optimizer, options, label
         self._momentum = optimizer if isinstance(optimizer, SharedMomentum) else None
-        self._reduction: Any = None
+        self._reduction: BackendReduction | None = None
         self._group: Group | None = None
         self._guard: DeferredReplicaGuard | None = None
         self._names: dict[str, None] = {}
@@ -52,6 +70,7 @@ class KerasSynchronizer:
         """Return the reduced gradients, or this rank's rows of them. None stays None."""
         shared = self._prepare(gradients)
         step = None if self._momentum is None else self._momentum.iterations
+        assert self._reduction is not None and self._guard is not None
         reduced = self._reduction(shared, self._guard, step)
         results = dict(zip([g.name for g in shared], reduced, strict=True))
         if len(shared) < len(gradients):
@@ -64,8 +83,8 @@ class KerasSynchronizer:
         if self._momentum is not None:  # A 1-bit step cannot be sent twice.
             return nullcontext()
         shared = self._prepare(variables)
-        context: AbstractContextManager[None] = self._reduction.watching(shared)
-        return context
+        assert self._reduction is not None
+        return self._reduction.watching(shared)
 
     def _prepare(self, gradients: Sequence[Gradient]) -> list[Gradient]:
         """Create the reduction if necessary, and return the gradients that it handles."""
@@ -81,6 +100,7 @@ class KerasSynchronizer:
     def _combine_maxima(self, gradients: Sequence[Gradient]) -> dict[str, Any]:
         """Reduce the gradients that overwrite their variables, by their maximum."""
         given = {g.name: g.value for g in gradients if g.value is not None}
+        assert self._reduction is not None
         process_set = self._options.process_set
         # Use an explicit name, because a rank that has joined has not counted all calls. In a job
         # that admits new ranks, however, a graph would keep an outdated name.
@@ -119,6 +139,7 @@ class KerasSynchronizer:
 
     def _load(self, saved: Saved) -> None:
         """Load a compression state. If it belongs to other variables, all ranks raise an error."""
+        assert self._reduction is not None
         reducers = self._reduction.reducers
         try:
             saved = rename_states(saved, list(self._names))
@@ -131,8 +152,7 @@ class KerasSynchronizer:
         """Return the steps taken, the bytes sent and the seconds spent waiting so far."""
         if self._reduction is None:
             return Traffic(0, 0, 0.0)
-        traffic: Traffic = self._reduction.traffic()
-        return traffic
+        return self._reduction.traffic()
 
     def compression_state(self) -> Saved:
         """Return this rank's compression state, such as residuals, by variable.
@@ -142,8 +162,7 @@ class KerasSynchronizer:
         """
         if self._reduction is None:
             return self._saved
-        saved: Saved = self._reduction.reducers.compression.state_dict()
-        return saved
+        return self._reduction.reducers.compression.state_dict()
 
     def load_compression_state(self, saved: Saved) -> None:
         """Load a state from ``compression_state``; ``{}`` clears all residuals.
@@ -172,7 +191,7 @@ def make_reduction(
     label: str,
     find_rows: FindRows | None = None,
     shard: str | None = None,
-) -> Any:
+) -> BackendReduction:
     """Create the gradient reduction of the current Keras backend."""
     if NAME == "torch":
         from hpc_dl.keras.torch_reduction import TorchReduction

@@ -37,7 +37,7 @@ Results = dict[str, Any]
 
 
 class TorchReduction:
-    """Reduces the gradients of one Keras optimizer on torch.
+    """Reduces the gradients of one Keras optimizer on torch; implements ``BackendReduction``.
 
     Args:
         label: The name of the optimizer in error messages.

@@ -168,7 +168,7 @@ class JobSupervisor:
             job.workers,
             job.servers,
             remote=starter.everywhere,
-            on_evicted=self._kill_member,
+            kill_member=self._kill_member,
             is_stopped=self._is_stopped,
             interface=site_interface(),
         )

@@ -60,7 +60,7 @@ class WeightedAverage:
         _check_policy(setting.policy)
         self._reducers = ReducerCache(group, setting.label, Op.AVERAGE, policy=setting.policy)
         self._dtype, self._device = np.dtype(model.dtype), flat.device_of(model)
-        self._has_residuals = setting.policy.cast is None
+        self._has_residuals = not setting.policy.is_dense_or_cast
         self._order = range(len(self._segments)) if order is None else order
         sent = [self._segments[number] for number in self._order]
         self._parameters = tuple(Parameter(s.name, s.shape, self._dtype) for s in sent)

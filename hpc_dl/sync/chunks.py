@@ -46,7 +46,7 @@ def backward_chunks(nbytes: Sequence[int], policy: Policy, limit: int | None = N
     """
     numbers = range(len(nbytes))
     chunks = list(filled(reversed(numbers), nbytes.__getitem__, limit or CHUNK_BYTES))
-    return chunks if len(chunks) > 1 and policy.cast is not None else [list(numbers)]
+    return chunks if len(chunks) > 1 and policy.is_dense_or_cast else [list(numbers)]
 
 
 class ChunkedStep(ABC):

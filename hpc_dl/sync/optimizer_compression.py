@@ -41,6 +41,9 @@ log = logging.getLogger("hpc_dl.compress")
 class Compression:
     """Moves each parameter's compression state between reducers, and compares it across ranks.
 
+    A bucketed reduction has one even without compression, because the ranks' agreement before each
+    bucket (``agree``) also compares this state, which is then empty, and the learning rates.
+
     ``selector`` holds the current policy, and chooses one with ``compression="auto"``.
     """
 

@@ -141,7 +141,7 @@ def gradient_compression(given: Any, casts: Mapping[Any, str]) -> Any:
 
 def host_policy(compression: Any) -> Policy:
     """Return the policy for compressors on the host; DENSE for casts, which adapters apply."""
-    if isinstance(compression, Policy) and compression.cast is None:
+    if isinstance(compression, Policy) and not compression.is_dense_or_cast:
         return compression
     return DENSE
 

@@ -17,17 +17,10 @@ from hpc_dl.sync.chunks import ChunkedReduction, Chunks
 from hpc_dl.sync.optimizer_compression import Compression
 from hpc_dl.sync.options import Names
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
-from hpc_dl.sync.reducer import DENSE, make_reducer
+from hpc_dl.sync.reducer import BUCKET_BYTES, DENSE, DEVICE_BUCKET_BYTES, make_reducer
 from hpc_dl.sync.step_end import StepEnd
 from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.group import Group
-
-#: The bucket size in bytes on the host.
-BUCKET_BYTES = 8 << 20
-#: The bucket size in bytes on an accelerator, which is DDP's default.
-DEVICE_BUCKET_BYTES = 25 << 20
-#: The bucket size in bytes over Horovod, which fuses small buckets itself.
-BUCKET_BYTES_NEGOTIATED = 256 << 10
 
 
 class ReducerCache:
@@ -54,7 +47,7 @@ class ReducerCache:
         self.label = group.name(label, None)
         self._op, self._scale = op, scale
         self._known: dict[tuple[tuple[Parameter, ...], tuple[Names, ...], Any], Buckets] = {}
-        self._admission = group.generation
+        self._generation = group.generation
         self._agreed: set[tuple[Parameter, ...]] = set()
         self._step: int | None = None
         self.compression = Compression(group, policy)
@@ -121,9 +114,9 @@ class ReducerCache:
 
     def _follow_new_ranks(self) -> None:
         """Discard all reducers if new ranks have been admitted, since those have none."""
-        admission = self.group.generation
-        if admission != self._admission:
-            self._admission = admission
+        generation = self.group.generation
+        if generation != self._generation:
+            self._generation = generation
             self.label = self.group.name(self._given_label, None)
             self.compression.detach_reducers()
             self._known.clear()

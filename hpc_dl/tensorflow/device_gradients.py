@@ -19,7 +19,7 @@ import torch
 
 from hpc_dl.core.arrays import BucketLayout, Parameter, torch_view
 from hpc_dl.sync.chunks import Chunks
-from hpc_dl.sync.reducer_cache import DEVICE_BUCKET_BYTES
+from hpc_dl.sync.reducer import DEVICE_BUCKET_BYTES
 from hpc_dl.tensorflow import dlpack, host
 from hpc_dl.tensorflow.device_ops import concatenate_by_dtype, indices_by_dtype, split_by_dtype
 from hpc_dl.world.devices import torch_device

@@ -6,6 +6,7 @@ gradients, such as those of embeddings, are reduced by gathering the rows that e
 
 import importlib
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -106,6 +107,10 @@ class TensorFlowReduction:
         if self._options.guard:
             _compare_replicas(due, gradients, guard)
         return [results.get(g.name) for g in gradients]
+
+    def watching(self, variables: Sequence[Gradient]) -> AbstractContextManager[None]:
+        """Return an empty context, because TensorFlow needs no hooks to overlap with backward."""
+        return nullcontext()
 
     def traffic(self) -> Traffic:
         """Return the steps taken, the bytes sent and the seconds spent waiting so far.

@@ -11,7 +11,7 @@ from hpc_dl.comm.base import BaseCommunicator, warn_once
 from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.parameters import check_parameters
-from hpc_dl.sync.reducer_cache import DEVICE_BUCKET_BYTES
+from hpc_dl.sync.reducer import DEVICE_BUCKET_BYTES
 from hpc_dl.torch.collectives import broadcast_async_
 from hpc_dl.torch.memory import dense_parts
 from hpc_dl.torch.parameters import NamedParameters, describe

@@ -182,7 +182,7 @@ class _Distributed(SharedParamGroups):
                 )
         result = synchronizer.take_step(lambda: own_step(closure))
         self._notify_schedules()
-        synchronizer.end_step()
+        synchronizer.after_optimizer_step()
         return result
 
     # torch wraps `step` to run the optimizer's hooks, but the inner step is already wrapped.
@@ -204,7 +204,7 @@ class _Distributed(SharedParamGroups):
     def synchronize(self) -> None:
         """Finish reducing the gradients, so that they can be clipped or inspected."""
         synchronizer = self._synchronizer
-        synchronizer.finish()
+        synchronizer.synchronize()
         if synchronizer.states_differ:
             process_set = synchronizer.options.process_set
             super().load_state_dict(broadcast_state_dict(self, 0, process_set))

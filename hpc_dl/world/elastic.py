@@ -257,10 +257,10 @@ class _ElasticRun:
                 self._prepare(train)
             else:  # A loss before the function begins must not undo what the script has done since.
                 self._state.save()
-            comm.repeats = False
+            comm.retries_collectives = False
             return self._call(train)
         finally:
-            comm.repeats, world.in_elastic_call = True, False
+            comm.retries_collectives, world.in_elastic_call = True, False
 
     def _prepare(self, train: Callable[[], object]) -> None:
         """Warm up by calling the function alone, until it raises at its first step or commit.

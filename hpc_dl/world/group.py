@@ -462,8 +462,8 @@ class Group:
     def _join(self) -> int:
         last: int | None = None
         while last is None:
-            repeats = self.elastic is not None and self.elastic.repeats
-            last = self._join_repeatable_call() if repeats else self._join_call()
+            retries = self.elastic is not None and self.elastic.retries_collectives
+            last = self._join_repeatable_call() if retries else self._join_call()
             step = self._joined_step
             if step is not None and (then := step.then) is not None:
                 step.then = None

@@ -84,7 +84,7 @@ def update_members(
             )
         warned = True
         time.sleep(_POLL_INTERVAL)
-        if not comm.repeats:  # Otherwise each call is followed by a vote anyway.
+        if not comm.retries_collectives:  # Otherwise each call is followed by a vote anyway.
             comm.vote(True)
         elapsed = time.monotonic() - start
         table = comm.allgather_into_array(np.array([elapsed > limits.timeout, stop()], np.int64))
@@ -127,7 +127,7 @@ class Sender:
     def find(self) -> int:
         """Return the root's current rank, which is identical on ranks that agreed on the call."""
         comm = as_elastic(self._comm)
-        if comm is None or comm.is_new or not comm.repeats:
+        if comm is None or comm.is_new or not comm.retries_collectives:
             return self._root
         self._members = self._members or comm.agreed_members
         if self._root >= len(self._members):

@@ -219,7 +219,7 @@ class Manifest:
         step: The number of completed training steps.
         size: The world size. Rank r wrote ``files[r]``.
         equal: The replicated tensors, by path. Not every rank needs to have each one.
-        facts: Provenance: versions, command and hosts; see `facts`.
+        facts: Provenance: versions, git commit, command and hosts; see `facts`.
         created: The time of the save, in UTC.
         divided: The sharded tensors, by path.
         union: The state's structure with the entries of all ranks, if these differ. A per-rank

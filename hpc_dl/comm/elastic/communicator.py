@@ -26,6 +26,7 @@ from hpc_dl.comm.tcp.member import Member, Rendezvous
 from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.core.launcher_env import process_group_size
 from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.former_names import renamed_attribute
 
 T = TypeVar("T")
 #: Creates a group from its member numbers in rank order, and a label that no other group uses.
@@ -107,8 +108,9 @@ class ElasticCommunicator(MailboxCommunicator):
         """
         self.is_change_due = False
         """Whether members are waiting to be admitted or retired. Identical after a vote."""
-        self.repeats = True
-        """Whether calls are retried after a loss. If False, calls and votes raise
+        self.retries_collectives = True
+        """Selects the recovery design; see ``hpc_dl.comm.elastic``. If True, calls are retried
+        after a loss. If False, as within ``hvd.elastic.run``, calls and votes raise
         ``PeerFailedError``, and the survivors must call ``regroup`` after each such error.
         """
         self._votes, self._answer = 0, True
@@ -132,7 +134,11 @@ class ElasticCommunicator(MailboxCommunicator):
 
     def remove_members(self, members: set[int]) -> None:
         """Abort the job if the script has its own torch process group, which would hang."""
-        if self.repeats and process_group_size() > 1 and not members.isdisjoint(self.members):
+        if (
+            self.retries_collectives
+            and process_group_size() > 1
+            and not members.isdisjoint(self.members)
+        ):
             self._member.fail(
                 "a rank is lost, and the process group that the script created with "
                 "torch.distributed cannot continue without it. Restart the job from its "
@@ -196,6 +202,7 @@ class ElasticCommunicator(MailboxCommunicator):
 
     # Released names.
     is_joining, join = is_new, wait_for_admission
+    repeats = renamed_attribute("retries_collectives")
 
     def _wait_for_admission(self) -> None:
         self._votes = -1  # Votes during the warm-up do not count.
@@ -221,7 +228,7 @@ class ElasticCommunicator(MailboxCommunicator):
     def _change_members(self) -> None:
         while not self._meet(self._member.meet(self._position(), may_change=True)).changed:
             # Other ranks had to recover from a loss first.
-            if not self.repeats:
+            if not self.retries_collectives:
                 self._has_met = True
                 raise PeerFailedError("a rank was lost before new ranks could be admitted")
         self.is_change_due = False
@@ -229,7 +236,9 @@ class ElasticCommunicator(MailboxCommunicator):
             self._settle()
 
     def regroup(self) -> bool:
-        """Continue without the lost ranks when ``repeats`` is off. Every survivor must call it.
+        """Continue without the lost ranks. Every survivor must call it.
+
+        It is needed only when ``retries_collectives`` is off.
 
         Returns:
             Whether a vote that failed on this rank succeeded on another one. That includes a rank
@@ -253,14 +262,14 @@ class ElasticCommunicator(MailboxCommunicator):
         here. Without a loss, this call does not communicate.
 
         Raises:
-            PeerFailedError: A rank was lost and ``repeats`` is off.
+            PeerFailedError: A rank was lost and ``retries_collectives`` is off.
         """
         if not set(self._member.view.lost).isdisjoint(self.members):
             self._queue.run(self._follow_losses)
 
     def _follow_losses(self) -> None:
         while not set(self._member.view.lost).isdisjoint(self.members):
-            if not self.repeats:
+            if not self.retries_collectives:
                 raise PeerFailedError("a rank was lost while this one was waiting for it")
             self._meet(self._member.meet(self._position()))
 
@@ -309,7 +318,7 @@ class ElasticCommunicator(MailboxCommunicator):
     def _complete(self, call: Callable[[], T], changed: Sequence[Any]) -> T:
         if self._in_attempt:  # nested in another call
             return call()
-        if not self.repeats:
+        if not self.retries_collectives:
             self._history.close()
             return self.attempt(lambda: self._make_once(call))
         before, broadcasts, size = self._copy(changed), len(self._history), self.size
@@ -386,7 +395,7 @@ class ElasticCommunicator(MailboxCommunicator):
         try:
             rows = self.attempt(lambda: self._exchange_votes(row))
         except PeerFailedError:
-            if not self.repeats:
+            if not self.retries_collectives:
                 raise
         else:
             self._votes += 1

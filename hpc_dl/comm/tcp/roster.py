@@ -27,6 +27,7 @@ from hpc_dl.comm.protocol import MembershipView
 from hpc_dl.comm.tcp.updates import decode_runs, diff_views, encode_runs, is_relayed
 from hpc_dl.core import connection
 from hpc_dl.core.connection import AuthenticatedListener, Channel, encode_json
+from hpc_dl.former_names import renamed_keywords
 
 log = logging.getLogger("hpc_dl.comm")
 
@@ -71,7 +72,7 @@ class Roster:
         workers: The initial number of workers.
         servers: The initial number of servers. More may be added later.
         remote: Accept members from other machines, instead of only from this one.
-        on_evicted: Called with the number of an evicted member, to make sure that it exits.
+        kill_member: Kills the process of an evicted member, given its number.
         is_stopped: Returns whether a member's process is stopped, which shortens its timeout.
         most_workers: The maximum number of workers, by default ``workers``. Others wait.
         begins: Publish the first view as soon as all members have connected. If False, ``begin``
@@ -79,12 +80,13 @@ class Roster:
         interface: The network interface that members must use if ``remote``, or "" for any.
     """
 
+    @renamed_keywords(on_evicted="kill_member")
     def __init__(
         self,
         workers: int,
         servers: int = 0,
         remote: bool = False,
-        on_evicted: Callable[[int], object] = lambda number: None,
+        kill_member: Callable[[int], object] = lambda number: None,
         is_stopped: Callable[[int], bool] = lambda number: False,
         most_workers: int | None = None,
         begins: bool = True,
@@ -104,7 +106,7 @@ class Roster:
         """Completed training steps, as last reported by the workers."""
         self.run_folder = ""
         """The run directory, once a worker has reported it."""
-        self._on_evicted, self._is_stopped = on_evicted, is_stopped
+        self._kill_member, self._is_stopped = kill_member, is_stopped
         self._next_number = workers + servers
         self._most_workers = workers if most_workers is None else most_workers
         self._has_begun = begins
@@ -373,7 +375,8 @@ class Roster:
             stopped = elapsed > STOPPED_TIMEOUT and self._is_stopped(number)
             if stopped or elapsed > timeout:
                 self._evict(number, f"it sent no heartbeat for {elapsed:.1f} s")
-                self._on_evicted(number)  # even if it has left, because its process hangs
+                if member.has_left:  # `_evict` spares it, but its process hangs.
+                    self._kill_member(number)
 
     def _evict(self, number: int, reason: str) -> None:
         """Close the connection of a member, and count it as lost unless it has left."""
@@ -386,7 +389,7 @@ class Roster:
         if self._awaited:
             self.end(f"member {number} was lost before all had connected: {reason}")
         # Before the others learn of it: it may write to shared memory that they reuse.
-        self._on_evicted(number)
+        self._kill_member(number)
         self._departed.add(number)
 
     # --- the view -------------------------------------------------------------------------

@@ -57,7 +57,7 @@ class JoinedRank:
         """
         self._optimizer, self._group, self._is_local, self._take = optimizer, group, is_local, take
         self._label, self._step = label, JoinedStep(self._hear)
-        self._name, self._admission = "", 0
+        self._name, self._generation = "", 0
         """The name of the announcements, chosen in the first step and after each admission."""
 
     def announce(self, gradients: Sequence[Any], variables: Sequence[Any]) -> None:
@@ -86,9 +86,9 @@ class JoinedRank:
         backend.call_on_host(partial(self._tell, step), rates, after=first)
 
     def _tell(self, step: _Announcement, *rates: Any) -> list[Array]:
-        group, admission = self._group, self._group.generation
-        if not self._name or admission != self._admission:
-            self._name, self._admission = group.name(f"{self._label}.step", None), admission
+        group, generation = self._group, self._group.generation
+        if not self._name or generation != self._generation:
+            self._name, self._generation = group.name(f"{self._label}.step", None), generation
             group.register(self._name, self._step)
         counts = group.counts
 

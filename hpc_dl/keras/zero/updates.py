@@ -377,8 +377,12 @@ def make_sharded_weights(group: Group, label: str) -> ShardedWeights:
 
 def can_scatter(options: GradientOptions) -> bool:
     """Return whether gradients with these options can be reduce-scattered."""
-    is_cast = isinstance(options.compression, Policy) and options.compression.cast is not None
-    return is_cast and options.op in (Op.AVERAGE, Op.SUM)
+    policy = options.compression
+    return (
+        isinstance(policy, Policy)
+        and policy.is_dense_or_cast
+        and options.op in (Op.AVERAGE, Op.SUM)
+    )
 
 
 def _sliceable(gradient: Any, part: VariableShard) -> Any:

@@ -90,7 +90,7 @@ class ElasticSupervisor:
         self._roster = Roster(
             0,
             remote=starter.everywhere,
-            on_evicted=self._kill,
+            kill_member=self._kill,
             is_stopped=self._is_stopped,
             most_workers=plan.start,
             begins=False,

@@ -248,7 +248,7 @@ class Worker(StrategyRunner):
         elastic = as_elastic(comm)
         if elastic is None or not had_part.any():
             return
-        if own is not None and elastic.repeats:
+        if own is not None and elastic.retries_collectives:
             part = int(had_part[: comm.rank].sum()), int(had_part.sum())
             self._saved_shards = own.successors_shards(*part)
         comm.barrier()  # The others have read from this worker's server, too.

@@ -212,7 +212,7 @@ class Chooser:
         """Return a cast that was not timed and could be faster than ``step``."""
         for number, policy in enumerate(self._policies):
             promising = self._lower_bounds[number] < step * (1 - self._auto.gain)
-            if policy.cast is not None and promising and not self._is_timed(number):
+            if policy.is_dense_or_cast and promising and not self._is_timed(number):
                 return number
         return None
 

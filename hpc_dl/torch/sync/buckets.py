@@ -35,7 +35,7 @@ from hpc_dl.sync.bucket_compression import BucketCompression, Clock, Snapshot
 from hpc_dl.sync.optimizer_compression import Compression, compressed_names
 from hpc_dl.sync.options import GradientOptions, Names, group_names
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
-from hpc_dl.sync.reducer_cache import BUCKET_BYTES, BUCKET_BYTES_NEGOTIATED, DEVICE_BUCKET_BYTES
+from hpc_dl.sync.reducer import BUCKET_BYTES, BUCKET_BYTES_NEGOTIATED, DEVICE_BUCKET_BYTES
 from hpc_dl.sync.step_end import StepEnd
 from hpc_dl.sync.traffic import sum_traffic
 from hpc_dl.torch.memory import to_dense
@@ -398,7 +398,10 @@ class BucketReduction(Reduction):
         self._presence: PresenceFlags | None = None
         self._tracks_incomplete: bool | None = None
         """Whether any rank was incomplete in the first step; None before it."""
-        self._generation = self._admission = 0
+        self._generation = 0
+        """The last seen ``Group.generation``, which changes when new ranks are admitted."""
+        self._layouts = 0
+        """How often buckets were laid out in this generation; part of their names."""
         self._stepped, self._loaded = False, False
         self._check_parameters()
 
@@ -641,12 +644,12 @@ class BucketReduction(Reduction):
 
     def _follow_new_ranks(self) -> None:
         """Plan again, as in a first step, after an admission of new ranks or a restart."""
-        admission = self._group.generation
-        if admission == self._admission:
+        generation = self._group.generation
+        if generation == self._generation:
             return
-        self._admission = admission
+        self._generation = generation
         self._compression.detach_reducers()
-        self._planned, self._order, self._generation = False, [], 0
+        self._planned, self._order, self._layouts = False, [], 0
         self._reducers, self._slots, self._batches, self._sparse = [], {}, [], []
         self._presence, self._tracks_incomplete = None, None
         self._forget_moved()
@@ -692,13 +695,13 @@ class BucketReduction(Reduction):
     def _lay_out(self, dense: list[str]) -> None:
         """Create the buckets for the dense gradients, in the given order."""
         by_name = dict(self._named)
-        self._generation += 1
+        self._layouts += 1
         buckets = Buckets(
             [(name, by_name[name]) for name in dense],
             self._group,
             self._options,
             self._compression,
-            self._call._replace(name=f"{self._call.name}.{self._generation}"),
+            self._call._replace(name=f"{self._call.name}.{self._layouts}"),
             self._capacity(),
         )
         self._reducers, self._slots = buckets.reducers, buckets.slots

@@ -103,8 +103,8 @@ class UnfusedReduction(Reduction):
     """Compresses, all-reduces and decompresses the gradients of one optimizer one at a time.
 
     It serves Horovod-style compressors, whose output need not have the gradient's dtype or shape
-    and so does not fit a preplanned bucket. ``BucketReduction`` uses one for the gradients that
-    have no bucket.
+    and so does not fit a preplanned bucket. ``BucketReduction`` and ``ShardedReduction`` use one
+    for the gradients that have no bucket.
     """
 
     def __init__(

@@ -19,21 +19,18 @@ import threading
 import time
 import warnings
 import weakref
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
-import numpy as np
 import torch
 from torch.autograd import Variable
 
-from hpc_dl.comm import Op, Work
+from hpc_dl.comm import Op
 from hpc_dl.comm.elastic.communicator import stays_alone
-from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import host_view
-from hpc_dl.core.arrays.gpus import DeviceTimer, gpu_module, has_streams
+from hpc_dl.core.arrays.gpus import gpu_module, has_streams
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError
 from hpc_dl.sync import ReplicaGuard, Saved, Traffic
@@ -44,12 +41,13 @@ from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import NamedParameters, count_microbatches
 from hpc_dl.torch.sync.adasum import AdasumReduction
 from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction
+from hpc_dl.torch.sync.device_clock import DeviceClock
 from hpc_dl.torch.sync.reduction import Reduction, UnfusedReduction
+from hpc_dl.torch.sync.sample_weights import SampleWeights
 from hpc_dl.torch.zero.gradient import OpenGradients, ShardedGradient
 from hpc_dl.torch.zero.parameters import ShardedParameters
 from hpc_dl.torch.zero.reduction import ShardedReduction, sharded_reduction
-from hpc_dl.world import ProcessSet, current
-from hpc_dl.world.collectives import allreduce_start
+from hpc_dl.world import current
 
 
 class ReadyGradients(list[torch.Tensor]):
@@ -125,152 +123,6 @@ def _current_stream(device: torch.device) -> Any:
 @functools.cache
 def _stream_query(device: torch.device) -> Any:
     return gpu_module(device).current_stream if has_streams(device) else None
-
-
-class DeviceClock:
-    """Corrects the host's step times with the device's, which are known a few steps later.
-
-    On an accelerator, backward returns before the device has run it.
-    """
-
-    def __init__(self, device: torch.device):
-        """Time the work on ``device``; on the CPU, the host's times need no correction."""
-        self._timers = (DeviceTimer(device), DeviceTimer(device)) if has_streams(device) else None
-        """One timer runs from the start of a step to the end of backward, the other while the
-        device is idle because the host waits for other ranks."""
-        self._idle = 0.0
-
-    def end_backward(self, seconds: float) -> None:
-        """Report that the host has enqueued all of backward.
-
-        Args:
-            seconds: The time since the last reduction, as measured on the host.
-        """
-        if self._timers is not None:
-            self._timers[0].stop((clock.times().steps, seconds))
-            clock.wait_for_device, clock.idle_timer = self._wait, None
-
-    def end_reduction(self) -> None:
-        """Report that the host has enqueued the reduction, or waited for it."""
-        if self._timers is not None:
-            step, clock.idle_timer = self._timers
-            step.start()
-            self._report(*self._timers)
-
-    def _wait(self) -> None:
-        if self._timers is not None:
-            self._timers[0].wait()
-            self._report(*self._timers)
-
-    def _report(self, step: DeviceTimer, idle: DeviceTimer) -> None:
-        for on_device, (number, on_host) in step.completed():
-            # Counting the idle time as compute would make all ranks look as slow as a straggler.
-            self._idle += sum(seconds for seconds, _ in idle.completed())
-            stalled = min(self._idle, on_device)
-            self._idle -= stalled
-            clock.move_to_compute(on_device - stalled - on_host)
-            clock.device_steps.append((number, on_device - stalled))
-
-
-class SampleWeights:
-    """Weights each rank's gradients by its number of samples, without delaying the reduction.
-
-    Before a gradient is sent, it is multiplied by this rank's sample count over the mean count.
-    That mean is the previous step's. The current one arrives with the gradients, which are
-    corrected if it has changed.
-    """
-
-    def __init__(self, process_set: ProcessSet):
-        """Give all ranks the same weight until ``count`` is called."""
-        self._process_set, self._name = process_set, ""
-        self._since: tuple[int, int] | None = None
-        """The join count and generation since which all ranks have known the same mean."""
-        self._own = self._mean = 0.0
-        self._result = np.zeros(1)
-        """This rank's sample count, which the all-reduce replaces with the mean."""
-        self._work: Work | None = None
-        self._scaled = set[torch.Tensor]()
-        """Parameters whose gradients have already been scaled in this step."""
-
-    def count(self, number: float, is_late: bool) -> None:
-        """Set this rank's sample count from this step on. All ranks must start in the same step.
-
-        Args:
-            is_late: Whether this step's gradients have already been reduced.
-
-        Raises:
-            OptionError: The count is not positive, or differs from that of gradients already sent.
-        """
-        if not number > 0:
-            raise OptionError(f"count_samples({number}); give a number above 0")
-        if number != self._own and (is_late or self._work is not None):
-            raise OptionError(
-                f"count_samples({number:g}) between backward(), which has reduced the gradients, "
-                "and step(): call it before backward()"
-            )
-        self._own = float(number)
-
-    def begin_like(self, other: "SampleWeights") -> None:
-        """Copy the sample count of another optimizer."""
-        self._own = other._own
-
-    def scale(self, parameters: Iterable[torch.Tensor], wait: bool) -> None:
-        """Scale gradients that are about to be sent. Every rank must call it in each step.
-
-        Args:
-            wait: Whether to wait for the current mean, because results cannot be corrected later.
-        """
-        if not self._own:
-            return
-        if self._work is None:
-            group = self._process_set.group()
-            if self._since != (since := (group.joins, group.generation)):
-                self._since, self._mean = since, 0.0
-                self._name = group.name("samples", None)
-            self._result[0] = self._own
-            # Not the sum: after a rank failure, some ranks learn the new divisor sooner than
-            # others.
-            self._work = allreduce_start(
-                self._result, Op.AVERAGE, 1.0, self._name, self._process_set
-            )
-            if wait or not self._mean:
-                self._mean = self._new_mean()
-        new = [p for p in parameters if p.grad is not None and p not in self._scaled]
-        self._scaled.update(new)
-        _multiply(new, self._own / self._mean)
-
-    def correct(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Correct the reduced gradients if the mean has changed. Every rank must call it."""
-        if self._work is not None:
-            mean = self._new_mean()
-            _multiply([p for p in parameters if p.grad is not None], self._mean / mean)
-            self._mean = mean
-            self.forget()
-
-    def scaled(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Return a late gradient, which is reduced after the others of its step, scaled."""
-        return gradient * (self._own / self._mean) if self._own else gradient
-
-    def forget(self) -> None:
-        """Reset the per-step state."""
-        if self._work is not None:
-            with suppress(PeerFailedError):  # Under `hvd.elastic.run`, it has ended the step.
-                self._work.wait()
-        self._work = None
-        self._scaled.clear()
-
-    def _new_mean(self) -> float:
-        assert self._work is not None
-        self._work.wait()
-        return float(self._result[0])
-
-
-def _multiply(parameters: list[torch.Tensor], factor: float) -> None:
-    """Multiply gradients in place."""
-    if abs(factor - 1.0) > 1e-15:  # Averages of equal numbers are rounded.
-        for p in parameters:
-            assert p.grad is not None
-            p.grad.detach().mul_(factor)
 
 
 class GradientSynchronizer:
@@ -571,7 +423,7 @@ class GradientSynchronizer:
     @property
     def _reduces_each_pass(self) -> bool:
         """Whether every pass is reduced, because this rank keeps only its own gradient shards."""
-        return self.sharded is not None and self.sharded.keeps_rows_only and self.passes > 1
+        return self.sharded is not None and self.sharded.shards_gradients and self.passes > 1
 
     def _needs_passes(self, p: torch.Tensor) -> bool:
         """Return whether a hooked parameter needs further backward passes in this step."""
@@ -632,8 +484,8 @@ class GradientSynchronizer:
         is_late = self._reduced is not None and self._is_same_step(*self._reduced)
         self._samples.count(number, is_late)
 
-    def finish(self) -> None:
-        """Reduce any remaining gradients, which makes them final."""
+    def synchronize(self) -> None:
+        """Reduce any remaining gradients, for the optimizer's ``synchronize()`` and ``step()``."""
         reduction = self.reduction
         if reduction is not None:
             if self._ready:  # An exception has ended backward().
@@ -688,7 +540,7 @@ class GradientSynchronizer:
             self.start()
         return own_step() if self._adasum is None else self._adasum.step(own_step)
 
-    def end_step(self) -> None:
+    def after_optimizer_step(self) -> None:
         """Run the replica guard after an optimizer step, if a check is due."""
         self.synchronized = False
         if self._guard is not None:
@@ -766,6 +618,9 @@ class GradientSynchronizer:
         """Return the steps, the bytes this rank sent, and the seconds it waited so far."""
         reduction = self._reduction or self._adasum
         return Traffic(0, 0, 0.0) if reduction is None else reduction.traffic()
+
+    # Released names.
+    finish, end_step = synchronize, after_optimizer_step
 
 
 def _with_versions(parameters: list[torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor, int]]:

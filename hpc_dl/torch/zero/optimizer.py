@@ -1,4 +1,8 @@
-"""``step()`` and the state dicts of an optimizer that is sharded across ranks (ZeRO-1)."""
+"""``step()`` and the state dicts of an optimizer that is sharded across ranks.
+
+They are the same for ``shard="optimizer"`` (ZeRO-1) and ``shard="gradients"`` (ZeRO-2), which
+differ only in when gradients are reduced; see ``hpc_dl.torch.zero.reduction``.
+"""
 
 import io
 import json
@@ -114,10 +118,10 @@ class ShardedOptimizer(torch.optim.Optimizer):
 
         def shown() -> Any:
             assert closure is not None
-            sharded.show_wholes()
+            sharded.use_full_parameters()
             result = closure()
             sharded.follow_replaced()
-            sharded.show_pieces()
+            sharded.use_shards()
             return result
 
         def begin(*_: Any) -> None:
@@ -127,7 +131,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
             if closure is None:
                 sharded.follow_replaced()
             chunks.restore()  # Hooks run again where the step calls that of a base class.
-            sharded.show_pieces()
+            sharded.use_shards()
             if closure is None and sharded.scope is Scope.ELEMENTS:
                 chunks.show()
 
@@ -141,7 +145,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
             self._end_update()
 
     def _end_update(self) -> None:
-        self._sharded.show_wholes()
+        self._sharded.use_full_parameters()
         if self._sharded.scope is Scope.TENSORS:
             self._sharded.adopt_assigned()
 
@@ -158,7 +162,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         change_rates(self, rates_of(self), rates)
         self._sharded.count_update()
         if not is_dropped:
-            self._sharded.show_pieces()
+            self._sharded.use_shards()
             try:
                 # The other ranks have already sent the effects of these hooks.
                 with _without(self._optimizer_step_pre_hooks):
@@ -285,11 +289,11 @@ class ShardedOptimizer(torch.optim.Optimizer):
     def _local_state_dict(self) -> State:
         """Return the state dict of an optimizer that has only this rank's shards."""
         if self._overrides("state_dict"):
-            self._sharded.show_pieces()
+            self._sharded.use_shards()
             try:
                 return super().state_dict()
             finally:
-                self._sharded.show_wholes()
+                self._sharded.use_full_parameters()
         pieces = enumerate(piece.values for _, piece in self._held())
         state = {index: self.state[values] for index, values in pieces if values in self.state}
         return {
@@ -349,14 +353,14 @@ class ShardedOptimizer(torch.optim.Optimizer):
         """Pass this rank's shard of a loaded state through the user's ``load_state_dict``."""
         state, groups = self.state, self.param_groups
         exact = dict(state)
-        self._sharded.show_pieces()
+        self._sharded.use_shards()
         try:
             super().load_state_dict({**extras, **torch.optim.Optimizer.state_dict(self)})
             results, options = dict(self.state), self.group_options()
         finally:
             # torch has replaced both; schedulers and the shards refer to the old ones.
             self.state, self.param_groups = state, groups
-            self._sharded.show_wholes()
+            self._sharded.use_full_parameters()
         self.load_group_options(options)
         state.clear()
         state.update(results)

@@ -16,6 +16,7 @@ from torch.utils._pytree import tree_map
 
 from hpc_dl.core.arrays import StoredTensor, host_view, is_host_device, torch_view
 from hpc_dl.errors import UnsupportedError
+from hpc_dl.former_names import renamed_attribute, renamed_keywords
 from hpc_dl.sync.parameters import check_parameters
 from hpc_dl.sync.zero.partition import RowShard, divide, shard_of
 from hpc_dl.sync.zero.scope import Scope
@@ -90,12 +91,13 @@ class ShardedParameters:
     is_replicated = False
     """Whether another rank holds a replica of this rank's state."""
 
+    @renamed_keywords(keeps_rows_only="shards_gradients")
     def __init__(
         self,
         group: Group,
         scope: Scope,
         names: Mapping[torch.Tensor, str],
-        keeps_rows_only: bool = False,
+        shards_gradients: bool = False,
     ):
         """Create an empty collection; ``take`` adds parameters.
 
@@ -103,10 +105,10 @@ class ShardedParameters:
             group: The ranks across which the parameters are sharded.
             scope: Determines whether a parameter may be split.
             names: The names of all parameters.
-            keeps_rows_only: Whether this rank keeps only its gradient shards even between the
-                backward passes of a step.
+            shards_gradients: True for ``shard="gradients"``: this rank keeps only its gradient
+                shards even between the backward passes of a step.
         """
-        self.keeps_rows_only = keeps_rows_only
+        self.shards_gradients = shards_gradients
         self.group, self.scope, self.names = group, scope, dict(names)
         self.wholes: list[list[torch.Tensor]] = []
         """The full parameters of each parameter group."""
@@ -216,7 +218,7 @@ class ShardedParameters:
                 "requires_grad_(False), and change the options of a group in place"
             )
 
-    def show_pieces(self) -> None:
+    def use_shards(self) -> None:
         """Replace the parameters in ``param_groups`` with this rank's shards."""
         for group, wholes, names in zip(self._groups, self.wholes, self._group_names, strict=True):
             group["params"] = [piece.values for p in wholes for piece in self.held(p)]
@@ -224,7 +226,7 @@ class ShardedParameters:
                 named = zip(wholes, names, strict=True)
                 group["param_names"] = [name for p, name in named for _ in self.held(p)]
 
-    def show_wholes(self) -> None:
+    def use_full_parameters(self) -> None:
         """Put the full parameters back into ``param_groups``."""
         for group, wholes, names in zip(self._groups, self.wholes, self._group_names, strict=True):
             group["params"] = list(wholes)
@@ -297,7 +299,7 @@ class ShardedParameters:
                 self.pieces[p].values.grad = memory
         self._gradients[p] = memory
 
-    def show_gradients(self, present: Collection[torch.Tensor]) -> None:
+    def attach_gradients(self, present: Collection[torch.Tensor]) -> None:
         """Attach the reduced gradient shards of these parameters, and detach all others."""
         self._places = dict.fromkeys(present, 1)
         for p, piece in self.pieces.items():
@@ -330,6 +332,10 @@ class ShardedParameters:
     def numbered(self) -> Iterator[tuple[int, torch.Tensor]]:
         """Yield all parameters with their indices in ``state_dict()``."""
         yield from enumerate(p for group in self.wholes for p in group)
+
+    # Released names.
+    show_pieces, show_wholes, show_gradients = use_shards, use_full_parameters, attach_gradients
+    keeps_rows_only = renamed_attribute("shards_gradients")
 
 
 class GradientsForJoined(Protocol):

@@ -20,7 +20,7 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.sharded_buffers import Buffer, HostShards
 from hpc_dl.core.arrays import host_view, is_host_device
 from hpc_dl.sync.chunks import filled
-from hpc_dl.sync.reducer_cache import BUCKET_BYTES, DEVICE_BUCKET_BYTES
+from hpc_dl.sync.reducer import BUCKET_BYTES, DEVICE_BUCKET_BYTES
 from hpc_dl.sync.zero.partition import BUFFER_ALIGNMENT, RowShard
 from hpc_dl.sync.zero.reduce_scatter import BufferRing, ScatterBucket
 from hpc_dl.torch.sync.buckets import as_tensor

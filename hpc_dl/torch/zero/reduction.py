@@ -1,7 +1,9 @@
 """Schedule the gradient reduction of a sharded optimizer, overlapped with backward.
 
-``ShardedReduction`` reduce-scatters the gradients (ZeRO-2). Compressors and elastic jobs need full
-gradients, so ``FullBucketReduction`` all-reduces them instead (ZeRO-1).
+``ShardedReduction`` reduce-scatters the gradients, both for ``shard="optimizer"`` (ZeRO-1) and for
+``shard="gradients"`` (ZeRO-2). With gradient accumulation, the former reduces only the last
+backward pass of a step, and the latter every pass. Compressors and elastic jobs need full
+gradients, so ``FullBucketReduction`` all-reduces them instead.
 """
 
 import time
@@ -26,7 +28,7 @@ from hpc_dl.sync.reducer import OVERLAP_BYTES
 from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import NamedParameters, describe, from_rank_0
 from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction, described
-from hpc_dl.torch.sync.reduction import Reduction, UnfusedReduction
+from hpc_dl.torch.sync.reduction import Gradients, Reduction, UnfusedReduction
 from hpc_dl.torch.zero.agreement import step_call
 from hpc_dl.torch.zero.gradient import ShardedGradient, VisibleGradients
 from hpc_dl.torch.zero.parameters import ShardedParameters
@@ -54,7 +56,7 @@ def sharded_reduction(
         return FullBucketReduction(named, group, options, sharded)
     if policy.auto is None and all(form.scheme is None for form in formats):
         return ShardedReduction(named, group, options, sharded)
-    if sharded.keeps_rows_only:
+    if sharded.shards_gradients:
         raise OptionError(
             "shard='gradients' supports only compression='none' and casts such as 'fp16', "
             "because other compressors need full gradients. Use shard='optimizer', or another "
@@ -63,7 +65,7 @@ def sharded_reduction(
     return FullBucketReduction(named, group, options, sharded)
 
 
-class ShardedReduction(UnfusedReduction):
+class ShardedReduction(Reduction):
     """Reduce-scatters the gradients of one optimizer, so that each rank keeps only its shards.
 
     Gradients are freed bucket by bucket, so no rank ever holds all of them.
@@ -77,7 +79,11 @@ class ShardedReduction(UnfusedReduction):
         sharded: ShardedParameters,
     ):
         """Compare the parameters across ranks. Collective: every rank must call it."""
-        super().__init__(named, group, options.op)
+        self._named, self._group, self._op = list(named), group, options.op
+        self._names = {p: name for name, p in named}
+        self._unfused = UnfusedReduction(named, group, options.op)
+        """Reduces the gradients that backward adds after the buckets have been reduced."""
+        self._label, self._steps = self._unfused.label, 0
         self._options, self._sharded, self._agreement = options, sharded, sharded.agreement
         self._order = [p for _, p in reversed(named) if p.numel()]
         """The expected order in which backward completes the gradients."""
@@ -110,6 +116,14 @@ class ShardedReduction(UnfusedReduction):
         self._complete: dict[torch.Tensor, None] = {}
         self._present = set[torch.Tensor]()
         """The parameters for which this rank has sent a gradient."""
+
+    def combine(self, gradients: Gradients) -> dict[torch.Tensor, torch.Tensor]:
+        """Reduce gradients outside the buckets; see ``Reduction.combine``."""
+        return self._unfused.combine(gradients)
+
+    def any_rank(self, flags: Iterable[bool]) -> list[bool]:
+        """Return for each flag whether it is set on any rank. Collective."""
+        return self._unfused.any_rank(flags)
 
     # --- the plan -------------------------------------------------------------------
 
@@ -326,7 +340,7 @@ class ShardedReduction(UnfusedReduction):
         if any_joins:
             self._agreement.reset()
         self._added.update(p for p, exists in zip(self._numbers, flags, strict=True) if exists)
-        self._sharded.show_gradients(self._added)
+        self._sharded.attach_gradients(self._added)
         return bool(any_incomplete)
 
     def finish_with_zeros(self) -> None:
@@ -400,7 +414,7 @@ class ShardedReduction(UnfusedReduction):
             self._added.add(p)
         for p in self._added:
             p.grad = self._visible[p]
-        self._sharded.show_gradients(self._added)
+        self._sharded.attach_gradients(self._added)
 
     def traffic(self) -> Traffic:
         """Return the number of steps, the bytes sent by this rank, and its waiting time so far."""

@@ -129,6 +129,21 @@ def test_a_rank_that_dies_during_the_rendezvous_is_missing_from_it() -> None:
     assert run_members(3, work) == [None, {0: 0}, {0: 0}]
 
 
+@pytest.mark.parametrize("has_left", [False, True])
+def test_a_member_that_hangs_is_killed_once(has_left: bool) -> None:
+    killed: list[int] = []
+    roster = Roster(1, on_evicted=killed.append)  # type: ignore[call-arg]  # the released keyword
+    Member(roster.address, roster.secret, 0, on_evicted=lambda why: None)
+    with roster._lock:
+        connection = roster._members[0]
+        connection.has_left = has_left
+        connection.detector._last_heartbeat -= 2 * roster_module.MAX_TIMEOUT
+        connection.detector._last_check = time.monotonic()
+        roster._detect_failures()
+    roster.close()
+    assert killed == [0]
+
+
 def test_a_member_that_hangs_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(roster_module, "MIN_TIMEOUT", 4.0)
     reasons = []

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from hpc_dl.core.arrays import gpus
-from hpc_dl.torch.sync import synchronizer as device_clock
+from hpc_dl.torch.sync import device_clock
 from hpc_dl.torch.sync.synchronizer import DeviceClock
 
 

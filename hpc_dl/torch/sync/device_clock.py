@@ -1,0 +1,51 @@
+"""Time the steps of an accelerator with device events, for the step time breakdown."""
+
+import torch
+
+from hpc_dl.core.arrays.gpus import DeviceTimer, has_streams
+from hpc_dl.core.step_clock import clock
+
+
+class DeviceClock:
+    """Corrects the host's step times with the device's, which are known a few steps later.
+
+    On an accelerator, backward returns before the device has run it.
+    """
+
+    def __init__(self, device: torch.device):
+        """Time the work on ``device``; on the CPU, the host's times need no correction."""
+        self._timers = (DeviceTimer(device), DeviceTimer(device)) if has_streams(device) else None
+        """One timer runs from the start of a step to the end of backward, the other while the
+        device is idle because the host waits for other ranks."""
+        self._idle = 0.0
+
+    def end_backward(self, seconds: float) -> None:
+        """Report that the host has enqueued all of backward.
+
+        Args:
+            seconds: The time since the last reduction, as measured on the host.
+        """
+        if self._timers is not None:
+            self._timers[0].stop((clock.times().steps, seconds))
+            clock.wait_for_device, clock.idle_timer = self._wait, None
+
+    def end_reduction(self) -> None:
+        """Report that the host has enqueued the reduction, or waited for it."""
+        if self._timers is not None:
+            step, clock.idle_timer = self._timers
+            step.start()
+            self._report(*self._timers)
+
+    def _wait(self) -> None:
+        if self._timers is not None:
+            self._timers[0].wait()
+            self._report(*self._timers)
+
+    def _report(self, step: DeviceTimer, idle: DeviceTimer) -> None:
+        for on_device, (number, on_host) in step.completed():
+            # Counting the idle time as compute would make all ranks look as slow as a straggler.
+            self._idle += sum(seconds for seconds, _ in idle.completed())
+            stalled = min(self._idle, on_device)
+            self._idle -= stalled
+            clock.move_to_compute(on_device - stalled - on_host)
+            clock.device_steps.append((number, on_device - stalled))

@@ -1,0 +1,114 @@
+"""Weight each rank's gradients by its batch size, for ``optimizer.count_samples()``."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+import numpy as np
+import torch
+
+from hpc_dl.comm import Op, Work
+from hpc_dl.comm.mailbox import PeerFailedError
+from hpc_dl.errors import OptionError
+from hpc_dl.world import ProcessSet
+from hpc_dl.world.collectives import allreduce_start
+
+
+class SampleWeights:
+    """Weights each rank's gradients by its number of samples, without delaying the reduction.
+
+    Before a gradient is sent, it is multiplied by this rank's sample count over the mean count.
+    That mean is the previous step's. The current one arrives with the gradients, which are
+    corrected if it has changed.
+    """
+
+    def __init__(self, process_set: ProcessSet):
+        """Give all ranks the same weight until ``count`` is called."""
+        self._process_set, self._name = process_set, ""
+        self._since: tuple[int, int] | None = None
+        """The join count and generation since which all ranks have known the same mean."""
+        self._own = self._mean = 0.0
+        self._result = np.zeros(1)
+        """This rank's sample count, which the all-reduce replaces with the mean."""
+        self._work: Work | None = None
+        self._scaled = set[torch.Tensor]()
+        """Parameters whose gradients have already been scaled in this step."""
+
+    def count(self, number: float, is_late: bool) -> None:
+        """Set this rank's sample count from this step on. All ranks must start in the same step.
+
+        Args:
+            is_late: Whether this step's gradients have already been reduced.
+
+        Raises:
+            OptionError: The count is not positive, or differs from that of gradients already sent.
+        """
+        if not number > 0:
+            raise OptionError(f"count_samples({number}); give a number above 0")
+        if number != self._own and (is_late or self._work is not None):
+            raise OptionError(
+                f"count_samples({number:g}) between backward(), which has reduced the gradients, "
+                "and step(): call it before backward()"
+            )
+        self._own = float(number)
+
+    def begin_like(self, other: "SampleWeights") -> None:
+        """Copy the sample count of another optimizer."""
+        self._own = other._own
+
+    def scale(self, parameters: Iterable[torch.Tensor], wait: bool) -> None:
+        """Scale gradients that are about to be sent. Every rank must call it in each step.
+
+        Args:
+            wait: Whether to wait for the current mean, because results cannot be corrected later.
+        """
+        if not self._own:
+            return
+        if self._work is None:
+            group = self._process_set.group()
+            if self._since != (since := (group.joins, group.generation)):
+                self._since, self._mean = since, 0.0
+                self._name = group.name("samples", None)
+            self._result[0] = self._own
+            # Not the sum: after a rank failure, some ranks learn the new divisor sooner than
+            # others.
+            self._work = allreduce_start(
+                self._result, Op.AVERAGE, 1.0, self._name, self._process_set
+            )
+            if wait or not self._mean:
+                self._mean = self._new_mean()
+        new = [p for p in parameters if p.grad is not None and p not in self._scaled]
+        self._scaled.update(new)
+        _multiply(new, self._own / self._mean)
+
+    def correct(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Correct the reduced gradients if the mean has changed. Every rank must call it."""
+        if self._work is not None:
+            mean = self._new_mean()
+            _multiply([p for p in parameters if p.grad is not None], self._mean / mean)
+            self._mean = mean
+            self.forget()
+
+    def scaled(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Return a late gradient, which is reduced after the others of its step, scaled."""
+        return gradient * (self._own / self._mean) if self._own else gradient
+
+    def forget(self) -> None:
+        """Reset the per-step state."""
+        if self._work is not None:
+            with suppress(PeerFailedError):  # Under `hvd.elastic.run`, it has ended the step.
+                self._work.wait()
+        self._work = None
+        self._scaled.clear()
+
+    def _new_mean(self) -> float:
+        assert self._work is not None
+        self._work.wait()
+        return float(self._result[0])
+
+
+def _multiply(parameters: list[torch.Tensor], factor: float) -> None:
+    """Multiply gradients in place."""
+    if abs(factor - 1.0) > 1e-15:  # Averages of equal numbers are rounded.
+        for p in parameters:
+            assert p.grad is not None
+            p.grad.detach().mul_(factor)
