@@ -178,7 +178,8 @@ class HostWeights:
         if in_background or number < len(self._buffers) - 1:
             buffer.pending = self._group.start(call, exchange)
         else:
-            self._group.run(call, exchange)
+            with clock.reducing():
+                self._group.run(call, exchange)
         return []
 
     def _allocate(self, nbytes: int) -> Buffer:
