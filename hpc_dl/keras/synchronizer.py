@@ -70,7 +70,8 @@ class KerasSynchronizer:
         """Return the reduced gradients, or this rank's rows of them. None stays None."""
         shared = self._prepare(gradients)
         step = None if self._momentum is None else self._momentum.iterations
-        assert self._reduction is not None and self._guard is not None
+        assert self._reduction is not None
+        assert self._guard is not None
         reduced = self._reduction(shared, self._guard, step)
         results = dict(zip([g.name for g in shared], reduced, strict=True))
         if len(shared) < len(gradients):
