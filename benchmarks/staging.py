@@ -23,7 +23,7 @@ from pathlib import Path
 import numpy as np
 import printing
 
-from hpc_dl.data.packed.manifest import Column, Manifest, write_manifest
+from hpc_dl.data.packed.manifest import Column, DatasetManifest, write_manifest
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packed.writing import shard_name, write_shard
 
@@ -90,7 +90,7 @@ def make_data(folder: Path, megabytes: float) -> None:
         Column("pixels", "bytes", ("bin",)),
         Column("label", "class", ("cls",), True, ("a", "b")),
     )
-    write_manifest(folder, Manifest(columns, {"train": shards}))
+    write_manifest(folder, DatasetManifest(columns, {"train": shards}))
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import sys
 import venv
 from pathlib import Path
 
-from hpc_dl.data.packed.manifest import Column, Manifest, write_manifest
+from hpc_dl.data.packed.manifest import Column, DatasetManifest, write_manifest
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packed.writing import write_shard
 
@@ -36,7 +36,7 @@ def make_packed(folder: Path, shards: int, sample_bytes: int) -> Path:
         )
         for shard in range(shards)
     )
-    write_manifest(folder, Manifest((Column("bin", "bytes", ("bin",)),), {"train": written}))
+    write_manifest(folder, DatasetManifest((Column("bin", "bytes", ("bin",)),), {"train": written}))
     return folder
 
 

@@ -106,7 +106,7 @@ class Checkpointer:
         for name, value in (("keep", keep), ("keep_every", keep_every)):
             if value is not None and value < 1:
                 raise OptionError(f"{name}={value}: must be at least 1, or None")
-        self._folder = RunFolder(directory, node_local, redundancy)
+        self._folder = CheckpointDirectory(directory, node_local, redundancy)
         self._interval = Interval(every_steps, every_seconds, overhead, node_failure_seconds)
         self._retention, self._async_save = Retention(keep, keep_every), async_save
         self._group = job_group()
@@ -671,7 +671,7 @@ class _RankLostError(Exception):
     """A rank failed. Unlike ``PeerFailedError``, all survivors get it and can retry at once."""
 
 
-class RunFolder:
+class CheckpointDirectory:
     """A run's checkpoint directory, which rank 0 locks; it is reopened when the ranks change."""
 
     def __init__(

@@ -37,7 +37,7 @@ _HOST_BANDWIDTH, _DEVICE_BANDWIDTH, _TENSOR_SECONDS = 5e9, 5e11, 1e-5
 # --- scanning one rank's parameters -----------------------------------------------------
 
 
-class Parameter(NamedTuple):
+class LocalParameter(NamedTuple):
     """The values of a parameter that this rank holds."""
 
     name: str
@@ -46,14 +46,16 @@ class Parameter(NamedTuple):
     """A plain torch tensor, or an object that `host_view` accepts."""
 
 
-def local_parameters(named: Iterable[tuple[str, Any]], blocking: bool) -> list[Parameter] | None:
+def local_parameters(
+    named: Iterable[tuple[str, Any]], blocking: bool
+) -> list[LocalParameter] | None:
     """Unwrap torch parameters and Keras variables. A repeated one keeps its first name.
 
     Returns:
         None if ``blocking`` is false and some values cannot be read without waiting for them.
     """
     torch, keras = sys.modules.get("torch"), sys.modules.get("keras")
-    found: dict[int, list[Parameter]] = {}
+    found: dict[int, list[LocalParameter]] = {}
     for name, parameter in named:
         values, trainable = parameter, getattr(parameter, "requires_grad", True)
         if keras is not None and isinstance(parameter, keras.Variable):
@@ -63,7 +65,7 @@ def local_parameters(named: Iterable[tuple[str, Any]], blocking: bool) -> list[P
         if id(parameter) not in found:
             is_torch = torch is not None and isinstance(values, torch.Tensor)
             plain = _plain_tensors(values, torch) if is_torch else [values]
-            found[id(parameter)] = [Parameter(name, trainable, x) for x in plain]
+            found[id(parameter)] = [LocalParameter(name, trainable, x) for x in plain]
     return [parameter for parts in found.values() for parameter in parts]
 
 
@@ -89,7 +91,7 @@ def _plain_tensors(tensor: Any, torch: Any) -> Iterator[Any]:
             yield tensor.detach()
 
 
-def scan_seconds(parameters: Iterable[Parameter]) -> float:
+def scan_seconds(parameters: Iterable[LocalParameter]) -> float:
     """Estimate how long a `Scan` takes."""
     seconds = 0.0
     for _, _, values in parameters:
@@ -99,7 +101,7 @@ def scan_seconds(parameters: Iterable[Parameter]) -> float:
     return seconds
 
 
-class Finding(NamedTuple):
+class NonFiniteParameter(NamedTuple):
     """A parameter that is not finite."""
 
     name: str
@@ -115,17 +117,17 @@ class Scan:
     stream and copied to pinned memory, so later updates of the parameters do not affect them.
     """
 
-    def __init__(self, parameters: Iterable[Parameter]):
-        self._findings: list[Finding] = []
+    def __init__(self, parameters: Iterable[LocalParameter]):
+        self._findings: list[NonFiniteParameter] = []
         self._copies: list[tuple[list[tuple[str, bool]], Any, Any]] = []
-        on_device = defaultdict[Any, list[Parameter]](list)
+        on_device = defaultdict[Any, list[LocalParameter]](list)
         for parameter in parameters:
             name, trainable, values = parameter
             if is_device_tensor(values):
                 on_device[values.device, values.dtype].append(parameter)
             elif not _is_finite(values):
                 has_nan = bool(np.isnan(host_view(values)).any())
-                self._findings.append(Finding(name, trainable, has_nan))
+                self._findings.append(NonFiniteParameter(name, trainable, has_nan))
         for (device, dtype), group in on_device.items():
             torch = sys.modules["torch"]
             norms = torch.stack(torch._foreach_norm([p.values for p in group], math.inf))
@@ -139,7 +141,7 @@ class Scan:
         """Whether `findings` would return without waiting."""
         return all(copied.query() for _, _, copied in self._copies)
 
-    def findings(self) -> list[Finding]:
+    def findings(self) -> list[NonFiniteParameter]:
         """Return the parameters that are not finite, waiting for the device if necessary."""
         found = list(self._findings)
         for names, host, copied in self._copies:
@@ -147,7 +149,7 @@ class Scan:
                 copied.synchronize()
             for (name, trainable), norm in zip(names, host.tolist(), strict=True):
                 if not math.isfinite(norm):
-                    found.append(Finding(name, trainable, math.isnan(norm)))
+                    found.append(NonFiniteParameter(name, trainable, math.isnan(norm)))
         return found
 
 
@@ -163,7 +165,7 @@ def _is_finite(values: Any) -> bool:
 # --- agreeing across ranks --------------------------------------------------------------
 
 
-class Health(IntEnum):
+class ParameterHealth(IntEnum):
     """The condition of a rank's parameters. The ranks agree on the largest value."""
 
     FINITE = 0
@@ -199,7 +201,7 @@ class DivergenceMonitor:
         self.agreed: Divergence | None = None
         """The divergence that the ranks have agreed on, if any."""
         self._pending = deque[tuple[int, Scan]]()
-        self._intended = set[Finding]()
+        self._intended = set[NonFiniteParameter]()
         self._finite_step, self._next_scan = 0, 0.0
         self._is_reported = self._has_failed = False
         self._may_be_marked = True  # by an earlier start
@@ -255,22 +257,22 @@ class DivergenceMonitor:
         elif self.local is None:
             self.local = Divergence(step, min(self._finite_step + 1, step), names[0])
 
-    def _is_intended(self, found: Finding) -> bool:
+    def _is_intended(self, found: NonFiniteParameter) -> bool:
         # Fine-tuning may have unfrozen the parameter since the start.
         return found in self._intended or found._replace(trainable=False) in self._intended
 
     @property
-    def health(self) -> Health:
+    def health(self) -> ParameterHealth:
         """This rank's contribution to the ranks' periodic exchange."""
         if self.local is None:
-            return Health.FINITE
-        return Health.NEWLY_DIVERGED if self.agreed is None else Health.DIVERGED
+            return ParameterHealth.FINITE
+        return ParameterHealth.NEWLY_DIVERGED if self.agreed is None else ParameterHealth.DIVERGED
 
     def update(self, health: int, step: int) -> None:
         """Act on the largest `health` of all ranks. Collective: every rank must call it."""
-        if health == Health.NEWLY_DIVERGED:
+        if health == ParameterHealth.NEWLY_DIVERGED:
             self.agree(step)
-        elif health == Health.FINITE:
+        elif health == ParameterHealth.FINITE:
             self.agreed = None
             self.report(None)
 

@@ -22,13 +22,13 @@ from hpc_dl.checkpoint.format.manifest import (
     TensorRecord,
     tiles,
 )
-from hpc_dl.checkpoint.format.shards import SMALL, Assignment, divide
+from hpc_dl.checkpoint.format.shards import SMALL, WriteAssignment, divide
 from hpc_dl.checkpoint.format.tensors import type_name, type_of
 from hpc_dl.checkpoint.format.tree import OF_RANK, Flat, Json
 from hpc_dl.errors import CheckpointError
 
 
-class Division(NamedTuple):
+class TensorDivision(NamedTuple):
     """The replicated and sharded tensors of a checkpoint, and the writers of their pieces."""
 
     equal: Mapping[str, TensorRecord]
@@ -126,7 +126,7 @@ class Planner:
         digest: Callable[[Any], str],
         ranks: Ranks,
         begin: Callable[[], str],
-    ) -> tuple[Assignment, Division | None, str]:
+    ) -> tuple[WriteAssignment, TensorDivision | None, str]:
         """Divide the work of one save. Collective: every rank must call it.
 
         Args:
@@ -178,7 +178,7 @@ class Planner:
         flat = state()
         if changed is not None:
             self._replan(flat, ranks, changed[0], frozenset(changed[1]), frozenset(changed[2]))
-        plan, divisions = self._plan, list[Division]()
+        plan, divisions = self._plan, list[TensorDivision]()
         assert plan is not None
 
         def check() -> Any:
@@ -195,7 +195,9 @@ class Planner:
                     *(len(different), different[0]),
                 )
             union = union_of(found[1], plan.equal | plan.sharded) if senders else None
-            divisions.append(Division(self._job.equal, self._job.divided(set(different)), union))
+            divisions.append(
+                TensorDivision(self._job.equal, self._job.divided(set(different)), union)
+            )
             return different, begin()
 
         different, begun = ranks.run_and_reduce("planning the save", check, _merge_checks, finish)
@@ -219,7 +221,7 @@ class Planner:
             "planning the save", describe, _merge_groups, plan
         )
         own = {
-            path: _Copy(copies[2 * column], copies[2 * column + 1], turn)
+            path: _Holder(copies[2 * column], copies[2 * column + 1], turn)
             for path, (column, turn) in turns.items()
             if copies[2 * column + 1] > 1
         }
@@ -255,7 +257,7 @@ def _describe(
     return tensors, row
 
 
-class _Copy(NamedTuple):
+class _Holder(NamedTuple):
     """A rank's place among the holders of a box; holder ``turn`` writes the first piece."""
 
     place: int
@@ -271,7 +273,7 @@ class _RankPlan(NamedTuple):
     """The result of `_describe` for which this plan is valid."""
     pieces: Mapping[str, Sequence[int]]
     """The first element and the length of this rank's pieces of the equal tensors."""
-    copies: Mapping[str, _Copy]
+    copies: Mapping[str, _Holder]
     """The boxes that other ranks hold, too."""
 
     def checksums(self, flat: Flat, digests: Mapping[str, str]) -> dict[str, int]:
@@ -287,7 +289,7 @@ class _RankPlan(NamedTuple):
             terms[path] = weight * xxhash.xxh3_128_intdigest(text.encode()) % _PRIME
         return terms
 
-    def assignment(self, flat: Flat, different: Container[str]) -> Assignment:
+    def assignment(self, flat: Flat, different: Container[str]) -> WriteAssignment:
         """Return what this rank writes; of ``different`` copies, only the first is saved."""
         pieces = {path: (first, count) for path, (first, count) in self.pieces.items()}
         offsets = {path: _offsets(flat, path) for path in flat.tensors if path in self.sharded}
@@ -301,7 +303,7 @@ class _RankPlan(NamedTuple):
             if elements and place < count:
                 first = elements * place // count
                 pieces[path] = first, elements * (place + 1) // count - first
-        return Assignment(self.equal, offsets, pieces)
+        return WriteAssignment(self.equal, offsets, pieces)
 
 
 def _offsets(flat: Flat, path: str) -> tuple[int, ...]:

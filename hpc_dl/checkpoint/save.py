@@ -18,12 +18,17 @@ from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
 from hpc_dl.checkpoint.divergence import earliest_divergence
 from hpc_dl.checkpoint.format.files import digest_of, pieces_of, write_durably
 from hpc_dl.checkpoint.format.manifest import DIVERGED_KEY, FileRecord, Manifest
-from hpc_dl.checkpoint.format.shards import Assignment, encode_shard, pieces_to_write, write_shard
+from hpc_dl.checkpoint.format.shards import (
+    WriteAssignment,
+    encode_shard,
+    pieces_to_write,
+    write_shard,
+)
 from hpc_dl.checkpoint.format.tensors import Array, bytes_of
 from hpc_dl.checkpoint.format.tree import Flat
 from hpc_dl.checkpoint.node_local.nodes import Level
 from hpc_dl.checkpoint.node_local.redundancy import LAYOUT_KEY, NodeLayout, write_parity
-from hpc_dl.checkpoint.planner import Division, Planner
+from hpc_dl.checkpoint.planner import Planner, TensorDivision
 from hpc_dl.checkpoint.snapshot import DeviceTensor, to_host
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.comm.protocol import FEW_RANKS
@@ -41,7 +46,7 @@ PACK_BYTES = 8 << 20
 KEEP = 1
 
 
-class Saved(NamedTuple):
+class SaveResult(NamedTuple):
     """A complete checkpoint, and the files that this rank wrote."""
 
     step: int
@@ -75,7 +80,7 @@ class Destination(NamedTuple):
 
     def save(
         self, step: int, state: Callable[[], Flat], divergence: Divergence | None = None
-    ) -> Saved:
+    ) -> SaveResult:
         """Write one checkpoint, marked as diverged if any rank passes a ``divergence``.
 
         Collective: every rank must call it.
@@ -93,7 +98,7 @@ class Destination(NamedTuple):
             )
         return saved._replace(divergence=agreed)
 
-    def remove_old(self, saved: Saved, retention: Retention) -> None:
+    def remove_old(self, saved: SaveResult, retention: Retention) -> None:
         """Remove old checkpoints once the new one has been read back."""
         newest, every = retention
         self.ranks.run_and_reduce(
@@ -114,7 +119,7 @@ def write_to_store(
     facts: Mapping[str, Any],
     attempt: int = 0,
     planner: Planner | None = None,
-) -> Saved:
+) -> SaveResult:
     """Write one checkpoint to the shared directory. Collective: every rank must call it.
 
     Tensors that are bitwise equal on several ranks are written once, each rank writing a piece.
@@ -150,8 +155,8 @@ class RankShare(NamedTuple):
 
     state: Flat
     """This rank's full state."""
-    assignment: Assignment
-    division: Division | None
+    assignment: WriteAssignment
+    division: TensorDivision | None
     """On rank 0, which rank writes which piece."""
 
     def write(self, folder: Path, ranks: Ranks, packs: bool = False) -> FileRecord | bytes:
@@ -203,7 +208,7 @@ def write_checkpoint(
     ranks: Ranks,
     write: Callable[[], FileRecord | bytes],
     describe: Callable[[Sequence[FileRecord], Sequence[int | None]], Manifest],
-) -> Saved:
+) -> SaveResult:
     """Write all shards and then the manifest. Collective: every rank must call it.
 
     Args:
@@ -224,7 +229,7 @@ def write_checkpoint(
         if ranks.rank == 0:
             store.discard(folder)
         raise
-    return Saved(step, folder, own)
+    return SaveResult(step, folder, own)
 
 
 def write_shards(
@@ -288,7 +293,7 @@ def write_shards(
     return own
 
 
-def read_back(saved: Saved) -> None:
+def read_back(saved: SaveResult) -> None:
     """Reread the files that this rank wrote, and verify their hashes.
 
     Raises:
@@ -331,7 +336,7 @@ def write_to_nodes_first(
     facts: Mapping[str, Any],
     level: Level,
     planner: Planner | None = None,
-) -> Saved:
+) -> SaveResult:
     """Like `write_to_store`, but write to ``level`` first and then copy to ``store``.
 
     If the node-local disks are full, it warns and writes only to ``store``.
@@ -421,7 +426,7 @@ def _copy_to_shared(
     store: Store,
     ranks: Ranks,
     level: Level,
-) -> Saved:
+) -> SaveResult:
     """Copy a checkpoint from the nodes to the shared directory."""
     source = level.store.folder(step, attempt) / own.name
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from hpc_dl.checkpoint.divergence import DivergenceMonitor
 from hpc_dl.checkpoint.format.tree import Flat, flatten
-from hpc_dl.checkpoint.save import Destination, Retention, Saved
+from hpc_dl.checkpoint.save import Destination, Retention, SaveResult
 from hpc_dl.checkpoint.snapshot import (
     HostBuffer,
     PinnedBuffer,
@@ -200,7 +200,7 @@ class Writer:
             if task.error is not None:
                 raise task.error
 
-    def _record(self, saved: Saved) -> None:
+    def _record(self, saved: SaveResult) -> None:
         first, self.last_complete = self.last_complete is None, saved.step
         self.divergence = saved.divergence
         if self._monitor is not None and saved.divergence is not None:

@@ -17,7 +17,7 @@ from hpc_dl.cli.data_pack import pack_command
 from hpc_dl.cli.output import console
 from hpc_dl.data.image_decoding import require_pillow
 from hpc_dl.data.packed.index import ShardFile, verify_shard
-from hpc_dl.data.packed.manifest import Column, Manifest, read_manifest
+from hpc_dl.data.packed.manifest import Column, DatasetManifest, read_manifest
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing.summary import describe_omissions
 from hpc_dl.errors import DataError, OptionError
@@ -154,7 +154,7 @@ def show_command(
             click.echo(printable(f"  {name:{width}}  {cut}"))
 
 
-def _read(folder: Path, manifest: Manifest, split: str, number: int) -> Sample:
+def _read(folder: Path, manifest: DatasetManifest, split: str, number: int) -> Sample:
     rest = number
     for shard in manifest.shards(split):
         if rest < shard.samples:
@@ -166,7 +166,7 @@ def _read(folder: Path, manifest: Manifest, split: str, number: int) -> Sample:
     )
 
 
-def _values(manifest: Manifest, sample: Sample) -> Iterator[tuple[str, str]]:
+def _values(manifest: DatasetManifest, sample: Sample) -> Iterator[tuple[str, str]]:
     for column in manifest.columns:
         if (suffix := column.suffix_in(sample.members)) is not None:
             try:

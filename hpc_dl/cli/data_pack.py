@@ -10,9 +10,9 @@ import click
 from hpc_dl.cli.data_output import column_text, counted, notes, progress, size_text
 from hpc_dl.cli.options import parse_size
 from hpc_dl.core.resources import cores
-from hpc_dl.data.packed.manifest import MANIFEST, Manifest
+from hpc_dl.data.packed.manifest import MANIFEST, DatasetManifest
 from hpc_dl.data.packing.destination import LEFT_OUT
-from hpc_dl.data.packing.options import FORMATS, Options
+from hpc_dl.data.packing.options import FORMATS, PackOptions
 from hpc_dl.data.packing.pack import PackPlan, pack
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.data.text.files import read_text
@@ -68,7 +68,7 @@ _PATH, _POSITIVE = click.Path(path_type=Path), click.IntRange(min=1)
 @click.option(
     "--quality",
     type=click.IntRange(1, 100),
-    default=Options.quality,
+    default=PackOptions.quality,
     show_default=True,
     help="JPEG quality of resized images.",
 )
@@ -83,10 +83,14 @@ _PATH, _POSITIVE = click.Path(path_type=Path), click.IntRange(min=1)
     help="Token appended to each document. Default: the tokenizer's end-of-text token.",
 )
 @click.option(
-    "--length", type=_POSITIVE, default=Options.length, show_default=True, help="Tokens per sample."
+    "--length",
+    type=_POSITIVE,
+    default=PackOptions.length,
+    show_default=True,
+    help="Tokens per sample.",
 )
 @click.option(
-    "--encoding", default=Options.encoding, help="Encoding of text files that are not UTF-8."
+    "--encoding", default=PackOptions.encoding, help="Encoding of text files that are not UTF-8."
 )
 @click.option(
     "--delimiter",
@@ -162,7 +166,7 @@ def pack_command(
             manifest = pack(
                 source,
                 out,
-                Options(**chosen),
+                PackOptions(**chosen),
                 Workers(workers or min(cores(), _MOST_WORKERS), workers is not None, show),
                 announce=_announce,
                 skip_broken=skip_broken,
@@ -184,7 +188,7 @@ def pack_command(
             click.echo(f"left out: {omitted}{listed if (out / LEFT_OUT).exists() else ''}")
 
 
-def _omitted(manifest: Manifest) -> str:
+def _omitted(manifest: DatasetManifest) -> str:
     counts = Counter({"broken sample": manifest.details.get("skipped", 0)})
     for group in manifest.details.get("left_out", ()):
         counts[group["kind"]] += group["count"]

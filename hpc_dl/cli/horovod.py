@@ -184,7 +184,7 @@ def status(wheel_dir: Path | None, as_json: bool) -> None:
     sys.exit(0 if works and not state.problems else 1)
 
 
-def _print_status(console: Console, state: installed.Status) -> None:
+def _print_status(console: Console, state: installed.InstallStatus) -> None:
     if state.version is None:
         console.print("Horovod is not installed: [bold]hpc-dl horovod build[/bold]")
     else:
@@ -205,7 +205,7 @@ def _print_status(console: Console, state: installed.Status) -> None:
         console.print("  none")
 
 
-def _print_build_key(console: Console, state: installed.Status) -> None:
+def _print_build_key(console: Console, state: installed.InstallStatus) -> None:
     """Print the installed wheel's cache key, and how a new build's key would differ."""
     if state.origin is None:
         console.print("built with: not known, no wheel here is the installed one", soft_wrap=True)

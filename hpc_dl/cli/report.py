@@ -130,7 +130,7 @@ def command(run: str | None, output: Path | None) -> None:
     click.echo(f"written to {os.fspath(path)}")
 
 
-class Rank(NamedTuple):
+class RankRow(NamedTuple):
     """One row of the per-rank table."""
 
     cells: Sequence[str]
@@ -141,7 +141,7 @@ class RankTable(NamedTuple):
     """The per-rank step time breakdown. It has no rows if the run recorded no timings."""
 
     columns: Sequence[str]
-    rows: Sequence[Rank]
+    rows: Sequence[RankRow]
     parts: Sequence[tuple[str, str]]
     """The name and description of each segment of the bars."""
     note: str = ""
@@ -454,7 +454,7 @@ def rank_table(lines: Sequence[Line], beats: Sequence[Heartbeat], now: float) ->
         cells += [shorten(round(1000 * sum(parts.values()), 2))] if lines else []
         total = sum(parts.values())
         cells += [f"{parts[name] / total:.0%}" if total else "" for name in names]
-        rows.append(Rank(cells, stacked_bar(parts, longest)))
+        rows.append(RankRow(cells, stacked_bar(parts, longest)))
     note = ""
     if len(ranks) > len(shown):
         note = f"Showing the {len(shown)} slowest of {len(ranks)} ranks."

@@ -20,7 +20,7 @@ from hpc_dl.errors import DataError, LaunchError, OptionError
 from hpc_dl.launch.elastic.size_changes import read_size_changes
 from hpc_dl.launch.processes import start_time
 from hpc_dl.launch.slurm import jobs, record
-from hpc_dl.launch.slurm.jobs import KILLED_STATES, Job, duration, explain_reason
+from hpc_dl.launch.slurm.jobs import KILLED_STATES, SlurmJob, duration, explain_reason
 from hpc_dl.observe import divergence
 from hpc_dl.observe.divergence import describe_divergence
 from hpc_dl.observe.heartbeat import POSITION, last_heartbeat, read_run_position
@@ -73,11 +73,11 @@ def job_statuses(run: Path) -> list[JobStatus]:
     # The supervisor logs "finished" before it removes staged files. Until then, ignore the outcome.
     if said and record.outcome(run) == "finished":
         # Slurm may have forgotten the job.
-        return [_job_status(run, False, Job(jobs.ids(submitted.jobs[-1:]), ""))]
-    found: list[Job] = []
+        return [_job_status(run, False, SlurmJob(jobs.ids(submitted.jobs[-1:]), ""))]
+    found: list[SlurmJob] = []
     for one in submitted.jobs:
         # A chain's current job is the first that has not ended.
-        found = jobs.find(one) or [Job(jobs.ids([one]), "")]
+        found = jobs.find(one) or [SlurmJob(jobs.ids([one]), "")]
         if not all(job.ended for job in found) and found[0].state:
             break
     if submitted.template == "array":
@@ -85,17 +85,17 @@ def job_statuses(run: Path) -> list[JobStatus]:
     return [_job_status(run, submitted.template == "array", job) for job in found]
 
 
-def _add_forgotten_tasks(run: Path, number: str, known: list[Job]) -> list[Job]:
+def _add_forgotten_tasks(run: Path, number: str, known: list[SlurmJob]) -> list[SlurmJob]:
     """Add the array tasks that Slurm has purged, which it does a few minutes after they end."""
     tasks = {job.number.partition("_")[2]: job for job in known if "_" in job.number}
     for path in run.glob("[0-9]*/slurm/history"):
         task = path.parents[1].name
-        tasks.setdefault(task, Job(f"{number}_{task}", ""))
+        tasks.setdefault(task, SlurmJob(f"{number}_{task}", ""))
     # Pending tasks share one entry, such as 3-7.
     return sorted(tasks.values(), key=lambda job: int(re.findall(r"\d+", job.number)[1])) or known
 
 
-def _job_status(run: Path, array: bool, job: Job) -> JobStatus:
+def _job_status(run: Path, array: bool, job: SlurmJob) -> JobStatus:
     task = job.number.partition("_")[2]
     folder = run / task if array and task.isdigit() else run
     events = record.history(folder)

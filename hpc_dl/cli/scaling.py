@@ -55,7 +55,7 @@ _NO_SPEED = (
 _SLURM = ("site", "after", "pairs", "sbatch_arg", "dry_run", "wait")
 
 
-class Batch(NamedTuple):
+class StudyBatch(NamedTuple):
     """The batch size of a scaling study."""
 
     whole: int | None
@@ -445,7 +445,7 @@ def command(
     check_matplotlib()
     requested = {} if ranks else job.settings()
     per_node = 1 if ranks else merge(load(job.site).settings, requested).tasks_per_node
-    batch = Batch(global_batch, batch_option)
+    batch = StudyBatch(global_batch, batch_option)
     sizes = ranks or nodes
     for size in sizes:  # Validate every size before running any.
         batch.arguments(size * per_node)

@@ -52,7 +52,7 @@ class Node(NamedTuple):
     ranks: int
 
 
-class Position(NamedTuple):
+class RankPosition(NamedTuple):
     """A rank's node index, its local rank, and the number of ranks on its node."""
 
     node: int
@@ -119,7 +119,7 @@ def _network_variables(
 
 
 def _jax_variables(
-    place: RankPlacement, position: Position, environ: Mapping[str, str]
+    place: RankPlacement, position: RankPosition, environ: Mapping[str, str]
 ) -> dict[str, str]:
     """Return the variables that ``jax.distributed.initialize()`` needs for its rank and devices.
 
@@ -175,11 +175,11 @@ def _order_ranks(nodes: Sequence[Node], environ: Mapping[str, str]) -> list[tupl
     return in_blocks if order.startswith(("block", "*")) else []
 
 
-def find_position(place: RankPlacement, nodes: Sequence[Node]) -> Position:
+def find_position(place: RankPlacement, nodes: Sequence[Node]) -> RankPosition:
     """Return a rank's position. Without ``nodes``, all nodes are assumed to be equally large."""
     if not nodes:
         local_size = place.local_size or 1
-        return Position(place.rank // local_size, place.local_rank or 0, local_size)
+        return RankPosition(place.rank // local_size, place.local_rank or 0, local_size)
     names = [node.name for node in nodes]
     number, first = 0, 0
     while first + nodes[number].ranks <= place.rank:
@@ -188,7 +188,7 @@ def find_position(place: RankPlacement, nodes: Sequence[Node]) -> Position:
     if place.node in names:  # also if the ranks are not in blocks
         number = names.index(place.node)
     local_rank = place.rank - first if place.local_rank is None else place.local_rank
-    return Position(number, local_rank, nodes[number].ranks)
+    return RankPosition(number, local_rank, nodes[number].ranks)
 
 
 def find_other_node(place: RankPlacement, environ: Mapping[str, str]) -> str:

@@ -195,9 +195,9 @@ def make_reduction(
 ) -> BackendReduction:
     """Create the gradient reduction of the current Keras backend."""
     if NAME == "torch":
-        from hpc_dl.keras.torch_reduction import TorchReduction
+        from hpc_dl.keras.torch_reduction import KerasTorchReduction
 
-        return TorchReduction(group, options, label, find_rows, shard)
+        return KerasTorchReduction(group, options, label, find_rows, shard)
     from hpc_dl.tensorflow.gradients import TensorFlowReduction
 
     return TensorFlowReduction(group, options, label, find_rows, shard)

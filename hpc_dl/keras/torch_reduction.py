@@ -36,7 +36,7 @@ from hpc_dl.world import Group
 Results = dict[str, Any]
 
 
-class TorchReduction:
+class KerasTorchReduction:
     """Reduces the gradients of one Keras optimizer on torch; implements ``BackendReduction``.
 
     Args:

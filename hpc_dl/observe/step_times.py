@@ -30,7 +30,7 @@ FILE = "step-times.jsonl"
 _TAIL_BYTES = 1 << 20
 
 
-class RunFolder(NamedTuple):
+class StepTimesDirectory(NamedTuple):
     """A run directory and the world size of its job."""
 
     path: Path
@@ -38,13 +38,13 @@ class RunFolder(NamedTuple):
 
 
 #: This process's run directory, set by the heartbeat writer.
-run_folder: RunFolder | None = None
+run_folder: StepTimesDirectory | None = None
 
 
 def record_into(path: Path, size: int) -> None:
     """Set the run directory in which rank 0 records the step times of ``size`` ranks."""
     global run_folder
-    run_folder = RunFolder(path, size)
+    run_folder = StepTimesDirectory(path, size)
 
 
 class Line(NamedTuple):

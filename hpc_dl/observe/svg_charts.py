@@ -36,7 +36,7 @@ _WAITING = "time spent waiting"
 Records = Sequence[Mapping[str, Any]]
 
 
-class Line(NamedTuple):
+class ChartSeries(NamedTuple):
     """One labeled series of a chart."""
 
     label: str
@@ -45,7 +45,7 @@ class Line(NamedTuple):
 
 
 def line_chart(
-    lines: Sequence[Line], across: str, from_zero: bool = False, log: bool = False
+    lines: Sequence[ChartSeries], across: str, from_zero: bool = False, log: bool = False
 ) -> Markup:
     """Draw a line chart. The n-th line has the CSS class ``line-n``.
 
@@ -253,7 +253,7 @@ def draw_charts(records: Records) -> list[Chart]:
     last = last_values(records)
 
     def chart(title: str, names: Sequence[str], log: bool = False) -> Chart:
-        lines = [Line(readable(name), points[name]) for name in names]
+        lines = [ChartSeries(readable(name), points[name]) for name in names]
         drawing = line_chart(lines, across, title.endswith("/s"), log)
         return Chart(title, [(readable(n), last[n]) for n in names], drawing, tuple(names))
 
@@ -269,7 +269,7 @@ def draw_charts(records: Records) -> list[Chart]:
                     charts.append(chart("loss, log scale", names, log=True))
     waiting = _waiting(records, places)
     if len({fraction for _, fraction in waiting}) > 1:
-        line = Line("fraction of time on rank 0", waiting)
+        line = ChartSeries("fraction of time on rank 0", waiting)
         legend = [(line.label, shorten(waiting[-1][1]))]
         charts.append(Chart(_WAITING, legend, line_chart([line], across, from_zero=True)))
     return charts

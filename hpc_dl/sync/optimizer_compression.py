@@ -38,7 +38,7 @@ _FLAT_KEYS = frozenset({"residual", "server", "momentum", "shared"})
 log = logging.getLogger("hpc_dl.compress")
 
 
-class Compression:
+class OptimizerCompression:
     """Moves each parameter's compression state between reducers, and compares it across ranks.
 
     A bucketed reduction has one even without compression, because the ranks' agreement before each
@@ -325,7 +325,7 @@ class Compression:
             self._pending = without & loaded
         self._drop_unattached(self._dense)
 
-    def continue_from(self, other: "Compression", names: Collection[str]) -> None:
+    def continue_from(self, other: "OptimizerCompression", names: Collection[str]) -> None:
         """Take over the state, traffic and loss of another instance, whose buckets were different.
 
         Args:

@@ -1,6 +1,6 @@
 """A cache of reducers for adapters that pass lists of gradients, such as Keras and TensorFlow.
 
-Buckets are planned the first time that a set of gradients appears. All ranks must see that set in
+CachedReducer are planned the first time that a set of gradients appears. All ranks must see that set in
 the same step; otherwise they raise an error that names the first gradient that differs.
 """
 
@@ -14,7 +14,7 @@ from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import BucketLayout, Parameter
 from hpc_dl.sync import Reducer
 from hpc_dl.sync.chunks import ChunkedReduction, Chunks
-from hpc_dl.sync.optimizer_compression import Compression
+from hpc_dl.sync.optimizer_compression import OptimizerCompression
 from hpc_dl.sync.options import Names
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
 from hpc_dl.sync.reducer import BUCKET_BYTES, DENSE, DEVICE_BUCKET_BYTES, make_reducer
@@ -46,11 +46,11 @@ class ReducerCache:
         self.group, self._given_label = group, label
         self.label = group.name(label, None)
         self._op, self._scale = op, scale
-        self._known: dict[tuple[tuple[Parameter, ...], tuple[Names, ...], Any], Buckets] = {}
+        self._known: dict[tuple[tuple[Parameter, ...], tuple[Names, ...], Any], CachedReducer] = {}
         self._generation = group.generation
         self._agreed: set[tuple[Parameter, ...]] = set()
         self._step: int | None = None
-        self.compression = Compression(group, policy)
+        self.compression = OptimizerCompression(group, policy)
         """The compression state, traffic counters and compression guard of all reducers."""
         self._end = StepEnd(group, self.compression, records=every_step)
 
@@ -64,7 +64,7 @@ class ReducerCache:
         groups: tuple[Names, ...] = (),
         device: Any = None,
         make_buffers: Callable[[BucketLayout], list[Any]] | None = None,
-    ) -> "Buckets":
+    ) -> "CachedReducer":
         """Return the buckets for a set of gradients. Collective: every rank must call it.
 
         Args:
@@ -151,7 +151,7 @@ class ReducerCache:
         groups: tuple[Names, ...],
         device: Any,
         make_buffers: Callable[[BucketLayout], list[Any]] | None,
-    ) -> "Buckets":
+    ) -> "CachedReducer":
         digest = self.agree(parameters)
         number = len(self._known)
         call = CallSignature("reduce", f"{self.label}.{number}.{digest}", op=self._op.value)
@@ -175,7 +175,7 @@ class ReducerCache:
         self._agreed.add(parameters)
         views, place = reducer.views(), reducer.layout.place()
         places = tuple(BucketView(place[p.name][0], views[p.name]) for p in parameters)
-        buckets = Buckets(reducer, places, self.compression, make_buffers)
+        buckets = CachedReducer(reducer, places, self.compression, make_buffers)
         self.group.register(call.name, buckets)
         return buckets
 
@@ -188,12 +188,12 @@ class BucketView(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class Buckets:
+class CachedReducer:
     """A reducer, and the views of its gradients in their original order."""
 
     reducer: Reducer
     places: tuple[BucketView, ...]
-    compression: Compression
+    compression: OptimizerCompression
     make_buffers: Callable[[BucketLayout], list[Any]] | None
 
     def reduce_zeros(self) -> None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.core.arrays.gpus import gpu_module, has_streams
 from hpc_dl.sync.auto.step_recorder import StepRecorder
-from hpc_dl.sync.optimizer_compression import Compression
+from hpc_dl.sync.optimizer_compression import OptimizerCompression
 from hpc_dl.sync.step_monitor import end_step
 from hpc_dl.world.group import Group
 
@@ -68,7 +68,7 @@ class StepMeter:
 class StepEnd:
     """Ends each step of a bucketed reduction, for PyTorch, DDP and Keras."""
 
-    def __init__(self, group: Group, compression: Compression, records: bool = True):
+    def __init__(self, group: Group, compression: OptimizerCompression, records: bool = True):
         """Start counting steps. Collective: every rank must call it.
 
         Args:
@@ -111,7 +111,7 @@ class StepEnd:
             device: The accelerator that holds the gradients, or None.
             began: The ``time.perf_counter`` value at the end of backward, for the step monitor.
                 None if the caller reports to the monitor itself, after further collectives.
-            flush: Calls ``Compression.flush_residuals`` with the results of the step.
+            flush: Calls ``OptimizerCompression.flush_residuals`` with the results of the step.
 
         Returns:
             Whether ``compression="auto"`` has changed the policy, so that the caller must detach

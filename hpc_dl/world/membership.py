@@ -19,7 +19,7 @@ log = logging.getLogger("hpc_dl")
 _POLL_INTERVAL = 0.25
 
 
-class Limits(NamedTuple):
+class MinimumWorldSize(NamedTuple):
     """The minimum world size of an elastic job, and how long it may stay below that."""
 
     least: int
@@ -27,7 +27,7 @@ class Limits(NamedTuple):
     """Seconds to wait with fewer than ``least`` ranks."""
 
     @classmethod
-    def of_job(cls) -> "Limits":
+    def of_job(cls) -> "MinimumWorldSize":
         """Return the limits set by the launcher."""
         least = os.environ.get(ELASTIC, "1").partition(":")[0]
         return cls(int(least), float(os.environ.get(ELASTIC_TIMEOUT, DEFAULT_ELASTIC_TIMEOUT)))
@@ -67,7 +67,7 @@ def update_members(
         SystemExit: With code 0, on a retiring rank.
         TooFewRanksError: On all ranks, if too few arrived before the timeout.
     """
-    limits, before = Limits.of_job(), comm.admission
+    limits, before = MinimumWorldSize.of_job(), comm.admission
     start = time.monotonic() if since is None else since
     warned = False
     # Every decision here must be identical on all ranks, but `size` changes earlier on some.
@@ -107,9 +107,9 @@ def leaving_members(comm: ElasticCommunicator) -> set[int]:
     return leaving if len(leaving) < len(flags) else set()
 
 
-def has_too_few(comm: ElasticCommunicator, limits: Limits | None = None) -> bool:
+def has_too_few(comm: ElasticCommunicator, limits: MinimumWorldSize | None = None) -> bool:
     """Return whether the job is below its minimum size. Identical on all ranks."""
-    return len(comm.agreed_members) < (limits or Limits.of_job()).least
+    return len(comm.agreed_members) < (limits or MinimumWorldSize.of_job()).least
 
 
 class Sender:

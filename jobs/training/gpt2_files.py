@@ -26,7 +26,7 @@ from hpc_dl.world import Mesh, ProcessSet, allgather_object, broadcast_object, r
 Array = NDArray[Any]
 
 
-class Request(NamedTuple):
+class SliceRequest(NamedTuple):
     """A request for a slice of a tensor on another rank."""
 
     owner: int
@@ -36,7 +36,7 @@ class Request(NamedTuple):
 
 
 #: Sends a request and returns the slice.
-Ask: TypeAlias = Callable[[Request], Array]
+Ask: TypeAlias = Callable[[SliceRequest], Array]
 
 
 class TensorOfRank:
@@ -51,7 +51,7 @@ class TensorOfRank:
     ) -> Array:
         """Fetch the slice at ``offsets`` as a new array; by default, the full tensor."""
         begin = (0,) * len(self.shape) if offsets is None else offsets
-        return self._ask(Request(self._owner, self._name, begin, shape or self.shape))
+        return self._ask(SliceRequest(self._owner, self._name, begin, shape or self.shape))
 
 
 def use_tensors(
@@ -69,7 +69,7 @@ def use_tensors(
     """
     first = ranks.ranks[0]
 
-    def exchange(request: Request | None) -> Any:
+    def exchange(request: SliceRequest | None) -> Any:
         wanted = broadcast_object(request, first, process_set=ranks)
         if wanted is None:
             return None

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from job_runs import ROOT, TIMEOUT, Finished
 
 from hpc_dl.data import Bytes, load_tokens, split_text
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.pack import pack
 from hpc_dl.jobs import language
 from hpc_dl.observe import read_metrics
@@ -38,7 +38,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, Finished]:
     straight = folder / "straight"
     rows = folder / "text.jsonl"
     rows.write_text((json.dumps({"id": "zzzz", "text": SENTENCE * 6}) + "\n") * 20)
-    pack(rows, folder / "tokens", Options(tokenizer="bytes", length=16))
+    pack(rows, folder / "tokens", PackOptions(tokenizer="bytes", length=16))
     briefly = (*SMALL, "--lr", 0.01, "--epochs", 1, "--generate-tokens", 0)
     runs: Mapping[str, tuple[object, ...]] = {
         "straight": (*every, "--dropout", 0.05, "--generate", "She sells"),

@@ -247,8 +247,8 @@ def threaded_world(size, per_node=PER_NODE, store=None):
     """
     import torch.distributed as dist
 
-    from hpc_dl.comm.torch.communicator import Ranks, TorchCommunicator
-    from hpc_dl.comm.torch.store import Job
+    from hpc_dl.comm.torch.communicator import JobRanks, TorchCommunicator
+    from hpc_dl.comm.torch.store import JobIdentity
 
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -256,7 +256,7 @@ def threaded_world(size, per_node=PER_NODE, store=None):
 
     def connect(rank):
         claim(node_of(rank, per_node))
-        ranks = Ranks(Job(store(rank) if store else shared, rank, size))
+        ranks = JobRanks(JobIdentity(store(rank) if store else shared, rank, size))
         return TorchCommunicator(ranks, range(size), "world")
 
     with ThreadPoolExecutor(size) as threads:

@@ -6,8 +6,8 @@ import numpy as np
 import torch.distributed as dist
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.torch.communicator import Ranks, TorchCommunicator
-from hpc_dl.comm.torch.store import START_TIMEOUT, Job
+from hpc_dl.comm.torch.communicator import JobRanks, TorchCommunicator
+from hpc_dl.comm.torch.store import START_TIMEOUT, JobIdentity
 from hpc_dl.comm.torch.tree import Tree
 from scale.harness import CountingStore, measured, node_of, ranks_on_nodes
 from scale.test_start import announce_others
@@ -21,7 +21,7 @@ def init(size):
     announce_others(client, 0, size)
     with ranks_on_nodes() as claim, measured() as used:
         claim(node_of(0))
-        comm = TorchCommunicator(Ranks(Job(store, 0, size)), range(size), "world")
+        comm = TorchCommunicator(JobRanks(JobIdentity(store, 0, size)), range(size), "world")
     for _ in range(size - 1):
         for label in ("places", "address"):
             client.wait([label])

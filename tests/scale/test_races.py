@@ -1,4 +1,4 @@
-"""Ranks must choose the same path, whenever they learn of a loss or reach the store."""
+"""JobRanks must choose the same path, whenever they learn of a loss or reach the store."""
 
 import threading
 import time
@@ -13,8 +13,8 @@ from waiting import wait_until
 
 from hpc_dl.comm import small_collectives
 from hpc_dl.comm.torch import communicator as torch_distributed
-from hpc_dl.comm.torch.communicator import Ranks
-from hpc_dl.comm.torch.store import Job, listen
+from hpc_dl.comm.torch.communicator import JobRanks
+from hpc_dl.comm.torch.store import JobIdentity, listen
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch import members
 from hpc_dl.testing.members import MemberKilled, run_elastic_members
@@ -54,7 +54,7 @@ def test_gloo_groups_of_two_communicators_connect_in_any_order():
 
     def start(rank):
         store = dist.TCPStore("127.0.0.1", server.port, 2, False, timedelta(seconds=20), False)
-        return Ranks(Job(dist.PrefixStore("job", store), rank, 2))
+        return JobRanks(JobIdentity(dist.PrefixStore("job", store), rank, 2))
 
     with ThreadPoolExecutor(4) as pool:
         ranks = list(pool.map(start, range(2)))
@@ -75,7 +75,7 @@ def test_rank_0_keeps_the_store_until_all_ranks_have_started():
 
     def start(rank):
         claim(f"node{rank}")
-        ranks = Ranks(Job(store, rank, 2))
+        ranks = JobRanks(JobIdentity(store, rank, 2))
         was_left_behind = rank == 1 and rank_0_is_done.wait(0.5)
         world = torch_distributed._connect(ranks)
         rank_0_is_done.set()

@@ -14,8 +14,8 @@ from waiting import wait_until
 
 from hpc_dl.comm import Choice
 from hpc_dl.comm.torch import store as torch_store
-from hpc_dl.comm.torch.communicator import Ranks, TorchCommunicator
-from hpc_dl.comm.torch.store import Job, announce, gather
+from hpc_dl.comm.torch.communicator import JobRanks, TorchCommunicator
+from hpc_dl.comm.torch.store import JobIdentity, announce, gather
 from hpc_dl.core.network import check_address
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import LaunchError
@@ -32,9 +32,9 @@ from scale.harness import (
 
 
 def announce_others(store, rank, size):
-    """Make the store calls that the other ranks make in ``Ranks``."""
+    """Make the store calls that the other ranks make in ``JobRanks``."""
     for other in sorted(set(range(size)) - {rank}):
-        job, node = Job(store, other, size), node_of(other)
+        job, node = JobIdentity(store, other, size), node_of(other)
         announce(job, "places", json.dumps([node, node, "" if other else "0" * 64]))
         port = 32768 + other * 7919 % 28000  # as hard to compress as the kernel's choice
         announce(job, "address", f"127.0.{other // 2048}.{other // 8 % 256} {port}")
@@ -47,7 +47,7 @@ def test_a_rank_starts_with_a_constant_number_of_store_operations(size, role):
     store = CountingStore(store)
     with ranks_on_nodes() as claim, measured(lines=True) as used:
         claim(node_of(rank))
-        comm = TorchCommunicator(Ranks(Job(store, rank, size)), range(size), "world")
+        comm = TorchCommunicator(JobRanks(JobIdentity(store, rank, size)), range(size), "world")
     comm.close()
     assert (comm.local_size, comm.cross_size, comm.cross_rank) == (8, size // 8, rank // 8)
     assert store.operations.total() <= 16, store.operations  # This rank is the last to arrive.
@@ -60,16 +60,16 @@ def test_a_rank_starts_with_a_constant_number_of_store_operations(size, role):
 def test_the_error_names_the_first_ranks_that_did_not_arrive(monkeypatch):
     monkeypatch.setattr(torch_store, "START_TIMEOUT", timedelta(milliseconds=10))
     store = dist.HashStore()
-    announce(Job(store, 2, 100), "label", "text")
+    announce(JobIdentity(store, 2, 100), "label", "text")
     with pytest.raises(LaunchError, match=r"rank\(s\) 1, 3, 4, .* 17 and 82 more of 100 timed out"):
-        gather(Job(store, 0, 100), "label", "text")
+        gather(JobIdentity(store, 0, 100), "label", "text")
 
 
 def test_any_text_is_gathered_unchanged():
     store, texts = dist.HashStore(), ["", 'a,"b"]\n', "caf\udcc3\0é"]
-    announce(Job(store, 2, 3), "label", texts[2])
-    announce(Job(store, 0, 3), "label", texts[0])
-    assert gather(Job(store, 1, 3), "label", texts[1]) == texts
+    announce(JobIdentity(store, 2, 3), "label", texts[2])
+    announce(JobIdentity(store, 0, 3), "label", texts[0])
+    assert gather(JobIdentity(store, 1, 3), "label", texts[1]) == texts
 
 
 def test_a_rank_has_one_connection_to_the_store():
@@ -78,7 +78,7 @@ def test_a_rank_has_one_connection_to_the_store():
     with ranks_on_nodes() as claim, measured() as used:
         claim(node_of(9))
         store = torch_store.open_store("127.0.0.1", server.port, size, False)
-        comm = TorchCommunicator(Ranks(Job(store, 9, size)), range(size), "world")
+        comm = TorchCommunicator(JobRanks(JobIdentity(store, 9, size)), range(size), "world")
     comm.close()
     assert used.sockets == 3  # both ends of that connection, and the listener for other ranks
 
@@ -121,7 +121,7 @@ def test_a_child_process_hosts_the_store_of_a_large_job_and_exits_with_rank_0():
             connect = torch_store._tcp_store.__wrapped__
             stores = [connect("127.0.0.1", port, rank, size) for rank in range(1, size)]
             for rank, store in enumerate(stores, 1):
-                announce(Job(dist.PrefixStore("hpc_dl/0", store), rank, size), "ranks", "")
+                announce(JobIdentity(dist.PrefixStore("hpc_dl/0", store), rank, size), "ranks", "")
             assert int(rank_0.stdout.readline()) <= 8
             assert rank_0.stdout.readline() == "done\n"
         finally:

@@ -84,7 +84,7 @@ def divide(tensors: Mapping[K, tuple[Type, tuple[int, ...]]], size: int) -> dict
     return records
 
 
-class Assignment(NamedTuple):
+class WriteAssignment(NamedTuple):
     """One rank's share of writing the replicated and sharded tensors."""
 
     equal: Container[str]
@@ -95,7 +95,7 @@ class Assignment(NamedTuple):
     """The first element and the length of the piece that it writes of a tensor or box, if any."""
 
 
-def pieces_to_write(flat: Flat, assignment: Assignment) -> dict[str, Array | DeviceTensor]:
+def pieces_to_write(flat: Flat, assignment: WriteAssignment) -> dict[str, Array | DeviceTensor]:
     """Return the tensors that a rank writes, by their names in its file."""
     arrays = {}
     for path, array in flat.tensors.items():

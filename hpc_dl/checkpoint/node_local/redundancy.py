@@ -1,8 +1,8 @@
 """Erasure coding across nodes: redundancy sets, parity files, and rebuilding lost files.
 
-A `Scheme` says how many nodes form a set, and how many of them may be lost. Each of the S nodes of
+A `RedundancyScheme` says how many nodes form a set, and how many of them may be lost. Each of the S nodes of
 a set has S blocks of one length: its own files, one after the other, fill the first S - k, and the
-last k are parity, from which other nodes are repaired. Block i of the p-th node belongs to stripe
+last k are parity, from which other nodes are repaired. NodeBlock i of the p-th node belongs to stripe
 p - i (mod S). So each stripe has one block of every node, which is its i-th, and with k nodes it
 loses k blocks. For k = 1 this is the layout of SCR (Moody et al., "Design, Modeling, and
 Evaluation of a Scalable Multi-level Checkpointing System", SC 2010).
@@ -38,21 +38,21 @@ LAYOUT_KEY = "nodes"
 _TAG = 3
 
 
-class Scheme(NamedTuple):
+class RedundancyScheme(NamedTuple):
     """A redundancy scheme: sets of at least ``set`` nodes, each surviving ``lost`` failures."""
 
     set: int
     lost: int
 
 
-def parse_scheme(text: str) -> Scheme:
+def parse_scheme(text: str) -> RedundancyScheme:
     """Parse ``partner``, ``xor:set=4`` or ``rs:k=2,set=8``.
 
     Raises:
         OptionError: An unknown scheme or option, or a number out of range.
 
     >>> parse_scheme("partner"), parse_scheme("rs:k=3")
-    (Scheme(set=2, lost=1), Scheme(set=8, lost=3))
+    (RedundancyScheme(set=2, lost=1), RedundancyScheme(set=8, lost=3))
     """
     spec = parse(text)
     if spec.name not in SCHEMES:
@@ -72,10 +72,10 @@ def parse_scheme(text: str) -> Scheme:
             f"redundancy {text!r}: a set of {size} nodes can lose at most {size - 1}; use a "
             "smaller k or a larger set"
         )
-    return Scheme(size, lost)
+    return RedundancyScheme(size, lost)
 
 
-def divide_into_sets(nodes: int, scheme: Scheme) -> list[list[int]]:
+def divide_into_sets(nodes: int, scheme: RedundancyScheme) -> list[list[int]]:
     """Divide nodes into sets of nearly equal size.
 
     Nodes that follow each other often share a chassis or a switch, and go into different sets.
@@ -83,7 +83,7 @@ def divide_into_sets(nodes: int, scheme: Scheme) -> list[list[int]]:
     Raises:
         OptionError: There are too few nodes.
 
-    >>> divide_into_sets(5, Scheme(set=2, lost=1))
+    >>> divide_into_sets(5, RedundancyScheme(set=2, lost=1))
     [[0, 2, 4], [1, 3]]
     """
     if nodes <= scheme.lost:
@@ -154,7 +154,7 @@ def parity_name(node: int) -> str:
     return f"parity-{node:05d}"
 
 
-class Block(NamedTuple):
+class NodeBlock(NamedTuple):
     """A block of a node's data, identified by the node's index in the job and the block's index."""
 
     node: int
@@ -179,11 +179,11 @@ class NodeSet(NamedTuple):
         """The code that computes a block of a stripe from the others."""
         return ErasureCode(len(self.nodes) - self.lost, self.lost)
 
-    def stripe(self, block: Block) -> list[Block]:
+    def stripe(self, block: NodeBlock) -> list[NodeBlock]:
         """Return the blocks of the stripe that contains ``block``, in order."""
         stripe = self.nodes.index(block.node) - block.number
         size = len(self.nodes)
-        return [Block(self.nodes[(stripe + number) % size], number) for number in range(size)]
+        return [NodeBlock(self.nodes[(stripe + number) % size], number) for number in range(size)]
 
 
 class NodeFiles:
@@ -305,10 +305,10 @@ def _has_zfec() -> bool:
 class BlockRebuild(NamedTuple):
     """A block that ``rank`` computes, and its source blocks, each with a rank that reads it."""
 
-    block: Block
+    block: NodeBlock
     rank: int
     node_set: NodeSet
-    sources: Sequence[tuple[int, Block]]
+    sources: Sequence[tuple[int, NodeBlock]]
 
 
 class LostFiles(NamedTuple):
@@ -340,7 +340,7 @@ def write_parity(
 
     def parity_block(node: int, number: int) -> BlockRebuild:
         node_set = node_sets[node]
-        block = Block(node, node_set.code.data + number)
+        block = NodeBlock(node, node_set.code.data + number)
         data = node_set.stripe(block)[: node_set.code.data]
         return BlockRebuild(block, leaders[node], node_set, [(leaders[b.node], b) for b in data])
 
@@ -412,11 +412,13 @@ class FileAvailability:
                 node_set = self._sets[node]
                 data, size = node_set.code.data, len(node_set.nodes)
                 numbers = range(data, size) if parity else range(data)
-                rebuilds = [self._rebuild(Block(node, n), writers[node], node_set) for n in numbers]
+                rebuilds = [
+                    self._rebuild(NodeBlock(node, n), writers[node], node_set) for n in numbers
+                ]
                 return LostFiles(files, writers[node], rebuilds)
         return None
 
-    def _rebuild(self, block: Block, rank: int, node_set: NodeSet) -> BlockRebuild:
+    def _rebuild(self, block: NodeBlock, rank: int, node_set: NodeSet) -> BlockRebuild:
         sources = []
         for other in node_set.stripe(block):
             by_node = self._own if other.number < node_set.code.data else self._parity

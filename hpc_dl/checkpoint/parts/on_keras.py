@@ -41,7 +41,7 @@ def part_of(name: str, thing: object) -> Part | None:
     if isinstance(thing, keras.layers.Layer | keras.optimizers.Optimizer):
         check_distribution(name)
     if isinstance(thing, keras.layers.Layer):
-        return Model(name, thing)
+        return ModelPart(name, thing)
     if isinstance(thing, keras.optimizers.Optimizer):
         return Optimizer(name, thing)
     return None
@@ -53,7 +53,7 @@ def link_parts(parts: Sequence[Part]) -> None:
     An optimizer needs its model's variables, and a model omits optimizers that are tracked
     separately.
     """
-    models = [part for part in parts if isinstance(part, Model)]
+    models = [part for part in parts if isinstance(part, ModelPart)]
     optimizers = [part for part in parts if isinstance(part, Optimizer)]
     for model in models:
         model.others = [part.thing for part in optimizers]
@@ -196,7 +196,7 @@ class ModelOptimizer(LibraryPart):
         return Optimizer(self.name, self.thing).boxes_to_load(state["variables"])
 
 
-class Model(LibraryPart):
+class ModelPart(LibraryPart):
     """The part for a Keras model or layer, including the optimizers that train it."""
 
     load_order = LOAD_FIRST

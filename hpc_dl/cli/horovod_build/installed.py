@@ -128,7 +128,7 @@ class FrameworkState:
 
 
 @dataclass(frozen=True)
-class Status:
+class InstallStatus:
     """The status of the installed Horovod and of the wheel cache.
 
     Args:
@@ -153,7 +153,7 @@ class Status:
         return [state.problem for state in self.frameworks.values() if state.problem]
 
 
-def find_status(folder: Path, environ: Mapping[str, str], *, load: bool = True) -> Status:
+def find_status(folder: Path, environ: Mapping[str, str], *, load: bool = True) -> InstallStatus:
     """Return the status of Horovod in this environment.
 
     Args:
@@ -173,7 +173,7 @@ def find_status(folder: Path, environ: Mapping[str, str], *, load: bool = True) 
     wheels = tuple(wheel_cache.list_wheels(folder))
     origin = next((wheel for wheel in wheels if is_installed(wheel.path)), None)
     differences = _key_differences(origin.key, folder, environ) if origin else ()
-    return Status(version, states, wheels, folder, origin, differences)
+    return InstallStatus(version, states, wheels, folder, origin, differences)
 
 
 def _framework_state(
@@ -212,7 +212,7 @@ def _key_differences(then: Key, folder: Path, environ: Mapping[str, str]) -> tup
     )
 
 
-def status_json(state: Status) -> dict[str, object]:
+def status_json(state: InstallStatus) -> dict[str, object]:
     """Return the status as JSON-serializable data."""
     return {
         "horovod": state.version,

@@ -34,7 +34,7 @@ STRATEGIES = (
 )
 
 
-class Traffic(NamedTuple):
+class StrategyTraffic(NamedTuple):
     """The message sizes and topology from which a strategy's step time is computed."""
 
     ranks: int
@@ -66,25 +66,25 @@ class Traffic(NamedTuple):
 
 
 #: Returns a strategy's step time, given the prediction for an all-reduce without overlap.
-Price = Callable[[Any, Traffic, Prediction], float]
+Price = Callable[[Any, StrategyTraffic, Prediction], float]
 
 
-def _allreduce(strategy: Any, traffic: Traffic, reduced: Prediction) -> float:
+def _allreduce(strategy: Any, traffic: StrategyTraffic, reduced: Prediction) -> float:
     hidden = traffic.load.compute if strategy.delayed else 0.0
     return max(traffic.load.compute, reduced.step - hidden) + _agreement(traffic)
 
 
-def _periodic(strategy: Any, traffic: Traffic, reduced: Prediction) -> float:
+def _periodic(strategy: Any, traffic: StrategyTraffic, reduced: Prediction) -> float:
     compute = traffic.load.compute
     return compute + (reduced.step - compute + _agreement(traffic)) / float(strategy.every)
 
 
-def _agreement(traffic: Traffic) -> float:
+def _agreement(traffic: StrategyTraffic) -> float:
     """Return the latency of agreeing on an average and exchanging its sample weights."""
     return 2 * rounds(traffic.nodes) * traffic.links.latency
 
 
-def _gossip(strategy: Any, traffic: Traffic, reduced: Prediction) -> float:
+def _gossip(strategy: Any, traffic: StrategyTraffic, reduced: Prediction) -> float:
     if strategy.kind == "adpsgd":  # AD-PSGD never waits.
         return traffic.load.compute
     peers = _peers(strategy, traffic.ranks)
@@ -98,7 +98,7 @@ def _peers(strategy: Any, ranks: int) -> int:
     return int(min(ranks - 1, 2 * directed if both_ways else directed))
 
 
-def _parameter_server(strategy: Any, traffic: Traffic, reduced: Prediction) -> float:
+def _parameter_server(strategy: Any, traffic: StrategyTraffic, reduced: Prediction) -> float:
     rules: Rules = strategy.rules()
 
     def exchange(ranks: int) -> float:
@@ -115,12 +115,12 @@ def _parameter_server(strategy: Any, traffic: Traffic, reduced: Prediction) -> f
     return max(compute + exchange(1) + traffic.encoding, together)
 
 
-def _round_robin(strategy: Any, traffic: Traffic, reduced: Prediction) -> float:
+def _round_robin(strategy: Any, traffic: StrategyTraffic, reduced: Prediction) -> float:
     # The shared model advances by one rank per step.
     return max(traffic.load.compute, traffic.messages(traffic.payload, 1) + traffic.encoding)
 
 
-def _hogwild(strategy: Any, traffic: Traffic, reduced: Prediction) -> float:
+def _hogwild(strategy: Any, traffic: StrategyTraffic, reduced: Prediction) -> float:
     return traffic.load.compute
 
 
@@ -218,7 +218,7 @@ def _one_thread() -> Iterator[None]:
         torch.set_num_threads(before)
 
 
-class Work:
+class CompressionCosts:
     """The compute costs of each compression, measured on this machine."""
 
     def __init__(self, plans: Sequence[BucketPlan]):
@@ -268,7 +268,7 @@ def predict_ranks(
     for strategy in strategies.values():
         price(strategy)  # Fail early if it cannot be modeled.
     plans = {spec: plan_of(measured, spec) for _, spec in pairs}
-    work = Work([*plans.values()])
+    work = CompressionCosts([*plans.values()])
     costs = {size: work.costs(measured, size) for size in ranks}
     found = []
     for name, spec in pairs:
@@ -298,5 +298,5 @@ def _predict(
     )
     weights = sum(p.nbytes for p in measured.parameters)
     sizes = ranks, min(ranks, measured.per_node)
-    traffic = Traffic(*sizes, measured.links, weights, payload, reduced.kernels, load)
+    traffic = StrategyTraffic(*sizes, measured.links, weights, payload, reduced.kernels, load)
     return seconds(strategy, traffic, reduced), copies(strategy, ranks)

@@ -9,7 +9,14 @@ from numpy.typing import NDArray
 from hpc_dl.comm.kernels import reduce_in_place, scale_in_place, share_bounds
 from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.shm.mapped_files import FILE_BYTES, BufferFile, MappedFiles, find_file
-from hpc_dl.comm.shm.memory import CACHE_LINE, NodeBarrier, NodeGroup, SmallSums, Windows, allocate
+from hpc_dl.comm.shm.memory import (
+    CACHE_LINE,
+    NodeBarrier,
+    NodeGroup,
+    SharedWindows,
+    SmallSums,
+    allocate,
+)
 
 #: Up to this size, every rank computes the full sum instead of one shard.
 SMALL_BYTES = 64 * 1024
@@ -66,7 +73,7 @@ class NodeCollectives:
         """Sums an array of at most ``SMALL_BYTES`` with a dtype in ``QUICK_TYPES``, in place."""
         self._staging = StagingArea(node, self.barrier, stage_bytes, lazy_staging)
         self._files = MappedFiles(self.barrier) if maps_files else None
-        self.windows = Windows()
+        self.windows = SharedWindows()
         """Shared allocations, whose arrays are reduced without a copy."""
 
     def allreduce(self, flat: Array, op: Op, scale: float, file: BufferFile | None = None) -> None:

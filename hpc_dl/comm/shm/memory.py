@@ -34,8 +34,8 @@ class NodeGroup(Protocol):
         """Wait for all ranks, and return whether all of them have succeeded."""
 
 
-class Store(Protocol):
-    """The subset of the ``torch.distributed.Store`` interface that ``StoreGroup`` uses."""
+class KeyValueStore(Protocol):
+    """The subset of the ``torch.distributed.KeyValueStore`` interface that ``StoreGroup`` uses."""
 
     def set(self, key: str, value: str) -> None: ...
     def get(self, key: str) -> bytes:
@@ -48,7 +48,7 @@ class Store(Protocol):
 class StoreGroup:
     """Implements ``NodeGroup`` on a key-value store. ``label`` must be unique within the store."""
 
-    def __init__(self, store: Store, label: str, rank: int, size: int):
+    def __init__(self, store: KeyValueStore, label: str, rank: int, size: int):
         self.rank, self.size = rank, size
         self._store, self._label, self._calls = store, label, 0
 
@@ -135,7 +135,7 @@ def allocate(node: NodeGroup, nbytes: int, used: int | None = None) -> SharedSeg
     return SharedSegment(parts, memory, node.rank * stride, parts[node.rank].ctypes.data, nbytes)
 
 
-class Windows:
+class SharedWindows:
     """Tracks the live shared allocations, whose arrays can be reduced without a copy."""
 
     def __init__(self) -> None:

@@ -32,7 +32,7 @@ from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.tcp.roster import Peer
 from hpc_dl.comm.torch.devices import DeviceCollectives, DeviceTensors, check_backend, make_backend
 from hpc_dl.comm.torch.failures import FailureNotices
-from hpc_dl.comm.torch.store import FOREVER, Job, dist, find_job, gather, job_of
+from hpc_dl.comm.torch.store import FOREVER, JobIdentity, dist, find_job, gather, job_of
 from hpc_dl.comm.torch.tree import Bytes, Tree, as_bytes
 from hpc_dl.core.arrays import is_device_tensor, torch_view
 from hpc_dl.core.launcher_env import find_place
@@ -61,15 +61,15 @@ def make_world(backend: str = "auto") -> "TorchCommunicator":
             "one was built without; `pip install torch`"
         )
     check_backend(backend)
-    return _connect(Ranks(find_job(), backend))
+    return _connect(JobRanks(find_job(), backend))
 
 
 def make_group(process_group: Any) -> "TorchCommunicator":
     """Create a communicator for the ranks of a process group. Only these ranks call it."""
-    return _connect(Ranks(job_of(process_group)))
+    return _connect(JobRanks(job_of(process_group)))
 
 
-def _connect(ranks: "Ranks") -> "TorchCommunicator":
+def _connect(ranks: "JobRanks") -> "TorchCommunicator":
     world = TorchCommunicator(ranks, range(ranks.job.size), "world")
     atexit.register(world.close)
     if world._node is None:  # Setting up shared memory has been a barrier already.
@@ -77,10 +77,10 @@ def _connect(ranks: "Ranks") -> "TorchCommunicator":
     return world
 
 
-class Ranks:
+class JobRanks:
     """The placement of all ranks of the job, and the connections between them."""
 
-    def __init__(self, job: Job, backend: str = "auto"):
+    def __init__(self, job: JobIdentity, backend: str = "auto"):
         """Exchange node names and addresses. Collective: every rank must call it."""
         self.job, self.backend = job, backend
         secret = secrets.token_hex(32) if job.rank == 0 else ""
@@ -156,7 +156,7 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
 
     name = "torch"
 
-    def __init__(self, ranks: Ranks, members: Sequence[int], label: str):
+    def __init__(self, ranks: JobRanks, members: Sequence[int], label: str):
         """Connect a subset of the job's ranks. Collective: every member must call it.
 
         Args:

@@ -48,7 +48,7 @@ _kept_stores: list[Any] = []
 _groups: Counter[tuple[int, ...]] = Counter()
 
 
-class Job(NamedTuple):
+class JobIdentity(NamedTuple):
     """A rank's identity in a job, and the job's rendezvous store."""
 
     store: Any
@@ -57,7 +57,7 @@ class Job(NamedTuple):
     size: int
 
 
-def find_job() -> Job:
+def find_job() -> JobIdentity:
     """Return the job of the script's process group, or else the one that the launcher describes.
 
     This creates no process group, so the script may still create its own.
@@ -70,28 +70,28 @@ def find_job() -> Job:
     return job._replace(store=dist.PrefixStore(f"hpc_dl/{next(_worlds)}", job.store))
 
 
-def job_of(process_group: Any) -> Job:
-    """Return a ``Job`` for the ranks of a process group. Only these ranks call it."""
+def job_of(process_group: Any) -> JobIdentity:
+    """Return a ``JobIdentity`` for the ranks of a process group. Only these ranks call it."""
     members = tuple(dist.get_process_group_ranks(process_group))
     _groups[members] += 1
     store = dist.PrefixStore(f"hpc_dl/{members}/{_groups[members]}", _job_of_process_group().store)
-    return Job(store, process_group.rank(), process_group.size())
+    return JobIdentity(store, process_group.rank(), process_group.size())
 
 
-def _job_of_process_group() -> Job:
+def _job_of_process_group() -> JobIdentity:
     if dist.get_backend() == "mpi":
         raise LaunchError(
             "the script's process group uses the backend 'mpi', which has no store for a "
             "rendezvous; use hvd.init('mpi'), or init_process_group('gloo')"
         )
     store = dist.distributed_c10d._get_default_store()
-    return Job(store, dist.get_rank(), dist.get_world_size())
+    return JobIdentity(store, dist.get_rank(), dist.get_world_size())
 
 
-def _job_of_launcher() -> Job:
+def _job_of_launcher() -> JobIdentity:
     place, launcher = find_place(), find_launcher()
     if place.size == 1:
-        return Job(dist.HashStore(), 0, 1)
+        return JobIdentity(dist.HashStore(), 0, 1)
     if not {"MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys() and launcher and launcher.mpi:
         with suppress(ImportError):
             return _meet_over_mpi()
@@ -106,7 +106,7 @@ def _job_of_launcher() -> Job:
     if not port.isdigit():
         raise OptionError(f"MASTER_PORT={port!r}; give the number of a free port on {address}")
     size = place.size or _size_of_mpi()
-    return Job(_tcp_store(address, int(port), place.rank, size), place.rank, size)
+    return JobIdentity(_tcp_store(address, int(port), place.rank, size), place.rank, size)
 
 
 def _size_of_mpi() -> int:
@@ -116,7 +116,7 @@ def _size_of_mpi() -> int:
     return int(MPI.COMM_WORLD.size)
 
 
-def _meet_over_mpi() -> Job:
+def _meet_over_mpi() -> JobIdentity:
     """Create the store on a free port of rank 0's node, and broadcast its address over MPI."""
     from mpi4py import MPI
 
@@ -133,7 +133,7 @@ def _meet_over_mpi() -> Job:
         address, _, port = place.tobytes().rstrip(b"\0").decode().rpartition(":")
         with _readable_errors(address, int(port)):
             store = open_store(address, int(port), comm.size, False)
-    return Job(store, comm.rank, comm.size)
+    return JobIdentity(store, comm.rank, comm.size)
 
 
 @functools.cache
@@ -274,7 +274,7 @@ def _readable_errors(address: str, port: int) -> Iterator[None]:
         ) from error
 
 
-def gather(job: Job, label: str, text: str) -> list[str]:
+def gather(job: JobIdentity, label: str, text: str) -> list[str]:
     """Return every rank's text, by rank, with a constant number of store operations per rank.
 
     Raises:
@@ -303,7 +303,7 @@ def gather(job: Job, label: str, text: str) -> list[str]:
     return texts
 
 
-def announce(job: Job, label: str, text: str) -> None:
+def announce(job: JobIdentity, label: str, text: str) -> None:
     """Contribute to ``gather``. The last rank to arrive publishes all texts, compressed."""
     job.store.append(f"{label}/texts", json.dumps([job.rank, text]) + ",")
     if job.store.add(f"{label}/arrived", 1) == job.size:
@@ -311,7 +311,7 @@ def announce(job: Job, label: str, text: str) -> None:
         job.store.set(label, zlib.compress(json.dumps(texts).encode()))
 
 
-def _announced(job: Job, label: str) -> dict[int, str]:
+def _announced(job: JobIdentity, label: str) -> dict[int, str]:
     return dict(json.loads(b"[%s]" % job.store.get(f"{label}/texts")[:-1]))
 
 

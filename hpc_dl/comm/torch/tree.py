@@ -23,7 +23,7 @@ FAN_OUT = 4
 CHUNK_BYTES = 1 << 20
 
 
-class Links(Protocol):
+class RankLinks(Protocol):
     """Ordered messages between ranks."""
 
     def send(self, data: Bytes, dest: int) -> None:
@@ -55,7 +55,7 @@ class Tree:
         nodes: Identifies the node of each rank.
     """
 
-    def __init__(self, links: Links, rank: int, nodes: Sequence[Hashable]):
+    def __init__(self, links: RankLinks, rank: int, nodes: Sequence[Hashable]):
         self._links, self.rank, self.size = links, rank, len(nodes)
         self._parents = np.array(parents_of(nodes), np.int32)
         self.parent = int(self._parents[rank])

@@ -357,7 +357,7 @@ def read_ahead(reader: SplitReader, block: int, batches: Iterator[Indices]) -> I
 # --- the nodes of the job ---------------------------------------------------------------
 
 
-class Placement(NamedTuple):
+class NodePlacement(NamedTuple):
     """The nodes of a job, in the form that ``Blocks`` takes."""
 
     nodes: Sequence[Hashable] | Callable[[int], Hashable] | None
@@ -369,7 +369,7 @@ def _has_only_share() -> bool:
     return os.environ.get(SHARE) == "1"
 
 
-def find_placement(folder: str, checksum: str) -> Placement:
+def find_placement(folder: str, checksum: str) -> NodePlacement:
     """Determine each rank's node, and whether nodes hold only their own shards. Collective.
 
     Args:
@@ -387,12 +387,12 @@ def find_placement(folder: str, checksum: str) -> Placement:
         # New ranks replay the initial broadcasts, but no other collective.
         first, fixed = world.broadcast_object(((folder, checksum), _has_only_share()))
         _check_same([first, (folder, checksum)])
-        return Placement(partial(_node_of_member, elastic.member), fixed)
+        return NodePlacement(partial(_node_of_member, elastic.member), fixed)
     place = comm.local_rank, comm.local_size, comm.cross_rank
     every = world.allgather_object((place, (folder, checksum), _has_only_share()))
     places, data, shares = zip(*every, strict=True)
     _check_same(data)
-    return Placement(nodes_of_ranks(places), any(shares))
+    return NodePlacement(nodes_of_ranks(places), any(shares))
 
 
 def nodes_of_ranks(places: Sequence[tuple[int, int, int]]) -> list[int]:

@@ -82,7 +82,7 @@ class Column:
 
 
 @dataclass(frozen=True)
-class Shard:
+class TarShard:
     """A tar file and its index. Paths are relative; checksums are XXH3-128 in hex digits."""
 
     path: str
@@ -95,11 +95,11 @@ class Shard:
 
 
 @dataclass(frozen=True)
-class Manifest:
+class DatasetManifest:
     """The metadata of a packed dataset."""
 
     columns: tuple[Column, ...]
-    splits: Mapping[str, tuple[Shard, ...]]
+    splits: Mapping[str, tuple[TarShard, ...]]
     """By name: ``train``, ``val``, ``test``, or what the source calls them."""
     details: Mapping[str, Any] = field(default_factory=dict)
     """Provenance, such as ``source``, ``resize``, ``tokenizer`` and ``skipped``."""
@@ -119,7 +119,7 @@ class Manifest:
         """The name of the split to evaluate on: ``val`` rather than ``test``."""
         return next((name for name in TEST if name in self.splits), None)
 
-    def shards(self, split: str | None = None) -> tuple[Shard, ...]:
+    def shards(self, split: str | None = None) -> tuple[TarShard, ...]:
         """Return the shards of a split in order, or of all splits if ``split`` is None.
 
         Raises:
@@ -141,7 +141,7 @@ def is_packed(folder: str | os.PathLike[str]) -> bool:
     return any(os.path.exists(os.path.join(folder, name)) for name in (MANIFEST, UNFINISHED))
 
 
-def read_manifest(folder: str | os.PathLike[str]) -> Manifest:
+def read_manifest(folder: str | os.PathLike[str]) -> DatasetManifest:
     """Read the manifest of a packed dataset.
 
     Raises:
@@ -170,7 +170,7 @@ def read_manifest(folder: str | os.PathLike[str]) -> Manifest:
     )
 
 
-def write_manifest(folder: Path, manifest: Manifest) -> None:
+def write_manifest(folder: Path, manifest: DatasetManifest) -> None:
     """Write the manifest atomically; may raise ``OSError``."""
     stored = {"format": FORMAT, "version": VERSION, **asdict(manifest)}
     replace_file(folder / MANIFEST, [json.dumps(stored, indent=1).encode(), b"\n"])
@@ -190,7 +190,7 @@ def _why_no_manifest(folder: Path) -> str:
     )
 
 
-def _parse(stored: dict[str, Any]) -> Manifest:
+def _parse(stored: dict[str, Any]) -> DatasetManifest:
     columns = tuple(
         Column(one["name"], one["type"], tuple(one["suffixes"]), one["label"], (*one["classes"],))
         for one in stored["columns"]
@@ -202,11 +202,11 @@ def _parse(stored: dict[str, Any]) -> Manifest:
         if "/" in name or "\0" in name:  # files are named after it
             raise ValueError(f"{name!r} is not a valid split name")
     splits = {name: tuple(map(_parse_shard, shards)) for name, shards in stored["splits"].items()}
-    return Manifest(columns, splits, dict(stored["details"]))
+    return DatasetManifest(columns, splits, dict(stored["details"]))
 
 
-def _parse_shard(stored: dict[str, Any]) -> Shard:
-    shard = Shard(**stored)
+def _parse_shard(stored: dict[str, Any]) -> TarShard:
+    shard = TarShard(**stored)
     for path in map(PurePosixPath, (shard.path, shard.index)):
         if path.is_absolute() or ".." in path.parts or not path.parts:
             raise ValueError(f"{str(path)!r} is outside the dataset")

@@ -18,8 +18,8 @@ from hpc_dl.data.listing import file_system_name
 from hpc_dl.data.packed.manifest import is_packed
 from hpc_dl.data.packing.formats import LABEL_FORMATS, detect_format, format_of
 from hpc_dl.data.packing.media import MEDIA_ENDINGS
-from hpc_dl.data.packing.options import Options
-from hpc_dl.data.packing.readers.webdataset import Member, is_hidden, tar_members
+from hpc_dl.data.packing.options import PackOptions
+from hpc_dl.data.packing.readers.webdataset import ArchiveMember, is_hidden, tar_members
 from hpc_dl.data.packing.source import file_state, leave_out
 from hpc_dl.data.packing.splits import split_in
 from hpc_dl.data.packing.workers import Progress
@@ -38,7 +38,7 @@ def is_archive(file: str) -> bool:
     return bool(_EXTENSION.search(file))
 
 
-def needs_extraction(source: Path, listed: Sequence[str], options: Options) -> bool:
+def needs_extraction(source: Path, listed: Sequence[str], options: PackOptions) -> bool:
     """Return whether the data of a source is in archives that are not WebDataset shards.
 
     Raises:
@@ -61,7 +61,7 @@ def needs_extraction(source: Path, listed: Sequence[str], options: Options) -> b
     )
 
 
-def _holds_tree(archive: str, options: Options) -> bool:
+def _holds_tree(archive: str, options: PackOptions) -> bool:
     """Return whether an archive holds a directory tree, as opposed to WebDataset samples.
 
     Raises:
@@ -174,7 +174,7 @@ def _first_names(archive: str) -> list[str]:
         return list(islice(names, _LOOKED_AT))
 
 
-def _members(archive: str) -> Iterator[Member]:
+def _members(archive: str) -> Iterator[ArchiveMember]:
     """Yield the files of an archive with normalized relative paths."""
     read = _zip_members if archive.lower().endswith(".zip") else tar_members
     for member in read(archive):
@@ -183,7 +183,7 @@ def _members(archive: str) -> Iterator[Member]:
             yield member._replace(name=name)
 
 
-def _zip_members(path: str) -> Iterator[Member]:
+def _zip_members(path: str) -> Iterator[ArchiveMember]:
     def pieces(member: zipfile.ZipInfo) -> Iterator[bytes]:
         with _zip_errors(path), archive.open(member) as file:
             while piece := file.read(1 << 20):
@@ -196,7 +196,7 @@ def _zip_members(path: str) -> Iterator[Member]:
                 with suppress(UnicodeError):  # macOS writes UTF-8 without setting the flag
                     name = name.encode("cp437").decode()
             if not name.endswith("/"):
-                yield Member(name, member.file_size, pieces(member), member.header_offset)
+                yield ArchiveMember(name, member.file_size, pieces(member), member.header_offset)
 
 
 @contextmanager

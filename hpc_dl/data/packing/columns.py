@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from hpc_dl.data.listing import normalise_name, shortened
 from hpc_dl.data.packed.manifest import Column, ColumnType
-from hpc_dl.data.packing.options import Options, named_types, unknown_column
+from hpc_dl.data.packing.options import PackOptions, named_types, unknown_column
 from hpc_dl.data.packing.values import IMAGE_ENDINGS, image_column, refuse_pickle
 from hpc_dl.errors import DataError, OptionError
 
@@ -69,7 +69,7 @@ def is_mask_name(name: str) -> bool:
     )
 
 
-def choose_columns(found: Mapping[str, Found], options: Options) -> dict[str, Column]:
+def choose_columns(found: Mapping[str, Found], options: PackOptions) -> dict[str, Column]:
     """Return the columns to pack by their source names, without suffixes or classes yet.
 
     Raises:
@@ -107,7 +107,7 @@ def make_fields(
     found: Mapping[str, Found],
     columns: Mapping[str, Column],
     values_of: Callable[[str], Collection[Any]],
-    options: Options,
+    options: PackOptions,
 ) -> list[Field]:
     """Assign suffixes and class names to the selected columns.
 
@@ -154,7 +154,7 @@ def make_fields(
     return fields
 
 
-def text_column(columns: Mapping[str, Column], options: Options) -> str | None:
+def text_column(columns: Mapping[str, Column], options: PackOptions) -> str | None:
     """Return the column to concatenate and cut into samples, or None if each row is a sample.
 
     Raises:
@@ -171,7 +171,7 @@ def text_column(columns: Mapping[str, Column], options: Options) -> str | None:
     if len(options.column) > 1 or any(
         column.label or column.type == "image" for column in columns.values()
     ):
-        if options.length != Options.length:
+        if options.length != PackOptions.length:
             raise OptionError(
                 "--length applies only to concatenated text, but each row stays a sample because "
                 f"it has labels or images; omit it, or pack only the text with --column {texts[0]}"

@@ -21,7 +21,13 @@ from typing import Any, NamedTuple
 
 from hpc_dl.core.files import replace_file
 from hpc_dl.data.listing import shortened
-from hpc_dl.data.packed.manifest import MANIFEST, UNFINISHED, Manifest, Shard, write_manifest
+from hpc_dl.data.packed.manifest import (
+    MANIFEST,
+    UNFINISHED,
+    DatasetManifest,
+    TarShard,
+    write_manifest,
+)
 from hpc_dl.data.packing.source import Omission, file_state
 from hpc_dl.errors import DataError, OptionError
 
@@ -41,7 +47,7 @@ class Receipt(NamedTuple):
     """The record of a shard that a task has completed."""
 
     made_from: str
-    shard: Shard
+    shard: TarShard
     suffixes: Mapping[str, int]
     """The suffixes that occur, each with its highest integer value (a possible class), or -1."""
     skipped: int
@@ -164,7 +170,7 @@ def read_receipt(out: Path, folder: Path, name: str) -> Receipt | None:
     stored = _read_json(_receipt_path(out, name))
     if stored is None:
         return None
-    shard = Shard(**stored["shard"])
+    shard = TarShard(**stored["shard"])
     sizes = [file_state(folder / path)[0] for path in (shard.path, shard.index)]
     complete = sizes == [shard.bytes, shard.index_bytes]
     omitted = [Omission(*each) for each in stored.get("omitted", ())]
@@ -176,7 +182,7 @@ def remove_receipt(out: Path, name: str) -> None:
     _receipt_path(out, name).unlink(missing_ok=True)
 
 
-def finish(out: Path, manifest: Manifest, files: Mapping[str, bytes]) -> None:
+def finish(out: Path, manifest: DatasetManifest, files: Mapping[str, bytes]) -> None:
     """Remove what earlier attempts left behind, and write some files and then the manifest."""
     _remove_shards(out, {path for s in manifest.shards() for path in (s.path, s.index)})
     for name, content in files.items():

@@ -29,12 +29,12 @@ FORMATS = {
     "text": _TOKENS | {"split", "encoding"},
 }
 _FOR_ALL = {"format", "shard_size", "seed", "shuffle", "max_sample_size"}
-#: The number of fields that `Options` had in the first release.
+#: The number of fields that `PackOptions` had in the first release.
 _RELEASED_FIELDS = 15
 
 
 @dataclass(frozen=True)
-class Options:
+class PackOptions:
     """The options of ``hpc-dl data pack`` that decide what is written; its help explains them."""
 
     format: str | None = None
@@ -66,7 +66,7 @@ class Options:
             for number, each in enumerate(fields(self))
             if number < _RELEASED_FIELDS or getattr(self, each.name) != each.default
         ]
-        return f"Options({', '.join(shown)})"
+        return f"PackOptions({', '.join(shown)})"
 
     def check(self, format: str) -> None:
         """Check that every option that was set is valid and applies to ``format``.
@@ -106,7 +106,7 @@ class Options:
 
 
 def flag(name: str) -> str:
-    """Return the command-line flag for a field of `Options`."""
+    """Return the command-line flag for a field of `PackOptions`."""
     return "--" + name.replace("_", "-")
 
 

@@ -23,8 +23,8 @@ from hpc_dl.data.packed.manifest import (
     MANIFEST,
     UNFINISHED,
     Column,
-    Manifest,
-    Shard,
+    DatasetManifest,
+    TarShard,
     is_packed,
     read_manifest,
 )
@@ -35,7 +35,7 @@ from hpc_dl.data.packing.archives import extract, is_archive, needs_extraction
 from hpc_dl.data.packing.destination import Receipt
 from hpc_dl.data.packing.formats import detect_format, find_files, list_source, report_unused
 from hpc_dl.data.packing.media import ARRAY
-from hpc_dl.data.packing.options import Options, flag
+from hpc_dl.data.packing.options import PackOptions, flag
 from hpc_dl.data.packing.readers.arrays import has_sample_files, read_arrays
 from hpc_dl.data.packing.readers.arrow import read_arrow
 from hpc_dl.data.packing.readers.csv_tables import read_csv
@@ -119,13 +119,13 @@ class PackPlan(NamedTuple):
 def pack(
     source: Path,
     out: Path,
-    options: Options | None = None,
+    options: PackOptions | None = None,
     workers: Workers | None = None,
     *,
     announce: Callable[[PackPlan], None] = lambda plan: None,
     skip_broken: bool = False,
     dry_run: bool = False,
-) -> Manifest | None:
+) -> DatasetManifest | None:
     """Pack a dataset, or resume packing it. If ``out`` is complete, do nothing.
 
     Args:
@@ -142,7 +142,7 @@ def pack(
         DataError: The source cannot be read, or ``out`` cannot be written.
         OptionError: An option does not fit the source, or ``out`` contains something else.
     """
-    options, workers = options or Options(), workers or Workers()
+    options, workers = options or PackOptions(), workers or Workers()
     if not source.is_dir() and not source.is_file():
         state = "is not a regular file" if source.exists() else "does not exist"
         raise DataError(f"{source} {state}; pass the directory or file with the data")
@@ -162,7 +162,7 @@ def pack(
 class _Pack:
     """One attempt to pack a source."""
 
-    def __init__(self, source: Path, out: Path, options: Options, workers: Workers):
+    def __init__(self, source: Path, out: Path, options: PackOptions, workers: Workers):
         self.given, self.out, self.options, self.workers = source, out, options, workers
         self.path = source
         """The source, or the directory into which its archives were extracted."""
@@ -172,7 +172,7 @@ class _Pack:
 
     def run(
         self, announce: Callable[[PackPlan], None], skip: bool, dry_run: bool
-    ) -> Manifest | None:
+    ) -> DatasetManifest | None:
         try:
             with recording() as self.omitted:
                 self.listed = list_source(self.path)
@@ -193,7 +193,7 @@ class _Pack:
 
     def _run_on_archives(
         self, announce: Callable[[PackPlan], None], skip: bool, dry_run: bool
-    ) -> Manifest | None:
+    ) -> DatasetManifest | None:
         fingerprint = digest_of((self.options, self.listed, state_of(self.listed)))
         if (self.out / MANIFEST).exists():
             return self._finished(fingerprint)
@@ -249,7 +249,7 @@ class _Pack:
 
     def _run(
         self, announce: Callable[[PackPlan], None], skip: bool, dry_run: bool, fingerprint: str = ""
-    ) -> Manifest | None:
+    ) -> DatasetManifest | None:
         source = self._open()
         tasks = self._conversions(source)
         made_from = [task.made_from for task in tasks]
@@ -277,7 +277,7 @@ class _Pack:
         columns = summary.final_columns(source, done)
         omitted, known = self._omissions(done), set(logged)
         summary.log_omissions([each for each in omitted if each not in known])
-        splits: dict[str, tuple[Shard, ...]] = {}
+        splits: dict[str, tuple[TarShard, ...]] = {}
         for task, receipt in zip(tasks, done, strict=True):
             if receipt.shard.samples:
                 splits[task.part.split] = (*splits.get(task.part.split, ()), receipt.shard)
@@ -293,7 +293,7 @@ class _Pack:
             files[destination.LEFT_OUT] = listing
         if source.tokenizer_file is not None:
             files[TOKENIZER_FILE] = source.tokenizer_file.read_bytes()
-        manifest = Manifest(columns, splits, {**details, "fingerprint": fingerprint})
+        manifest = DatasetManifest(columns, splits, {**details, "fingerprint": fingerprint})
         destination.finish(self.out, manifest, files)
         return manifest
 
@@ -357,7 +357,7 @@ class _Pack:
             tasks.append(Conversion(self.out, folder, name, made_from, part))
         return tasks
 
-    def _finished(self, fingerprint: str) -> Manifest:
+    def _finished(self, fingerprint: str) -> DatasetManifest:
         manifest = read_manifest(self.out)
         if manifest.details.get("fingerprint") != fingerprint:
             raise OptionError(
@@ -392,7 +392,7 @@ class _Pack:
             free=shutil.disk_usage(existing).free,
         )
 
-    def _mix(self, split: str, shards: Sequence[Shard], large: bool) -> tuple[Shard, ...]:
+    def _mix(self, split: str, shards: Sequence[TarShard], large: bool) -> tuple[TarShard, ...]:
         """Deal the samples of a split's converted parts to shards of equal size."""
         places, made_from = Places(self.out, shards), digest_of((shards, self.options))
         dealt = deal(sum(s.samples for s in shards), sum(s.bytes for s in shards), self.options)

@@ -13,7 +13,7 @@ import numpy as np
 from hpc_dl.data.packed.manifest import EMPTY, Column
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing.columns import Field, class_name, is_unlabeled
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.readers.text import TOKENS, NamedTokenizer, TextFragment, windows
 from hpc_dl.data.packing.source import Item, Skipped, Source, SourcePart
 from hpc_dl.data.packing.values import (
@@ -48,7 +48,7 @@ class RowConverter:
     """Converts the rows of a table to samples."""
 
     fields: Sequence[Field]
-    options: Options
+    options: PackOptions
     tokenizer: NamedTokenizer | None
     joined: str | None
     """The column whose texts are joined and cut into samples; None: each row is a sample."""
@@ -163,7 +163,7 @@ def image_path(value: str, table: str) -> str:
     return path.replace("\\", "/") if "\\" in value and not os.path.exists(path) else path
 
 
-def _image_file(value: Any, table: str, where: str, options: Options) -> tuple[bytes, str]:
+def _image_file(value: Any, table: str, where: str, options: PackOptions) -> tuple[bytes, str]:
     """Return the content of an image in a table, or of the file that it names; and its name."""
     if isinstance(value, dict):  # as Hugging Face stores it
         value = value.get("bytes") or value.get("path")

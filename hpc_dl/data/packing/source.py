@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import Sample
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.sampling.order import permutation
 from hpc_dl.errors import MissingComponentError
 
@@ -112,7 +112,7 @@ def make_part(split: str, read: Reader, size: int, files: Iterable[str]) -> Sour
     return SourcePart(split, read, size, names, state_of(names))
 
 
-def deal(samples: int, size: float, options: Options) -> list[NDArray[np.int64]]:
+def deal(samples: int, size: float, options: PackOptions) -> list[NDArray[np.int64]]:
     """Assign a split's samples evenly to shards, shuffled unless the options say otherwise.
 
     Args:

@@ -38,7 +38,7 @@ from hpc_dl.data.packing.columns import (
 )
 from hpc_dl.data.packing.formats import format_of
 from hpc_dl.data.packing.media import IMAGE, MEDIA_ENDINGS, Medium, ending_of, medium_of
-from hpc_dl.data.packing.options import Options, named_types
+from hpc_dl.data.packing.options import PackOptions, named_types
 from hpc_dl.data.packing.readers.text import find_tokenizer
 from hpc_dl.data.packing.rows import Row, RowConverter
 from hpc_dl.data.packing.source import (
@@ -244,7 +244,7 @@ class Reference:
 
 
 def find_references(
-    found: Mapping[str, Found], probe: Sequence[Row], index: FileIndex, options: Options
+    found: Mapping[str, Found], probe: Sequence[Row], index: FileIndex, options: PackOptions
 ) -> list[Reference]:
     """Return the columns that refer to files, judging by the first rows of a table.
 
@@ -322,7 +322,7 @@ def _is_metadata(table: str) -> bool:
     return os.path.basename(table).lower().startswith("metadata.")
 
 
-def load_arrays(row: Row, names: Sequence[str], options: Options) -> Row:
+def load_arrays(row: Row, names: Sequence[str], options: PackOptions) -> Row:
     """Return a row with the ``.npy`` files that it refers to loaded."""
     if isinstance(row.values, Skipped):
         return row
@@ -426,7 +426,7 @@ class RowReader(NamedTuple):
 def table_source(
     source: Path,
     table: Table,
-    options: Options,
+    options: PackOptions,
     workers: Workers | None = None,
     listed: Sequence[str] = (),
 ) -> Source:
@@ -509,7 +509,7 @@ def _probe(table: Table) -> list[Row]:
 
 
 def _rows(
-    table: Table, found: Mapping[str, Found], references: Sequence[Reference], options: Options
+    table: Table, found: Mapping[str, Found], references: Sequence[Reference], options: PackOptions
 ) -> RowConverter:
     """Choose the columns, and report those that are not packed."""
     columns = choose_columns(found, options)
@@ -547,8 +547,8 @@ def _with_ending(field: Field, ending: str | None) -> Field:
 
 
 def _with_label(
-    found: Mapping[str, Found], references: Sequence[Reference], options: Options, path: str
-) -> Options:
+    found: Mapping[str, Found], references: Sequence[Reference], options: PackOptions, path: str
+) -> PackOptions:
     """Make the second column of a two-column label file its label."""
     others = [name for name in found if all(name != each.column for each in references)]
     if options.label or options.column or len(others) != 1 or len(references) != 1:
@@ -559,7 +559,7 @@ def _with_label(
 
 
 def _label_by_folder(
-    rows: Sequence[Row], found: Mapping[str, Found], key: str, options: Options
+    rows: Sequence[Row], found: Mapping[str, Found], key: str, options: PackOptions
 ) -> dict[str, Found]:
     """Label the rows of a table without labels by the class directories of their files, if any."""
     if options.column or "label" in found:
@@ -621,7 +621,7 @@ def _scan_splits(task: tuple[Chunk, str], report: Report) -> set[str]:
 
 
 def _split_column(
-    table: Table, options: Options, workers: Workers
+    table: Table, options: PackOptions, workers: Workers
 ) -> tuple[SplitColumn | None, list[set[str]]]:
     """Return the column that assigns rows to splits, and the splits in each chunk."""
     names = [name for name in table.found if name.strip().lower() in _SPLIT_COLUMNS]
@@ -649,7 +649,7 @@ def _split_column(
 def _default_splits(
     source: Path,
     table: Table,
-    options: Options,
+    options: PackOptions,
     column: SplitColumn | None,
     chunk_splits: Sequence[set[str]],
 ) -> list[str]:
@@ -736,7 +736,7 @@ def _row_splits(
     defaults: Sequence[str],
     column: SplitColumn | None,
     keys: set[str],
-    options: Options,
+    options: PackOptions,
 ) -> dict[str, list[Row]]:
     """Return the rows of each split, for a table that refers to files."""
     root = str(source if source.is_dir() else source.parent)

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from hpc_dl.data.image_decoding import DAMAGED, ORIENTATION, decode_image_file, require_pillow
 from hpc_dl.data.listing import ENDINGS
 from hpc_dl.data.packed.manifest import Column
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.source import leave_out, require
 from hpc_dl.errors import DataError
 
@@ -51,7 +51,7 @@ class BrokenSampleError(DataError):
     """A single sample cannot be packed; the others are unaffected."""
 
 
-def too_large(where: str, size: int | None, options: Options) -> str:
+def too_large(where: str, size: int | None, options: PackOptions) -> str:
     """Return the message for a row, file or decoded image that exceeds ``--max-sample-size``."""
     limit = f"the limit of {options.max_sample_size:,} bytes per sample"
     found = f"exceeds {limit}" if size is None else f"takes {size:,} bytes in memory, over {limit}"
@@ -83,7 +83,7 @@ def is_image(content: bytes) -> bool:
 
 
 def prepare_image(
-    content: bytes, where: str, options: Options, mask: bool = False
+    content: bytes, where: str, options: PackOptions, mask: bool = False
 ) -> tuple[str, bytes, tuple[int, int]]:
     """Check that an image can be decoded, and shrink it or convert it to an array if asked to.
 
@@ -128,7 +128,7 @@ def prepare_image(
 
 
 def _prepare(
-    image: "Image.Image", content: bytes, options: Options, mask: bool, most_pixels: float
+    image: "Image.Image", content: bytes, options: PackOptions, mask: bool, most_pixels: float
 ) -> tuple[str, bytes, tuple[int, int]]:
     ending, size = _ending(image), image.size
     if ending not in IMAGE_ENDINGS:
@@ -265,7 +265,7 @@ def _is_object_array(file: IO[bytes]) -> bool:
         return bool(array_header(file)[2].hasobject)
 
 
-def read_file(path: str, options: Options | None = None) -> bytes:
+def read_file(path: str, options: PackOptions | None = None) -> bytes:
     """Return the content of a sample's file.
 
     Raises:
@@ -311,7 +311,7 @@ def is_tiff(content: bytes) -> bool:
     return content.startswith(_TIFF)
 
 
-def choose_pixels(paths: Sequence[str], options: Options) -> Options:
+def choose_pixels(paths: Sequence[str], options: PackOptions) -> PackOptions:
     """Return options with ``pixels="raw"`` if the images are TIFF files that RGB cannot hold."""
     if options.pixels is not None or options.resize is not None:
         return options
@@ -354,7 +354,7 @@ def _beyond_rgb(file: IO[bytes]) -> str | None:
     return None
 
 
-def image_column(column: Column, options: Options) -> Column:
+def image_column(column: Column, options: PackOptions) -> Column:
     """Return a column of images or masks as it is stored: as arrays with ``--pixels raw``."""
     if options.pixels != "raw" or column.type not in ("image", "mask"):
         return column

@@ -43,7 +43,7 @@ def compute_clock() -> float:
     return times.compute + times.data
 
 
-class Row(NamedTuple):
+class SpeedRow(NamedTuple):
     """One rank's contribution to the exchange of speeds."""
 
     speed: float
@@ -55,7 +55,7 @@ class Row(NamedTuple):
     consumed: float
 
 
-class Steps(NamedTuple):
+class MeasuredSteps(NamedTuple):
     """The measured batch size and step time of each rank."""
 
     samples: NDArray[np.float64]
@@ -73,7 +73,7 @@ class Steps(NamedTuple):
         seconds = self.seconds / np.maximum(1 - doubt * self.error, 1e-9)
         return float((seconds * (np.array(shares) + fixed) / (self.samples + fixed)).max())
 
-    def fixed_parts(self, before: "Steps") -> tuple[float, NDArray[np.float64]]:
+    def fixed_parts(self, before: "MeasuredSteps") -> tuple[float, NDArray[np.float64]]:
         """Estimate a lower bound on the fixed cost of a step, in samples.
 
         Returns:
@@ -105,7 +105,7 @@ class SharesBySpeed:
         """Held during an exchange, so that no loader reads ahead with the former batch sizes."""
         self._shortest = min(MOST, FIRST * -(-division.size // RANKS_PER_INTERVAL))
         self._steps, self._interval = 0, self._shortest
-        """Steps since the last exchange, and from it to the next one."""
+        """MeasuredSteps since the last exchange, and from it to the next one."""
         self._speeds: list[float] = []
         """The throughput in each step since the last exchange."""
         self._timed: list[tuple[range, int]] = []
@@ -118,7 +118,7 @@ class SharesBySpeed:
         self._has_warned = False
         self._gained = False
         """Whether different batch sizes would also have been faster at the previous exchange."""
-        self._former: Steps | None = None
+        self._former: MeasuredSteps | None = None
         """The measurements before a change of the batch sizes, kept until the next exchange."""
         self._fixed = 0.0
         """The fixed cost of a step, such as the optimizer's, in samples."""
@@ -179,7 +179,7 @@ class SharesBySpeed:
     def count(self, position: Position) -> None:
         """Count the step at ``position``, and periodically agree on new batch sizes.
 
-        Every rank must call it after the same steps. Steps that are counted together yield one
+        Every rank must call it after the same steps. MeasuredSteps that are counted together yield one
         measurement, and count as one here.
         """
         if position <= self._after:
@@ -195,13 +195,13 @@ class SharesBySpeed:
         """Exchange the speeds, and change the batch sizes if that saves enough time."""
         interval, self._interval = self._interval, min(2 * self._interval, MOST)
         last = max(self._last_read, position)
-        rows = _exchange(Row(*_median(self._measured_speeds()), *last))
+        rows = _exchange(SpeedRow(*_median(self._measured_speeds()), *last))
         speeds, errors, epochs, consumed = np.transpose(rows)
         if (speeds <= 0).any():
             self._warn_of_unknown_speeds()
             return
         present = self._sizes(self._shares).astype(np.float64)
-        steps = Steps(present, present / speeds, errors / speeds)
+        steps = MeasuredSteps(present, present / speeds, errors / speeds)
         if self._former is not None:
             self._estimate_fixed_part(steps, self._former)
             self._former = None
@@ -218,7 +218,7 @@ class SharesBySpeed:
         self._after = Position(int(epoch), int(consumed[epochs == epoch].max()))
         self._interval, self._gained = self._shortest, False
 
-    def _estimate_fixed_part(self, steps: Steps, former: Steps) -> None:
+    def _estimate_fixed_part(self, steps: MeasuredSteps, former: MeasuredSteps) -> None:
         """Estimate the fixed cost from a change of batch sizes, ignoring changes that drift would
         mask.
         """
@@ -230,7 +230,7 @@ class SharesBySpeed:
             self._change = max(self._change, change)
             self._fixed, self._confirmed = steps.fixed_parts(former)
 
-    def _choose(self, steps: Steps) -> Shares:
+    def _choose(self, steps: MeasuredSteps) -> Shares:
         """Return the next batch sizes: equal ones, unless unequal ones save enough time."""
         balance, samples, fixed = self._balance, self._division.per_step, self._fixed
         best = balance.divide(samples, (steps.samples + fixed) / steps.seconds, fixed)
@@ -272,7 +272,7 @@ def _median(speeds: Sequence[float]) -> tuple[float, float]:
     return middle, (high - low) / len(speeds) ** 0.5
 
 
-def _exchange(row: Row) -> NDArray[np.float64]:
+def _exchange(row: SpeedRow) -> NDArray[np.float64]:
     """All-gather the ranks' rows into a table."""
     from hpc_dl.world import CallSignature, current
 

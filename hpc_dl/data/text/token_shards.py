@@ -6,7 +6,7 @@ import numpy as np
 
 from hpc_dl.data.images import Batch, Indices
 from hpc_dl.data.packed.dataset import PackedDataset
-from hpc_dl.data.packed.manifest import Manifest, read_manifest
+from hpc_dl.data.packed.manifest import DatasetManifest, read_manifest
 from hpc_dl.data.packing.readers.text import TOKENIZER_FILE, TOKENS, find_tokenizer
 from hpc_dl.data.text.tokens import MOST_TESTED, TEST_PART, Bytes, Corpus, Tokenizer, TokenizerFile
 from hpc_dl.errors import DataError, HpcDlError, OptionError
@@ -45,7 +45,7 @@ class PackedWindows:
         return Batch(found[:, :-1], found[:, 1:])
 
 
-def _token_manifest(folder: Path) -> Manifest:
+def _token_manifest(folder: Path) -> DatasetManifest:
     manifest = read_manifest(folder)
     names = [column.name for column in manifest.columns]
     if TOKENS.name not in names or not {"tokenizer", "length"} <= manifest.details.keys():

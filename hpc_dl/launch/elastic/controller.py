@@ -16,7 +16,7 @@ from hpc_dl.core.size_limits import MAX_ELASTIC_RANKS, limits_are_ignored
 from hpc_dl.launch import protocol
 from hpc_dl.launch.elastic.discovery import HostSource
 from hpc_dl.launch.elastic.size_changes import FILE, SizeChange
-from hpc_dl.launch.elastic.slots import ElasticPlan, Slot, SlotPool
+from hpc_dl.launch.elastic.slots import ElasticPlan, HostSlot, SlotPool
 from hpc_dl.launch.elastic.starters import (
     JobProcesses,
     Location,
@@ -56,7 +56,7 @@ class _Rank:
     """A running rank and its slot."""
 
     started: StartedProcess
-    slot: Slot
+    slot: HostSlot
 
 
 class ElasticSupervisor:
@@ -223,7 +223,7 @@ class ElasticSupervisor:
                 self._log.exits[number] = describe_exit(code)
                 self._handle_exit(number, code, rank.slot, now)
 
-    def _handle_exit(self, number: int, code: int, slot: Slot, now: float) -> None:
+    def _handle_exit(self, number: int, code: int, slot: HostSlot, now: float) -> None:
         """Decide how the exit of a rank affects the job."""
         roster = self._roster
         has_worked = number in roster.admitted

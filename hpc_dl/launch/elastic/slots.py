@@ -15,7 +15,7 @@ FIRST_PAUSE, LONGEST_PAUSE = 1.0, 300.0
 _RECOVERY_FACTOR = 10.0
 
 
-class Limits(NamedTuple):
+class WorldSizeRange(NamedTuple):
     """The minimum and maximum world size of an elastic job."""
 
     least: int
@@ -26,14 +26,14 @@ class Limits(NamedTuple):
         return f"{self.least}:{self.most or ''}"
 
 
-def parse_limits(text: str) -> Limits:
+def parse_limits(text: str) -> WorldSizeRange:
     """Parse ``MIN:MAX`` or ``MIN``.
 
     Raises:
         OptionError: The text has another form, or MAX is below MIN.
 
     >>> parse_limits("2:8"), parse_limits("2")
-    (Limits(least=2, most=8), Limits(least=2, most=None))
+    (WorldSizeRange(least=2, most=8), WorldSizeRange(least=2, most=None))
     """
     least, _, most = text.partition(":")
     if not (least.isdigit() and (most or "1").isdigit()) or int(least) < 1:
@@ -41,7 +41,7 @@ def parse_limits(text: str) -> Limits:
             f"--elastic {text!r}: expected the minimum and maximum number of ranks as MIN:MAX, "
             "such as 2:8, or only MIN"
         )
-    limits = Limits(int(least), int(most) if most else None)
+    limits = WorldSizeRange(int(least), int(most) if most else None)
     if limits.most is not None and limits.most < limits.least:
         raise OptionError(f"--elastic {text}: the maximum must be {limits.least} or more")
     return limits
@@ -50,7 +50,7 @@ def parse_limits(text: str) -> Limits:
 class ElasticPlan(NamedTuple):
     """The target size of an elastic job."""
 
-    limits: Limits
+    limits: WorldSizeRange
     start: int
     """The initial world size."""
     spares: int = 0
@@ -64,7 +64,7 @@ class ElasticPlan(NamedTuple):
         return {ELASTIC: f"{least}:{most or sys.maxsize}", ELASTIC_TIMEOUT: f"{self.timeout:g}"}
 
 
-def choose_start(limits: Limits, slots: int | None, discovers: bool = False) -> int:
+def choose_start(limits: WorldSizeRange, slots: int | None, discovers: bool = False) -> int:
     """Return the default initial world size.
 
     Args:
@@ -78,7 +78,7 @@ def choose_start(limits: Limits, slots: int | None, discovers: bool = False) -> 
 
 
 @dataclass(eq=False)
-class Slot:
+class HostSlot:
     """A place for one rank on a host.
 
     Args:
@@ -104,7 +104,7 @@ class SlotPool:
     def __init__(self) -> None:
         self.hosts: Mapping[str, int] = {}
         """The number of slots on each host."""
-        self._slots: list[Slot] = []
+        self._slots: list[HostSlot] = []
 
     def __len__(self) -> int:
         return sum(self.hosts.values())
@@ -113,20 +113,20 @@ class SlotPool:
         """Replace the hosts; return the members whose slots are gone."""
         old = {(slot.host, slot.local_rank): slot for slot in self._slots}
         places = [(host, number) for host, count in hosts.items() for number in range(count)]
-        self._slots = [old.pop(place) if place in old else Slot(*place) for place in places]
+        self._slots = [old.pop(place) if place in old else HostSlot(*place) for place in places]
         self.hosts = hosts
         return [slot.member for slot in old.values() if slot.member is not None]
 
-    def take(self, now: float) -> Slot | None:
+    def take(self, now: float) -> HostSlot | None:
         """Return the free slot with the fewest failures, or None if no slot is free now."""
         return next(iter(self.free(now)), None)
 
-    def free(self, now: float) -> list[Slot]:
+    def free(self, now: float) -> list[HostSlot]:
         """Return the slots that may be used at this time, those with the fewest failures first."""
         free = [slot for slot in self._slots if slot.member is None and slot.free_at <= now]
         return sorted(free, key=lambda slot: slot.pause)
 
-    def release(self, slot: Slot, now: float) -> None:
+    def release(self, slot: HostSlot, now: float) -> None:
         """Free a slot after a failure, for reuse once its backoff has passed."""
         if now - slot.started_at > _RECOVERY_FACTOR * slot.pause:
             slot.pause = 0.0

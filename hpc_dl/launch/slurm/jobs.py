@@ -73,7 +73,7 @@ KILLED_STATES = {
 
 
 @dataclass(frozen=True)
-class Job:
+class SlurmJob:
     """A job or array task, as Slurm reports it.
 
     Args:
@@ -127,7 +127,7 @@ def cancel(several: Iterable[str]) -> None:
         call("scancel", *where, *numbers)
 
 
-def find(job: str) -> list[Job]:
+def find(job: str) -> list[SlurmJob]:
     """Return a job or the tasks of an array, or an empty list if Slurm has purged it.
 
     Args:
@@ -146,7 +146,7 @@ def find(job: str) -> list[Job]:
     return [parse(line) for line in shown.splitlines() if line.startswith("JobId=")]
 
 
-def parse(line: str) -> Job:
+def parse(line: str) -> SlurmJob:
     """Read a line of ``scontrol --oneliner show job``."""
     keys = list(_FIELDS.finditer(line))
     ends = [key.start() for key in keys[1:]] + [len(line)]
@@ -159,7 +159,7 @@ def parse(line: str) -> Job:
     if "ArrayTaskId" in fields:
         name = f"{fields['ArrayJobId']}_{fields['ArrayTaskId']}"
     nodes = fields.get("NodeList", "")
-    return Job(
+    return SlurmJob(
         name,
         fields["JobState"].split(",")[0],
         fields.get("Reason", ""),
@@ -177,7 +177,7 @@ def _seconds(text: str) -> float:
     return 0.0
 
 
-def _from_accounts(number: str, where: tuple[str, ...]) -> list[Job]:
+def _from_accounts(number: str, where: tuple[str, ...]) -> list[SlurmJob]:
     """Look up a job in the accounting database after the controller has purged it."""
     wanted = "--format=JobID,State,ExitCode,ElapsedRaw,NodeList"
     try:
@@ -189,7 +189,7 @@ def _from_accounts(number: str, where: tuple[str, ...]) -> list[Job]:
         name, state, code, ran, nodes = line.split("|")
         status, _, number = code.partition(":")
         total = int(status) or (128 + int(number) if int(number or 0) else 0)
-        found.append(Job(name, state.split()[0], nodes=nodes, ran=float(ran), code=total))
+        found.append(SlurmJob(name, state.split()[0], nodes=nodes, ran=float(ran), code=total))
     return found
 
 

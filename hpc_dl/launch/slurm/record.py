@@ -82,7 +82,7 @@ def read(run: Path) -> Record:
         raise DataError(f"{path} cannot be read: {error}") from error
 
 
-class Event(NamedTuple):
+class HistoryEvent(NamedTuple):
     """An entry in a run's history: the time, job ID, restart count and description."""
 
     time: float
@@ -91,12 +91,12 @@ class Event(NamedTuple):
     words: str
 
 
-def history(run: Path) -> list[Event]:
+def history(run: Path) -> list[HistoryEvent]:
     """Return the events that the supervisor has logged, oldest first."""
     return list(_events(run / "slurm" / "history"))
 
 
-def _events(path: Path) -> Iterator[Event]:
+def _events(path: Path) -> Iterator[HistoryEvent]:
     try:
         lines = path.read_text(errors="replace").splitlines()
     except OSError:
@@ -104,7 +104,7 @@ def _events(path: Path) -> Iterator[Event]:
     for line in lines:
         parts = line.split(" ", 3)
         if len(parts) == 4 and parts[0].isdigit() and parts[2].isdigit():
-            yield Event(float(parts[0]), parts[1], int(parts[2]), parts[3])
+            yield HistoryEvent(float(parts[0]), parts[1], int(parts[2]), parts[3])
 
 
 def runs(folder: Path) -> list[Path]:

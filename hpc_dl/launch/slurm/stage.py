@@ -33,7 +33,7 @@ from hpc_dl.launch.staging import wrapper
 from hpc_dl.launch.staging.connection import SECRET, extended_timeout
 from hpc_dl.launch.staging.coordinator import Coordinator
 from hpc_dl.launch.staging.listing import describe
-from hpc_dl.launch.staging.nodes import Nodes, write_agent
+from hpc_dl.launch.staging.nodes import AgentConnections, write_agent
 
 _SYSTEM_PYTHON = "/usr/bin/python3"
 _SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
@@ -60,7 +60,9 @@ class Staging:
         self._copies = wrapper.Copies(options.data or "")
         self._groups = _node_groups(run, options.elastic > 0)
         self._address = os.environ.get("HPC_DL_LAUNCH_ADDRESS", "")
-        self._nodes = Nodes([name for group in self._groups for name in group], self._address)
+        self._nodes = AgentConnections(
+            [name for group in self._groups for name in group], self._address
+        )
         self._cleanup = CleanupJobs(self._folder, run, options.cleanup_arg, supervisor.write)
         self._steps: list[subprocess.Popen[bytes]] = []
         #: Held so that nothing is started or queued once shutdown has begun.

@@ -16,10 +16,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from hpc_dl.launch.staging.broadcast import PEER_TIMEOUT, Broadcast, Peer, matches
+from hpc_dl.launch.staging.broadcast import PEER_TIMEOUT, BroadcastPeer, FileBroadcast, matches
 from hpc_dl.launch.staging.connection import SECRET, Connection, Listener, connect, extended_timeout
 from hpc_dl.launch.staging.disk import Disk, remove
-from hpc_dl.launch.staging.listing import File, Listing, describe, disk_bytes
+from hpc_dl.launch.staging.listing import File, StagingListing, describe, disk_bytes
 from hpc_dl.launch.staging.relocation import relocate
 
 DATA, ENVIRONMENT = "data", "environment"
@@ -31,14 +31,14 @@ STAGED_FROM = "staged-from"
 HEARTBEAT = 5.0
 
 
-class Agent:
+class StagingAgent:
     """Executes the coordinator's commands: its public methods, which may raise ``OSError``."""
 
     def __init__(self, disk: Disk, address: str, secret: str) -> None:
         self.disk, self.listener = disk, Listener(address, secret, self._serve)
         self._secret = secret
-        self._broadcast: Broadcast | None = None
-        self._listing, self._present = Listing([], []), set[int]()
+        self._broadcast: FileBroadcast | None = None
+        self._listing, self._present = StagingListing([], []), set[int]()
         self._child: subprocess.Popen[bytes] | None = None
         #: Held so that no directory or process is created once shutdown has begun.
         self._starting = threading.Lock()
@@ -66,7 +66,7 @@ class Agent:
         inbox = self.disk.renew(_INBOX)
         if room:
             self.disk.reserve(ENVIRONMENT, room, 1)
-        self._prepare(Listing([], [File(*file)]), Path(source), inbox, (), peers, node)
+        self._prepare(StagingListing([], [File(*file)]), Path(source), inbox, (), peers, node)
 
     def copy(self, stop: int | None = None) -> dict[str, int]:
         """Take part in the most recently prepared broadcast."""
@@ -93,7 +93,7 @@ class Agent:
         Returns:
             The chosen ranges, whether they are present already, and the reason if not all fit.
         """
-        self._listing = Listing.decode((self.disk.folder / _INBOX / listing).read_bytes())
+        self._listing = StagingListing.decode((self.disk.folder / _INBOX / listing).read_bytes())
         remove(self.disk.folder / _INBOX)
         remove(self.disk.folder / f"{DATA}.part")
         files, data = self._listing.files, self.disk.folder / DATA
@@ -143,7 +143,7 @@ class Agent:
     def rest(self) -> None:
         """Stop serving other nodes, once all of them have their copies."""
         self.listener.close()
-        self._broadcast, self._listing, self._present = None, Listing([], []), set()
+        self._broadcast, self._listing, self._present = None, StagingListing([], []), set()
 
     def end(self, coordinator: Connection, keep: bool) -> NoReturn:
         """Exit regardless of running threads, and remove the copies unless ``keep`` is set."""
@@ -163,16 +163,22 @@ class Agent:
         os.execv("/bin/sh", ["sh", "-c", script, "sh", str(self.disk.folder)])
 
     def _prepare(
-        self, listing: Listing, source: Path, target: Path, present: Any, peers: Any, node: int
+        self,
+        listing: StagingListing,
+        source: Path,
+        target: Path,
+        present: Any,
+        peers: Any,
+        node: int,
     ) -> None:
-        self._broadcast = Broadcast(
+        self._broadcast = FileBroadcast(
             str(source / listing.files[0].path),
             listing,
             source=source,
             target=target,
             parts=self.disk.renew("parts"),
             present=present,
-            peers=[Peer(*peer) for peer in peers],
+            peers=[BroadcastPeer(*peer) for peer in peers],
             node=node,
             secret=self._secret,
         )
@@ -203,7 +209,7 @@ def _is_copy(path: Path, file: File) -> bool:
         return False
 
 
-def _answer(agent: Agent, coordinator: Connection, command: str, arguments: Any) -> None:
+def _answer(agent: StagingAgent, coordinator: Connection, command: str, arguments: Any) -> None:
     try:
         answer = {"result": getattr(agent, command)(**arguments)}
     except Exception as error:  # The coordinator is waiting, and the node can run without a copy.
@@ -212,7 +218,7 @@ def _answer(agent: Agent, coordinator: Connection, command: str, arguments: Any)
         coordinator.send(answer)
 
 
-def _report_progress(agent: Agent, coordinator: Connection) -> None:
+def _report_progress(agent: StagingAgent, coordinator: Connection) -> None:
     with suppress(OSError):
         while agent.listener.is_open:
             coordinator.send({"copied": agent.copied_bytes})
@@ -231,7 +237,7 @@ def main() -> None:
         sys.exit(f"hpc-dl: staging: {name} cannot reach {host}: {describe(error)}")
     address = coordinator.socket.getsockname()[0]
     everywhere = ipaddress.ip_address(address).is_loopback or ":" in address
-    agent = Agent(Disk(job), "" if everywhere else address, secret)
+    agent = StagingAgent(Disk(job), "" if everywhere else address, secret)
     keep = True  # If the coordinator is lost, the ranks may still be running.
     with suppress(OSError):
         coordinator.send(

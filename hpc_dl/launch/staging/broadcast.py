@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpc_dl.launch.staging.connection import connect, extended_timeout
-from hpc_dl.launch.staging.listing import File, Listing
+from hpc_dl.launch.staging.listing import File, StagingListing
 
 PIECE_BYTES, PIECE_FILES = 4 << 20, 128
 #: Concurrent reads from the shared file system, and concurrent fetches from other nodes.
@@ -34,7 +34,7 @@ class Extent(NamedTuple):
     size: int
 
 
-class Peer(NamedTuple):
+class BroadcastPeer(NamedTuple):
     """A node that takes part in a broadcast.
 
     Args:
@@ -54,7 +54,7 @@ class Peer(NamedTuple):
         return any(start <= file < stop for start, stop in self.files)
 
 
-def cut(listing: Listing) -> list[list[Extent]]:
+def cut(listing: StagingListing) -> list[list[Extent]]:
     """Split a listing into pieces: chunks of a large file or shard, or groups of small files."""
     pieces: list[list[Extent]] = []
     room, first_shard = -1, len(listing.files) - listing.shards
@@ -75,7 +75,7 @@ def cut(listing: Listing) -> list[list[Extent]]:
 class Trees:
     """The broadcast trees of all pieces, which every node computes identically."""
 
-    def __init__(self, peers: Sequence[Peer]) -> None:
+    def __init__(self, peers: Sequence[BroadcastPeer]) -> None:
         self._peers = peers
         self._borders = sorted({end for peer in peers for ends in peer.files for end in ends})
         #: All files between two borders go to the same nodes: those that have them, and the rest.
@@ -101,7 +101,7 @@ class Trees:
         return found
 
 
-class Broadcast:
+class FileBroadcast:
     """One node's role in copying the files of a listing. Each file appears atomically.
 
     Args:
@@ -119,13 +119,13 @@ class Broadcast:
     def __init__(
         self,
         name: str,
-        listing: Listing,
+        listing: StagingListing,
         *,
         source: Path,
         target: Path,
         parts: Path,
         present: Iterable[int],
-        peers: Sequence[Peer],
+        peers: Sequence[BroadcastPeer],
         node: int,
         secret: str,
     ) -> None:
@@ -208,7 +208,7 @@ class Broadcast:
             self.read_bytes += len(data)
         return data
 
-    def _ask(self, peer: Peer, number: int) -> bytes:
+    def _ask(self, peer: BroadcastPeer, number: int) -> bytes:
         connection = connect(peer.host, peer.port, self._secret)
         try:
             connection.socket.settimeout(extended_timeout(PEER_TIMEOUT))

@@ -12,17 +12,17 @@ from hpc_dl.core.files import replace_file
 from hpc_dl.errors import DataError
 from hpc_dl.launch.staging import archive
 from hpc_dl.launch.staging.agent import DATA, ENVIRONMENT, STAGED_FROM
-from hpc_dl.launch.staging.broadcast import Peer
+from hpc_dl.launch.staging.broadcast import BroadcastPeer
 from hpc_dl.launch.staging.listing import (
     File,
-    Listing,
+    StagingListing,
     describe,
     disk_bytes,
     fingerprint,
     list_data,
     size_text,
 )
-from hpc_dl.launch.staging.nodes import Nodes
+from hpc_dl.launch.staging.nodes import AgentConnections
 from hpc_dl.launch.staging.wrapper import Copies, original
 
 #: Seconds between progress lines while the job waits for a copy.
@@ -32,10 +32,10 @@ _SHOWN = 8
 _SHARED = "from the shared file system"
 
 
-class Transfer:
+class StagingTransfer:
     """The staging of the environment or the data: the nodes still active, and the failures."""
 
-    def __init__(self, name: str, nodes: Nodes, names: Collection[str]) -> None:
+    def __init__(self, name: str, nodes: AgentConnections, names: Collection[str]) -> None:
         self.name, self.active = name, list(names)
         self.failed: dict[str, str] = {}
         self._nodes, self._start = nodes, time.monotonic()
@@ -63,7 +63,9 @@ class Transfer:
         """Prepare a broadcast. ``wants`` has each node's ``files`` and ``complete`` flag."""
         numbers = {name: number for number, name in enumerate(self.active)}
         peers = [
-            Peer(node.address, node.port, wants[node.name]["files"], wants[node.name]["complete"])
+            BroadcastPeer(
+                node.address, node.port, wants[node.name]["files"], wants[node.name]["complete"]
+            )
             for node in map(self._nodes.connected.__getitem__, self.active)
         ]
         self._nodes.copied.clear()
@@ -87,7 +89,7 @@ class Coordinator:
     """
 
     def __init__(
-        self, nodes: Nodes, folder: Path, copies: Copies, say: Callable[[str], object]
+        self, nodes: AgentConnections, folder: Path, copies: Copies, say: Callable[[str], object]
     ) -> None:
         self._nodes, self._folder, self._copies, self._say = nodes, folder, copies, say
         self._without_disk: dict[str, str] = {}
@@ -190,8 +192,10 @@ class Coordinator:
             )
 
     @contextmanager
-    def _part(self, name: str, names: Sequence[str]) -> Iterator[Transfer]:
-        part = Transfer(name, self._nodes, [one for one in names if one not in self._without_disk])
+    def _part(self, name: str, names: Sequence[str]) -> Iterator[StagingTransfer]:
+        part = StagingTransfer(
+            name, self._nodes, [one for one in names if one not in self._without_disk]
+        )
         try:
             yield part
         except (OSError, DataError) as error:
@@ -200,7 +204,7 @@ class Coordinator:
         lacking = {one: why for one, why in self._without_disk.items() if one in names}
         self._explain(lacking, f"{name}: read {_SHARED} on")
 
-    def _fall_back(self, part: Transfer) -> None:
+    def _fall_back(self, part: StagingTransfer) -> None:
         self._explain(part.failed, f"{part.name}: read {_SHARED} on")
         self._nodes.ask("drop", {name: {"part": part.name} for name in part.failed})
         copies = self._copies.data if part.name == DATA else self._copies.environment
@@ -224,7 +228,7 @@ class Coordinator:
         for node in map(self._nodes.connected.__getitem__, names):
             copies[node.hostname] = f"{node.folder}/{where}"
 
-    def _progress(self, part: Transfer, size: int) -> Callable[[], None]:
+    def _progress(self, part: StagingTransfer, size: int) -> Callable[[], None]:
         self._next_line = time.monotonic() + PROGRESS_INTERVAL
 
         def show() -> None:
@@ -235,7 +239,9 @@ class Coordinator:
 
         return show
 
-    def _report(self, part: Transfer, what: str, where: str, copied: Mapping[str, Any]) -> None:
+    def _report(
+        self, part: StagingTransfer, what: str, where: str, copied: Mapping[str, Any]
+    ) -> None:
         if part.active:
             read = size_text(sum(one["read"] for one in copied.values()))
             self._say(
@@ -243,7 +249,7 @@ class Coordinator:
                 f"({self._nodes.connected[part.active[0]].folder}/{where}); {read} read {_SHARED}"
             )
 
-    def _report_reuse(self, part: Transfer, names: Sequence[str]) -> None:
+    def _report_reuse(self, part: StagingTransfer, names: Sequence[str]) -> None:
         if names:
             self._say(f"{part.name}: still on {_count(names)} from the last start ({part.seconds})")
 
@@ -268,7 +274,7 @@ def _count(names: Collection[str]) -> str:
 Shares = Callable[[int, int], list[tuple[int, int]]]
 
 
-def arrange(source: Path, listing: Listing) -> tuple[Listing, Shares | None]:
+def arrange(source: Path, listing: StagingListing) -> tuple[StagingListing, Shares | None]:
     """Order a packed dataset's shards last. Other data is returned unchanged, without shares.
 
     Raises:
@@ -297,4 +303,4 @@ def arrange(source: Path, listing: Listing) -> tuple[Listing, Shares | None]:
             first += len(split)
         return ranges
 
-    return Listing(listing.folders, [*others.values(), *shards], len(shards)), shares
+    return StagingListing(listing.folders, [*others.values(), *shards], len(shards)), shares

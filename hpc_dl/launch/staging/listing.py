@@ -35,7 +35,7 @@ class File(NamedTuple):
         return cls(path, state.st_size, state.st_mtime_ns, state.st_mode, state.st_ctime_ns)
 
 
-class Listing(NamedTuple):
+class StagingListing(NamedTuple):
     """The data to stage, with paths relative to its parent directory."""
 
     folders: Sequence[str]
@@ -48,7 +48,7 @@ class Listing(NamedTuple):
         return gzip.compress(json.dumps(self).encode(), 1, mtime=0)
 
     @classmethod
-    def decode(cls, content: bytes) -> "Listing":
+    def decode(cls, content: bytes) -> "StagingListing":
         """Deserialize the result of `encode`."""
         folders, files, shards = json.loads(gzip.decompress(content))
         return cls(folders, [File(*file) for file in files], shards)
@@ -106,15 +106,15 @@ def walk(
     return sorted(found), sorted(skipped)
 
 
-def list_data(source: Path) -> tuple[Listing, list[str]]:
+def list_data(source: Path) -> tuple[StagingListing, list[str]]:
     """Return the listing of a file or directory, and the skipped paths; raises ``OSError``."""
     state = source.stat()
     if stat.S_ISREG(state.st_mode):
-        return Listing([], [File.of(source.name, state)]), []
+        return StagingListing([], [File.of(source.name, state)]), []
     found, skipped = walk(source, follow_links=True)
     found = [file._replace(path=f"{source.name}/{file.path}") for file in found]
     folders = [source.name, *(file.path for file in found if stat.S_ISDIR(file.mode))]
-    return Listing(folders, [file for file in found if stat.S_ISREG(file.mode)]), skipped
+    return StagingListing(folders, [file for file in found if stat.S_ISREG(file.mode)]), skipped
 
 
 def fingerprint(top: Path, files: Iterable[object]) -> str:

@@ -33,7 +33,7 @@ AGENT_MODULES = (
 LOST = "its staging process has ended, or makes no progress"
 
 
-class Node(NamedTuple):
+class NodeDescription(NamedTuple):
     """An agent's description of its node."""
 
     name: str
@@ -63,7 +63,7 @@ def write_agent(path: Path) -> None:
     replace_file(path, [content.getvalue()])
 
 
-class Nodes:
+class AgentConnections:
     """Accepts the agents' connections, and sends them commands.
 
     Args:
@@ -73,7 +73,7 @@ class Nodes:
 
     def __init__(self, names: Collection[str], address: str = "") -> None:
         self.secret = secrets.token_hex(32)
-        self.connected: dict[str, Node] = {}
+        self.connected: dict[str, NodeDescription] = {}
         self.joined = self.connected  # the released name
         self.copied: dict[str, int] = {}
         """The bytes that each node has received in the current broadcast."""
@@ -152,7 +152,7 @@ class Nodes:
                 connection.send(message)
 
     def _follow(self, connection: Connection) -> None:
-        node = Node(**connection.receive())
+        node = NodeDescription(**connection.receive())
         connection.expect_acknowledgements(extended_timeout(SILENCE_TIMEOUT))
         with self._changed:
             if not self._listener.is_open or node.name not in self._names - self.connected.keys():

@@ -34,7 +34,7 @@ class ServersLostError(HpcDlError):
     """All parameter servers have been lost."""
 
 
-class Request(NamedTuple):
+class ShardRequest(NamedTuple):
     """A message to the owner of a shard."""
 
     kind: MessageKind
@@ -60,14 +60,14 @@ class Client:
         self.requests = MessageChannel(group.comm, TO_SERVERS)
         self.replies = MessageChannel(group.comm, TO_WORKERS)
         self._view = group.view()
-        self._unacknowledged: dict[int, list[Request]] = {}
+        self._unacknowledged: dict[int, list[ShardRequest]] = {}
 
     @property
     def unacknowledged(self) -> list[int]:
         """Shards whose owner may not have received all requests."""
         return [shard for shard, requests in self._unacknowledged.items() if requests]
 
-    def send(self, shard: int, request: Request) -> None:
+    def send(self, shard: int, request: ShardRequest) -> None:
         """Send a request that gets no reply of its own.
 
         Raises:
@@ -77,7 +77,7 @@ class Client:
         self._unacknowledged.setdefault(shard, []).append(kept)
         self._send(shard, request)
 
-    def call(self, requests: Mapping[int, Request]) -> Iterator[tuple[int, Message]]:
+    def call(self, requests: Mapping[int, ShardRequest]) -> Iterator[tuple[int, Message]]:
         """Send one request per shard, and yield (shard, reply) as the replies arrive.
 
         Use each reply immediately, because its server may be lost before the next one arrives.
@@ -124,7 +124,7 @@ class Client:
             for request in requests:
                 self._send(shard, request)
 
-    def _send(self, shard: int, request: Request) -> None:
+    def _send(self, shard: int, request: ShardRequest) -> None:
         kind, number, value, body, dense, period, prefix = request
         owners = self._group.owners(shard, self._view)
         if not owners:

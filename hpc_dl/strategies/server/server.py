@@ -25,7 +25,7 @@ from hpc_dl.strategies.server.protocol import (
     pack,
     unpack,
 )
-from hpc_dl.strategies.server.shard import Reply, Shard, ShardPlan
+from hpc_dl.strategies.server.shard import Reply, ServerShard, ShardPlan
 
 log = logging.getLogger("hpc_dl.strategies")
 
@@ -57,7 +57,7 @@ class Server:
         self._to_workers = MessageChannel(group.comm, TO_WORKERS)
         self._to_snapshot_senders = MessageChannel(group.comm, TO_SNAPSHOT_SENDERS)
         self._view = MembershipView(-1, ())
-        self._shards: dict[int, Shard] = {}
+        self._shards: dict[int, ServerShard] = {}
         self._owned: set[int] = set()
         """Shards that this server owns and has."""
         self._inventories: dict[int, dict[int, int]] = {}
@@ -65,7 +65,7 @@ class Server:
         self._missing: dict[int, dict[int, tuple[int, ...]]] = {}
         """Shards that no server holds -> worker -> its ``ShardSnapshot.progress``."""
         self._surplus: dict[int, list[int]] = {}
-        """Shard -> servers whose copy can be dropped once all replicas are complete."""
+        """ServerShard -> servers whose copy can be dropped once all replicas are complete."""
         self._postponed: list[Message] = []
         """Messages that cannot be handled yet."""
         self._base_ids = (float(n) for n in itertools.count((self._number + 1) << 40))
@@ -96,8 +96,10 @@ class Server:
             for shard, snapshot in snapshots.items()
         }
 
-    def _make_shard(self, shard: int, snapshot: ShardSnapshot, workers: Sequence[int]) -> Shard:
-        made = Shard(self._plans[shard], snapshot.weights, workers)
+    def _make_shard(
+        self, shard: int, snapshot: ShardSnapshot, workers: Sequence[int]
+    ) -> ServerShard:
+        made = ServerShard(self._plans[shard], snapshot.weights, workers)
         made.restore(snapshot.period, snapshot.version, snapshot.saved)
         return made
 
@@ -250,7 +252,7 @@ class Server:
             self._shards[shard].dropping.discard(source)
             self._send_replies(shard)
         else:
-            held = self._shards[shard] = Shard.from_copy(self._plans[shard], message.body)
+            held = self._shards[shard] = ServerShard.from_copy(self._plans[shard], message.body)
             if shard in self._shards_to_own():
                 self._own(shard)
                 return True

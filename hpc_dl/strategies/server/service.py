@@ -18,7 +18,7 @@ from hpc_dl.compress import Policy, Unit
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies.base import OptimizerFactory, Setting
 from hpc_dl.strategies.messages import WaitingMessages, elastic_communicator, message_communicator
-from hpc_dl.strategies.server.client import Client, Request, SnapshotSender
+from hpc_dl.strategies.server.client import Client, ShardRequest, SnapshotSender
 from hpc_dl.strategies.server.placement import (
     ServerGroup,
     ThreadServers,
@@ -244,5 +244,5 @@ def plan_shards(
 
 def read_shards(client: Client, shards: Iterable[int]) -> dict[int, Any]:
     """Fetch the states of the given shards from their owners."""
-    requests = {shard: Request(MessageKind.READ_STATE) for shard in shards}
+    requests = {shard: ShardRequest(MessageKind.READ_STATE) for shard in shards}
     return {shard: unpack(reply.body) for shard, reply in client.call(requests)}

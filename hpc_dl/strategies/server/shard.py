@@ -48,7 +48,7 @@ class Reply(NamedTuple):
     body: Bytes = EMPTY
 
 
-class Shard:
+class ServerShard:
     """A shard's parameters and optimizer and, on its owner, the workers' pending requests."""
 
     def __init__(self, plan: ShardPlan, weights: Array, workers: Sequence[int]):
@@ -112,7 +112,7 @@ class Shard:
         return pack({"changes": self.updates, "store": self.store.state_dict()})
 
     @classmethod
-    def from_copy(cls, plan: ShardPlan, data: Bytes) -> "Shard":
+    def from_copy(cls, plan: ShardPlan, data: Bytes) -> "ServerShard":
         """Create a replica from the result of ``copy``."""
         state = unpack(data)
         shard = cls(plan, state["store"]["optimizer"]["weights"], ())

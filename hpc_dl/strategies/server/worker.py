@@ -16,7 +16,7 @@ from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.compress.random import generator
 from hpc_dl.core.size_limits import check_servers
 from hpc_dl.strategies.base import Setting, StepResult, StrategyRunner
-from hpc_dl.strategies.server.client import Client, Request, ServersLostError, WorkerShard
+from hpc_dl.strategies.server.client import Client, ServersLostError, ShardRequest, WorkerShard
 from hpc_dl.strategies.server.process import ProcessService
 from hpc_dl.strategies.server.protocol import (
     GradientHeader,
@@ -134,7 +134,7 @@ class Worker(StrategyRunner):
         accepting = dict(self._shards)
         if self._rules.max_staleness is not None:
             kind = MessageKind.CHECK_STALENESS
-            requests = {s: Request(kind, shard.version) for s, shard in accepting.items()}
+            requests = {s: ShardRequest(kind, shard.version) for s, shard in accepting.items()}
             for number, reply in self._client.call(requests):
                 if reply.kind == MessageKind.REJECTED:
                     del accepting[number]
@@ -144,7 +144,7 @@ class Worker(StrategyRunner):
             header = GradientHeader(
                 shard.period, shard.next_number, self._steps, period_steps, touched, rates
             )
-            push = Request(
+            push = ShardRequest(
                 MessageKind.PUSH,
                 shard.version,
                 self._samples,
@@ -161,13 +161,13 @@ class Worker(StrategyRunner):
         kind, max_lead = MessageKind.PULL, self._rules.max_lead
         self._receive(
             {
-                number: Request(kind, shard.oldest_version(max_lead), shard.base_id)
+                number: ShardRequest(kind, shard.oldest_version(max_lead), shard.base_id)
                 for number, shard in self._shards.items()
             }
         )
         self._model.assign(self._weights)
 
-    def _receive(self, requests: Mapping[int, Request]) -> None:
+    def _receive(self, requests: Mapping[int, ShardRequest]) -> None:
         """Send requests, and update the weights from the replies."""
         for number, reply in self._client.call(requests):
             with self._weights_lock:
@@ -188,10 +188,13 @@ class Worker(StrategyRunner):
                     self._push(self._gradient, self._model.rates())
                 kind = MessageKind.LEAVE
                 self._receive(
-                    {s: Request(kind, period=shard.period) for s, shard in self._shards.items()}
+                    {
+                        s: ShardRequest(kind, period=shard.period)
+                        for s, shard in self._shards.items()
+                    }
                 )
                 if isinstance(self._comm, FaultTolerant):
-                    count = {min(self._shards): Request(MessageKind.COUNT_STEPS)}
+                    count = {min(self._shards): ShardRequest(MessageKind.COUNT_STEPS)}
                     ((_, reply),) = self._client.call(count)
                     steps = unpack(reply.body)
             except ServersLostError:
@@ -269,7 +272,7 @@ class Worker(StrategyRunner):
         """In synchronous mode, wait until the servers have applied all workers' last step."""
         if self._rules.synchronous:
             kind = MessageKind.PULL
-            pulls = {s: Request(kind, shard.next_number) for s, shard in self._shards.items()}
+            pulls = {s: ShardRequest(kind, shard.next_number) for s, shard in self._shards.items()}
             self._receive(pulls)
 
     def traffic(self) -> Traffic:
@@ -285,7 +288,7 @@ class Worker(StrategyRunner):
             self._start_servers()
         shards: dict[int, Any] = {}
         try:
-            flushes = {s: Request(MessageKind.FLUSH) for s in self._client.unacknowledged}
+            flushes = {s: ShardRequest(MessageKind.FLUSH) for s in self._client.unacknowledged}
             for _ in self._client.call(flushes):
                 pass
         except ServersLostError:

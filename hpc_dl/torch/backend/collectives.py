@@ -17,7 +17,7 @@ from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.shm.collectives import NodeCollectives
 from hpc_dl.comm.shm.mapped_files import BufferFile
 from hpc_dl.comm.shm.memory import StoreGroup, shared_memory_of_this_process
-from hpc_dl.comm.torch.store import Job, broadcast_options, dist, gather
+from hpc_dl.comm.torch.store import JobIdentity, broadcast_options, dist, gather
 from hpc_dl.core.arrays import torch_view
 from hpc_dl.core.launcher_env import find_launcher
 from hpc_dl.errors import HpcDlError
@@ -46,7 +46,7 @@ class Collectives(Protocol):
     def close(self) -> None: ...
 
 
-class Member(NamedTuple):
+class GroupMember(NamedTuple):
     """This rank's membership in a process group, and the node of every rank."""
 
     store: Any
@@ -69,7 +69,7 @@ class Member(NamedTuple):
         return [rank for rank, number in enumerate(self.nodes) if number == node]
 
 
-def join(store: Any, rank: int, size: int, timeout: timedelta, node_size: int = 0) -> Member:
+def join(store: Any, rank: int, size: int, timeout: timedelta, node_size: int = 0) -> GroupMember:
     """Find out which ranks share memory. Collective: every rank must call it.
 
     Args:
@@ -82,7 +82,7 @@ def join(store: Any, rank: int, size: int, timeout: timedelta, node_size: int = 
     # A store may outlive a group, as torchrun's does, and then serve the next group of that name.
     former = (store.add("joined", 1) - 1) // size
     store = dist.PrefixStore(str(former), store)
-    job = Job(store, rank, size)
+    job = JobIdentity(store, rank, size)
     if node_size:
         nodes = [other // node_size for other in range(size)]
     else:
@@ -92,7 +92,7 @@ def join(store: Any, rank: int, size: int, timeout: timedelta, node_size: int = 
     # Containers may share memory but have separate network namespaces.
     networks = gather(job, "network", os.readlink("/proc/self/ns/net"))
     loopback = max(nodes) == 0 and len(set(networks)) == 1
-    return Member(store, rank, size, timeout, nodes, loopback)
+    return GroupMember(store, rank, size, timeout, nodes, loopback)
 
 
 def retain_store_for_next_group(group: object, store: Any, size: int) -> None:
@@ -115,7 +115,7 @@ def retain_store_for_next_group(group: object, store: Any, size: int) -> None:
     weakref.finalize(group, retain_if_used).atexit = False
 
 
-def make_gloo(member: Member, label: str, ranks: Sequence[int] | None = None) -> Any:
+def make_gloo(member: GroupMember, label: str, ranks: Sequence[int] | None = None) -> Any:
     """Create a Gloo backend. Collective: every rank in ``ranks`` must call it.
 
     Args:
@@ -141,7 +141,7 @@ class QueuedGloo:
     it is created on first use, after the ranks have agreed on that call.
     """
 
-    def __init__(self, member: Member):
+    def __init__(self, member: GroupMember):
         self._member = member
         self._group: Any = None
         if not hasattr(member.store, "clone"):  # before torch 2.8
@@ -158,7 +158,7 @@ class QueuedGloo:
         return self._group
 
     @staticmethod
-    def _connect(member: Member) -> Any:
+    def _connect(member: GroupMember) -> Any:
         group = dist.ProcessGroup(member.store, member.rank, member.size)
         kind = dist.ProcessGroup.BackendType.GLOO
         group._register_backend(torch.device("cpu"), kind, make_gloo(member, "queued"))
@@ -172,7 +172,7 @@ def _underlying(store: Any) -> Any:
     return store
 
 
-def connect(member: Member, *, mpi: bool = True) -> Collectives:
+def connect(member: GroupMember, *, mpi: bool = True) -> Collectives:
     """Choose and connect the transport. Collective: every rank must call it.
 
     Args:
@@ -205,7 +205,7 @@ def agreement_of(collectives: Collectives, size: int) -> Agreement:
 # --- MPI between nodes ----------------------------------------------------------------
 
 
-def _ranks_in_mpi(member: Member) -> list[int]:
+def _ranks_in_mpi(member: GroupMember) -> list[int]:
     """Return each member's rank in ``MPI.COMM_WORLD``; an empty list unless all are in it."""
     own, launcher = -1, find_launcher()
     if launcher is not None and launcher.mpi:
@@ -215,7 +215,7 @@ def _ranks_in_mpi(member: Member) -> list[int]:
                 own = MPI.COMM_WORLD.rank
         except HpcDlError as error:
             log.info("no MPI between nodes: %s", error)
-    ranks = [int(text) for text in gather(Job(*member[:3]), "mpi", str(own))]
+    ranks = [int(text) for text in gather(JobIdentity(*member[:3]), "mpi", str(own))]
     return ranks if len({*ranks} - {-1}) == member.size else []
 
 
@@ -261,7 +261,7 @@ class OverGloo(NodeCollectives):
 
     description = "shared memory, gloo between nodes"
 
-    def __init__(self, member: Member, node: StoreGroup):
+    def __init__(self, member: GroupMember, node: StoreGroup):
         """Connect the nodes. Collective: every rank must call it."""
         nodes = [member.nodes.count(number) for number in range(max(member.nodes) + 1)]
         super().__init__(node, self._between_nodes, min(nodes), member.timeout.total_seconds())

@@ -3,7 +3,14 @@
 from functools import partial
 from typing import Any
 
-from hpc_dl.comm.torch.store import START_TIMEOUT, Job, dist, find_job, host_store, meeting_address
+from hpc_dl.comm.torch.store import (
+    START_TIMEOUT,
+    JobIdentity,
+    dist,
+    find_job,
+    host_store,
+    meeting_address,
+)
 from hpc_dl.core.launcher_env import find_place
 from hpc_dl.torch_backend import NAME
 from hpc_dl.world import allgather_object, broadcast_object, current, is_initialized
@@ -26,7 +33,7 @@ def make_default_group(device_type: str) -> None:
         current().unfinished["torch.distributed"] = partial(_end, dist.group.WORLD)
 
 
-def _meet() -> Job:
+def _meet() -> JobIdentity:
     """Rendezvous at a free port of rank 0, which the communicator broadcasts."""
     comm = current().comm
     one_node = len(set(allgather_object(find_place().node))) == 1
@@ -38,7 +45,7 @@ def _meet() -> Job:
     host, port = broadcast_object(address)
     if store is None:
         store = dist.TCPStore(host, port, comm.size, False, START_TIMEOUT, False)
-    return Job(store, comm.rank, comm.size)
+    return JobIdentity(store, comm.rank, comm.size)
 
 
 def _end(made: Any) -> None:

@@ -32,7 +32,7 @@ from hpc_dl.core.arrays import gpu_type
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.backend.call_agreement import Call, check_all_to_all, describe_call
 from hpc_dl.torch.backend.collectives import (
-    Member,
+    GroupMember,
     QueuedGloo,
     agreement_of,
     connect,
@@ -42,7 +42,7 @@ from hpc_dl.torch.backend.collectives import (
 )
 from hpc_dl.torch.backend.tensors import (
     BucketFiles,
-    Buffer,
+    ContiguousBuffer,
     are_dense,
     are_on_host,
     check_parts,
@@ -197,7 +197,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
 
         def reduce_all() -> None:
             for tensor in listed:
-                buffer = Buffer(tensor)
+                buffer = ContiguousBuffer(tensor)
                 self._collectives.allreduce(buffer.numbers(), reduction.op or Op.SUM, 1.0)
                 self._finish(buffer, reduction)
 
@@ -206,13 +206,13 @@ class HpcDlProcessGroup(dist.ProcessGroup):
     def _allreduce(
         self, call: Call, tensor: torch.Tensor, reduction: _Reduction, file: BufferFile | None
     ) -> None:
-        buffer, op = Buffer(tensor), reduction.op or Op.SUM
+        buffer, op = ContiguousBuffer(tensor), reduction.op or Op.SUM
         flat = buffer.numbers()
         if op is not Op.SUM or not self._agreement.sum_inline(call, flat):
             self._agreement.run(call, partial(self._collectives.allreduce, flat, op, 1.0, file))
         self._finish(buffer, reduction)
 
-    def _finish(self, buffer: Buffer, reduction: _Reduction) -> None:
+    def _finish(self, buffer: ContiguousBuffer, reduction: _Reduction) -> None:
         if reduction.average:
             buffer.divide(self.size())
         buffer.write_back()
@@ -229,7 +229,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
             raise OptionError(f"broadcast: invalid root rank {root}; valid: 0 to {self.size() - 1}")
 
         def broadcast() -> None:
-            buffer = Buffer(listed[0])
+            buffer = ContiguousBuffer(listed[0])
             self._collectives.broadcast(buffer.bytes(), root)
             if root != self.rank():
                 buffer.write_back()
@@ -278,9 +278,9 @@ class HpcDlProcessGroup(dist.ProcessGroup):
 
     def _allgather(self, outputs: Sequence[torch.Tensor], source: torch.Tensor) -> None:
         """Gather into one tensor per rank, or into a single one."""
-        targets = [Buffer(output) for output in outputs]
+        targets = [ContiguousBuffer(output) for output in outputs]
         rows = self._per_rank([target.bytes() for target in targets])
-        self._collectives.allgather(Buffer(source).bytes(), rows)
+        self._collectives.allgather(ContiguousBuffer(source).bytes(), rows)
         for target in targets:
             target.write_back()
 
@@ -333,7 +333,10 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         self, output: torch.Tensor, inputs: Sequence[torch.Tensor], reduction: _Reduction
     ) -> None:
         """Reduce and scatter one tensor per rank, or the shards of a single tensor."""
-        parts, target = self._per_rank([Buffer(x).numbers() for x in inputs]), Buffer(output)
+        parts, target = (
+            self._per_rank([ContiguousBuffer(x).numbers() for x in inputs]),
+            ContiguousBuffer(output),
+        )
         self._collectives.reduce_scatter(parts, target.numbers(), reduction.op or Op.SUM, 1.0)
         self._finish(target, reduction)
 
@@ -448,7 +451,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
             self._agreement.run(call)
             if len(sizes) == 2:
                 check_all_to_all(self._collectives, self.rank(), self.size(), *sizes)
-            outputs: list[Buffer] = []
+            outputs: list[ContiguousBuffer] = []
             with torch.inference_mode(modes[0]), torch.set_grad_enabled(modes[1]):
                 # Gloo silently reads and writes the wrong elements of most non-contiguous tensors.
                 first = make_contiguous(arguments[0], outputs)
@@ -573,7 +576,7 @@ def _method_name(*names: str) -> str:
     return next(name for name in names if hasattr(dist.ProcessGroup, name))
 
 
-def _backends_of_torch(member: Member) -> list[tuple[str, Any, Any]]:
+def _backends_of_torch(member: GroupMember) -> list[tuple[str, Any, Any]]:
     """Create torch's own backends for the devices of this machine."""
     kinds = dist.ProcessGroup.BackendType
     gloo = make_gloo(member, "gloo")

@@ -16,7 +16,7 @@ from hpc_dl.errors import OptionError
 _PLAIN_DISPATCH = torch.Tensor.__torch_dispatch__
 
 
-class Buffer:
+class ContiguousBuffer:
     """The values of a dense CPU tensor in contiguous memory, which is its own if possible."""
 
     def __init__(self, tensor: torch.Tensor):
@@ -73,13 +73,13 @@ def split_sizes(tensor: torch.Tensor, rows: Sequence[int], size: int) -> list[in
     return [count * tensor.shape[1:].numel() for count in rows]
 
 
-def make_contiguous(nested: Any, buffers: list[Buffer]) -> Any:
+def make_contiguous(nested: Any, buffers: list[ContiguousBuffer]) -> Any:
     """Replace the non-contiguous tensors in an argument by copies, and add those to ``buffers``."""
     if isinstance(nested, list | tuple):
         return [make_contiguous(item, buffers) for item in nested]
     if not isinstance(nested, torch.Tensor) or nested.layout is not torch.strided:
         return nested
-    buffers.append(Buffer(nested))
+    buffers.append(ContiguousBuffer(nested))
     return buffers[-1].contiguous
 
 
@@ -92,7 +92,7 @@ def are_on_host(tensors: Sequence[torch.Tensor]) -> bool:
 
 
 def are_dense(tensors: Sequence[torch.Tensor]) -> bool:
-    """Return whether `Buffer` can view all the tensors."""
+    """Return whether `ContiguousBuffer` can view all the tensors."""
     return are_on_host(tensors) and all(tensor.layout is torch.strided for tensor in tensors)
 
 

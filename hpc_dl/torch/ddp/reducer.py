@@ -25,7 +25,7 @@ from hpc_dl.errors import OptionError
 from hpc_dl.sync import Reducer, Saved, Traffic
 from hpc_dl.sync.auto.selector import CHOICE_KEY
 from hpc_dl.sync.bucket_compression import BucketCompression
-from hpc_dl.sync.optimizer_compression import Compression
+from hpc_dl.sync.optimizer_compression import OptimizerCompression
 from hpc_dl.sync.parameters import DeferredReplicaGuard, ParameterSpec, check_parameters
 from hpc_dl.sync.reducer import BucketPlan, plan_buckets
 from hpc_dl.sync.step_end import StepEnd
@@ -54,7 +54,7 @@ class DdpBucket:
     def __init__(
         self,
         group: Group,
-        compression: Compression,
+        compression: OptimizerCompression,
         parameters: Sequence[Parameter],
         device: torch.device,
     ):
@@ -255,7 +255,7 @@ class DdpReduction:
         """
         self._named, self._names = named, {id(p): name for name, p in named}
         self._group, self._process_group = Group(connect(process_group)), process_group
-        self._compression = Compression(self._group, policy)
+        self._compression = OptimizerCompression(self._group, policy)
         self._guard = DeferredReplicaGuard(self._group, guard)
         self._may_lack, self._excludes_joined = may_lack, excludes_joined
         self._divisor = process_group.size()

@@ -18,7 +18,7 @@ from hpc_dl.torch.pipelining.construction import (
     outline,
     refuse_lazy,
 )
-from hpc_dl.torch.pipelining.forward_pass import ForwardPass, Inputs, Trace
+from hpc_dl.torch.pipelining.forward_pass import ForwardPass, ForwardTrace, Inputs
 from hpc_dl.torch.pipelining.layout import StageLayout, divide, tensors_in
 from hpc_dl.torch.pipelining.partition import (
     Cuts,
@@ -111,7 +111,7 @@ def build(
 
 
 def warn_of_other_mode(
-    forward: ForwardPass, layout: StageLayout, example: Trace, inputs: Inputs
+    forward: ForwardPass, layout: StageLayout, example: ForwardTrace, inputs: Inputs
 ) -> None:
     """Warn now if the model would be refused after ``eval()``, or after ``train()``.
 
@@ -173,7 +173,10 @@ def _outside(
 
 
 def find_stages(
-    model: torch.nn.Module, layers: Mapping[str, torch.nn.Module], trace: Trace, layout: StageLayout
+    model: torch.nn.Module,
+    layers: Mapping[str, torch.nn.Module],
+    trace: ForwardTrace,
+    layout: StageLayout,
 ) -> dict[str, int]:
     """Return the stage of each parameter."""
     calls = {
@@ -202,7 +205,7 @@ def leave_layers(
     model: torch.nn.Module,
     layers: Mapping[str, torch.nn.Module],
     forward: ForwardPass,
-    trace: Trace,
+    trace: ForwardTrace,
     layout: StageLayout,
 ) -> None:
     """Free the buffers of other ranks' layers, and record where these layers are."""

@@ -1,4 +1,4 @@
-"""Trace a model's forward pass, and run the range of its layers that forms one stage.
+"""ForwardTrace a model's forward pass, and run the range of its layers that forms one stage.
 
 Each rank calls the ``forward`` method of the full model. The layers of earlier stages are skipped:
 they return fake tensors, as does everything that is computed from these. The stage's first layer
@@ -28,7 +28,7 @@ from hpc_dl.torch.pipelining.tracing import (
     RANDOM,
     DataFlow,
     ParameterUses,
-    Source,
+    TensorSource,
     forked_rng,
     hidden,
     stand_in,
@@ -53,7 +53,7 @@ class LayerCall(NamedTuple):
     ``requires_grad``.
     """
     result: Any
-    overwritten: frozenset[Source]
+    overwritten: frozenset[TensorSource]
     """The sources of arguments that were created from the inputs and then modified in place."""
 
     def received(self) -> tuple[torch.Tensor, ...]:
@@ -90,7 +90,7 @@ def _kind(x: Any) -> tuple[Any, ...]:
     return (tuple(x.shape), x.dtype) if isinstance(x, torch.Tensor) else (type(x),)
 
 
-class Trace(NamedTuple):
+class ForwardTrace(NamedTuple):
     """The calls that the model makes for a batch of some shape."""
 
     calls: list[LayerCall]
@@ -98,7 +98,7 @@ class Trace(NamedTuple):
     """For each parameter that is used outside the layers, the number of layer calls before each
     use.
     """
-    outputs: dict[Any, frozenset[Source]]
+    outputs: dict[Any, frozenset[TensorSource]]
     """The sources of each entry of the model's output; the key of a bare tensor is None."""
     links: set[tuple[int, int]]
     """Pairs of calls where the second reads a tensor that the first stored instead of returning."""
@@ -106,19 +106,19 @@ class Trace(NamedTuple):
     """The calls that compute a cross-entropy."""
     has_scalars: bool = False
     """Whether the model's output contains a floating-point scalar, such as a loss."""
-    variable: frozenset[Source] = frozenset()
+    variable: frozenset[TensorSource] = frozenset()
     """The layers' return values whose shapes depend on the values of the inputs."""
     output_bytes: int = 0
     """The total size of the tensors in the model's output."""
 
-    def result(self, source: Source) -> torch.Tensor:
+    def result(self, source: TensorSource) -> torch.Tensor:
         """Return the fake tensor for one of a layer's return values."""
         x: torch.Tensor = tree_leaves(self.calls[source.call].result)[source.leaf]
         return x
 
-    def carried(self, cut: int) -> list[Source]:
+    def carried(self, cut: int) -> list[TensorSource]:
         """Return the results of the layers before ``cut`` on which the model's output depends."""
-        sources = frozenset[Source]().union(*self.outputs.values())
+        sources = frozenset[TensorSource]().union(*self.outputs.values())
         return sorted(s for s in sources if s.call < cut and s.leaf >= 0)
 
     def sent(self, cut: int) -> tuple[torch.Tensor, ...]:
@@ -138,7 +138,7 @@ class Trace(NamedTuple):
             if (lost := [s for s in sources if s.call < cut and s.leaf < 0])
         }
 
-    def why_lost(self, source: Source) -> str:
+    def why_lost(self, source: TensorSource) -> str:
         """Explain why a tensor cannot reach a later stage."""
         layer = self.calls[source.call].layer
         if source.leaf == RANDOM:
@@ -160,12 +160,12 @@ class Stage(NamedTuple):
     calls: range
     starts: Sequence[int]
     """The first calls of all stages."""
-    carried_in: list[Source]
-    carried_out: list[Source]
+    carried_in: list[TensorSource]
+    carried_out: list[TensorSource]
     unavailable: dict[Any, str]
 
     @classmethod
-    def of(cls, trace: Trace, calls: range, starts: Sequence[int]) -> "Stage":
+    def of(cls, trace: ForwardTrace, calls: range, starts: Sequence[int]) -> "Stage":
         """Return the stage that makes a range of layer calls."""
         is_last = calls.stop == len(trace.calls)
         carried_out = [] if is_last else trace.carried(calls.stop)
@@ -269,8 +269,8 @@ class ForwardPass:
         with restoring(self.model, hooks) as undone, self.hooks.guarded(None):
             yield undone
 
-    def retrace(self, inputs: "Inputs") -> Trace:
-        """Trace a model that has been split, and leave no fake tensors in this rank's layers."""
+    def retrace(self, inputs: "Inputs") -> ForwardTrace:
+        """ForwardTrace a model that has been split, and leave no fake tensors in this rank's layers."""
         with self.dry_run() as undone:
             trace = self.trace(inputs)
         # A loss that reads such an attribute of another rank's layer must fail, not omit the term.
@@ -280,7 +280,7 @@ class ForwardPass:
                 vars(module)[name] = self._detached(x)
         return trace
 
-    def trace(self, inputs: "Inputs", find_variable: bool = False) -> Trace:
+    def trace(self, inputs: "Inputs", find_variable: bool = False) -> ForwardTrace:
         """Record which layers the model calls and what they exchange, using fake tensors.
 
         Args:
@@ -290,7 +290,7 @@ class ForwardPass:
             UnsupportedError: the model branches on values that layers compute.
         """
         calls, names, flow = list[LayerCall](), dict[int, str](), DataFlow()
-        variable: set[Source] = set()
+        variable: set[TensorSource] = set()
 
         def call(name: str, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
             leaves, number = tree_leaves((args, kwargs)), len(calls)
@@ -309,7 +309,7 @@ class ForwardPass:
                                 tree_leaves(result), tree_leaves(run(number, True)), strict=True
                             )
                             variable.update(
-                                Source(number, i)
+                                TensorSource(number, i)
                                 for i, (a, b) in enumerate(pairs)
                                 if _kind(a) != _kind(b)
                             )
@@ -317,7 +317,7 @@ class ForwardPass:
                 returned, spec = tree_flatten(tree_map(self._fake_copy, result))
             for i, x in enumerate(returned):
                 if isinstance(x, torch.Tensor):
-                    flow.returned(x, Source(number, i, x.requires_grad))
+                    flow.returned(x, TensorSource(number, i, x.requires_grad))
             result = tree_unflatten(returned, spec)
             detached = tree_map(self._detached, result)
             calls.append(LayerCall(name, arguments, found, detached, overwritten))
@@ -346,7 +346,7 @@ class ForwardPass:
         parts = entries(output) or {None: output}
         outputs = {key: flow.sources(all_tensors(part)) for key, part in parts.items()}
         tensors = all_tensors(output)
-        return Trace(
+        return ForwardTrace(
             calls,
             uses.found,
             outputs,
@@ -377,7 +377,7 @@ class ForwardPass:
             made = stand_in(x, value)
             if is_random and made.is_floating_point():
                 made.detach().normal_(0.0, value)
-            flow.add(made, [Source(number, ESCAPED)])
+            flow.add(made, [TensorSource(number, ESCAPED)])
             return made
 
         def argument(x: Any) -> Any:
@@ -390,7 +390,7 @@ class ForwardPass:
             args, kwargs = tree_map(argument, arguments)
             return forward(*args, **kwargs)
 
-    def find_leak(self, trace: Trace, inputs: "Inputs", cut: int) -> str | None:
+    def find_leak(self, trace: ForwardTrace, inputs: "Inputs", cut: int) -> str | None:
         """Find a dependency on the layers before a call that bypasses the call's arguments.
 
         Returns:
@@ -445,13 +445,13 @@ class ForwardPass:
 
     def run(
         self,
-        trace: Trace,
+        trace: ForwardTrace,
         stage: Stage,
         received: Sequence[torch.Tensor],
         inputs: "Inputs",
         reseed: Callable[[int], None],
         unobserved: Callable[[], AbstractContextManager[None]] = nullcontext,
-        record: Callable[[Source, torch.Tensor], None] | None = None,
+        record: Callable[[TensorSource, torch.Tensor], None] | None = None,
     ) -> tuple[Any, "Delivered"]:
         """Compute the layers of one stage.
 
@@ -538,7 +538,7 @@ class ForwardPass:
         return without_fakes(output, stage.unavailable), delivered
 
     def run_after_layers(
-        self, trace: Trace, results: Mapping[Source, torch.Tensor], inputs: "Inputs"
+        self, trace: ForwardTrace, results: Mapping[TensorSource, torch.Tensor], inputs: "Inputs"
     ) -> Any:
         """Compute the model's output from the layers' return values, without running any layer."""
         end = len(trace.calls)

@@ -7,9 +7,9 @@ import torch
 from torch.utils._pytree import tree_leaves, tree_map
 
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.torch.pipelining.forward_pass import Trace
+from hpc_dl.torch.pipelining.forward_pass import ForwardTrace
 from hpc_dl.torch.pipelining.outputs import with_entries
-from hpc_dl.torch.pipelining.schedules import Schedule
+from hpc_dl.torch.pipelining.schedules import ScheduleSpec
 from hpc_dl.world import Mesh
 
 #: The keyword by which Transformers' losses take the number of labels in the full batch.
@@ -20,7 +20,7 @@ class StageLayout(NamedTuple):
     """The assignment of layer calls to stages, and of stages to ranks."""
 
     mesh: Mesh
-    schedule: Schedule
+    schedule: ScheduleSpec
     starts: Sequence[int]
     """The layer calls with which the stages start; the first is 0."""
     microbatches: int
@@ -44,12 +44,12 @@ class StageLayout(NamedTuple):
         """Return the rank within the pipeline that owns a stage."""
         return self.schedule.rank_of(stage, self.mesh.pipeline_size)
 
-    def calls_of(self, stage: int, trace: Trace) -> range:
+    def calls_of(self, stage: int, trace: ForwardTrace) -> range:
         """Return the range of layer calls in a stage."""
         ends = [*self.starts[1:], len(trace.calls)]
         return range(self.starts[stage], ends[stage])
 
-    def following(self, example: Sequence[str], trace: Trace) -> "StageLayout":
+    def following(self, example: Sequence[str], trace: ForwardTrace) -> "StageLayout":
         """Return the layout for a trace that may call other layers, as in evaluation mode.
 
         Args:

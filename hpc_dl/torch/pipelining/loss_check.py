@@ -18,11 +18,11 @@ import torch
 
 from hpc_dl.torch.pipelining.batch_means import BatchMeans
 from hpc_dl.torch.pipelining.construction import rng_rewinder
-from hpc_dl.torch.pipelining.forward_pass import ForwardPass, Inputs, Trace
+from hpc_dl.torch.pipelining.forward_pass import ForwardPass, ForwardTrace, Inputs
 from hpc_dl.torch.pipelining.layout import divide, first_microbatches, tensors_in
 from hpc_dl.torch.pipelining.outputs import all_tensors, computed, join, map_leaves
-from hpc_dl.torch.pipelining.side_effects import Snapshot
-from hpc_dl.torch.pipelining.tracing import Source, rng_states
+from hpc_dl.torch.pipelining.side_effects import ObjectSnapshot
+from hpc_dl.torch.pipelining.tracing import TensorSource, rng_states
 
 log = logging.getLogger("hpc_dl")
 #: Computes a loss from the model's output and the target.
@@ -61,7 +61,7 @@ class LossCheck:
         self._origins: dict[int, tuple[torch.device, bool]] = {}
         """The device and ``requires_grad`` of each copied tensor, by the id of its copy."""
 
-    def plan(self, example: Trace) -> None:
+    def plan(self, example: ForwardTrace) -> None:
         """Choose how many micro-batches to compare, from the trace of the example inputs."""
         results = all_tensors([call.result for call in example.calls])
         # The output may be much larger than any layer's result, if the head is not a layer.
@@ -83,14 +83,16 @@ class LossCheck:
         is_due = str(self._steps[key]).rstrip("0") == "1" and self._count > 1
         self._kept, self._origins = {} if is_due else None, {}
 
-    def recorder(self, number: int, trace: Trace) -> Callable[[Source, torch.Tensor], None] | None:
+    def recorder(
+        self, number: int, trace: ForwardTrace
+    ) -> Callable[[TensorSource, torch.Tensor], None] | None:
         """Return the function that keeps the layers' return values, if the check needs them."""
         if self._kept is None or number >= self._count or not trace.has_scalars:
             return None
         kept = self._kept[number] = {}
         return (lambda source, x: kept.update({source: self._copy(x)})) if self._fits else None
 
-    def record(self, number: int, trace: Trace, output: Any) -> None:
+    def record(self, number: int, trace: ForwardTrace, output: Any) -> None:
         """Keep the model's output for a micro-batch, if the check needs it."""
         if self._kept is not None and number < self._count and not trace.has_scalars:
             self._kept[number] = map_leaves(self._copy, output) if self._fits else None
@@ -102,19 +104,19 @@ class LossCheck:
         self._origins[id(copy)] = x.device, x.requires_grad
         return copy
 
-    def finish(self, trace: Trace, x: Any, target: Any, loss_fn: Loss) -> None:
+    def finish(self, trace: ForwardTrace, x: Any, target: Any, loss_fn: Loss) -> None:
         """Compare the losses if this step is checked, and leave no side effects."""
         kept, self._kept = self._kept, None
         if not kept:
             return
         modules = list(self._forward.model.modules()) if trace.has_scalars else []
-        snapshot, rewind = Snapshot(()), rng_rewinder(self._device)
+        snapshot, rewind = ObjectSnapshot(()), rng_rewinder(self._device)
         try:
             if not self._fits:
                 raise _UncheckedError(
                     f"the outputs of two micro-batches take {self._bytes >> 20} MiB"
                 )
-            snapshot = Snapshot([loss_fn, *modules], children=True, large_bytes=_KEPT_BYTES)
+            snapshot = ObjectSnapshot([loss_fn, *modules], children=True, large_bytes=_KEPT_BYTES)
             with self._forward.hooks.muted():
                 self._compare(trace, kept, x, target, loss_fn, snapshot)
         except Exception as error:  # also if the device runs out of memory
@@ -147,19 +149,19 @@ class LossCheck:
 
     def _compare(
         self,
-        trace: Trace,
+        trace: ForwardTrace,
         kept: dict[int, Any],
         x: Any,
         target: Any,
         loss_fn: Loss,
-        state: Snapshot,
+        state: ObjectSnapshot,
     ) -> None:
         count, before = self._count, _random_state(self._device)
         parts = [map_leaves(self._leaf, kept.pop(i)) for i in range(count)]
         x, target = (first_microbatches(b, count, self._microbatches) for b in (x, target))
         leaves = [leaf for leaf in all_tensors(parts) if leaf.requires_grad]
 
-        def evaluate(trace: Trace, output: Any, x: Any, target: Any) -> torch.Tensor:
+        def evaluate(trace: ForwardTrace, output: Any, x: Any, target: Any) -> torch.Tensor:
             if trace.has_scalars:
                 output = self._forward.run_after_layers(trace, output, Inputs(x))
             loss: torch.Tensor = computed(loss_fn(output, target), "loss_fn").reshape(())
@@ -215,7 +217,7 @@ class LossCheck:
             log.warning("pipeline: %s", message)
 
 
-def _refuse_scalars_of_layers(trace: Trace, used: Sequence[Source]) -> None:
+def _refuse_scalars_of_layers(trace: ForwardTrace, used: Sequence[TensorSource]) -> None:
     """Raise if a layer computes a term of the loss itself, since the check repeats no layer."""
     for source in used:
         if not trace.result(source).ndim and source.call not in trace.losses:

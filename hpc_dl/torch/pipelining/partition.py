@@ -12,8 +12,8 @@ from torch._subclasses.fake_tensor import FakeTensor
 from torch.utils._pytree import tree_leaves, tree_map
 
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.torch.pipelining.forward_pass import ForwardPass, Inputs, LayerCall, Trace
-from hpc_dl.torch.pipelining.tracing import ESCAPED, Source, forked_rng, hidden
+from hpc_dl.torch.pipelining.forward_pass import ForwardPass, ForwardTrace, Inputs, LayerCall
+from hpc_dl.torch.pipelining.tracing import ESCAPED, TensorSource, forked_rng, hidden
 from hpc_dl.world import allgather_object, current
 
 #: Non-tensor arguments of layers that every rank can compute itself.
@@ -77,7 +77,7 @@ def _has_list(module: torch.nn.Module) -> bool:
 class Cuts:
     """The layer calls at which a model can be split."""
 
-    def __init__(self, forward: ForwardPass, trace: Trace, inputs: Inputs, spans: "Spans"):
+    def __init__(self, forward: ForwardPass, trace: ForwardTrace, inputs: Inputs, spans: "Spans"):
         self._forward, self._trace, self._inputs, self._spans = forward, trace, inputs, spans
 
     @cached_property
@@ -105,7 +105,7 @@ class Cuts:
                 )
         for first, last in sorted(self._trace.links):
             if first < cut <= last:
-                reason = self._trace.why_lost(Source(first, ESCAPED))
+                reason = self._trace.why_lost(TensorSource(first, ESCAPED))
                 return f"{calls[last].layer!r} cannot be computed in a later stage: {reason}"
         lost = self._trace.unavailable(cut)
         if lost and all(key in lost for key, found in self._trace.outputs.items() if found):
@@ -139,7 +139,7 @@ Spans = Sequence[tuple[int, int, str]]
 
 
 def find_spans(
-    model: torch.nn.Module, layers: Mapping[str, torch.nn.Module], trace: Trace
+    model: torch.nn.Module, layers: Mapping[str, torch.nn.Module], trace: ForwardTrace
 ) -> Iterator[tuple[int, int, str]]:
     """Yield the parameters that several calls use."""
     names: dict[int, list[str]] = {}
@@ -158,7 +158,7 @@ def find_spans(
 
 def choose_cuts(
     cuts: Cuts,
-    trace: Trace,
+    trace: ForwardTrace,
     split: int | Sequence[str] | Callable[[Sequence[str]], Sequence[str]],
     balance: Callable[[Sequence[int], int], list[int]],
 ) -> list[int]:
@@ -225,7 +225,7 @@ class Cost(NamedTuple):
 
 
 def measure(
-    layers: Mapping[str, torch.nn.Module], trace: Trace, device: torch.device
+    layers: Mapping[str, torch.nn.Module], trace: ForwardTrace, device: torch.device
 ) -> list[Cost]:
     """Return the cost of each call. Collective: each rank measures some of the layers.
 

@@ -33,7 +33,7 @@ from hpc_dl.torch.pipelining.forward_pass import ForwardPass, Inputs
 from hpc_dl.torch.pipelining.layout import StageLayout, batch_size, check_target, divide, tensors_in
 from hpc_dl.torch.pipelining.loss_check import Loss, LossCheck
 from hpc_dl.torch.pipelining.outputs import computed, join
-from hpc_dl.torch.pipelining.stages import RandomStreams, Rank, Stages
+from hpc_dl.torch.pipelining.stages import RandomStreams, RankState, Stages
 from hpc_dl.world import Mesh, allgather_object, broadcast_object, current
 
 #: The number of recent input shapes whose traces, and whose receive buffers, are kept.
@@ -73,7 +73,7 @@ class Pipeline:
         streams = RandomStreams(device, layout.mesh.data_rank)
         means = BatchMeans()
         check = LossCheck(forward, means, device, layout.microbatches)
-        self._rank = Rank(forward, parameters, group, device, streams, means, check)
+        self._rank = RankState(forward, parameters, group, device, streams, means, check)
         self._stages: dict[Any, Stages] = {}
         self._scheduled: list[Stages] = []
         """The stages that have a schedule. Both collections end with the most recently used."""
@@ -285,7 +285,7 @@ class Pipeline:
     def save_pretrained(self, save_directory: str | os.PathLike[str], **kwargs: Any) -> None:
         """Save a Transformers model with the weights of all stages.
 
-        Collective: every rank must call it. Rank 0 gathers the model in host memory and passes the
+        Collective: every rank must call it. RankState 0 gathers the model in host memory and passes the
         arguments to the model's own ``save_pretrained``.
 
         Raises:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from hpc_dl.errors import OptionError
 
 
-class Schedule(NamedTuple):
+class ScheduleSpec(NamedTuple):
     """A schedule of ``torch.distributed.pipelining``."""
 
     name: str
@@ -52,16 +52,16 @@ class Schedule(NamedTuple):
 SCHEDULES = {
     schedule.name: schedule
     for schedule in (
-        Schedule("gpipe", "ScheduleGPipe"),
-        Schedule("1f1b", "Schedule1F1B"),
-        Schedule("interleaved", "ScheduleInterleaved1F1B", None),
-        Schedule("zero-bubble", "ScheduleInterleavedZeroBubble", None),
-        Schedule("zbv", "ScheduleZBVZeroBubble", 2, in_v=True),
+        ScheduleSpec("gpipe", "ScheduleGPipe"),
+        ScheduleSpec("1f1b", "Schedule1F1B"),
+        ScheduleSpec("interleaved", "ScheduleInterleaved1F1B", None),
+        ScheduleSpec("zero-bubble", "ScheduleInterleavedZeroBubble", None),
+        ScheduleSpec("zbv", "ScheduleZBVZeroBubble", 2, in_v=True),
     )
 }
 
 
-def find_schedule(name: str) -> Schedule:
+def find_schedule(name: str) -> ScheduleSpec:
     """Return a schedule by name.
 
     Raises:
@@ -72,7 +72,7 @@ def find_schedule(name: str) -> Schedule:
     return SCHEDULES[name.lower()]
 
 
-def check_stages(schedule: Schedule, stages: int, ranks: int) -> None:
+def check_stages(schedule: ScheduleSpec, stages: int, ranks: int) -> None:
     """Raise ``OptionError`` if a schedule does not support these numbers of stages and ranks."""
     per_rank = schedule.stages_per_rank
     if stages != ranks * (per_rank or max(1, stages // ranks)):

@@ -1,6 +1,6 @@
 """Keep tracing and other dry runs from leaving side effects, and fake tensors from user hooks.
 
-A dry run executes user code on tensors that are not the real ones. `Snapshot` rolls back what that
+A dry run executes user code on tensors that are not the real ones. `ObjectSnapshot` rolls back what that
 code stores in memory, and `ForwardHooks` keeps hooks that only observe the model out of it.
 """
 
@@ -104,7 +104,7 @@ def _contents(holder: Any) -> Any:
     return dict(holder) if isinstance(holder, dict) else list(holder)
 
 
-class Snapshot:
+class ObjectSnapshot:
     """The mutable state that some of the user's functions and objects can reach.
 
     It covers attributes, containers, closures, the globals that a function names, random number
@@ -297,7 +297,7 @@ def restoring(
         A list that afterwards holds the tensor attributes of modules that were undone.
     """
     modules = {id(vars(module)): module for module in model.modules()}
-    snapshot = Snapshot([*modules.values(), *hooks], values=False)
+    snapshot = ObjectSnapshot([*modules.values(), *hooks], values=False)
     undone: list[tuple[torch.nn.Module, str, torch.Tensor]] = []
     try:
         yield undone
@@ -381,7 +381,7 @@ class ForwardHooks:
         """
         suspended = self.of_user()
         if real is None and any(key in self._early for _, key, _ in suspended):
-            self._model_state = set(Snapshot(self._model.modules(), values=False).saved)
+            self._model_state = set(ObjectSnapshot(self._model.modules(), values=False).saved)
         for hooks, key, hook in suspended:
             hooks[key] = partial(self._call, key, hook, real)
         try:
@@ -466,7 +466,7 @@ class ForwardHooks:
 
         # Without the torch function modes, which would trace the probe.
         with torch._C.DisableTorchFunction(), with_stand_ins(module, weight):
-            snapshot = Snapshot([hook, module])
+            snapshot = ObjectSnapshot([hook, module])
             try:
                 stored = self._observe(hook, module, map_leaves(argument, args), snapshot)
             except Exception:
@@ -476,7 +476,7 @@ class ForwardHooks:
         return None if any(leaf() is not None for leaf in leaves) else stored
 
     def _observe(
-        self, hook: Any, module: torch.nn.Module, args: Any, snapshot: Snapshot
+        self, hook: Any, module: torch.nn.Module, args: Any, snapshot: ObjectSnapshot
     ) -> list[_Stored] | None:
         versions = [x._version for x in all_tensors(args)]
         if hook(module, *args) is not None or versions != [x._version for x in all_tensors(args)]:

@@ -12,7 +12,7 @@ from torch.distributed.pipelining import PipelineStage
 from hpc_dl.comm.torch.store import dist
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
 from hpc_dl.torch.pipelining.batch_means import BatchMeans
-from hpc_dl.torch.pipelining.forward_pass import Delivered, ForwardPass, Inputs, Stage, Trace
+from hpc_dl.torch.pipelining.forward_pass import Delivered, ForwardPass, ForwardTrace, Inputs, Stage
 from hpc_dl.torch.pipelining.layout import StageLayout, divide, tensors_in
 from hpc_dl.torch.pipelining.loss_check import Loss, LossCheck
 from hpc_dl.torch.pipelining.outputs import computed
@@ -66,7 +66,7 @@ class RandomStreams:
         )
 
 
-class Rank(NamedTuple):
+class RankState(NamedTuple):
     """The state that the stages of a rank share for all batch shapes."""
 
     forward: ForwardPass
@@ -83,7 +83,7 @@ class Rank(NamedTuple):
 class Stages:
     """This rank's stages, traced for micro-batches of one shape."""
 
-    def __init__(self, rank: Rank, trace: Trace, layout: StageLayout):
+    def __init__(self, rank: RankState, trace: ForwardTrace, layout: StageLayout):
         """Describe the stages for a trace of the model; no rank waits for another."""
         self.forward, self.trace, self.layout = rank.forward, trace, layout
         self._rank, self._group, self._device = rank, rank.group, rank.device

@@ -12,13 +12,13 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 #: Losses whose mean is taken over the labels that are not ignored, weighted by class.
 LABEL_LOSSES = (torch.nn.functional.cross_entropy, torch.nn.functional.nll_loss)
-#: Values of ``Source.leaf`` for tensors that a later stage can neither receive nor recompute.
+#: Values of ``TensorSource.leaf`` for tensors that a later stage can neither receive nor recompute.
 ESCAPED, RANDOM = -1, -2
 _RANDOM_WORDS = ("rand", "bernoulli", "multinomial", "dropout", "gumbel", "normal_", "uniform_")
 _IN_PLACE = ("__setitem__", "__iadd__", "__isub__", "__imul__", "__iand__", "__ior__", "__ixor__")
 
 
-class Source(NamedTuple):
+class TensorSource(NamedTuple):
     """A tensor that originates in a call of a layer."""
 
     call: int
@@ -40,16 +40,16 @@ class DataFlow(TorchFunctionMode):
         self._sources = WeakIdKeyDictionary()
         self._call, self._is_inside, self._arguments = 0, False, set[int]()
 
-    def sources(self, tensors: Iterable[torch.Tensor]) -> frozenset[Source]:
+    def sources(self, tensors: Iterable[torch.Tensor]) -> frozenset[TensorSource]:
         """Return the sources of some tensors."""
         found = (self._sources.get(y, ()) for x in tensors for y in (x, storage_owner(x)))
         return frozenset().union(*found)
 
-    def add(self, x: torch.Tensor, sources: Iterable[Source]) -> None:
+    def add(self, x: torch.Tensor, sources: Iterable[TensorSource]) -> None:
         """Add to the sources of a tensor."""
         self._sources[x] = self._sources.get(x, frozenset()).union(sources)
 
-    def returned(self, x: torch.Tensor, source: Source) -> None:
+    def returned(self, x: torch.Tensor, source: TensorSource) -> None:
         """Make a return value of a layer the only source of a tensor."""
         self._sources[x] = frozenset([source])
 
@@ -81,10 +81,10 @@ class DataFlow(TorchFunctionMode):
             self.links |= {(s.call, self._call) for s in others if s.leaf == ESCAPED}
             if sources or any(isinstance(x, FakeTensor) for x in inputs):
                 for x in outputs:
-                    self.add(x, [Source(self._call, ESCAPED)])
+                    self.add(x, [TensorSource(self._call, ESCAPED)])
         elif sources:
             if is_random(func):
-                sources |= {Source(self._call, RANDOM)}
+                sources |= {TensorSource(self._call, RANDOM)}
             if any(isinstance(x, FakeTensor) for x in inputs):
                 # An operation that read only a shape or a dtype has returned a real tensor.
                 outputs = [x for x in outputs if isinstance(x, FakeTensor)]

@@ -1,6 +1,6 @@
 """Reduce a model's gradients in fusion buckets, on the host or on GPUs, while backward runs.
 
-Buckets are planned in the first step, which reveals the order in which gradients become complete
+GradientBuckets are planned in the first step, which reveals the order in which gradients become complete
 and which of them are sparse; that step is reduced after backward. From then on, complete gradients
 move into their buckets during backward, and full buckets are sent.
 """
@@ -32,7 +32,7 @@ from hpc_dl.core.arrays import (
 from hpc_dl.sync import Reducer, Saved, Traffic, make_reducer
 from hpc_dl.sync.auto.selector import CHOICE_KEY
 from hpc_dl.sync.bucket_compression import BucketCompression, Clock, Snapshot
-from hpc_dl.sync.optimizer_compression import Compression, compressed_names
+from hpc_dl.sync.optimizer_compression import OptimizerCompression, compressed_names
 from hpc_dl.sync.options import GradientOptions, Names, group_names
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
 from hpc_dl.sync.reducer import BUCKET_BYTES, BUCKET_BYTES_NEGOTIATED, DEVICE_BUCKET_BYTES
@@ -41,7 +41,7 @@ from hpc_dl.sync.traffic import sum_traffic
 from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.onebit import SharedMomentum
 from hpc_dl.torch.parameters import NamedParameters, check_devices, from_rank_0
-from hpc_dl.torch.sync.reduction import Gradients, Reduction, UnfusedReduction
+from hpc_dl.torch.sync.reduction import GradientReduction, Gradients, UnfusedReduction
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.calls import CALLS, row_of
 
@@ -94,7 +94,7 @@ def _learning_rates(reference: "weakref.ref[torch.optim.Optimizer]") -> str:
     return str([float(rate) for rate in rates if isinstance(rate, int | float)])
 
 
-class Buckets:
+class GradientBuckets:
     """The reducers of the dense gradients, and each gradient's slot in them."""
 
     def __init__(
@@ -102,7 +102,7 @@ class Buckets:
         named: NamedParameters,
         group: Group,
         options: BucketOptions,
-        compression: Compression,
+        compression: OptimizerCompression,
         call: CallSignature,
         capacity: int,
     ):
@@ -352,7 +352,7 @@ def device_buffer(device: torch.device, bucket: Bucket) -> torch.Tensor:
     return buffer.new_zeros(bucket.size, device=device)
 
 
-class BucketReduction(Reduction):
+class BucketReduction(GradientReduction):
     """Reduces the gradients of one optimizer in fusion buckets."""
 
     def __init__(self, named: NamedParameters, group: Group, options: BucketOptions):
@@ -366,7 +366,7 @@ class BucketReduction(Reduction):
         """
         self._named, self._group, self._options = list(named), group, options
         self._names = {p: name for name, p in named}
-        compression = self._compression = Compression(group, options.policy)
+        compression = self._compression = OptimizerCompression(group, options.policy)
         self._end = StepEnd(group, compression)
         self._timed_device = named[0][1].device if named else None
         self._unfused = UnfusedReduction(
@@ -406,7 +406,7 @@ class BucketReduction(Reduction):
         self._check_parameters()
 
     def combine(self, gradients: Gradients) -> dict[torch.Tensor, torch.Tensor]:
-        """Reduce gradients outside the buckets; see ``Reduction.combine``."""
+        """Reduce gradients outside the buckets; see ``GradientReduction.combine``."""
         return self._unfused.combine(gradients)
 
     def any_rank(self, flags: Iterable[bool]) -> list[bool]:
@@ -696,7 +696,7 @@ class BucketReduction(Reduction):
         """Create the buckets for the dense gradients, in the given order."""
         by_name = dict(self._named)
         self._layouts += 1
-        buckets = Buckets(
+        buckets = GradientBuckets(
             [(name, by_name[name]) for name in dense],
             self._group,
             self._options,
@@ -725,7 +725,7 @@ class BucketReduction(Reduction):
         return self._compression.snapshot()
 
     def load_compression_state(self, saved: Saved) -> None:
-        """Load the compression state; see ``Compression.reject_state`` for invalid ones."""
+        """Load the compression state; see ``OptimizerCompression.reject_state`` for invalid ones."""
         known = {name for name, _ in self._named}
         other = next((name for name in saved if name not in known and name != CHOICE_KEY), None)
         if other is not None:

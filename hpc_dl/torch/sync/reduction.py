@@ -1,4 +1,4 @@
-"""The ``Reduction`` protocol, and the unfused reduction of single dense or sparse gradients."""
+"""The ``GradientReduction`` protocol, and the unfused reduction of single dense or sparse gradients."""
 
 import math
 from abc import abstractmethod
@@ -26,7 +26,7 @@ from hpc_dl.world import CallSignature, Group
 Gradients = Mapping[torch.Tensor, torch.Tensor | None]
 
 
-class Reduction(Protocol):
+class GradientReduction(Protocol):
     """The interface through which a ``GradientSynchronizer`` reduces an optimizer's gradients.
 
     Implementations subclass it to inherit the defaults, which reduce nothing during backward.
@@ -99,7 +99,7 @@ class Reduction(Protocol):
         """Return the steps, bytes sent and seconds waited so far."""
 
 
-class UnfusedReduction(Reduction):
+class UnfusedReduction(GradientReduction):
     """Compresses, all-reduces and decompresses the gradients of one optimizer one at a time.
 
     It serves Horovod-style compressors, whose output need not have the gradient's dtype or shape
@@ -163,7 +163,7 @@ class UnfusedReduction(Reduction):
     # --- one gradient -----------------------------------------------------------------
 
     def combine(self, gradients: Gradients) -> dict[torch.Tensor, torch.Tensor]:
-        """Reduce gradients one at a time; see ``Reduction.combine``."""
+        """Reduce gradients one at a time; see ``GradientReduction.combine``."""
         given = [(p, self._converted(grad)) for p, grad in gradients.items()]
         present = [grad is not None for _, grad in given]
         sparse = [grad is not None and grad.is_sparse for _, grad in given]

@@ -42,7 +42,7 @@ from hpc_dl.torch.parameters import NamedParameters, count_microbatches
 from hpc_dl.torch.sync.adasum import AdasumReduction
 from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction
 from hpc_dl.torch.sync.device_clock import DeviceClock
-from hpc_dl.torch.sync.reduction import Reduction, UnfusedReduction
+from hpc_dl.torch.sync.reduction import GradientReduction, UnfusedReduction
 from hpc_dl.torch.sync.sample_weights import SampleWeights
 from hpc_dl.torch.zero.gradient import OpenGradients, ShardedGradient
 from hpc_dl.torch.zero.parameters import ShardedParameters
@@ -155,7 +155,7 @@ class GradientSynchronizer:
         """Whether the ranks have loaded different optimizer states."""
         self._adasum: AdasumReduction | None = None
         """Combines the ranks' updates, in which case gradients are not reduced."""
-        self._reduction: Reduction | None = None
+        self._reduction: GradientReduction | None = None
         """The reduction: bucketed, sharded, or unfused for a Horovod-style compressor."""
         device = named[0][1].device if named else torch.device("cpu")
         self._device = None if device.type == "cpu" else device
@@ -246,7 +246,7 @@ class GradientSynchronizer:
         self._hook_parameters()
 
     @property
-    def reduction(self) -> Reduction | None:
+    def reduction(self) -> GradientReduction | None:
         """The reduction of the gradients, or None if there is nothing to reduce.
 
         A copied optimizer starts on first use, which must happen on all ranks.
@@ -450,7 +450,7 @@ class GradientSynchronizer:
         self._late[p] = self._late[p] + new if p in self._late else new
         p.grad = None if reduced is None else reduced.clone()
 
-    def _reduce_late(self, reduction: Reduction) -> None:
+    def _reduce_late(self, reduction: GradientReduction) -> None:
         """Reduce the late gradients of all ranks. Collective: every rank must call it."""
         try:
             self._reduces_late = reduction.any_rank([bool(self._late)])[0]

@@ -43,7 +43,7 @@ _RANDOM_DATA = (
 
 
 @dataclass
-class Position:
+class DataPosition:
     """A rank's position in its training data."""
 
     epoch: int = 0
@@ -73,8 +73,8 @@ class Resumption:
         self._length = len(self._loader) if has_length(self._loader) else None
         accumulation = self._args.gradient_accumulation_steps
         batching = [self._args.world_size, self._args.train_batch_size, accumulation]
-        self._position = Position(batching=batching)
-        self._saved: Position | None = None
+        self._position = DataPosition(batching=batching)
+        self._saved: DataPosition | None = None
         """The loaded position, until the first epoch starts from it."""
         self._first_step, self._has_begun = self._state.global_step, False
         self._rng_after_step: Any = None
@@ -242,7 +242,7 @@ class Resumption:
         """Prepare to continue at the saved position; return why that may not be exact."""
         position, file = self._position, self._file(checkpoint)
         try:
-            saved = Position(**json.loads(file.read_text()))
+            saved = DataPosition(**json.loads(file.read_text()))
         except (OSError, ValueError, TypeError):
             saved = None
         # Ranks that skipped different numbers of batches would deadlock.
@@ -269,7 +269,7 @@ class Resumption:
         self._saved = saved
         return saved.inexact + self._loader_causes(saved)
 
-    def _loader_causes(self, saved: Position) -> list[str]:
+    def _loader_causes(self, saved: DataPosition) -> list[str]:
         causes = [
             f"if the sampler {name} keeps state between epochs, that is lost; give it set_epoch() "
             "or state_dict()"

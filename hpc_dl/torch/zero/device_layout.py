@@ -64,7 +64,7 @@ def divide_evenly(
     return found
 
 
-class Block(NamedTuple):
+class ShardBlock(NamedTuple):
     """Equally sized shards of one parameter on consecutive ranks."""
 
     parameter: torch.Tensor
@@ -99,7 +99,7 @@ class Block(NamedTuple):
         start = flat.storage_offset() + self.ranks.start * chunk + self.offset
         return flat.as_strided(shape, strides, start)
 
-    def only(self, rank: int) -> "Block":
+    def only(self, rank: int) -> "ShardBlock":
         """Return the shard of one of these ranks."""
         first = self.first + (rank - self.ranks.start) * self.rows
         return self._replace(ranks=range(rank, rank + 1), first=first)
@@ -120,7 +120,7 @@ class ChunkLayout:
         """
         align, ends = max(1, _OFFSET_ALIGNMENT // dtype.itemsize), [0] * ranks
         unplaced = [block for p, shards in rows.items() for block in _blocks(p, shards)]
-        self.blocks: list[Block] = []
+        self.blocks: list[ShardBlock] = []
         for block in sorted(unplaced, key=lambda block: -len(block.ranks)):
             span = slice(block.ranks.start, block.ranks.stop)
             offset, size = max(ends[span]), block.rows * block.width
@@ -137,21 +137,21 @@ class ChunkLayout:
         does, or there are many more ranks than rows.
         """
 
-    def blocks_of(self, rank: int) -> list[Block]:
+    def blocks_of(self, rank: int) -> list[ShardBlock]:
         """Return the shards of one rank."""
         return [block.only(rank) for block in self.blocks if rank in block.ranks]
 
 
-def _blocks(p: torch.Tensor, shards: Sequence[RowShard]) -> Iterator[Block]:
+def _blocks(p: torch.Tensor, shards: Sequence[RowShard]) -> Iterator[ShardBlock]:
     """Merge the shards of a parameter into as few blocks as possible."""
-    block: Block | None = None
+    block: ShardBlock | None = None
     for rank, first, stop in shards:
         if block is not None and (rank, stop - first) == (block.ranks.stop, block.rows):
             block = block._replace(ranks=range(block.ranks.start, rank + 1))
             continue
         if block is not None:
             yield block
-        block = Block(p, range(rank, rank + 1), first, stop - first)
+        block = ShardBlock(p, range(rank, rank + 1), first, stop - first)
     if block is not None:
         yield block
 

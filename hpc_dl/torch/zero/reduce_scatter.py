@@ -24,7 +24,7 @@ from hpc_dl.sync.reducer import BUCKET_BYTES, DEVICE_BUCKET_BYTES
 from hpc_dl.sync.zero.partition import BUFFER_ALIGNMENT, RowShard
 from hpc_dl.sync.zero.reduce_scatter import BufferRing, ScatterBucket
 from hpc_dl.torch.sync.buckets import as_tensor
-from hpc_dl.torch.zero.device_layout import Block, ChunkLayout, copy_all
+from hpc_dl.torch.zero.device_layout import ChunkLayout, ShardBlock, copy_all
 from hpc_dl.torch.zero.parameters import ShardedParameters, take_rows
 
 #: The number of buffers in the ring: one is filled while another is reduced, and a slower rank may
@@ -36,7 +36,7 @@ FULL_BYTES = 4 << 20
 CHUNK_BYTES = 1 << 19
 
 
-class Bucket(NamedTuple):
+class ScheduledBucket(NamedTuple):
     """The information about a bucket that ``ShardedReduction`` needs to schedule it."""
 
     parameters: tuple[torch.Tensor, ...]
@@ -57,7 +57,7 @@ class BucketExchange(Protocol):
     def buffer_bytes(self) -> int:
         """The size of the staging buffers."""
 
-    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:
+    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[ScheduledBucket]:
         """Lay out the buckets, which the other methods identify by their index.
 
         Args:
@@ -101,7 +101,7 @@ class _Buffers(NamedTuple):
     flat: torch.Tensor
     views: list[torch.Tensor]
     """The view of each block of the layout in ``flat``."""
-    own: list[Block]
+    own: list[ShardBlock]
     """This rank's shards, with their offsets in the result of the collective."""
     results: list[torch.Tensor]
     """The gradients of these shards, which the optimizer reads."""
@@ -137,7 +137,7 @@ class DeviceExchange:
         self._buffers: list[_Buffers] = []
         self.buffer_bytes = 0
 
-    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:
+    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[ScheduledBucket]:
         """Lay out the buckets; see ``BucketExchange``."""
         self._buffers = []  # Free the old slots before allocating new ones.
         self._buckets = [self._lay_out(members, sent[members[0]]) for members in _fill(sent)]
@@ -149,7 +149,7 @@ class DeviceExchange:
         slots = [torch.zeros(nbytes, dtype=torch.uint8, device=device) for nbytes in sizes]
         self._buffers = [self._place(b, slots[n % SLOTS]) for n, b in enumerate(self._buckets)]
         self.buffer_bytes = sum(sizes)
-        return [Bucket(b.parameters, b.parameters, b.nbytes) for b in self._buckets]
+        return [ScheduledBucket(b.parameters, b.parameters, b.nbytes) for b in self._buckets]
 
     def _lay_out(self, parameters: Sequence[torch.Tensor], dtype: torch.dtype) -> DeviceBucket:
         layout = ChunkLayout({p: self._sharded.rows[p] for p in parameters}, self._comm.size, dtype)
@@ -226,13 +226,13 @@ def _fill(sent: Mapping[torch.Tensor, torch.dtype]) -> Iterator[list[torch.Tenso
     yield from (members for members, _ in filling.values())
 
 
-def _narrow(whole: Block, rows: slice) -> Block:
+def _narrow(whole: ShardBlock, rows: slice) -> ShardBlock:
     """Return some rows of a block that holds a full parameter."""
     offset = whole.offset + rows.start * whole.width
     return whole._replace(first=rows.start, rows=rows.stop - rows.start, offset=offset)
 
 
-class Chunk(NamedTuple):
+class GradientChunk(NamedTuple):
     """Some rows of a gradient, and their sum in the shared memory of the rank that owns them."""
 
     parameter: torch.Tensor
@@ -274,11 +274,11 @@ class InPlaceExchange:
         self._comm = sharded.group.comm
         self._shards = cast(HostShards, next(iter(sharded.weights.shards.values())))
         self._totals = sharded.shared_gradients  # Later exchanges reuse them.
-        self._chunks: list[list[Chunk]] = []
+        self._chunks: list[list[GradientChunk]] = []
         """The chunks of each bucket."""
         self._gradients: Mapping[torch.Tensor, torch.Tensor] = {}
 
-    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:
+    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[ScheduledBucket]:
         """Lay out buckets without splitting parameters; see ``BucketExchange``."""
         rows = self._sharded.rows
         self._allocate([(p, s) for p in sent for s in rows[p] if (p, s.rank) not in self._totals])
@@ -286,7 +286,9 @@ class InPlaceExchange:
         for parameters in map(tuple, filled(sent, lambda p: p.nbytes, FULL_BYTES)):
             shards = sorted(((p, s) for p in parameters for s in rows[p]), key=lambda x: x[1].rank)
             self._chunks.append([chunk for p, shard in shards for chunk in self._cut(p, shard)])
-            buckets.append(Bucket(parameters, parameters, sum(p.nbytes for p in parameters)))
+            buckets.append(
+                ScheduledBucket(parameters, parameters, sum(p.nbytes for p in parameters))
+            )
         return buckets
 
     def _allocate(self, shards: Sequence[tuple[torch.Tensor, RowShard]]) -> None:
@@ -306,12 +308,14 @@ class InPlaceExchange:
             if rank == self._comm.rank:
                 self._sharded.move_gradient(p, total)
 
-    def _cut(self, p: torch.Tensor, shard: RowShard) -> Iterator[Chunk]:
+    def _cut(self, p: torch.Tensor, shard: RowShard) -> Iterator[GradientChunk]:
         first, stop, total = shard.first, shard.stop, self._totals[p, shard.rank]
         step = max(1, CHUNK_BYTES * (stop - first) // total.nbytes)
         for begin in range(first, stop, step):
             end = min(begin + step, stop)
-            yield Chunk(p, slice(begin, end), take_rows(total, slice(begin - first, end - first)))
+            yield GradientChunk(
+                p, slice(begin, end), take_rows(total, slice(begin - first, end - first))
+            )
 
     def load(self, number: int, gradients: Mapping[torch.Tensor, torch.Tensor]) -> None:
         """Keep gradients until they are added; see ``BucketExchange``."""
@@ -326,7 +330,7 @@ class InPlaceExchange:
     @torch.no_grad()
     def _add(
         self,
-        chunks: Sequence[Chunk],
+        chunks: Sequence[GradientChunk],
         gradients: Mapping[torch.Tensor, torch.Tensor],
         added: Collection[torch.Tensor],
     ) -> None:
@@ -384,7 +388,7 @@ class BufferedExchange:
         """The size of the staging buffers."""
         return sum(ring.nbytes for ring in self._rings.values())
 
-    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[Bucket]:
+    def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[ScheduledBucket]:
         """Lay out buckets; see ``BucketExchange``."""
         planned: list[tuple[ScatterBucket[torch.Tensor], torch.device, torch.dtype]] = []
         for parameters, count in _runs(sent):
@@ -409,7 +413,7 @@ class BufferedExchange:
         for number, (layout, _, dtype) in enumerate(planned):
             members = tuple(dict.fromkeys(part.key for part in layout.slices))
             ending = tuple(p for p in members if last[p] == number)
-            buckets.append(Bucket(members, ending, layout.size * dtype.itemsize))
+            buckets.append(ScheduledBucket(members, ending, layout.size * dtype.itemsize))
         return buckets
 
     def _place(

@@ -28,17 +28,17 @@ from hpc_dl.sync.reducer import OVERLAP_BYTES
 from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import NamedParameters, describe, from_rank_0
 from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction, described
-from hpc_dl.torch.sync.reduction import Gradients, Reduction, UnfusedReduction
+from hpc_dl.torch.sync.reduction import GradientReduction, Gradients, UnfusedReduction
 from hpc_dl.torch.zero.agreement import step_call
 from hpc_dl.torch.zero.gradient import ShardedGradient, VisibleGradients
 from hpc_dl.torch.zero.parameters import ShardedParameters
 from hpc_dl.torch.zero.reduce_scatter import (
     SLOTS,
-    Bucket,
     BucketExchange,
     BufferedExchange,
     DeviceExchange,
     InPlaceExchange,
+    ScheduledBucket,
     can_add_in_place,
     can_scatter_on_device,
 )
@@ -48,7 +48,7 @@ from hpc_dl.world.group import JoinedStep
 
 def sharded_reduction(
     named: NamedParameters, group: Group, options: BucketOptions, sharded: ShardedParameters
-) -> Reduction:
+) -> GradientReduction:
     """Return the reduction that suits the options. Collective: every rank must call it."""
     policy = options.policy
     formats = [policy.wire_format(*described(name, p)) for name, p in named]
@@ -65,7 +65,7 @@ def sharded_reduction(
     return FullBucketReduction(named, group, options, sharded)
 
 
-class ShardedReduction(Reduction):
+class ShardedReduction(GradientReduction):
     """Reduce-scatters the gradients of one optimizer, so that each rank keeps only its shards.
 
     Gradients are freed bucket by bucket, so no rank ever holds all of them.
@@ -87,7 +87,7 @@ class ShardedReduction(Reduction):
         self._options, self._sharded, self._agreement = options, sharded, sharded.agreement
         self._order = [p for _, p in reversed(named) if p.numel()]
         """The expected order in which backward completes the gradients."""
-        self._buckets: Sequence[Bucket] = ()
+        self._buckets: Sequence[ScheduledBucket] = ()
         self._numbers: dict[torch.Tensor, list[int]] = {}
         """The buckets of each parameter that requires a gradient."""
         after = options.predivide / (group.comm.size if options.op is Op.AVERAGE else 1)
@@ -118,7 +118,7 @@ class ShardedReduction(Reduction):
         """The parameters for which this rank has sent a gradient."""
 
     def combine(self, gradients: Gradients) -> dict[torch.Tensor, torch.Tensor]:
-        """Reduce gradients outside the buckets; see ``Reduction.combine``."""
+        """Reduce gradients outside the buckets; see ``GradientReduction.combine``."""
         return self._unfused.combine(gradients)
 
     def any_rank(self, flags: Iterable[bool]) -> list[bool]:
@@ -237,7 +237,7 @@ class ShardedReduction(Reduction):
             return comm.submit(call)
         return run_now(partial(comm.run, call))
 
-    def _take(self, bucket: Bucket) -> dict[torch.Tensor, torch.Tensor]:
+    def _take(self, bucket: ScheduledBucket) -> dict[torch.Tensor, torch.Tensor]:
         """Return the gradients of a bucket, and clear ``p.grad`` where no later bucket needs it."""
         gradients = {}
         for p in bucket.parameters:

@@ -32,7 +32,7 @@ from hpc_dl.checkpoint.node_local import restore
 from hpc_dl.checkpoint.node_local.redundancy import (
     FileAvailability,
     NodeLayout,
-    Scheme,
+    RedundancyScheme,
     divide_into_sets,
     rebuild_files,
     write_parity,
@@ -243,7 +243,7 @@ def _lose(root: Path, comm: Communicator, sizes: list[int], lost: int, gone: Seq
     own = FileRecord(f"own-{comm.rank}", *write_durably(folder / f"own-{comm.rank}", [content]))
     files = [FileRecord(*record) for record in ranks.run_on_all_ranks("", lambda: own)]
     layout = NodeLayout(
-        [[rank] for rank in range(size)], divide_into_sets(size, Scheme(size, lost)), lost
+        [[rank] for rank in range(size)], divide_into_sets(size, RedundancyScheme(size, lost)), lost
     )
     parity = write_parity(folder, files, layout, range(size), ranks)
     layout = layout._replace(

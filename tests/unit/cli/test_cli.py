@@ -16,7 +16,7 @@ from hpc_dl import __version__
 from hpc_dl.cli import doctor, main
 from hpc_dl.cli import horovod as horovod_command
 from hpc_dl.cli import options as quantities
-from hpc_dl.cli.horovod_build.installed import FrameworkState, Status
+from hpc_dl.cli.horovod_build.installed import FrameworkState, InstallStatus
 from hpc_dl.errors import BuildError
 from hpc_dl.launch.job_result import JobObservations, determine_result
 from hpc_dl.launch.protocol import ExitReport
@@ -109,7 +109,7 @@ def test_status_is_a_failure_when_horovod_does_not_fit(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     broken = FrameworkState("2.13.0", "2.1.0", problem="Horovod was compiled for torch 2.1.0")
-    state = Status("0.28.1", {"torch": broken}, (), tmp_path)
+    state = InstallStatus("0.28.1", {"torch": broken}, (), tmp_path)
     monkeypatch.setattr(horovod_command.installed, "find_status", lambda *_: state)
     done = CliRunner().invoke(main, ["horovod", "status", "--json"])
     assert done.exit_code == 1

@@ -9,7 +9,7 @@ import pytest
 from hpc_dl.cli import doctor
 from hpc_dl.cli.doctor import Finding, run_checks
 from hpc_dl.cli.horovod_build import installed, toolchain
-from hpc_dl.cli.horovod_build.installed import FrameworkState, Status
+from hpc_dl.cli.horovod_build.installed import FrameworkState, InstallStatus
 from hpc_dl.cli.horovod_build.toolchain import Framework
 from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
 from hpc_dl.errors import MissingComponentError
@@ -27,7 +27,7 @@ def _healthy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(toolchain, "find_tensorflow", lambda: None)
     monkeypatch.setattr(toolchain, "module_version", lambda _: "1.0")
     monkeypatch.setattr(doctor, "find_mpirun", lambda: MPIRUN)
-    monkeypatch.setattr(installed, "find_status", lambda *_, **__: Status(None))
+    monkeypatch.setattr(installed, "find_status", lambda *_, **__: InstallStatus(None))
     monkeypatch.setattr(doctor, "check_allreduce", lambda *named: Finding(str(named), "sums"))
     set_outputs(monkeypatch, {"mpi4py": LIBRARY})
 
@@ -147,7 +147,7 @@ def test_horovod_is_checked_only_with_the_framework_it_was_compiled_for(
 ) -> None:
     problem = "" if built == TORCH.version else "Horovod was compiled for torch 2.1.0"
     frameworks = {"torch": FrameworkState(TORCH.version, built, problem=problem)}
-    state = Status("0.28.1", frameworks)
+    state = InstallStatus("0.28.1", frameworks)
     monkeypatch.setattr(installed, "find_status", lambda *_, **__: state)
     found = broken()
     assert [finding.value for finding in found.values()] == ([problem] if problem else [])

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from hpc_dl.cli import main
 from hpc_dl.cli.report import redact_command
 from hpc_dl.observe.reporter import Reporter
-from hpc_dl.observe.svg_charts import Line, draw_charts, line_chart
+from hpc_dl.observe.svg_charts import ChartSeries, draw_charts, line_chart
 
 ODD = "<script>alert(1)</script> & \"' \ud800"
 
@@ -119,7 +119,7 @@ def test_many_ranks_that_are_running(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("values", [[0.0], [5.0, 5.0], [1e-9, 3e-9], [-2e12, 7e15], [0.3] * 5000])
 def test_any_numbers_give_a_small_chart(values: list[float]) -> None:
-    drawn = line_chart([Line("x", [(float(n), v) for n, v in enumerate(values)])], "step")
+    drawn = line_chart([ChartSeries("x", [(float(n), v) for n, v in enumerate(values)])], "step")
     assert 'class="line' in drawn
     assert "nan" not in drawn
     assert len(drawn) < 12_000

@@ -13,8 +13,8 @@ import torch.distributed as dist
 from hpc_dl.comm import Op
 from hpc_dl.comm.torch import communicator as torch_distributed
 from hpc_dl.comm.torch import fault_tolerant as torch_elastic
-from hpc_dl.comm.torch.communicator import SMALL_BYTES, Ranks, TorchCommunicator
-from hpc_dl.comm.torch.store import Job, meeting_address
+from hpc_dl.comm.torch.communicator import SMALL_BYTES, JobRanks, TorchCommunicator
+from hpc_dl.comm.torch.store import JobIdentity, meeting_address
 from hpc_dl.core.launcher_env import find_place
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.testing.conformance import CommunicatorConformance, PointToPointConformance
@@ -28,7 +28,9 @@ def ranks_of(size: int, backend: str = "auto") -> Iterator[OnRanks]:
     store = dist.HashStore()
 
     def connect(rank: int) -> TorchCommunicator:
-        return TorchCommunicator(Ranks(Job(store, rank, size), backend), range(size), "world")
+        return TorchCommunicator(
+            JobRanks(JobIdentity(store, rank, size), backend), range(size), "world"
+        )
 
     with ThreadPoolExecutor(size) as threads:
         comms = list(threads.map(connect, range(size)))

@@ -11,8 +11,8 @@ import numpy as np
 from PIL import Image
 
 from hpc_dl.data.packed.index import ShardFile
-from hpc_dl.data.packed.manifest import Manifest, read_manifest
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packed.manifest import DatasetManifest, read_manifest
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.pack import pack
 
 
@@ -58,8 +58,8 @@ def json_lines(path: Path, rows: Iterable[Mapping[str, Any]]) -> Path:
     return write(path, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows))
 
 
-def packed(source: Path, out: Path, **options: Any) -> Manifest:
-    manifest = pack(source, out, Options(**options))
+def packed(source: Path, out: Path, **options: Any) -> DatasetManifest:
+    manifest = pack(source, out, PackOptions(**options))
     assert manifest == read_manifest(out)
     return manifest
 

@@ -15,7 +15,7 @@ import pytest
 import zarr
 
 from hpc_dl.data import PackedDataset
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.pack import pack
 from hpc_dl.data.packing.readers import arrays
 from hpc_dl.data.packing.workers import Workers
@@ -301,7 +301,7 @@ def test_memory_is_bounded(format: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(arrays, "_BLOCK", 1 << 16)
     source = FORMATS[format][0](tmp_path / "a", {"x": np.zeros((512, 1 << 14), "u1")})
     path = str(source / "x.npy" if format == "npy" else source)
-    table = arrays.read_arrays([path], Options("hdf5" if format == "hdf5" else "numpy"))
+    table = arrays.read_arrays([path], PackOptions("hdf5" if format == "hdf5" else "numpy"))
     tracemalloc.start()
     try:
         count = sum(1 for chunk in table.chunks for _ in chunk.read(["x"]))
@@ -317,7 +317,9 @@ def test_memory_is_bounded(format: str, tmp_path: Path, monkeypatch) -> None:
 def test_workers_write_the_same_files(format: str, tmp_path: Path) -> None:
     source = FORMATS[format][0](tmp_path / "a", {"x": np.tile(X, (5, 9, 9)), "y": np.tile(Y, 5)})
     for count in (1, 2):
-        pack(source, tmp_path / str(count), Options(shard_size=8000), Workers(count, always=True))
+        pack(
+            source, tmp_path / str(count), PackOptions(shard_size=8000), Workers(count, always=True)
+        )
     assert files(tmp_path / "1") == files(tmp_path / "2")
 
 

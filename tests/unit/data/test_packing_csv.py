@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from hpc_dl.data import PackedDataset
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.readers.csv_tables import read_csv
 from hpc_dl.data.packing.source import Skipped
 from hpc_dl.errors import DataError, OptionError
@@ -19,7 +19,7 @@ from unit.data.packing_sources import json_lines, packed, write
 
 
 def rows_of(path: Path, **options: Any) -> list[Any]:
-    table = read_csv([str(path)], Options(**options))
+    table = read_csv([str(path)], PackOptions(**options))
     rows = [row.values for chunk in table.chunks for row in chunk.read(list(table.found))]
     return [row.reason.partition(", ")[2] if isinstance(row, Skipped) else row for row in rows]
 

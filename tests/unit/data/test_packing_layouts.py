@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpc_dl.data.packed.manifest import UNFINISHED, Manifest
+from hpc_dl.data.packed.manifest import UNFINISHED, DatasetManifest
 from hpc_dl.data.packing import formats
 from hpc_dl.errors import DataError, OptionError
 from unit.data.packing_sources import (
@@ -34,7 +34,7 @@ def out(tmp_path: Path) -> Path:
     return tmp_path / "out"
 
 
-def counts(manifest: Manifest) -> dict[str, int]:
+def counts(manifest: DatasetManifest) -> dict[str, int]:
     return {split: manifest.samples(split) for split in manifest.splits}
 
 

@@ -22,7 +22,7 @@ from hpc_dl.data.packed.manifest import MANIFEST, UNFINISHED, read_manifest
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing import destination
 from hpc_dl.data.packing import pack as estimate
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.pack import pack
 from hpc_dl.data.packing.source import Item, Source, SourcePart
 from hpc_dl.data.packing.workers import Workers
@@ -178,7 +178,12 @@ def test_a_slow_first_sample_does_not_spoil_the_estimate(monkeypatch) -> None:
 def test_workers_write_the_same_bytes(tmp_path: Path, out: Path) -> None:
     source, reports = class_folders(tmp_path / "source", 6), []
     packed(source, tmp_path / "alone", shard_size=SIZE)
-    pack(source, out, Options(shard_size=SIZE), Workers(2, True, lambda *a: reports.append(a[1:])))
+    pack(
+        source,
+        out,
+        PackOptions(shard_size=SIZE),
+        Workers(2, True, lambda *a: reports.append(a[1:])),
+    )
     assert files(out) == files(tmp_path / "alone")
     assert reports == sorted(reports)
     assert reports[-1][0] == reports[-1][1] > 0
@@ -192,7 +197,7 @@ def test_a_lost_worker_is_reported(tmp_path: Path, out: Path) -> None:
 
     others, source = set(multiprocessing.active_children()), class_folders(tmp_path / "source", 20)
     with pytest.raises(DataError, match="a worker exited with code -9"):
-        pack(source, out, Options(shard_size=SIZE), Workers(2, True, kill))
+        pack(source, out, PackOptions(shard_size=SIZE), Workers(2, True, kill))
     assert packed(source, out, shard_size=SIZE).samples() == 40
 
 

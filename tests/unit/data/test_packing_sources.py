@@ -14,10 +14,10 @@ import pytest
 from click.testing import CliRunner
 
 from hpc_dl.cli import main
-from hpc_dl.data.packed.manifest import Manifest, read_manifest
+from hpc_dl.data.packed.manifest import DatasetManifest, read_manifest
 from hpc_dl.data.packing import pack as packing
 from hpc_dl.data.packing import streams
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.errors import DataError
 from unit.data.packing_sources import (
@@ -55,7 +55,7 @@ def tree(root: Path, names: str, **tables: str) -> Path:
     return root
 
 
-def counts(manifest: Manifest) -> dict[str, int]:
+def counts(manifest: DatasetManifest) -> dict[str, int]:
     return {split: manifest.samples(split) for split in manifest.splits}
 
 
@@ -142,7 +142,7 @@ def test_parts_are_sized_by_the_files_that_a_table_refers_to(source: Path, out: 
     rows = [{"file_name": f"{n}.png"} for n in range(4)]
     json_lines(tree(source, "0.png 1.png 2.png 3.png") / "metadata.jsonl", rows)
     plans = []
-    options = Options(shard_size=4 * len(PNG))
+    options = PackOptions(shard_size=4 * len(PNG))
     packing.pack(source, out, options, Workers(8, True), announce=plans.append, dry_run=True)
     assert plans[0].workers == 4
     assert plans[0].source_bytes >= 4 * len(PNG)
@@ -212,7 +212,7 @@ def test_extraction_stays_in_the_destination(source: Path, out: Path) -> None:
 
 def test_an_archive_is_extracted_once(source: Path, out: Path, monkeypatch) -> None:
     members = [(f"{name}/{n}.png", picture(n)) for name in "ab" for n in range(4)]
-    path, options = tar(source / "a.tar", members), Options(shard_size=8000)
+    path, options = tar(source / "a.tar", members), PackOptions(shard_size=8000)
     assert packing.pack(path, out / "dry", options, dry_run=True) is None
     expected = packed(path, out / "undisturbed", shard_size=8000)
 
@@ -310,5 +310,5 @@ def test_names_do_not_depend_on_the_locale(source: Path, out: Path) -> None:
 
 
 def test_new_options_do_not_change_released_fingerprints() -> None:
-    assert repr(Options()).endswith("shard_size=100000000, seed=0, shuffle=True)")
-    assert repr(Options(header=2)).endswith("shuffle=True, header=2)")
+    assert repr(PackOptions()).endswith("shard_size=100000000, seed=0, shuffle=True)")
+    assert repr(PackOptions(header=2)).endswith("shuffle=True, header=2)")

@@ -12,9 +12,9 @@ def test_equal_ranks_exchange_them_seldom(
     other: float, least: int, most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In 1000 steps of 50 ms or more; those of unequal ranks follow each change closely."""
-    rows: list[speed.Row] = []
+    rows: list[speed.SpeedRow] = []
 
-    def exchange(row: speed.Row) -> list[speed.Row]:
+    def exchange(row: speed.SpeedRow) -> list[speed.SpeedRow]:
         rows.append(row)
         return [row._replace(speed=1000.0), row._replace(speed=other)]
 

@@ -21,13 +21,13 @@ from hpc_dl.data import PackedDataset
 from hpc_dl.launch.slurm import stage as slurm_stage
 from hpc_dl.launch.staging import broadcast
 from hpc_dl.launch.staging import nodes as nodes_module
-from hpc_dl.launch.staging.agent import Agent
-from hpc_dl.launch.staging.broadcast import PIECE_BYTES, Broadcast, Peer, Trees, cut
+from hpc_dl.launch.staging.agent import StagingAgent
+from hpc_dl.launch.staging.broadcast import PIECE_BYTES, BroadcastPeer, FileBroadcast, Trees, cut
 from hpc_dl.launch.staging.connection import SECRET, Connection, Listener, connect
 from hpc_dl.launch.staging.coordinator import Coordinator
 from hpc_dl.launch.staging.disk import Disk, file_system
-from hpc_dl.launch.staging.listing import File, Listing, list_data
-from hpc_dl.launch.staging.nodes import Nodes, write_agent
+from hpc_dl.launch.staging.listing import File, StagingListing, list_data
+from hpc_dl.launch.staging.nodes import AgentConnections, write_agent
 from hpc_dl.launch.staging.wrapper import Copies
 
 TIMEOUT = 120
@@ -56,7 +56,7 @@ class Job(NamedTuple):
 
 @contextmanager
 def started(here: Path, keep: bool = True, names: list[str] = NAMES) -> Iterator[Job]:
-    nodes, lines = Nodes(names, "127.0.0.1"), list[str]()
+    nodes, lines = AgentConnections(names, "127.0.0.1"), list[str]()
     write_agent(here / "agent.pyz")
     command = [here / "agent.pyz", "127.0.0.1", str(nodes.port), "7"]
     agents, copies = {}, Copies(str(here / "data"))
@@ -150,7 +150,7 @@ def test_no_environment_goes_to_a_disk_that_runs_no_programs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The Python of a venv would start, as it is a link, but load no compiled module."""
-    agent = Agent(Disk("7", {"TMPDIR": str(tmp_path)}), "127.0.0.1", "s")
+    agent = StagingAgent(Disk("7", {"TMPDIR": str(tmp_path)}), "127.0.0.1", "s")
     agent.rest()
     agent.claim(())
     state = os.statvfs(tmp_path)
@@ -278,15 +278,15 @@ def test_a_source_that_changes_meanwhile_is_not_copied(tmp_path: Path) -> None:
     listing = list_data(data)[0]
     make_data(data, [11])
     where = {"source": tmp_path, "target": tmp_path / "copy", "parts": tmp_path}
-    alone = [Peer("", 0, [(0, 1)])]
+    alone = [BroadcastPeer("", 0, [(0, 1)])]
     with pytest.raises(OSError, match=r"0\.bin has changed while it was copied"):
-        Broadcast("", listing, **where, present=(), peers=alone, node=0, secret="").copy()
+        FileBroadcast("", listing, **where, present=(), peers=alone, node=0, secret="").copy()
 
 
 @given(st.lists(st.integers(0, 3 * PIECE_BYTES), max_size=20), st.integers(0, 20))
 def test_pieces_cover_each_byte_once(sizes: list[int], shards: int) -> None:
     shards = min(shards, len(sizes))
-    pieces = cut(Listing([], [File("", size, 0, 0, 0) for size in sizes], shards))
+    pieces = cut(StagingListing([], [File("", size, 0, 0, 0) for size in sizes], shards))
     ends: dict[int, int] = {}
     for piece in pieces:
         assert sum(extent.size for extent in piece) <= PIECE_BYTES
@@ -298,7 +298,9 @@ def test_pieces_cover_each_byte_once(sizes: list[int], shards: int) -> None:
 
 
 def test_on_1000_nodes_one_reads_a_piece_and_none_serves_more_than_two() -> None:
-    trees = Trees([Peer("", 0, [(0, 1)] if node % 10 else [(1, 2)]) for node in range(1000)])
+    trees = Trees(
+        [BroadcastPeer("", 0, [(0, 1)] if node % 10 else [(1, 2)]) for node in range(1000)]
+    )
     assert trees.ancestors(10, 0, 1) == [0]
     wanting, roots = [node for node in range(1000) if node % 10], set()
     for piece in (0, 901):
@@ -317,17 +319,17 @@ def test_a_node_that_hangs_is_passed_over(tmp_path: Path, monkeypatch: pytest.Mo
     (tmp_path / "data").write_text("one")
     (tmp_path / "copy").mkdir()
     silent = Listener("127.0.0.1", "s", lambda peer: [peer.receive(), peer.receive()])
-    peers = [Peer("127.0.0.1", silent.port, [(0, 1)]), Peer("", 0, [(0, 1)])]
+    peers = [BroadcastPeer("127.0.0.1", silent.port, [(0, 1)]), BroadcastPeer("", 0, [(0, 1)])]
     where = {"source": tmp_path, "target": tmp_path / "copy", "parts": tmp_path}
     listing = list_data(tmp_path / "data")[0]
-    Broadcast("", listing, **where, present=(), peers=peers, node=1, secret="s").copy()
+    FileBroadcast("", listing, **where, present=(), peers=peers, node=1, secret="s").copy()
     silent.close()
     assert (tmp_path / "copy" / "data").read_text() == "one"
 
 
 def test_a_variable_extends_the_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nodes_module, "STALL_TIMEOUT", -1.0)
-    nodes, interrupted = Nodes(["a"], "127.0.0.1"), []
+    nodes, interrupted = AgentConnections(["a"], "127.0.0.1"), []
     nodes.end(keep=True)
     nodes._connections["a"] = SimpleNamespace(interrupt=lambda: interrupted.append(1))
     nodes._heard["a"] = nodes._progressed["a"] = time.monotonic() - 1

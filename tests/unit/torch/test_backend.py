@@ -11,7 +11,7 @@ import pytest
 import torch.distributed as dist
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.torch.store import Job, gather, listen
+from hpc_dl.comm.torch.store import JobIdentity, gather, listen
 from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.torch.backend.collectives import connect, join, retain_store_for_next_group
 from hpc_dl.torch_backend import NAME, check_autoload
@@ -83,10 +83,10 @@ def test_the_store_outlives_its_group_only_if_the_next_one_uses_it(early: bool) 
     client.add("joined", 2 + early)  # Both ranks, and perhaps rank 1 again.
     del group
     if early:
-        assert gather(Job(client, 0, 1), "next", "here") == ["here"]
+        assert gather(JobIdentity(client, 0, 1), "next", "here") == ["here"]
     else:
         with pytest.raises(LaunchError, match="lost the connection to the store"):
-            gather(Job(client, 0, 1), "next", "here")
+            gather(JobIdentity(client, 0, 1), "next", "here")
 
 
 def test_nodes_of_different_sizes_reduce_large_arrays() -> None:

@@ -5,7 +5,7 @@ import torch
 
 from hpc_dl.core.arrays import gpus
 from hpc_dl.torch.sync import device_clock
-from hpc_dl.torch.sync.synchronizer import DeviceClock
+from hpc_dl.torch.sync.device_clock import DeviceClock
 
 
 class Gpu:

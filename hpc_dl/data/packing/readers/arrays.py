@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packing.columns import LABEL_NAMES, Found
-from hpc_dl.data.packing.options import Options, named_types
+from hpc_dl.data.packing.options import PackOptions, named_types
 from hpc_dl.data.packing.rows import Row
 from hpc_dl.data.packing.source import leave_out, require
 from hpc_dl.data.packing.splits import SPLITS, split_in
@@ -58,7 +58,7 @@ class Variable:
 
 
 @dataclass
-class Contents:
+class FileArrays:
     """The arrays of an open file, by their paths in it."""
 
     variables: dict[str, Variable] = dataclasses.field(default_factory=dict)
@@ -89,14 +89,14 @@ def reading(path: str) -> Iterator[None]:
 
 
 @contextmanager
-def open_arrays(path: str, format: str) -> Iterator[Contents]:
+def open_arrays(path: str, format: str) -> Iterator[FileArrays]:
     """Open a file or a Zarr store. Read its variables inside ``with reading(path)``.
 
     Raises:
         DataError: It cannot be opened.
         MissingComponentError: The library for the format is not installed.
     """
-    contents = Contents()
+    contents = FileArrays()
     with ExitStack() as stack:
         with reading(path):
             if format == "zarr":
@@ -110,7 +110,7 @@ def open_arrays(path: str, format: str) -> Iterator[Contents]:
         yield contents
 
 
-def _add_numpy(contents: Contents, path: str, stack: ExitStack) -> None:
+def _add_numpy(contents: FileArrays, path: str, stack: ExitStack) -> None:
     file = stack.enter_context(open(path, "rb"))  # noqa: SIM115
     if file.read(2) != b"PK":
         file.seek(0)
@@ -137,7 +137,7 @@ def _add_numpy(contents: Contents, path: str, stack: ExitStack) -> None:
             _add_npy(contents, name, stream, member.file_size, mappable=False)
 
 
-def _add_npy(contents: Contents, name: str, file: IO[bytes], end: int, mappable: bool) -> None:
+def _add_npy(contents: FileArrays, name: str, file: IO[bytes], end: int, mappable: bool) -> None:
     """Add the array whose header is at the current position, and whose data ends at ``end``."""
     shape, fortran, dtype = array_header(file)
     start, size = file.tell(), math.prod(shape) * dtype.itemsize
@@ -166,7 +166,7 @@ def _add_npy(contents: Contents, name: str, file: IO[bytes], end: int, mappable:
     contents.variables[name] = Variable(shape, dtype, read, chunk=1 if mappable else None)
 
 
-def _add_hdf5(contents: Contents, path: str, stack: ExitStack) -> None:
+def _add_hdf5(contents: FileArrays, path: str, stack: ExitStack) -> None:
     h5py = require("h5py", "HDF5 files", "hdf5")
     with suppress(ImportError):
         import hdf5plugin  # noqa: F401  # registers Blosc, Zstandard and other filters
@@ -181,7 +181,7 @@ def _add_hdf5(contents: Contents, path: str, stack: ExitStack) -> None:
             )
         for key in group:
             name, item = prefix + key, group.get(key)
-            if isinstance(item, h5py.Group):
+            if isinstance(item, h5py.SampleArrays):
                 if item not in parents:
                     visit(item, f"{name}/", (*parents, item))
             elif item is None:
@@ -208,7 +208,7 @@ def _add_hdf5(contents: Contents, path: str, stack: ExitStack) -> None:
     visit(file, "", (file,))
 
 
-def _add_netcdf(contents: Contents, path: str, stack: ExitStack) -> None:
+def _add_netcdf(contents: FileArrays, path: str, stack: ExitStack) -> None:
     netcdf = require("netCDF4", "NetCDF files", "netcdf")
     # The library would take some relative paths for URLs.
     file = stack.enter_context(netcdf.Dataset(os.path.abspath(path)))
@@ -245,7 +245,7 @@ def is_zarr(folder: str | os.PathLike[str]) -> bool:
     return any(os.path.isfile(os.path.join(folder, n)) for n in (_ZARR, _ZARR_ARRAY, _ZARR_GROUP))
 
 
-def _add_zarr(contents: Contents, folder: str, name: str, parents: set[str]) -> None:
+def _add_zarr(contents: FileArrays, folder: str, name: str, parents: set[str]) -> None:
     """Walk a store. The metadata is checked here, before zarr builds the codecs that it names."""
     zarr = require("zarr", "Zarr stores", "zarr")
     metadata = {}
@@ -354,7 +354,7 @@ class Stored(NamedTuple):
         return f"{self.key or os.path.basename(self.path)} {self.shape}"
 
 
-class Group(NamedTuple):
+class SampleArrays(NamedTuple):
     """Arrays that describe the same samples."""
 
     columns: dict[str, Stored]
@@ -431,7 +431,7 @@ def _ambiguous(what: str) -> DataError:
     )
 
 
-def _npy_mode(files: Sequence[str], options: Options) -> tuple[str, bool]:
+def _npy_mode(files: Sequence[str], options: PackOptions) -> tuple[str, bool]:
     """Return what a sample of some .npy files is, and whether their names are column names."""
     stems = {_without_split(_stem(file))[0] for file in files}
     plain = {_without_number(stem)[0] for stem in stems}
@@ -455,7 +455,7 @@ def _npy_mode(files: Sequence[str], options: Options) -> tuple[str, bool]:
     raise _ambiguous(f"the files {shortened(sorted(stems))} could be samples or columns")
 
 
-def has_sample_files(files: Sequence[str], options: Options) -> bool:
+def has_sample_files(files: Sequence[str], options: PackOptions) -> bool:
     """Return whether these are .npy files that each hold one whole sample, like image files.
 
     Raises:
@@ -466,7 +466,7 @@ def has_sample_files(files: Sequence[str], options: Options) -> bool:
     return _npy_mode(files, options) == ("files", False)
 
 
-def _list(path: str, options: Options) -> dict[str, Stored]:
+def _list(path: str, options: PackOptions) -> dict[str, Stored]:
     with open_arrays(path, options.format or "numpy") as contents:
         for key, reason in contents.unreadable.items():
             where = f"{path}: {key}" if key else path
@@ -481,8 +481,8 @@ def _list(path: str, options: Options) -> dict[str, Stored]:
         }
 
 
-def _groups(arrays: dict[str, Stored], in_files: bool) -> list[Group]:
-    """Group the arrays of one file, or the .npy files of one directory, by split and number."""
+def _groups(arrays: dict[str, Stored], in_files: bool) -> list[SampleArrays]:
+    """SampleArrays the arrays of one file, or the .npy files of one directory, by split and number."""
     parsed = {name: _without_split(name) for name in arrays}
     with_split = {rest for rest, split in parsed.values() if split}
     largest = max(arrays, key=lambda name: arrays[name].bytes)
@@ -516,10 +516,10 @@ def _groups(arrays: dict[str, Stored], in_files: bool) -> list[Group]:
                 f"{column or 'array'} of one split; rename one of them"
             )
     ordered = sorted(groups, key=lambda key: [int(n) for n in key[1].split("-") if n])
-    return [Group(groups[key], *key) for key in ordered]
+    return [SampleArrays(groups[key], *key) for key in ordered]
 
 
-def find_groups(files: Sequence[str], options: Options) -> tuple[list[Group], bool]:
+def find_groups(files: Sequence[str], options: PackOptions) -> tuple[list[SampleArrays], bool]:
     """Return the groups of arrays in some files, and whether each group is a single sample.
 
     Raises:
@@ -555,23 +555,23 @@ def find_groups(files: Sequence[str], options: Options) -> tuple[list[Group], bo
     return groups, (mode or _container_mode(others, groups, options)) == "files"
 
 
-def _paired(columns: dict[str, str], options: Options) -> list[Group]:
-    """Group the files whose paths differ only in the directory that names their column."""
+def _paired(columns: dict[str, str], options: PackOptions) -> list[SampleArrays]:
+    """SampleArrays the files whose paths differ only in the directory that names their column."""
     groups: dict[str, dict[str, Stored]] = {}
     for file, column in columns.items():
         before, _, after = file.rpartition(f"{os.sep}{column}{os.sep}")
         for stored in _list(file, options).values():
             groups.setdefault(os.path.join(before, after), {})[column] = stored
     names = set(columns.values())
-    for group in map(Group, groups.values()):
+    for group in map(SampleArrays, groups.values()):
         if missing := sorted(names - group.columns.keys()):
             raise DataError(
                 f"{group.path} has no file of the same name in {missing[0]}/; add or rename it"
             )
-    return [Group(arrays) for arrays in groups.values()]
+    return [SampleArrays(arrays) for arrays in groups.values()]
 
 
-def _joined(groups: list[Group], options: Options) -> list[Group]:
+def _joined(groups: list[SampleArrays], options: PackOptions) -> list[SampleArrays]:
     """Join files that hold different variables of the same samples, like x.h5 and y.h5."""
     stems = {g.path: _without_number(_without_split(_stem(g.path))[0])[0] for g in groups}
     if len(set(stems.values())) > 1 and all(map(_COLUMNS.fullmatch, stems.values())):
@@ -579,13 +579,13 @@ def _joined(groups: list[Group], options: Options) -> list[Group]:
             g._replace(columns={stems[g.path]: g.columns[g.main]}) if len(g.columns) == 1 else g
             for g in groups
         ]
-    series: dict[str, list[Group]] = {}
+    series: dict[str, list[SampleArrays]] = {}
     for group in groups:
         series.setdefault(group.main, []).append(group)
     if len(series) == 1 or any(series.keys() & g.columns.keys() != {g.main} for g in groups):
         return groups
 
-    def identity(group: Group) -> tuple[Any, ...]:
+    def identity(group: SampleArrays) -> tuple[Any, ...]:
         stem, split = _without_split(_stem(group.path).replace(group.main, ""))
         length = group.columns[group.main].shape[:1]
         return group.split or split, group.number, _without_number(stem)[1], length
@@ -607,7 +607,7 @@ def _joined(groups: list[Group], options: Options) -> list[Group]:
     return joined
 
 
-def _check_equal(first: Stored, second: Stored, options: Options) -> None:
+def _check_equal(first: Stored, second: Stored, options: PackOptions) -> None:
     """Refuse to join two files in which a shared variable, such as the time, differs."""
     values = []
     for each in (first, second):
@@ -621,7 +621,9 @@ def _check_equal(first: Stored, second: Stored, options: Options) -> None:
         )
 
 
-def _container_mode(files: Sequence[str], groups: Sequence[Group], options: Options) -> str:
+def _container_mode(
+    files: Sequence[str], groups: Sequence[SampleArrays], options: PackOptions
+) -> str:
     """Return what a sample is for files that hold several named arrays."""
     if numbered := next((group for group in groups if group.number), None):
         example = next(iter(numbered.columns.values()))
@@ -724,7 +726,7 @@ def _found(shape: tuple[int, ...], dtype: np.dtype[Any], ragged: bool) -> Found:
     return Found("bytes" if dtype.kind == "V" else "text")
 
 
-def _column_names(name: str, stored: Stored, group: Group) -> dict[str, str | None]:
+def _column_names(name: str, stored: Stored, group: SampleArrays) -> dict[str, str | None]:
     """Return the columns that an array provides, with their fields if it is a table of records."""
     if not stored.dtype.names or len(stored.shape) > 1:
         return {name: None}
@@ -732,7 +734,7 @@ def _column_names(name: str, stored: Stored, group: Group) -> dict[str, str | No
     return {prefix + field: field for field in stored.dtype.names}
 
 
-def _aligned(group: Group, options: Options) -> dict[str, Stored]:
+def _aligned(group: SampleArrays, options: PackOptions) -> dict[str, Stored]:
     """Return the arrays that share their first axis with the largest one, and report the others."""
     chosen = named_types([*options.column, *options.label]).keys()
     named = {n for n, s in group.columns.items() if chosen & _column_names(n, s, group).keys()}
@@ -769,7 +771,7 @@ def _aligned(group: Group, options: Options) -> dict[str, Stored]:
     return aligned
 
 
-def _ranges(arrays: Sequence[Stored], row_bytes: int, options: Options) -> Iterator[range]:
+def _ranges(arrays: Sequence[Stored], row_bytes: int, options: PackOptions) -> Iterator[range]:
     """Split the rows into parts, and each part into blocks, at the boundaries of stored chunks."""
     rows, chunk = arrays[0].shape[0], max(arrays, key=lambda each: each.bytes).chunk or 1
     chunk = min(chunk, max(1, _LARGEST_BLOCK // row_bytes))
@@ -786,7 +788,7 @@ def _ranges(arrays: Sequence[Stored], row_bytes: int, options: Options) -> Itera
 class _Columns:
     """The merged columns of all groups."""
 
-    def __init__(self, options: Options, whole: bool):
+    def __init__(self, options: PackOptions, whole: bool):
         self.found: dict[str, Found] = {}
         self.units: dict[str, str] = {}
         self._first: dict[str, Stored] = {}
@@ -794,7 +796,9 @@ class _Columns:
         self._types = named_types([*options.column, *options.label])
         self._warned: set[str] = set()
 
-    def add(self, group: Group, arrays: Mapping[str, Stored]) -> tuple[dict[str, Selection], int]:
+    def add(
+        self, group: SampleArrays, arrays: Mapping[str, Stored]
+    ) -> tuple[dict[str, Selection], int]:
         """Add the columns of a group. Returns where they are, and the size of a sample."""
         selections, size = {}, 0
         for variable, stored in arrays.items():
@@ -831,7 +835,7 @@ class _Columns:
             self._warned.add(name)
 
 
-def read_arrays(files: Sequence[str], options: Options) -> Table:
+def read_arrays(files: Sequence[str], options: PackOptions) -> Table:
     """Describe NumPy, HDF5 or NetCDF files or Zarr stores, as ``options.format`` says.
 
     Raises:

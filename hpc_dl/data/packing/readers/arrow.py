@@ -14,7 +14,7 @@ import numpy as np
 
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packing.columns import MOST_CLASSES, Found
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.rows import Row
 from hpc_dl.data.packing.source import leave_out, require
 from hpc_dl.data.packing.splits import SPLITS
@@ -355,7 +355,7 @@ def _saved_files(files: Sequence[str]) -> dict[str, str | None]:
     return kept
 
 
-def read_arrow(files: Sequence[str], options: Options) -> Table:
+def read_arrow(files: Sequence[str], options: PackOptions) -> Table:
     """Describe the columns and the record batches of Arrow IPC files or streams.
 
     Raises:

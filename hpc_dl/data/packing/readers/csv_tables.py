@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from hpc_dl.data.compression import open_stream
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packing.columns import Found
-from hpc_dl.data.packing.options import Options, named_types
+from hpc_dl.data.packing.options import PackOptions, named_types
 from hpc_dl.data.packing.rows import Row
 from hpc_dl.data.packing.source import Skipped, file_state, leave_out
 from hpc_dl.data.packing.splits import split_in
@@ -193,7 +193,7 @@ class CsvLayout(NamedTuple):
     """Empty for a column without a name."""
 
 
-class Position(NamedTuple):
+class RecordBoundary(NamedTuple):
     """A record boundary."""
 
     offset: int
@@ -202,13 +202,13 @@ class Position(NamedTuple):
     """The number of lines before it."""
 
 
-class Record(NamedTuple):
+class CsvRecord(NamedTuple):
     """A row of cells that are not all empty."""
 
     cells: list[str]
     line: int
     """Its first line, counted from 1."""
-    end: Position
+    end: RecordBoundary
     stored: int
     """The approximate position in the compressed file; ``end.offset`` without compression."""
 
@@ -218,8 +218,8 @@ class QuotingError(DataError):
 
 
 def read_records(
-    layout: CsvLayout, start: Position, options: Options
-) -> Generator[Record, None, None]:
+    layout: CsvLayout, start: RecordBoundary, options: PackOptions
+) -> Generator[CsvRecord, None, None]:
     """Yield the records from ``start`` to the end of the file, without blank ones.
 
     Raises:
@@ -266,7 +266,7 @@ def read_records(
                 for cells in reader:
                     if any(map(str.strip, cells)):
                         stored = offset if plain else position()
-                        yield Record(cells, first, Position(offset, line), stored)
+                        yield CsvRecord(cells, first, RecordBoundary(offset, line), stored)
                     first, size = line + 1, 0
             except csv.Error as error:
                 raise QuotingError(
@@ -280,7 +280,9 @@ def read_records(
                 ) from error
 
 
-def detect_layout(path: str, options: Options, quoted: bool = True) -> tuple[CsvLayout, Position]:
+def detect_layout(
+    path: str, options: PackOptions, quoted: bool = True
+) -> tuple[CsvLayout, RecordBoundary]:
     """Return the layout of a file and the position of its first data row.
 
     Raises:
@@ -288,7 +290,7 @@ def detect_layout(path: str, options: Options, quoted: bool = True) -> tuple[Csv
         OptionError: ``--delimiter`` or ``--header`` does not fit.
     """
     encoding, mark = _encoding(path, options)
-    layout, start = CsvLayout(path, encoding, quoted=quoted), Position(mark, 0)
+    layout, start = CsvLayout(path, encoding, quoted=quoted), RecordBoundary(mark, 0)
     delimiters = _given_delimiter(options)
     first = _sample(layout._replace(delimiter="\x1f", quoted=False), start, options, 1)
     if not first:
@@ -330,14 +332,14 @@ def column_name(cell: str) -> str:
     return " ".join(cell.replace("\u200b", "").split())
 
 
-def _given_delimiter(options: Options) -> str:
+def _given_delimiter(options: PackOptions) -> str:
     given = {"tab": "\t", "\\t": "\t"}.get(str(options.delimiter), options.delimiter)
     if given is not None and (len(given) != 1 or given in '"\r\n'):
         raise OptionError(f"--delimiter {given!r}: pass one character, such as ';', or `tab`")
     return given or ""
 
 
-def _encoding(path: str, options: Options) -> tuple[str, int]:
+def _encoding(path: str, options: PackOptions) -> tuple[str, int]:
     """Return a codec that writes no byte order mark, and the length of the file's mark."""
     with open_stream(path) as (file, _):
         head = file.read(4096)
@@ -365,9 +367,11 @@ def _encoding(path: str, options: Options) -> tuple[str, int]:
     return "cp1252", 0
 
 
-def _sample(layout: CsvLayout, start: Position, options: Options, count: int) -> list[Record]:
+def _sample(
+    layout: CsvLayout, start: RecordBoundary, options: PackOptions, count: int
+) -> list[CsvRecord]:
     """Return the first records, up to one that does not parse with this delimiter."""
-    records: list[Record] = []
+    records: list[CsvRecord] = []
     found = read_records(layout, start, options)
     with closing(found), suppress(QuotingError):
         for record in islice(found, count):
@@ -378,7 +382,7 @@ def _sample(layout: CsvLayout, start: Position, options: Options, count: int) ->
 
 
 def _with_delimiter(
-    layout: CsvLayout, delimiter: str, start: Position, options: Options
+    layout: CsvLayout, delimiter: str, start: RecordBoundary, options: PackOptions
 ) -> CsvLayout:
     """Return a layout with a delimiter, padded if a space follows it in the header and the rows."""
     layout = layout._replace(delimiter=delimiter)
@@ -390,7 +394,7 @@ def _with_delimiter(
     return layout._replace(padded=mostly and all(spaces[0]))
 
 
-def _is_space_separated(records: Sequence[Record]) -> bool:
+def _is_space_separated(records: Sequence[CsvRecord]) -> bool:
     """Return whether a single column is a table of numbers, as ``numpy.savetxt`` writes it."""
     cells = [record.cells[0].strip() for record in records]
     if len({len(cell.split()) for cell in cells}) != 1:
@@ -401,7 +405,9 @@ def _is_space_separated(records: Sequence[Record]) -> bool:
     return several and all(parse_number(word, ".") is not None for word in words)
 
 
-def _start_of_line(layout: CsvLayout, start: Position, options: Options) -> Position:
+def _start_of_line(
+    layout: CsvLayout, start: RecordBoundary, options: PackOptions
+) -> RecordBoundary:
     lines = read_records(layout._replace(delimiter="\x1f", quoted=False), start, options)
     with closing(lines):
         for record in lines:
@@ -411,13 +417,13 @@ def _start_of_line(layout: CsvLayout, start: Position, options: Options) -> Posi
     raise OptionError(f"--header {options.header}: {layout.path} does not have that many lines")
 
 
-def _width(records: Sequence[Record]) -> tuple[int, int]:
+def _width(records: Sequence[CsvRecord]) -> tuple[int, int]:
     """Return the most common number of cells, and the number of records that have it."""
     counts = Counter(len(record.cells) for record in records)
     return max(counts.items(), key=lambda item: item[::-1], default=(0, 0))
 
 
-def _regularity(records: Sequence[Record], delimiter: str) -> tuple[float, bool, int]:
+def _regularity(records: Sequence[CsvRecord], delimiter: str) -> tuple[float, bool, int]:
     """Score a delimiter by the fraction of the records that it splits into equally many cells."""
     width, count = _width(records)
     if width < 2:
@@ -430,7 +436,7 @@ def _used(cells: Sequence[str]) -> int:
     return max(number for number, cell in enumerate(cells, 1) if cell.strip())
 
 
-def _first_full_row(records: Sequence[Record]) -> int:
+def _first_full_row(records: Sequence[CsvRecord]) -> int:
     """Return the index of the first record that spans the table, which a title does not."""
     width = _width(records)[0]
     regular = [record.cells for record in records if len(record.cells) == width]
@@ -443,7 +449,7 @@ def _first_full_row(records: Sequence[Record]) -> int:
     return 0
 
 
-def _check_header(path: str, header: Record, rows: Sequence[Record]) -> None:
+def _check_header(path: str, header: CsvRecord, rows: Sequence[CsvRecord]) -> None:
     """Refuse to take a row of data for the column names."""
     cells = [cell.strip() for cell in header.cells]
     data = [row.cells for row in rows if row.cells != header.cells]
@@ -479,14 +485,14 @@ class CsvRows(NamedTuple):
     """Reads a range of records."""
 
     layout: CsvLayout
-    start: Position
+    start: RecordBoundary
     end: int | None
     """The offset at which the range ends; None for the end of the file."""
     types: Mapping[str, tuple[int, str, str]]
     """The index, kind and decimal mark of each column."""
     annotations: Mapping[int, str]
     """Describes the lines that hold units or totals instead of data."""
-    options: Options
+    options: PackOptions
 
     def __call__(self, names: Sequence[str]) -> Iterator[Row]:
         """Yield the rows, with the given columns."""
@@ -510,7 +516,7 @@ class CsvRows(NamedTuple):
 class _File(NamedTuple):
     layout: CsvLayout
     columns: dict[str, tuple[int, Survey]]
-    starts: list[Position]
+    starts: list[RecordBoundary]
     """Where its chunks start."""
     annotations: dict[int, str]
 
@@ -528,7 +534,7 @@ def _fault(cells: Sequence[str], layout: CsvLayout) -> str | None:
     return None
 
 
-def _batches(records: Iterator[Record], width: int) -> Iterator[list[Record]]:
+def _batches(records: Iterator[CsvRecord], width: int) -> Iterator[list[CsvRecord]]:
     for first in records:
         batch = [first]
         for record in islice(records, _BATCH_CELLS // width):
@@ -538,16 +544,16 @@ def _batches(records: Iterator[Record], width: int) -> Iterator[list[Record]]:
         yield batch
 
 
-def _survey(path: str, options: Options, quoted: bool = True) -> _File:
+def _survey(path: str, options: PackOptions, quoted: bool = True) -> _File:
     layout, start = detect_layout(path, options, quoted)
     surveys, starts = [Survey() for _ in layout.names], [start]
     # The first row may hold units and the last one totals, which the other rows will tell.
-    first: list[Record] = []
-    held: list[Record] = []
+    first: list[CsvRecord] = []
+    held: list[CsvRecord] = []
     with open_stream(path) as (file, _):
         plain = isinstance(file, io.BufferedReader)  # a compressed file has no random access
 
-    def add(rows: Sequence[Record]) -> None:
+    def add(rows: Sequence[CsvRecord]) -> None:
         lines = [row.line for row in rows]
         for index, survey in enumerate(surveys):
             survey.add([row.cells[index] if index < len(row.cells) else "" for row in rows], lines)
@@ -609,7 +615,7 @@ def _example(file: _File, name: str, *kinds: str) -> str:
     return f"{cell!r} ({file.layout.path}, line {line})"
 
 
-def _decimal_mark(file: _File, name: str, others: set[str], options: Options) -> str:
+def _decimal_mark(file: _File, name: str, others: set[str], options: PackOptions) -> str:
     """Return the decimal mark of a numeric column.
 
     Args:
@@ -684,7 +690,7 @@ def _refuse_unrelated(files: Sequence[_File]) -> None:
             )
 
 
-def read_csv(files: Sequence[str], options: Options) -> Table:
+def read_csv(files: Sequence[str], options: PackOptions) -> Table:
     """Describe CSV or TSV files. The type of a column is inferred from all of its cells.
 
     Raises:

@@ -12,7 +12,7 @@ from hpc_dl.data.image_decoding import require_pillow
 from hpc_dl.data.mnist import find_pair, read_pair
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import BLOCK, Sample
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.source import Item, Source, deal, make_part
 from hpc_dl.data.packing.values import prepare_image
 
@@ -24,7 +24,7 @@ class IdxReader:
     numbers: list[int]
     pixels: NDArray[Any] = field(repr=False)
     labels: list[int]
-    options: Options
+    options: PackOptions
 
     def __call__(self) -> Iterator[Item]:
         """Yield the samples."""
@@ -40,7 +40,7 @@ class IdxReader:
             yield Sample(key, {"png": content, "cls": b"%d" % label}), count * pixels.size
 
 
-def open_idx(source: Path, options: Options) -> Source:
+def open_idx(source: Path, options: PackOptions) -> Source:
     """Read the four files, and deal their images to shards.
 
     Raises:

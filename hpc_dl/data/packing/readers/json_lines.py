@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packing import streams
 from hpc_dl.data.packing.columns import LABEL_NAMES, MOST_CLASSES, Found
-from hpc_dl.data.packing.options import Options, named_types
+from hpc_dl.data.packing.options import PackOptions, named_types
 from hpc_dl.data.packing.rows import Row
 from hpc_dl.data.packing.source import Skipped, file_state, grouped, leave_out
 from hpc_dl.data.packing.splits import SPLITS
@@ -40,7 +40,7 @@ _ROW_KEYS = ("data", "rows", "records", "items", "examples", "instances", "sampl
 
 
 @dataclass
-class Scan:
+class ColumnScan:
     """The columns and values that were found in some chunks."""
 
     lines: list[int] = field(default_factory=list)
@@ -190,11 +190,11 @@ def _kind(value: Any) -> str | None:
     return None if value is None else type(value).__name__
 
 
-def _scan(task: tuple[Sequence[Chunk], Options], report: Report) -> Scan:
+def _scan(task: tuple[Sequence[Chunk], PackOptions], report: Report) -> ColumnScan:
     chunks, options = task
     chosen = named_types([*options.column, *options.label])
     classes = {*named_types(options.label), *(n for n, kind in chosen.items() if kind == "class")}
-    scan, done = Scan(), 0
+    scan, done = ColumnScan(), 0
     for chunk in chunks:
         scan.lines.append(0)
         for row in chunk.read.lines() if isinstance(chunk.read, LinesReader) else chunk.read(()):
@@ -217,7 +217,7 @@ def _scan(task: tuple[Sequence[Chunk], Options], report: Report) -> Scan:
     return scan
 
 
-def _chunks(files: Sequence[str], options: Options) -> Iterator[Chunk]:
+def _chunks(files: Sequence[str], options: PackOptions) -> Iterator[Chunk]:
     for path in files:
         spans = list(spans_of(path, options.encoding, options.part_bytes))
         size = file_state(path)[0]
@@ -229,8 +229,8 @@ def _chunks(files: Sequence[str], options: Options) -> Iterator[Chunk]:
             yield Chunk(path, DocumentReader(whole, key), size, SPLITS.get(str(key).lower()))
 
 
-def read_json(files: Sequence[str], options: Options, workers: Workers) -> Table:
-    """Scan JSON Lines files and JSON documents to find their columns and classes.
+def read_json(files: Sequence[str], options: PackOptions, workers: Workers) -> Table:
+    """ColumnScan JSON Lines files and JSON documents to find their columns and classes.
 
     Raises:
         DataError: They contain no object, or one cannot be read.
@@ -238,7 +238,7 @@ def read_json(files: Sequence[str], options: Options, workers: Workers) -> Table
     groups = list(grouped(_chunks(files, options), lambda chunk: chunk.bytes, options.part_bytes))
     sizes = [sum(chunk.bytes for chunk in group) for group in groups]
     tasks = ((group, options) for group in groups)
-    scans, whole = dict[int, Scan](), Scan()
+    scans, whole = dict[int, ColumnScan](), ColumnScan()
     for number, scan in workers.run("scanning", _scan, tasks, sizes, sum(sizes) > LARGE_SCAN):
         for name, values in scan.values.items():
             if len(known := whole.values.setdefault(name, set())) <= MOST_CLASSES:

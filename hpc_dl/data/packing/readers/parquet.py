@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpc_dl.data.packing.columns import Found
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.readers.arrow import Schema, batch_rows, distinct, rows_of
 from hpc_dl.data.packing.rows import Row
 from hpc_dl.data.packing.source import grouped, leave_out, require
@@ -82,7 +82,7 @@ def _open(path: str) -> Iterator[Any]:
         ) from error
 
 
-def _row_groups(path: str, file: Any, options: Options) -> list[RowGroup]:
+def _row_groups(path: str, file: Any, options: PackOptions) -> list[RowGroup]:
     """Return the row groups with rows. The total in a file's footer is not always right."""
     groups, before = [], 0
     for number in range(file.num_row_groups):
@@ -127,7 +127,7 @@ def _report_partitions(files: Sequence[str], found: Mapping[str, Found]) -> None
         leave_out("column", name, reason)
 
 
-def read_parquet(files: Sequence[str], options: Options) -> Table:
+def read_parquet(files: Sequence[str], options: PackOptions) -> Table:
     """Describe the columns and the row groups of Parquet files.
 
     Raises:

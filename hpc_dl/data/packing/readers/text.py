@@ -12,7 +12,7 @@ import numpy as np
 from hpc_dl.data import hub
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import Sample
-from hpc_dl.data.packing.options import Options
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.source import Item, Source, grouped, make_part
 from hpc_dl.data.packing.splits import by_split
 from hpc_dl.data.packing.streams import Span, out_of_memory, read_span, spans_of
@@ -53,7 +53,7 @@ class NamedTokenizer(NamedTuple):
         """The type of its tokens."""
         return np.min_scalar_type(self.size - 1)
 
-    def details(self, options: Options) -> dict[str, Any]:
+    def details(self, options: PackOptions) -> dict[str, Any]:
         """Return the tokenizer's entry in the manifest."""
         facts = {"checksum": self.checksum, "size": self.size, "end": self.end}
         return {"tokenizer": {"name": options.tokenizer, **facts}}
@@ -178,7 +178,7 @@ class TextReader(NamedTuple):
                 yield TextFragment("", True, key, before)
 
 
-def open_text(source: Path, options: Options) -> Source:
+def open_text(source: Path, options: PackOptions) -> Source:
     """Find the text files of all splits.
 
     Raises:

@@ -18,14 +18,14 @@ from hpc_dl.data.packed.manifest import (
     EMPTY,
     Column,
     ColumnType,
-    Shard,
+    TarShard,
     is_packed,
     read_manifest,
 )
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing.columns import LABEL_NAMES, MOST_CLASSES, is_mask_name
 from hpc_dl.data.packing.formats import find_files
-from hpc_dl.data.packing.options import Options, named_types, unknown_column
+from hpc_dl.data.packing.options import PackOptions, named_types, unknown_column
 from hpc_dl.data.packing.readers.text import TOKENIZER_FILE
 from hpc_dl.data.packing.source import Item, Skipped, Source, file_state, leave_out, make_part
 from hpc_dl.data.packing.splits import (
@@ -69,7 +69,7 @@ _LOOKED_AT = 100
 class Suffixes:
     """Maps the suffixes of tar members to columns."""
 
-    options: Options
+    options: PackOptions
     known: tuple[Column, ...] = ()
     """The columns of a source that is already a packed dataset."""
     apart: bool = False
@@ -116,7 +116,7 @@ class TarReader:
 
     path: str
     suffixes: Suffixes
-    packed: tuple[Path, Shard] | None = None
+    packed: tuple[Path, TarShard] | None = None
     """If the file belongs to a packed dataset, its directory and manifest entry."""
     folders: frozenset[str] | None = field(default=None, repr=False)
     """If the file holds several splits: the directories of the one to read."""
@@ -194,7 +194,7 @@ def _class_number(content: bytes, where: str, suffix: str) -> bytes:
     )
 
 
-class Member(NamedTuple):
+class ArchiveMember(NamedTuple):
     """A file in an archive."""
 
     name: str
@@ -211,7 +211,7 @@ def is_hidden(name: str) -> bool:
     return file.startswith(".") or top == "__MACOSX" or top[:2] == top[-2:] == "__"
 
 
-def _groups(path: str, options: Options) -> Iterator[tuple[Sample, int]]:
+def _groups(path: str, options: PackOptions) -> Iterator[tuple[Sample, int]]:
     """Yield the samples of a tar file as they are, each with the bytes that have been read."""
     key, members, done = "", dict[str, bytes](), 0
     for name, size, pieces, position in tar_members(path):
@@ -231,7 +231,7 @@ def _groups(path: str, options: Options) -> Iterator[tuple[Sample, int]]:
         yield Sample(key, members), done
 
 
-def tar_members(path: str) -> Iterator[Member]:
+def tar_members(path: str) -> Iterator[ArchiveMember]:
     """Yield the regular files in a tar archive.
 
     Raises:
@@ -259,7 +259,7 @@ def tar_members(path: str) -> Iterator[Member]:
                 )
             if member.isfile():
                 name, end = member.name.removeprefix("./"), position() + plain * member.size
-                yield Member(name, member.size, pieces(member), end)
+                yield ArchiveMember(name, member.size, pieces(member), end)
 
 
 @contextmanager
@@ -296,7 +296,7 @@ class _Header(tarfile.TarInfo):
         return header
 
 
-def open_tars(source: Path, options: Options, listed: Sequence[str] | None = None) -> Source:
+def open_tars(source: Path, options: PackOptions, listed: Sequence[str] | None = None) -> Source:
     """Find the tar files of all splits, and the columns of their first samples.
 
     Raises:
