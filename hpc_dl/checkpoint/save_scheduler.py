@@ -189,7 +189,7 @@ class SaveScheduler:
             failed: Whether the last save failed.
             stall: Seconds for which the last save blocked training.
             write: Seconds that it then took in the background.
-            health: The ``Health`` of the parameters.
+            health: The ``ParameterHealth`` of the parameters.
         """
         assert self._step is not None
         self._timings = self._timings.with_save(stall, write)
@@ -251,7 +251,7 @@ class RankStatus(NamedTuple):
     """The time of the last exchange. The ranks agree on the minimum, which includes no waiting."""
     measured: "MeasuredTimes"
     health: int = 0
-    """The ``Health`` of the parameters; 0 if they are finite."""
+    """The ``ParameterHealth`` of the parameters; 0 if they are finite."""
 
     def agree(self, group: Group) -> "RankStatus":
         """Combine the status of all ranks. Collective: every rank must call it after the same step.

@@ -1,6 +1,6 @@
 """A cache of reducers for adapters that pass lists of gradients, such as Keras and TensorFlow.
 
-CachedReducer are planned the first time that a set of gradients appears. All ranks must see that set in
+Buckets are planned the first time that a set of gradients appears. All ranks must see that set in
 the same step; otherwise they raise an error that names the first gradient that differs.
 """
 

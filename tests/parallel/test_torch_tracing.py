@@ -84,7 +84,7 @@ def test_the_rank_that_all_wait_for_is_named(part, cause, folder, monkeypatch):
     }
     for delay in (4 * TICK, 16 * TICK, 64 * TICK):
         (run := folder / str(delay)).mkdir(exist_ok=True)
-        monkeypatch.setattr(record, "run_folder", record.RunFolder(run, hvd.size()))
+        monkeypatch.setattr(record, "run_folder", record.StepTimesDirectory(run, hvd.size()))
         if (found := observe(part, delay, run)) == expected:
             break
     assert found == expected
@@ -103,7 +103,7 @@ class Unchanged(hvd.Compressor):
 
 
 def test_ranks_that_join_early_are_compared_later(folder, monkeypatch):
-    monkeypatch.setattr(record, "run_folder", record.RunFolder(folder, hvd.size()))
+    monkeypatch.setattr(record, "run_folder", record.StepTimesDirectory(folder, hvd.size()))
     weight = torch.nn.Parameter(torch.ones(4))
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD([weight], 0.1), compression=Unchanged, guard=False
@@ -123,7 +123,7 @@ def test_ranks_that_join_early_are_compared_later(folder, monkeypatch):
 
 
 def test_steps_of_a_group_of_some_ranks_do_not_count_for_all(folder, monkeypatch):
-    monkeypatch.setattr(record, "run_folder", record.RunFolder(folder, hvd.size()))
+    monkeypatch.setattr(record, "run_folder", record.StepTimesDirectory(folder, hvd.size()))
     if hvd.size() == 1:
         pytest.skip("one rank has no other group")
     part = hvd.add_process_set([0])

@@ -1,4 +1,4 @@
-"""JobRanks must choose the same path, whenever they learn of a loss or reach the store."""
+"""Ranks must choose the same path, whenever they learn of a loss or reach the store."""
 
 import threading
 import time

@@ -1,10 +1,10 @@
 """Erasure coding across nodes: redundancy sets, parity files, and rebuilding lost files.
 
-A `RedundancyScheme` says how many nodes form a set, and how many of them may be lost. Each of the S nodes of
-a set has S blocks of one length: its own files, one after the other, fill the first S - k, and the
-last k are parity, from which other nodes are repaired. NodeBlock i of the p-th node belongs to stripe
-p - i (mod S). So each stripe has one block of every node, which is its i-th, and with k nodes it
-loses k blocks. For k = 1 this is the layout of SCR (Moody et al., "Design, Modeling, and
+A `RedundancyScheme` says how many nodes form a set, and how many of them may be lost. Each of the S
+nodes of a set has S blocks of one length: its own files, one after the other, fill the first S - k,
+and the last k are parity, from which other nodes are repaired. Block i of the p-th node belongs to
+stripe p - i (mod S). So each stripe has one block of every node, which is its i-th, and with k
+nodes it loses k blocks. For k = 1 this is the layout of SCR (Moody et al., "Design, Modeling, and
 Evaluation of a Scalable Multi-level Checkpointing System", SC 2010).
 """
 

@@ -35,7 +35,7 @@ class NodeGroup(Protocol):
 
 
 class KeyValueStore(Protocol):
-    """The subset of the ``torch.distributed.KeyValueStore`` interface that ``StoreGroup`` uses."""
+    """The subset of the ``torch.distributed.Store`` interface that ``StoreGroup`` uses."""
 
     def set(self, key: str, value: str) -> None: ...
     def get(self, key: str) -> bytes:

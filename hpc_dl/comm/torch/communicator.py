@@ -376,7 +376,7 @@ def _lost(watchdog: StallWatchdog, cause: str) -> PeerFailedError:
 
 
 class _Links:
-    """Implements the tree's ``Links`` on the job's TCP connections."""
+    """Implements the tree's ``RankLinks`` on the job's TCP connections."""
 
     def __init__(
         self,

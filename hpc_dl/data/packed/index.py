@@ -1,4 +1,4 @@
-"""TarShard files: their indexes, random access to their samples, and checksum verification.
+"""Shard files: their indexes, random access to their samples, and checksum verification.
 
 The index of a shard is a ``.npy`` file of little-endian uint64: the offset of each sample's first
 header, then the offset at which the last sample ends.

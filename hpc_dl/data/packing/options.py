@@ -66,7 +66,7 @@ class PackOptions:
             for number, each in enumerate(fields(self))
             if number < _RELEASED_FIELDS or getattr(self, each.name) != each.default
         ]
-        return f"PackOptions({', '.join(shown)})"
+        return f"Options({', '.join(shown)})"
 
     def check(self, format: str) -> None:
         """Check that every option that was set is valid and applies to ``format``.

@@ -105,7 +105,7 @@ class SharesBySpeed:
         """Held during an exchange, so that no loader reads ahead with the former batch sizes."""
         self._shortest = min(MOST, FIRST * -(-division.size // RANKS_PER_INTERVAL))
         self._steps, self._interval = 0, self._shortest
-        """MeasuredSteps since the last exchange, and from it to the next one."""
+        """Steps since the last exchange, and from it to the next one."""
         self._speeds: list[float] = []
         """The throughput in each step since the last exchange."""
         self._timed: list[tuple[range, int]] = []
@@ -179,7 +179,7 @@ class SharesBySpeed:
     def count(self, position: Position) -> None:
         """Count the step at ``position``, and periodically agree on new batch sizes.
 
-        Every rank must call it after the same steps. MeasuredSteps that are counted together yield one
+        Every rank must call it after the same steps. Steps that are counted together yield one
         measurement, and count as one here.
         """
         if position <= self._after:

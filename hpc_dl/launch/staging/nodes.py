@@ -102,7 +102,7 @@ class AgentConnections:
         arguments: Mapping[str, Mapping[str, Any]],
         meanwhile: Callable[[], object] = lambda: None,
     ) -> Answers:
-        """Call an `Agent` method on each node with that node's arguments, and wait for all."""
+        """Call a `StagingAgent` method on each node with its arguments, and wait for all."""
         answers, waiting = Answers({}, {}), set(arguments)
         for name, own in arguments.items():
             self._progressed[name] = time.monotonic()

@@ -65,7 +65,7 @@ class Server:
         self._missing: dict[int, dict[int, tuple[int, ...]]] = {}
         """Shards that no server holds -> worker -> its ``ShardSnapshot.progress``."""
         self._surplus: dict[int, list[int]] = {}
-        """ServerShard -> servers whose copy can be dropped once all replicas are complete."""
+        """Shard -> servers whose copy can be dropped once all replicas are complete."""
         self._postponed: list[Message] = []
         """Messages that cannot be handled yet."""
         self._base_ids = (float(n) for n in itertools.count((self._number + 1) << 40))

@@ -1,4 +1,4 @@
-"""ForwardTrace a model's forward pass, and run the range of its layers that forms one stage.
+"""Trace a model's forward pass, and run the range of its layers that forms one stage.
 
 Each rank calls the ``forward`` method of the full model. The layers of earlier stages are skipped:
 they return fake tensors, as does everything that is computed from these. The stage's first layer
@@ -270,7 +270,7 @@ class ForwardPass:
             yield undone
 
     def retrace(self, inputs: "Inputs") -> ForwardTrace:
-        """ForwardTrace a model that has been split, and leave no fake tensors in this rank's layers."""
+        """Trace a model that has been split, and leave no fake tensors in this rank's layers."""
         with self.dry_run() as undone:
             trace = self.trace(inputs)
         # A loss that reads such an attribute of another rank's layer must fail, not omit the term.

@@ -285,7 +285,7 @@ class Pipeline:
     def save_pretrained(self, save_directory: str | os.PathLike[str], **kwargs: Any) -> None:
         """Save a Transformers model with the weights of all stages.
 
-        Collective: every rank must call it. RankState 0 gathers the model in host memory and passes the
+        Collective: every rank must call it. Rank 0 gathers the model in host memory and passes the
         arguments to the model's own ``save_pretrained``.
 
         Raises:

@@ -1,7 +1,7 @@
 """Keep tracing and other dry runs from leaving side effects, and fake tensors from user hooks.
 
-A dry run executes user code on tensors that are not the real ones. `ObjectSnapshot` rolls back what that
-code stores in memory, and `ForwardHooks` keeps hooks that only observe the model out of it.
+A dry run executes user code on tensors that are not the real ones. `ObjectSnapshot` rolls back what
+that code stores in memory, and `ForwardHooks` keeps hooks that only observe the model out of it.
 """
 
 import functools

@@ -1,6 +1,6 @@
 """Reduce a model's gradients in fusion buckets, on the host or on GPUs, while backward runs.
 
-GradientBuckets are planned in the first step, which reveals the order in which gradients become complete
+Buckets are planned in the first step, which reveals the order in which gradients become complete
 and which of them are sparse; that step is reduced after backward. From then on, complete gradients
 move into their buckets during backward, and full buckets are sent.
 """
@@ -725,7 +725,7 @@ class BucketReduction(GradientReduction):
         return self._compression.snapshot()
 
     def load_compression_state(self, saved: Saved) -> None:
-        """Load the compression state; see ``OptimizerCompression.reject_state`` for invalid ones."""
+        """Load the compression state; ``OptimizerCompression.reject_state`` handles errors."""
         known = {name for name, _ in self._named}
         other = next((name for name in saved if name not in known and name != CHOICE_KEY), None)
         if other is not None:

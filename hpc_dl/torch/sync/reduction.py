@@ -1,4 +1,4 @@
-"""The ``GradientReduction`` protocol, and the unfused reduction of single dense or sparse gradients."""
+"""The ``GradientReduction`` protocol, and the unfused reduction of dense or sparse gradients."""
 
 import math
 from abc import abstractmethod

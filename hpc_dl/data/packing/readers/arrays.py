@@ -181,7 +181,7 @@ def _add_hdf5(contents: FileArrays, path: str, stack: ExitStack) -> None:
             )
         for key in group:
             name, item = prefix + key, group.get(key)
-            if isinstance(item, h5py.SampleArrays):
+            if isinstance(item, h5py.Group):
                 if item not in parents:
                     visit(item, f"{name}/", (*parents, item))
             elif item is None:
@@ -482,7 +482,7 @@ def _list(path: str, options: PackOptions) -> dict[str, Stored]:
 
 
 def _groups(arrays: dict[str, Stored], in_files: bool) -> list[SampleArrays]:
-    """SampleArrays the arrays of one file, or the .npy files of one directory, by split and number."""
+    """Group the arrays of one file, or the .npy files of one directory, by split and number."""
     parsed = {name: _without_split(name) for name in arrays}
     with_split = {rest for rest, split in parsed.values() if split}
     largest = max(arrays, key=lambda name: arrays[name].bytes)
@@ -556,7 +556,7 @@ def find_groups(files: Sequence[str], options: PackOptions) -> tuple[list[Sample
 
 
 def _paired(columns: dict[str, str], options: PackOptions) -> list[SampleArrays]:
-    """SampleArrays the files whose paths differ only in the directory that names their column."""
+    """Group the files whose paths differ only in the directory that names their column."""
     groups: dict[str, dict[str, Stored]] = {}
     for file, column in columns.items():
         before, _, after = file.rpartition(f"{os.sep}{column}{os.sep}")

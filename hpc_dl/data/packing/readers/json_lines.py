@@ -230,7 +230,7 @@ def _chunks(files: Sequence[str], options: PackOptions) -> Iterator[Chunk]:
 
 
 def read_json(files: Sequence[str], options: PackOptions, workers: Workers) -> Table:
-    """ColumnScan JSON Lines files and JSON documents to find their columns and classes.
+    """Scan JSON Lines files and JSON documents to find their columns and classes.
 
     Raises:
         DataError: They contain no object, or one cannot be read.
