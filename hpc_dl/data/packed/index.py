@@ -16,7 +16,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from hpc_dl.data.packed.manifest import TarShard
+from hpc_dl.data.packed.manifest import Shard
 from hpc_dl.data.packed.tar import Sample, decode_sample, read_sample
 from hpc_dl.errors import DataError
 
@@ -34,7 +34,7 @@ def encode_index(offsets: list[int]) -> bytes:
     return file.getvalue()
 
 
-def read_index(folder: str | os.PathLike[str], shard: TarShard) -> Offsets:
+def read_index(folder: str | os.PathLike[str], shard: Shard) -> Offsets:
     """Return the ``shard.samples + 1`` offsets of a shard.
 
     Raises:
@@ -56,7 +56,7 @@ class ShardFile:
     """An open shard. Threads and forked processes may share it; close it, or use ``with``."""
 
     def __init__(
-        self, folder: str | os.PathLike[str], shard: TarShard, offsets: Offsets | None = None
+        self, folder: str | os.PathLike[str], shard: Shard, offsets: Offsets | None = None
     ):
         """Open a shard of the dataset in ``folder``; ``offsets`` defaults to `read_index`.
 
@@ -146,7 +146,7 @@ class ShardFile:
 
 
 def verify_shard(
-    folder: Path, shard: TarShard, report: Callable[[int], None] = lambda count: None
+    folder: Path, shard: Shard, report: Callable[[int], None] = lambda count: None
 ) -> list[str]:
     """Return the problems of a shard and its index; ``report`` receives the size of each read."""
     wrong = []

@@ -82,7 +82,7 @@ class Column:
 
 
 @dataclass(frozen=True)
-class TarShard:
+class Shard:
     """A tar file and its index. Paths are relative; checksums are XXH3-128 in hex digits."""
 
     path: str
@@ -99,7 +99,7 @@ class DatasetManifest:
     """The metadata of a packed dataset."""
 
     columns: tuple[Column, ...]
-    splits: Mapping[str, tuple[TarShard, ...]]
+    splits: Mapping[str, tuple[Shard, ...]]
     """By name: ``train``, ``val``, ``test``, or what the source calls them."""
     details: Mapping[str, Any] = field(default_factory=dict)
     """Provenance, such as ``source``, ``resize``, ``tokenizer`` and ``skipped``."""
@@ -119,7 +119,7 @@ class DatasetManifest:
         """The name of the split to evaluate on: ``val`` rather than ``test``."""
         return next((name for name in TEST if name in self.splits), None)
 
-    def shards(self, split: str | None = None) -> tuple[TarShard, ...]:
+    def shards(self, split: str | None = None) -> tuple[Shard, ...]:
         """Return the shards of a split in order, or of all splits if ``split`` is None.
 
         Raises:
@@ -205,8 +205,8 @@ def _parse(stored: dict[str, Any]) -> DatasetManifest:
     return DatasetManifest(columns, splits, dict(stored["details"]))
 
 
-def _parse_shard(stored: dict[str, Any]) -> TarShard:
-    shard = TarShard(**stored)
+def _parse_shard(stored: dict[str, Any]) -> Shard:
+    shard = Shard(**stored)
     for path in map(PurePosixPath, (shard.path, shard.index)):
         if path.is_absolute() or ".." in path.parts or not path.parts:
             raise ValueError(f"{str(path)!r} is outside the dataset")

@@ -15,7 +15,7 @@ import numpy as np
 
 from hpc_dl.data.images import Indices
 from hpc_dl.data.packed.index import LARGE_SAMPLE, Offsets, ShardFile, read_index, verify_shard
-from hpc_dl.data.packed.manifest import TarShard
+from hpc_dl.data.packed.manifest import Shard
 from hpc_dl.data.packed.tar import Sample, split_members
 from hpc_dl.errors import DataError
 
@@ -69,7 +69,7 @@ class SplitReader:
     Threads and forked processes may share it, and it can be pickled.
     """
 
-    def __init__(self, folder: Path, shards: Sequence[TarShard], verify: bool = False):
+    def __init__(self, folder: Path, shards: Sequence[Shard], verify: bool = False):
         """Open shards lazily, so that thousands of nodes do not all stat every shard."""
         self.folder, self.shards, self._verifies = folder, shards, verify
         self.starts: Indices = np.cumsum([0, *(shard.samples for shard in shards)], dtype=np.int64)
@@ -186,7 +186,7 @@ class SplitReader:
         number = self._shard_of(index)
         self._verify(self._folder_with(self.shards[number].path), self.shards[number])
 
-    def _verify(self, folder: Path, shard: TarShard) -> None:
+    def _verify(self, folder: Path, shard: Shard) -> None:
         path = folder / shard.path
         if path not in self._intact:
             if wrong := verify_shard(folder, shard):

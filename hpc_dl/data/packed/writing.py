@@ -10,7 +10,7 @@ import xxhash
 
 from hpc_dl.core.files import replace_file
 from hpc_dl.data.packed.index import encode_index
-from hpc_dl.data.packed.manifest import Column, DatasetManifest, TarShard, write_manifest
+from hpc_dl.data.packed.manifest import Column, DatasetManifest, Shard, write_manifest
 from hpc_dl.data.packed.tar import END, Sample, encode_sample, valid_key
 
 #: Bytes that are written at once: shared file systems are slow with small writes.
@@ -22,7 +22,7 @@ def shard_name(split: str, number: int) -> str:
     return f"{split}-{number:06d}"
 
 
-def write_shard(folder: Path, name: str, samples: Iterable[Sample]) -> TarShard:
+def write_shard(folder: Path, name: str, samples: Iterable[Sample]) -> Shard:
     """Write ``name.tar`` and its index, each atomically.
 
     Keys are sanitized. A key that equals the previous one gets a number, because WebDataset would
@@ -54,7 +54,7 @@ def write_shard(folder: Path, name: str, samples: Iterable[Sample]) -> TarShard:
     replace_file(folder / path, map(hashed, pieces()))
     index = encode_index(offsets)
     replace_file(folder / index_path, [index])
-    return TarShard(
+    return Shard(
         path=path,
         samples=len(offsets) - 1,
         bytes=offsets[-1] + len(END),

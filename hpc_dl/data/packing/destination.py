@@ -25,7 +25,7 @@ from hpc_dl.data.packed.manifest import (
     MANIFEST,
     UNFINISHED,
     DatasetManifest,
-    TarShard,
+    Shard,
     write_manifest,
 )
 from hpc_dl.data.packing.source import Omission, file_state
@@ -47,7 +47,7 @@ class Receipt(NamedTuple):
     """The record of a shard that a task has completed."""
 
     made_from: str
-    shard: TarShard
+    shard: Shard
     suffixes: Mapping[str, int]
     """The suffixes that occur, each with its highest integer value (a possible class), or -1."""
     skipped: int
@@ -170,7 +170,7 @@ def read_receipt(out: Path, folder: Path, name: str) -> Receipt | None:
     stored = _read_json(_receipt_path(out, name))
     if stored is None:
         return None
-    shard = TarShard(**stored["shard"])
+    shard = Shard(**stored["shard"])
     sizes = [file_state(folder / path)[0] for path in (shard.path, shard.index)]
     complete = sizes == [shard.bytes, shard.index_bytes]
     omitted = [Omission(*each) for each in stored.get("omitted", ())]

@@ -24,7 +24,7 @@ from hpc_dl.data.packed.manifest import (
     UNFINISHED,
     Column,
     DatasetManifest,
-    TarShard,
+    Shard,
     is_packed,
     read_manifest,
 )
@@ -277,7 +277,7 @@ class _Pack:
         columns = summary.final_columns(source, done)
         omitted, known = self._omissions(done), set(logged)
         summary.log_omissions([each for each in omitted if each not in known])
-        splits: dict[str, tuple[TarShard, ...]] = {}
+        splits: dict[str, tuple[Shard, ...]] = {}
         for task, receipt in zip(tasks, done, strict=True):
             if receipt.shard.samples:
                 splits[task.part.split] = (*splits.get(task.part.split, ()), receipt.shard)
@@ -392,7 +392,7 @@ class _Pack:
             free=shutil.disk_usage(existing).free,
         )
 
-    def _mix(self, split: str, shards: Sequence[TarShard], large: bool) -> tuple[TarShard, ...]:
+    def _mix(self, split: str, shards: Sequence[Shard], large: bool) -> tuple[Shard, ...]:
         """Deal the samples of a split's converted parts to shards of equal size."""
         places, made_from = Places(self.out, shards), digest_of((shards, self.options))
         dealt = deal(sum(s.samples for s in shards), sum(s.bytes for s in shards), self.options)

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_dl.data.packed.index import ShardFile, read_index
-from hpc_dl.data.packed.manifest import UNFINISHED, TarShard
+from hpc_dl.data.packed.manifest import UNFINISHED, Shard
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packed.writing import write_shard
 from hpc_dl.data.packing.destination import Receipt, remove_receipt, write_receipt
@@ -67,7 +67,7 @@ def convert(task: Conversion, report: Report) -> Receipt:
 class Places:
     """The locations of a split's converted samples, at 16 bytes per sample."""
 
-    def __init__(self, out: Path, shards: Sequence[TarShard]):
+    def __init__(self, out: Path, shards: Sequence[Shard]):
         """Read the indexes of the converted parts."""
         self._shards = shards
         self._firsts = np.cumsum([0, *(shard.samples for shard in shards)])
@@ -80,7 +80,7 @@ class Places:
         """Return the size of some samples."""
         return int(np.diff(self._spans[numbers]).sum())
 
-    def find(self, numbers: NDArray[np.int64]) -> list[tuple[TarShard, NDArray[np.int64]]]:
+    def find(self, numbers: NDArray[np.int64]) -> list[tuple[Shard, NDArray[np.int64]]]:
         """Return each shard with some of these samples, and their positions and byte ranges."""
         places = np.argsort(numbers)
         rows = np.column_stack([places, self._spans[numbers[places]].astype(np.int64)])
@@ -96,7 +96,7 @@ class Mixture(NamedTuple):
     out: Path
     name: str
     made_from: str
-    pieces: Sequence[tuple[TarShard, NDArray[np.int64]]]
+    pieces: Sequence[tuple[Shard, NDArray[np.int64]]]
 
 
 def mix(task: Mixture, report: Report) -> Receipt:

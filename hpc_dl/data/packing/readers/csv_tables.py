@@ -193,7 +193,7 @@ class CsvLayout(NamedTuple):
     """Empty for a column without a name."""
 
 
-class RecordBoundary(NamedTuple):
+class Position(NamedTuple):
     """A record boundary."""
 
     offset: int
@@ -208,7 +208,7 @@ class CsvRecord(NamedTuple):
     cells: list[str]
     line: int
     """Its first line, counted from 1."""
-    end: RecordBoundary
+    end: Position
     stored: int
     """The approximate position in the compressed file; ``end.offset`` without compression."""
 
@@ -218,7 +218,7 @@ class QuotingError(DataError):
 
 
 def read_records(
-    layout: CsvLayout, start: RecordBoundary, options: PackOptions
+    layout: CsvLayout, start: Position, options: PackOptions
 ) -> Generator[CsvRecord, None, None]:
     """Yield the records from ``start`` to the end of the file, without blank ones.
 
@@ -266,7 +266,7 @@ def read_records(
                 for cells in reader:
                     if any(map(str.strip, cells)):
                         stored = offset if plain else position()
-                        yield CsvRecord(cells, first, RecordBoundary(offset, line), stored)
+                        yield CsvRecord(cells, first, Position(offset, line), stored)
                     first, size = line + 1, 0
             except csv.Error as error:
                 raise QuotingError(
@@ -282,7 +282,7 @@ def read_records(
 
 def detect_layout(
     path: str, options: PackOptions, quoted: bool = True
-) -> tuple[CsvLayout, RecordBoundary]:
+) -> tuple[CsvLayout, Position]:
     """Return the layout of a file and the position of its first data row.
 
     Raises:
@@ -290,7 +290,7 @@ def detect_layout(
         OptionError: ``--delimiter`` or ``--header`` does not fit.
     """
     encoding, mark = _encoding(path, options)
-    layout, start = CsvLayout(path, encoding, quoted=quoted), RecordBoundary(mark, 0)
+    layout, start = CsvLayout(path, encoding, quoted=quoted), Position(mark, 0)
     delimiters = _given_delimiter(options)
     first = _sample(layout._replace(delimiter="\x1f", quoted=False), start, options, 1)
     if not first:
@@ -368,7 +368,7 @@ def _encoding(path: str, options: PackOptions) -> tuple[str, int]:
 
 
 def _sample(
-    layout: CsvLayout, start: RecordBoundary, options: PackOptions, count: int
+    layout: CsvLayout, start: Position, options: PackOptions, count: int
 ) -> list[CsvRecord]:
     """Return the first records, up to one that does not parse with this delimiter."""
     records: list[CsvRecord] = []
@@ -382,7 +382,7 @@ def _sample(
 
 
 def _with_delimiter(
-    layout: CsvLayout, delimiter: str, start: RecordBoundary, options: PackOptions
+    layout: CsvLayout, delimiter: str, start: Position, options: PackOptions
 ) -> CsvLayout:
     """Return a layout with a delimiter, padded if a space follows it in the header and the rows."""
     layout = layout._replace(delimiter=delimiter)
@@ -405,9 +405,7 @@ def _is_space_separated(records: Sequence[CsvRecord]) -> bool:
     return several and all(parse_number(word, ".") is not None for word in words)
 
 
-def _start_of_line(
-    layout: CsvLayout, start: RecordBoundary, options: PackOptions
-) -> RecordBoundary:
+def _start_of_line(layout: CsvLayout, start: Position, options: PackOptions) -> Position:
     lines = read_records(layout._replace(delimiter="\x1f", quoted=False), start, options)
     with closing(lines):
         for record in lines:
@@ -485,7 +483,7 @@ class CsvRows(NamedTuple):
     """Reads a range of records."""
 
     layout: CsvLayout
-    start: RecordBoundary
+    start: Position
     end: int | None
     """The offset at which the range ends; None for the end of the file."""
     types: Mapping[str, tuple[int, str, str]]
@@ -516,7 +514,7 @@ class CsvRows(NamedTuple):
 class _File(NamedTuple):
     layout: CsvLayout
     columns: dict[str, tuple[int, Survey]]
-    starts: list[RecordBoundary]
+    starts: list[Position]
     """Where its chunks start."""
     annotations: dict[int, str]
 

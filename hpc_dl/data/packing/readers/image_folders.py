@@ -72,7 +72,7 @@ _MASK_FOLDER = re.compile(
 _TRIED = 32
 
 
-class SampleFiles(NamedTuple):
+class Entry(NamedTuple):
     """The files of a sample."""
 
     path: str
@@ -86,7 +86,7 @@ class ImageReader(NamedTuple):
     """Reads the samples of one shard."""
 
     folder: str
-    entries: Sequence[SampleFiles]
+    entries: Sequence[Entry]
     options: PackOptions
 
     def __call__(self) -> Iterator[Item]:
@@ -125,7 +125,7 @@ class FileReader(NamedTuple):
     """Reads the samples of one shard, from files other than images."""
 
     folder: str
-    entries: Sequence[SampleFiles]
+    entries: Sequence[Entry]
     options: PackOptions
     medium: Medium
 
@@ -164,7 +164,7 @@ class FileReader(NamedTuple):
         return content
 
 
-def _key(entry: SampleFiles) -> str:
+def _key(entry: Entry) -> str:
     return decoded_name(os.path.splitext(entry.path)[0])
 
 
@@ -227,7 +227,7 @@ class _Layout:
         self._medium, self._options = medium, options
         self.classes: tuple[str, ...] = ()
         self.masked = False
-        self.splits: list[tuple[str, Path, list[SampleFiles]]] = []
+        self.splits: list[tuple[str, Path, list[Entry]]] = []
         """The name, directory and samples of each split, starting with the training split."""
 
     def read(self, source: Path) -> None:
@@ -268,11 +268,11 @@ class _Layout:
                     leave_out("folder", str(files / name), "it is empty, so it is not a class")
             listing = list_images(files, classes, self._medium.endings)
             self.classes = listing.names
-            entries = list(map(SampleFiles, listing.paths, listing.labels.tolist()))
+            entries = list(map(Entry, listing.paths, listing.labels.tolist()))
         else:
             inner = [name for name in list_folders(files) if name.lower() in _IMAGES]
             files = files / inner[0] if self.masked and inner else files
-            entries = list(map(SampleFiles, self._files_in(files)))
+            entries = list(map(Entry, self._files_in(files)))
             if self.classes or self.masked or masks:
                 split += "-unlabelled"
                 log.warning("%s has no labels; its files become the split %s", folder, split)
@@ -376,14 +376,14 @@ class _Layout:
         files = [f for f in list_files(folder) if not without or not f.startswith(f"{without}/")]
         return [os.path.relpath(file, folder) for file in files if self._is_sample(file)]
 
-    def _with_masks(self, images: Path, masks: Path) -> list[SampleFiles]:
+    def _with_masks(self, images: Path, masks: Path) -> list[Entry]:
         """Return the images, each with the mask that has the same path up to the extension."""
         by_stem = {os.path.splitext(name)[0]: str(masks / name) for name in self._files_in(masks)}
         entries = []
         for name in self._files_in(images, without=masks):
             stem = os.path.splitext(name)[0]
             found = (by_stem[stem + end] for end in _MASK_SUFFIXES if stem + end in by_stem)
-            entries.append(SampleFiles(name, mask=next(found, "")))
+            entries.append(Entry(name, mask=next(found, "")))
         if entries and not any(entry.mask for entry in entries):
             raise DataError(
                 f"no image in {images} has a mask in {masks}; the mask of {entries[0].path} must "
@@ -392,7 +392,7 @@ class _Layout:
         return entries
 
 
-def _with_adjacent_masks(folder: Path, entries: Sequence[SampleFiles]) -> list[SampleFiles]:
+def _with_adjacent_masks(folder: Path, entries: Sequence[Entry]) -> list[Entry]:
     """Pair ``A.png`` with ``A_mask.png``, or ``CLASS/images/A.png`` with ``CLASS/masks/A.png``.
 
     Returns nothing unless most images have a mask.
@@ -411,7 +411,7 @@ def _with_adjacent_masks(folder: Path, entries: Sequence[SampleFiles]) -> list[S
     return paired if 2 * sum(bool(entry.mask) for entry in paired) > len(paired) else []
 
 
-def _warn_of_masks(folder: Path, entries: Sequence[SampleFiles]) -> None:
+def _warn_of_masks(folder: Path, entries: Sequence[Entry]) -> None:
     """Warn if some of the images that become samples are probably masks."""
     for path in sorted({os.path.dirname(entry.path) for entry in entries}):
         if any(map(_MASK_FOLDER.fullmatch, path.split("/"))):
@@ -440,7 +440,7 @@ def _check_classes_below_splits(root: Path, splits: Mapping[str, str]) -> None:
             )
 
 
-def _warn_of_split_names(folder: Path, entries: Sequence[SampleFiles]) -> None:
+def _warn_of_split_names(folder: Path, entries: Sequence[Entry]) -> None:
     """Warn if the file names, such as ``train_1.jpg`` and ``test_1.jpg``, all specify splits."""
     splits = set()
     for entry in entries:
@@ -456,7 +456,7 @@ def _warn_of_split_names(folder: Path, entries: Sequence[SampleFiles]) -> None:
 
 
 def _parts(
-    split: str, folder: str, entries: Sequence[SampleFiles], options: PackOptions, medium: Medium
+    split: str, folder: str, entries: Sequence[Entry], options: PackOptions, medium: Medium
 ) -> list[SourcePart]:
     paths = [os.path.join(folder, entry.path) for entry in entries]
     states = file_states(paths)
@@ -477,7 +477,7 @@ def _parts(
     return parts
 
 
-def _shrinkage(folder: str, entries: Sequence[SampleFiles], options: PackOptions) -> float:
+def _shrinkage(folder: str, entries: Sequence[Entry], options: PackOptions) -> float:
     """Estimate the fraction of a split's bytes that remains after resizing."""
     tried = list(islice(entries, 0, None, max(1, len(entries) // _TRIED)))
     items = list(ImageReader(folder, tried, options)())

@@ -18,7 +18,7 @@ from hpc_dl.data.packed.manifest import (
     EMPTY,
     Column,
     ColumnType,
-    TarShard,
+    Shard,
     is_packed,
     read_manifest,
 )
@@ -116,7 +116,7 @@ class TarReader:
 
     path: str
     suffixes: Suffixes
-    packed: tuple[Path, TarShard] | None = None
+    packed: tuple[Path, Shard] | None = None
     """If the file belongs to a packed dataset, its directory and manifest entry."""
     folders: frozenset[str] | None = field(default=None, repr=False)
     """If the file holds several splits: the directories of the one to read."""
