@@ -97,7 +97,11 @@ def file_states(paths: Sequence[str]) -> list[FileState]:
 
 
 def digest_of(value: object) -> str:
-    """Return a checksum of a value's ``repr``."""
+    """Return a checksum of a value's ``repr``.
+
+    Such checksums are stored, and a ``repr`` includes class names. Renaming a class that occurs in
+    such a value therefore changes the fingerprints of packed datasets.
+    """
     return str(xxhash.xxh3_128_hexdigest(repr(value).encode(errors="backslashreplace")))
 
 
