@@ -37,6 +37,8 @@ class BaseCommunicator(ABC):
     Subclasses provide the primitives, whose names start with an underscore.
     """
 
+    rank: int
+    size: int
     name: str = "base"
     negotiates: bool = False
     has_adasum: bool = True

@@ -119,6 +119,6 @@ def test_batched_compression_between_nodes_loses_nothing(
     wanted = comm.allreduce(x.copy(), Op.AVERAGE)
     compression.run(0, x)
     state = compression.state_dict()["p0"]
-    owed = comm.allreduce(state["residual"] / np.float32(comm.size) + state["server"])
+    unsent = comm.allreduce(state["residual"] / np.float32(comm.size) + state["server"])
     group.close()
-    np.testing.assert_allclose(x[:5000] + owed, wanted[:5000], atol=1e-5)
+    np.testing.assert_allclose(x[:5000] + unsent, wanted[:5000], atol=1e-5)

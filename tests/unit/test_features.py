@@ -39,6 +39,7 @@ def test_pytorch(cell: Cell, caplog: pytest.LogCaptureFixture) -> None:
     assert outcome(training, caplog) == cell.claim
 
 
+@pytest.mark.slow  # Each cell traces a graph.
 @pytest.mark.parametrize("cell", cells("Keras"), ids=str)
 def test_keras(cell: Cell, caplog: pytest.LogCaptureFixture) -> None:
     training = partial(run, KerasTrainer, "tensorflow", {cell.row, cell.column})

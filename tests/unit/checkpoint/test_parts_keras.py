@@ -11,7 +11,8 @@ import pytest
 SCRIPT = Path(__file__).parents[2] / "keras_resume.py"
 
 
-@pytest.mark.parametrize("backend", ["tensorflow", pytest.param("torch", marks=pytest.mark.slow)])
+@pytest.mark.slow  # tests/parallel/test_checkpoint_keras.py resumes on both backends, too.
+@pytest.mark.parametrize("backend", ["tensorflow", "torch"])
 def test_resumed_runs_end_as_undisturbed_ones(backend: str) -> None:
     if importlib.util.find_spec("keras") is None or importlib.util.find_spec(backend) is None:
         pytest.skip(f"Keras with {backend} is not installed")

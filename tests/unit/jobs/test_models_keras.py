@@ -67,7 +67,11 @@ for smoothing in (0.0, 0.1, 0.9):
 """
 
 
-@pytest.mark.parametrize("script", [NETWORKS, LOSS, L2], ids=["networks", "loss", "l2"])
+@pytest.mark.parametrize(
+    "script",
+    [NETWORKS, *(pytest.param(script, marks=pytest.mark.slow) for script in (LOSS, L2))],
+    ids=["networks", "loss", "l2"],
+)
 def test_in_keras(script: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", script],

@@ -190,7 +190,13 @@ def test_a_server_joins_and_another_leaves() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["parameter_server", "parameter_server:mode=ssp", "downpour"])
-@pytest.mark.parametrize("step", [STEPS - 1, STEPS, STEPS + 11, 2 * STEPS - 1])
+@pytest.mark.parametrize(
+    "step",
+    [
+        STEPS,
+        *(pytest.param(n, marks=pytest.mark.slow) for n in (STEPS - 1, STEPS + 11, 2 * STEPS - 1)),
+    ],
+)
 def test_servers_without_replicas_may_be_lost_in_any_period(strategy: str, step: int) -> None:
     faults = FaultSchedule()
     faults.events[step] = partial(faults.kill, 3)
