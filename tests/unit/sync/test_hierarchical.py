@@ -103,7 +103,7 @@ def train(scheme, nodes, per_node, steps, device=None, states=None, poisoned=(),
     return results[0], states_after, sum(sent)
 
 
-def owed(states):
+def unsent(states):
     """Return the part of the average that error feedback has yet to deliver."""
     total = np.zeros(BUCKET.size)
     for p, offset in zip(BUCKET.parameters, BUCKET.offsets, strict=True):
@@ -128,7 +128,7 @@ def assert_same_states(first, second):
 def test_error_feedback_loses_nothing_and_a_resumed_run_has_the_same_bits(spec, device):
     run = partial(train, make(spec), 2, 3, device=device, limits=Limits(every=2))
     results, states, _ = run(range(4))
-    np.testing.assert_allclose(results.sum(0) + owed(states), exact(6, range(4)), atol=1e-4)
+    np.testing.assert_allclose(results.sum(0) + unsent(states), exact(6, range(4)), atol=1e-4)
     resumed, resumed_states, _ = run([2, 3], states=run([0, 1])[1])
     np.testing.assert_array_equal(resumed, results[2:])
     assert_same_states(resumed_states, states)
@@ -152,7 +152,7 @@ def test_residuals_survive_a_change_of_mode_or_size(before, after, device):
     _, states, _ = train(scheme, *after, [9], device, states, poisoned=[9])
     later, states, _ = train(scheme, *after, [1, 2], device, states)
     wanted = exact(old, [0]) + exact(new, [1, 2])
-    np.testing.assert_allclose(first.sum(0) + later.sum(0) + owed(states), wanted, atol=1e-4)
+    np.testing.assert_allclose(first.sum(0) + later.sum(0) + unsent(states), wanted, atol=1e-4)
 
 
 def test_shared_momentum_is_replicated(device):
@@ -175,7 +175,7 @@ def test_padded_slices_lose_nothing_whatever_the_default_dtype(device):
         results, states, _ = train(make("topk:ratio=0.4"), 2, 9, [0], device)
     finally:
         torch.set_default_dtype(torch.float32)
-    np.testing.assert_allclose(results[0] + owed(states), exact(18, [0]), atol=1e-5)
+    np.testing.assert_allclose(results[0] + unsent(states), exact(18, [0]), atol=1e-5)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -296,7 +296,7 @@ def test_batched_codecs_lose_nothing(monkeypatch, spec):
     nodes = (9, 1) if spec == "int8" else (3, 2)  # With 9, some ranks have no shard.
     results, states, _ = batched(monkeypatch, scheme, *nodes, range(3), poisoned=[1])
     assert np.isnan(results[1][USED]).all()
-    delivered = results[0] + results[2] + owed(states)
+    delivered = results[0] + results[2] + unsent(states)
     np.testing.assert_allclose(delivered, exact(np.prod(nodes), [0, 2]), atol=1e-4)
 
 
