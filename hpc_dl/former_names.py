@@ -123,11 +123,12 @@ def _forward_former_names(module: ModuleType) -> None:
         if name in moved:
             place, new = moved[name]
             return getattr(importlib.import_module(place), new)
-        if "*" in moved and (name == "__all__" or not name.startswith("__")):
+        if name == "__all__":  # for `from module import *`
+            source = vars(importlib.import_module(moved["*"][0]) if "*" in moved else module)
+            public = [key for key in source if not key.startswith("_")]
+            return sorted({*source.get(name, public), *moved} - {"*"})
+        if "*" in moved and not name.startswith("__"):
             successor = importlib.import_module(moved["*"][0])
-            if name == "__all__":
-                public = [key for key in vars(successor) if not key.startswith("_")]
-                return [*getattr(successor, name, public), *moved.keys() - {"*"}]
             submodule = f"{module.__name__}.{name}"
             is_former_submodule = submodule.removeprefix(PACKAGE) in _table()
             if is_former_submodule and not callable(getattr(successor, name, None)):

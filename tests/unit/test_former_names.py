@@ -34,10 +34,18 @@ def test_every_name_of_the_releases_can_be_imported() -> None:
     assert [line for line in done.stdout.splitlines() if line.startswith("lost:")] == []
 
 
-def test_a_star_import_of_a_moved_module_has_its_names() -> None:
+@pytest.mark.parametrize(
+    ("former", "name", "current"),
+    [
+        ("spec", "parse", "core.spec"),
+        ("strategies.periodic", "LocalSgd", "strategies.local_sgd"),
+        ("comm.tcp.door", "Door", "comm.tcp.door"),
+    ],
+)
+def test_a_star_import_has_the_former_names(former: str, name: str, current: str) -> None:
     names = {}
-    exec("from hpc_dl.spec import *", names)
-    assert names["parse"] is importlib.import_module("hpc_dl.core.spec").parse
+    exec(f"from hpc_dl.{former} import *", names)
+    assert names[name] is getattr(importlib.import_module(f"hpc_dl.{current}"), name)
 
 
 def test_a_former_name_is_the_thing_itself() -> None:
