@@ -198,8 +198,12 @@ class Store:
             span = entry.manifest.span(number)
             found = digest_of(path, span) if reader is None else reader.file(number).digest()
             if found.bytes != record.bytes:
+                size, expected = found.bytes, record.bytes
+                if span is not None:  # Those are the sizes of one shard, not of its pack.
+                    size = _file_size(path)
+                    expected = sum(other.bytes for other in records if other.name == record.name)
                 raise CheckpointError(
-                    f"{path} is damaged: it has {found.bytes} bytes instead of {record.bytes}; "
+                    f"{path} is damaged: it has {size} bytes instead of {expected}; "
                     "restore an older checkpoint"
                 )
             if found.xxh3 != record.xxh3:
@@ -319,6 +323,13 @@ class Store:
 def _entry(folder: Path, text: bytes | None = None) -> Entry:
     manifest = Manifest.decode((folder / MANIFEST).read_bytes() if text is None else text)
     return Entry(manifest.step, _numbers(folder)[0], folder, manifest)
+
+
+def _file_size(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except OSError as error:
+        raise disk_error("read", path, error) from error
 
 
 def _has_no_manifest(folder: Path) -> bool:

@@ -31,7 +31,14 @@ local_option = click.option(
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 
 
-@click.group("checkpoint")
+class _GroupWithAlias(click.Group):
+    """Accepts ``list``, as the other commands spell it, for ``ls``."""
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return super().get_command(ctx, "ls" if cmd_name == "list" else cmd_name)
+
+
+@click.group("checkpoint", cls=_GroupWithAlias)
 def command() -> None:
     """List, verify, prune and export checkpoints.
 
@@ -50,7 +57,7 @@ def command() -> None:
 @local_option
 @json_option
 def list_command(folder: Path, node_local: Path | None, as_json: bool) -> None:
-    """List the checkpoints of a run, newest first.
+    """List the checkpoints of a run, newest first. Alias: list.
 
     \b
     Examples:
@@ -90,9 +97,12 @@ def verify_command(folder: Path, as_json: bool) -> None:
     store, found = _open_store(folder)
     wrong = [str(error) for error in found.unreadable.values()]
     for entry in found.complete:
-        for number in range(len(entry.manifest.files)):
+        shards: dict[str, list[int]] = {}  # A pack holds many, and is reported once.
+        for number, file in enumerate(entry.manifest.files):
+            shards.setdefault(file.name, []).append(number)
+        for numbers in shards.values():
             try:
-                store.verify(entry, [number])
+                store.verify(entry, numbers)
             except CheckpointError as error:
                 wrong.append(str(error))
     checked = len(found.complete) + len(found.unreadable)
@@ -130,13 +140,13 @@ def show_command(folder: Path, step: int | None, as_json: bool) -> None:
     out = console()
     facts = {key: value for key, value in entry.manifest.facts.items() if key != LAYOUT_KEY}
     for key, value in {**_summary(entry), **facts}.items():
-        text = ", ".join(f"{k} {v}" for k, v in value.items()) if isinstance(value, dict) else value
-        out.print(f"{key:10}{text}", markup=False)
+        if value is not None:
+            out.print(f"{key:10}{_format_fact(value)}", markup=False)
     table = Table(show_edge=False)
-    for title in ("tensor", "type", "shape", "of"):
+    for title in ("tensor", "type", "shape", "held by"):
         table.add_column(title)
     for path, (dtype, shape) in sorted(tensors.items()):
-        whose = "parts" if path in manifest.divided else "each rank"
+        whose = "ranks, sharded" if path in manifest.divided else "each rank"
         if path in manifest.equal:
             whose = "all ranks" if manifest.union is None else "some ranks"
         table.add_row(path, dtype, " x ".join(map(str, shape)), whose)
@@ -225,6 +235,13 @@ def export_command(folder: Path, target: Path, part: str, step: int | None) -> N
         )
 
 
+def _format_fact(value: object) -> str:
+    """Format a value from a manifest without Python's brackets and quotes."""
+    if isinstance(value, dict):
+        value = [f"{key} {_format_fact(item)}" for key, item in value.items() if item is not None]
+    return ", ".join(map(_format_fact, value)) if isinstance(value, list) else str(value)
+
+
 def _weights(tensors: dict[tuple[str, ...], TensorInFiles]) -> dict[str, TensorInFiles]:
     """Return each weight by name, without the optimizer of a Keras model."""
     if all(place[0] in ("variables", "optimizer") and place[1:] for place in tensors):
@@ -274,13 +291,14 @@ def _find_entry(folder: Path, step: int | None) -> tuple[Store, Entry]:
 
 def _summary(entry: Entry) -> dict[str, Any]:
     files = entry.manifest.files
-    here = sum((entry.folder / file.name).exists() for file in files)
+    names = {file.name for file in files}  # The shards in a pack have its name.
+    here = sum((entry.folder / name).exists() for name in names)
     state = "complete" if entry.manifest.divergence is None else "diverged"
     return {
         "step": entry.step,
         "saved": entry.manifest.created,
         "ranks": entry.manifest.size,
         "bytes": sum(file.bytes for file in files),
-        "state": state if here == len(files) else f"{here} of {len(files)} files are here",
+        "state": state if here == len(names) else f"{here} of {len(names)} files are here",
         "folder": str(entry.folder),
     }

@@ -14,9 +14,12 @@ from safetensors.torch import load_file
 
 from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
+from hpc_dl.checkpoint.coordination import RanksOverMessages
+from hpc_dl.checkpoint.format.tree import flatten
 from hpc_dl.checkpoint.lock import Lock
 from hpc_dl.checkpoint.model_metadata import write_classes
 from hpc_dl.checkpoint.parts import part_of
+from hpc_dl.checkpoint.save import Destination
 from hpc_dl.checkpoint.store import MANIFEST, Store
 from hpc_dl.cli import main
 from hpc_dl.comm import Communicator, run_threads
@@ -60,6 +63,48 @@ def test_verify_names_damaged_files(run: Path) -> None:
     assert done.exit_code == 1
     assert all(str(path) in done.stderr for path in (*shards, older))
     assert len(json.loads(call("verify", "--json", run).stdout)["damaged"]) == 3
+
+
+def test_verify_reports_a_damaged_pack_once_with_its_full_size(tmp_path: Path) -> None:
+    def on_rank(comm: Communicator) -> None:
+        destination = Destination(Store(tmp_path), RanksOverMessages(comm, 8), {})
+        destination.save(1, lambda: flatten({"x": np.array([comm.rank])}))
+
+    def errors() -> list[str]:
+        return json.loads(call("verify", "--json", tmp_path).stdout)["damaged"]
+
+    run_threads(17, on_rank)
+    (pack,) = tmp_path.glob("step-*/pack-*")
+    content = pack.read_bytes()
+    for size in (0, 10, len(content) // 2, len(content) - 1):
+        pack.write_bytes(content[:size])
+        (error,) = errors()
+        assert f"{pack} is damaged: it has {size} bytes instead of {len(content)};" in error
+    pack.write_bytes(bytes(len(content)))
+    (error,) = errors()
+    assert "does not match its checksum" in error
+    pack.unlink()
+    (error,) = errors()
+    assert f"cannot read {pack}" in error
+    assert "0 of 1 files are here" in call("ls", tmp_path).stdout
+
+
+def test_list_is_an_alias_of_ls(run: Path) -> None:
+    listed = call("list", run)
+    assert (listed.exit_code, listed.stdout) == (0, call("ls", run).stdout)
+
+
+def test_show_prints_no_python_values(tmp_path: Path) -> None:
+    def on_rank(comm: Communicator) -> None:
+        facts = {"commit": None, "hosts": ["n1", "n2"]}
+        destination = Destination(Store(tmp_path), RanksOverMessages(comm, 8), facts)
+        destination.save(1, lambda: flatten({"x": np.zeros(2)}))
+
+    run_threads(1, on_rank)
+    shown = call("show", tmp_path).stdout
+    assert "commit" not in shown
+    assert "hosts     n1, n2\n" in shown
+    assert "held by" in shown
 
 
 def test_show_prints_the_origin_and_the_tensors(run: Path) -> None:
