@@ -185,6 +185,9 @@ class _TaggedOutput:
         self.ranks: set[int] = set()
         self.mpirun_output = b""
         self._screen, self._tag = screen, tag
+        #: The ranks whose last line on stderr is blank and has not been shown. A rank writes a line
+        #: break before its report, in case the script has left a line unfinished.
+        self._blank: set[int] = set()
 
     def add_line(self, text: bytes, error: bool) -> None:
         """Handle one line from mpirun, which may contain partial lines of several ranks."""
@@ -194,10 +197,17 @@ class _TaggedOutput:
         for rank, line in zip(map(int, pairs[::2]), pairs[1::2], strict=True):
             self.ranks.add(rank)
             if line.startswith(protocol.REPORT_PREFIX):
+                self._blank.discard(rank)
                 # If the line is garbled, fall back to mpirun's exit code.
                 with suppress(ValueError):
                     report = protocol.decode_exit_report(line[len(protocol.REPORT_PREFIX) :])
                     self.exit_reports.setdefault(rank, report)
+                continue
+            if error and rank in self._blank:
+                self._blank.remove(rank)
+                self._screen.write_line(b"", rank, error=True)
+            if error and not line:
+                self._blank.add(rank)
             else:
                 self._screen.write_line(line, rank, error=error)
 

@@ -59,6 +59,8 @@ _SCHEDULER_NAMES = frozenset({*_SCHEDULERS[1:].split(","), "ll", "pbsdsh", "sge"
 
 #: The shared-memory file system, and the variable that sets Open MPI's directory in it.
 _SHARED_MEMORY, _SHARED_FOLDER = "/dev/shm", "OMPI_MCA_btl_sm_backing_directory"
+#: The prefix of a job's private directory there.
+_SHARED_PREFIX = "hpc-dl-"
 
 
 @dataclass(frozen=True)
@@ -253,7 +255,18 @@ def own_shared_memory(environ: MutableMapping[str, str]) -> Iterator[None]:
         yield
         return
     with tempfile.TemporaryDirectory(
-        prefix="hpc-dl-", dir=_SHARED_MEMORY, ignore_cleanup_errors=True
+        prefix=_SHARED_PREFIX, dir=_SHARED_MEMORY, ignore_cleanup_errors=True
     ) as folder:
         environ[_SHARED_FOLDER] = folder
         yield
+
+
+def unset_missing_shared_memory(environ: MutableMapping[str, str]) -> None:
+    """On a rank, unset the directory of `own_shared_memory` if this host does not have it.
+
+    The user's mpirun options can start ranks on other hosts, where Open MPI would otherwise print
+    an error and run without shared memory.
+    """
+    folder = environ.get(_SHARED_FOLDER, "")
+    if folder.startswith(f"{_SHARED_MEMORY}/{_SHARED_PREFIX}") and not os.path.isdir(folder):
+        del environ[_SHARED_FOLDER]

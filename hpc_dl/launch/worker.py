@@ -45,6 +45,7 @@ from hpc_dl.core.network import check_address, device_towards, own_name_is_local
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.errors import Interrupted, LaunchError
 from hpc_dl.launch import lightning_guard, outcome, protocol
+from hpc_dl.launch.mpirun import unset_missing_shared_memory
 from hpc_dl.launch.processes import core_sharing_variables, find_ancestor
 from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Stream
 
@@ -78,6 +79,7 @@ def main(arguments: Sequence[str]) -> None:
     if protocol.SOCKET in os.environ:  # In a multi-node job, the script may need UCX.
         # As comm.factory.quieten_mpi does, which comes too late if the script itself starts MPI.
         os.environ.setdefault("OMPI_MCA_osc", "^ucx")
+        unset_missing_shared_memory(os.environ)
     try:
         if batch is not None:
             defer_signal(signal.SIGUSR1)

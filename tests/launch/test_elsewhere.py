@@ -1,6 +1,7 @@
 """Jobs on several hosts, and restarts after a failure."""
 
 import os
+import re
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -74,6 +75,23 @@ def test_ranks_run_on_the_hosts_that_are_named(two: Hosts, write: Callable[[str]
     assert sorted(done.out.split("\n")) == [
         *("", "[0] on h1 of 3", "[1] on h2 of 3", "[2] on h2 of 3"),
     ]
+    assert not re.search(r"^\[\d\] *$", done.err, re.MULTILINE)
+
+
+@pytest.mark.slow
+def test_blank_lines_of_a_script_are_kept(two: Hosts, write: Callable[[str], Path]) -> None:
+    done = on_hosts(two, write("if RANK == 0: os.write(2, b'a\\n\\n\\nb\\n\\n')"))
+    assert [line[4:] for line in done.err.splitlines()] == ["a", "", "", "b", ""]
+
+
+@pytest.mark.slow
+def test_ranks_share_memory_on_hosts_that_only_mpirun_knows(two: Hosts, launch: Launch) -> None:
+    done = launch(
+        "from mpi4py import MPI\nprint('sm_segment' in open('/proc/self/maps').read())",
+        ranks=4,
+        options=[f"--mpirun-arg={word}" for word in two.mpirun_options(2)],
+    )
+    assert (done.code, done.out.count("True"), done.err) == (0, 4, "")
 
 
 def test_output_of_other_hosts_is_shown_at_once(two: Hosts, write: Callable[[str], Path]) -> None:
