@@ -2,6 +2,7 @@
 
 import itertools
 import re
+import shlex
 import time
 from collections import Counter
 from pathlib import Path
@@ -9,7 +10,7 @@ from typing import BinaryIO
 
 import click
 
-from hpc_dl.cli.run_status import MIN_INTERVAL, find_run, job_statuses, poll_intervals
+from hpc_dl.cli.run_status import MIN_INTERVAL, find_run, is_launched, job_statuses, poll_intervals
 from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.launch.slurm.record import LOG
 
@@ -52,6 +53,12 @@ def command(run: str | None, follow: bool, lines: int, task: int | None, raw: bo
     if task is None and not path.exists() and (several := sorted(folder.glob("[0-9]*.log"))):
         raise OptionError(
             f"{folder} is a job array; choose a task, such as --task {several[0].stem}"
+        )
+    if not path.exists() and is_launched(folder):
+        raise OptionError(
+            f"{folder} has no log: only jobs from `hpc-dl submit` keep one, and this run printed "
+            "its output where it was started. To keep the output, use `hpc-dl launch ... 2>&1 | "
+            f"tee train.log`; for the metrics, run `hpc-dl report {shlex.quote(str(folder))}`"
         )
     _wait_until_printed(folder, path, follow)
     with path.open("rb") as log:

@@ -22,8 +22,9 @@ from hpc_dl.launch.processes import start_time
 from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.jobs import KILLED_STATES, SlurmJob, duration, explain_reason
 from hpc_dl.observe import divergence
-from hpc_dl.observe.divergence import describe_divergence
+from hpc_dl.observe.divergence import describe_divergence, read_tails
 from hpc_dl.observe.heartbeat import POSITION, last_heartbeat, read_run_position
+from hpc_dl.observe.metrics import training_steps
 from hpc_dl.observe.provenance import read_starts
 from hpc_dl.observe.run_directory import END, LAUNCHER, METRICS, SUMMARY
 from hpc_dl.observe.step_times import read_last
@@ -157,15 +158,27 @@ def last_error(log: Path) -> str:
 
 
 def progress(folder: Path, running: bool) -> str:
-    """Return a run's progress as a percentage, with the remaining time if it is running."""
+    """Return a run's progress as a percentage, with the remaining time if it is running.
+
+    If the total number of steps is unknown, return the last recorded step instead.
+    """
     position = read_run_position(folder)
     if position is None:
-        return ""
+        return _last_step(folder)
     done = f"{100 * position.step // max(1, position.steps)} %"
     left = position.left(time.time())
     if position.step == position.steps or left is None or not running:
         return done
     return f"{done}, {duration(left)} left"
+
+
+def _last_step(folder: Path) -> str:
+    """Describe the step of a run's last metrics, or return an empty string if there are none."""
+    records = next((records for records, _ in read_tails(folder / METRICS) if records), None)
+    if records is None or "step" not in records[-1]:
+        return ""
+    epoch = records[-1].get("epoch")
+    return ("" if epoch is None else f"epoch {epoch}, ") + f"step {training_steps(records)[-1]:,}"
 
 
 def find_run(named: str | None) -> Path:

@@ -85,7 +85,6 @@ def _table(found: list[JobStatus]) -> Table:
         colour = _COLOURS.get(status.state, "default")
         state = f"[{colour}]{status.state}[/{colour}]"
         starts = str(status.starts or "")
-        table.add_row(
-            escape(str(run)), status.job, state, starts, status.progress, escape(status.message)
-        )
+        texts = escape(status.progress), escape(status.message)
+        table.add_row(escape(str(run)), status.job, state, starts, *texts)
     return table

@@ -3,7 +3,7 @@
 import heapq
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import median
 
@@ -44,7 +44,7 @@ def command(run: str | None, once: bool, show_all: bool = False) -> None:
     Shows each rank's step, throughput, gradient staleness and last heartbeat, and the fraction of
     time it spends on data loading, computation, gradient reduction and waiting for other ranks.
     Stragglers and the size changes of an elastic job are listed below the table. Exits when the run
-    ends or all ranks stop sending heartbeats.
+    ends or all ranks stop sending heartbeats. In a pipe or a file, prints a new table every second.
 
     A job with more than 32 ranks is summarized, and only its outliers are listed: ranks whose
     heartbeat is late, then those that the others wait for longest.
@@ -62,18 +62,29 @@ def command(run: str | None, once: bool, show_all: bool = False) -> None:
     beats = reader.read()
     if not beats:
         raise DataError(f"no rank is training in {folder}: {_explain_absence(folder)}")
+    console = Console()
     if once:
-        Console().print(_read_table(folder, beats, show_all))
+        console.print(_read_table(folder, beats, show_all))
         return
-    with Live(_read_table(folder, beats, show_all), screen=False) as live:
-        while latest := reader.read():
-            if all(missed_heartbeats(latest, time.time(), ENDED_INTERVALS)):
-                break
-            beats = latest
-            live.update(_read_table(folder, beats, show_all))
-            time.sleep(INTERVAL)
-        # The run may have ended because it diverged.
-        live.update(_read_table(folder, beats, show_all))
+    tables = (_read_table(folder, latest, show_all) for latest in _follow(reader, beats))
+    if not console.is_interactive:  # `Live` would print nothing until it exits.
+        for table in tables:
+            console.print(table)
+        return
+    with Live(next(tables), console=console) as live:
+        for table in tables:
+            live.update(table)
+
+
+def _follow(reader: HeartbeatReader, beats: list[Heartbeat]) -> Iterator[list[Heartbeat]]:
+    """Yield the heartbeats at every interval, and once more after the run has ended."""
+    latest = beats
+    while latest and not all(missed_heartbeats(latest, time.time(), ENDED_INTERVALS)):
+        beats = latest
+        yield beats
+        time.sleep(INTERVAL)
+        latest = reader.read()
+    yield beats  # The run may have ended because it diverged.
 
 
 def _explain_absence(run: Path) -> str:

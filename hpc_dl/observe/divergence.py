@@ -126,7 +126,7 @@ def describe_divergence(run: Path) -> str:
     """
     if (divergence := read_divergence(run)) is not None:
         return str(divergence)
-    for records, is_whole in _tails(run / METRICS):
+    for records, is_whole in read_tails(run / METRICS):
         found = _first_of_last_non_finite(records)
         if found is None:
             break
@@ -157,7 +157,7 @@ def _first_of_last_non_finite(records: Sequence[Record]) -> tuple[str, Record, b
     return None
 
 
-def _tails(path: Path) -> Iterator[tuple[list[Record], bool]]:
+def read_tails(path: Path) -> Iterator[tuple[list[Record], bool]]:
     """Yield the records of increasingly long tails of a file, and whether each is the full file."""
     with suppress(OSError), path.open("rb") as file:
         size, length = file.seek(0, os.SEEK_END), _TAIL_BYTES

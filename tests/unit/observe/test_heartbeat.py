@@ -1,13 +1,16 @@
 """Heartbeats of ranks, and ``hpc-dl top``, which shows them."""
 
 import errno
+import sys
+import time
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 from click.testing import CliRunner
 
-from hpc_dl.cli import main
+from hpc_dl.cli import main, top
 from hpc_dl.observe import HeartbeatWriter, heartbeat
 from hpc_dl.observe import step_times as record
 from hpc_dl.observe.heartbeat import read_heartbeats
@@ -71,6 +74,23 @@ def test_top_ends_when_all_heartbeats_are_old(
     """As after a kill; with an INTERVAL of 0 every heartbeat is old."""
     HeartbeatWriter(tmp_path, 0, 1).step(1, dict)
     assert CliRunner().invoke(main, ["top", str(tmp_path)]).exit_code == 0
+
+
+def test_top_prints_into_a_pipe_while_the_run_lasts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(heartbeat, "INTERVAL", 1000.0)
+    HeartbeatWriter(tmp_path, 0, 1).step(1, dict)
+    printed = []
+
+    def sleep(_seconds: float) -> None:
+        printed.append(sys.stdout.buffer.getvalue().count(b"rank"))
+        if len(printed) == 2:
+            (tmp_path / ".rank-0.json").unlink()
+
+    monkeypatch.setattr(top, "time", SimpleNamespace(time=time.time, sleep=sleep))
+    assert CliRunner().invoke(main, ["top", str(tmp_path)]).exit_code == 0
+    assert printed == [1, 2]
 
 
 def test_many_ranks_write_heartbeats_less_often(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -111,6 +111,24 @@ def test_the_length_need_be_given_only_once(
     reporter.close(complete=False)
 
 
+def test_status_shows_the_step_of_a_run_of_unknown_length(tmp_path: Path) -> None:
+    reporter = Reporter(tmp_path, 0, 1)
+    reporter.report({"loss": 1.0}, 1200)
+    reporter.report({"accuracy": 1.0}, 1)  # Numbered by epoch.
+    assert run_status.launched_status(tmp_path).progress == "step 1,200"
+    reporter.report({"loss": 1.0}, 5, epoch=2)
+    reporter.close(complete=True)
+    assert run_status.launched_status(tmp_path).progress == "epoch 2, step 5"
+
+
+def test_logs_explains_that_a_launched_run_has_no_log(tmp_path: Path) -> None:
+    train(tmp_path, [1])
+    done = CliRunner().invoke(main, ["logs", str(tmp_path)])
+    assert done.exit_code == 2
+    assert "has no log" in done.stderr
+    assert "| tee" in done.stderr
+
+
 def test_another_rank_0_continues_the_clock(tmp_path: Path) -> None:
     begin = time.monotonic() - 100
     ranks = [Reporter(tmp_path, rank, 2, begin) for rank in (0, 1)]
