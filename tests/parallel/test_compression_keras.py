@@ -170,7 +170,7 @@ def test_residuals_survive_a_change_of_the_number_of_ranks():
 
 @pytest.mark.parametrize(
     ("name", "size", "said"),
-    [("net/other/kernel", 6, "fits none of the 4"), ("net/hidden/kernel", 6, "6 values")],
+    [("net/other/kernel", 6, "matches none of the 4"), ("net/hidden/kernel", 6, "6 values")],
 )
 @pytest.mark.parametrize("started", [False, True])
 def test_a_state_of_another_model_on_one_rank_is_an_error_on_all(name, size, said, started):

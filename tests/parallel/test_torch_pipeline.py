@@ -328,7 +328,7 @@ def test_a_model_without_memory_is_filled():
     x = torch.randn(8, WIDTH)
     stage = hvd.pipeline(model, example_inputs=x, mesh=hvd.mesh(pipeline=1))
     assert stage.step(x, x, nn.functional.mse_loss) > 0
-    with pytest.raises(OptionError, match=r"'scale' is on the device 'meta'; give .* a function"):
+    with pytest.raises(OptionError, match=r"'scale' is on the device 'meta'; pass .* a function"):
         hvd.pipeline(unknown, example_inputs=tokens(0, 8))
 
 
