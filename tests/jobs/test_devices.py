@@ -26,7 +26,7 @@ pytest.importorskip("torch")
 pytest.importorskip("sklearn")
 pytestmark = pytest.mark.timeout(6 * TIMEOUT)
 
-JOBS = ("resnet50", "language")
+JOBS = (pytest.param("resnet50", marks=pytest.mark.slow), "language")
 SIDE, BATCH, CONTEXT = 32, 2, 16
 TEXT = ("language", "--context", CONTEXT, "--batch-size", BATCH, "--generate-tokens", 2)
 TINY_GPT = (*TEXT, "--layers", 2, "--width", 32)
@@ -79,13 +79,17 @@ def check_steps(runs: Runs, position: int = 0) -> None:
 
 
 @pytest.fixture(scope="module")
-def tiny(tmp_path_factory: pytest.TempPathFactory, on_accelerator: dict[str, str]) -> Runs:
+def tiny(tmp_path_factory, on_accelerator, request) -> Runs:
+    """Run the jobs of the selected tests, in one launch."""
     folder = tmp_path_factory.mktemp("devices")
     images = ("--data", pack_photographs(folder, 2 * SIDE), "--image-size", SIDE)
     commands = {
         "resnet50": ("resnet50", *images, "--batch-size", BATCH, "--lr", 1e-4),
         "language": (*TINY_GPT, "--dropout", 0.1, "--accumulate", 2),
     }
+    here = [item.name for item in request.session.items if item.path == request.path]
+    if not any("resnet50" in name for name in here):
+        del commands["resnet50"]
     return train_and_resume(folder, commands, on_accelerator)
 
 
@@ -96,10 +100,11 @@ def test_a_killed_job_resumes_with_the_losses_of_an_uninterrupted_one(tiny: Runs
 
 @pytest.mark.parametrize("job", JOBS)
 def test_the_host_does_not_wait_for_the_device_in_a_step(tiny: Runs, job: str) -> None:
-    check_steps(tiny, JOBS.index(job))
+    check_steps(tiny, list(tiny.by_name).index(job))
 
 
-def test_images_travel_as_uint8(tiny: Runs) -> None:
+@pytest.mark.slow
+def test_resnet50_images_travel_as_uint8(tiny: Runs) -> None:
     if not tiny.reports:
         pytest.skip("only the simulator counts bytes")
     steps, tested = 2 * EPOCHS * STEPS - SAVED, 2 * EPOCHS * 8  # of both runs, on each rank

@@ -22,9 +22,6 @@ SHORT: list[set[str]] = [
     {
         "local_sgd, int8",
         "parameter_server:mode=ssp,staleness=1, int8",
-        "diloco:momentum=0.5, int8",
-        "easgd, none",
-        "async_lock:p=0.8, int8",
         "gossip:kind=sgp, int8",
         "hogwild, int8",
     },

@@ -110,9 +110,9 @@ print("done", flush=True)
 def test_a_lost_rank_is_replaced_under_elastic_run(launch_on_device: Launch) -> None:
     """A step and its commit wait for the device once, however many buckets there are."""
     script = """
-from hpc_dl.sync import reducer_cache as reducers
 from hpc_dl.sync import reducer
-reducers.DEVICE_BUCKET_BYTES, reducer.OVERLAP_BYTES = 500, 1
+from hpc_dl.torch.sync import buckets
+buckets.DEVICE_BUCKET_BYTES, reducer.OVERLAP_BYTES = 500, 1
 import torch, simulator, signal
 import hpc_dl.torch as hvd
 from hpc_dl.world import current

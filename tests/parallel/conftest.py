@@ -62,10 +62,12 @@ if WORLDS in os.environ:
             if "conformance" not in item.path.name:
                 place = worlds.index(item.callspec.params["_world_of_this_launch"])
                 cases[item.parent, item.originalname, place].append(item)
+        # Keras runs every case on torch, and traces a graph for each on TensorFlow.
+        shares = 2 if os.environ.get("KERAS_BACKEND") == "tensorflow" else 1
         for (*_, place), same in cases.items():
             for number, item in enumerate(same if len(same) >= MANY_CASES else ()):
                 # Not in turn: an option with two values would have each in one world only.
-                if number.bit_count() % len(worlds) != place:
+                if number.bit_count() % max(len(worlds), shares) != place:
                     item.add_marker(pytest.mark.slow)
 
 

@@ -204,7 +204,8 @@ def test_a_part_is_lost_with_its_copy(tmp_path: Path) -> None:
     Job(4, main, "torch").run()
 
 
-@pytest.mark.parametrize("backend", ["torch", pytest.param("tensorflow", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["torch", "tensorflow"])
 def test_optimizers_of_keras(backend: str, tmp_path: Path) -> None:
     """They need a process of their own, which has one backend."""
     if importlib.util.find_spec("keras") is None or importlib.util.find_spec(backend) is None:
