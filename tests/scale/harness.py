@@ -213,10 +213,10 @@ class MirrorCommunicator(BaseCommunicator):
         if color is None:
             return None
         if (color, key) == (self.cross_rank, self.local_rank) and color != key:
-            return MirrorCommunicator(self.local_rank, self.local_size, counts=self._counts)
+            return type(self)(self.local_rank, self.local_size, counts=self._counts)
         if (color, key) == (self.local_rank, self.cross_rank) and color != key:
-            return MirrorCommunicator(self.cross_rank, self.cross_size, 1, self._counts)
-        return MirrorCommunicator(self.rank, self.size, self.local_size, self._counts)
+            return type(self)(self.cross_rank, self.cross_size, 1, self._counts)
+        return type(self)(self.rank, self.size, self.local_size, self._counts)
 
 
 # --- a threaded world -----------------------------------------------------------------

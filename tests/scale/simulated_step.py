@@ -27,27 +27,28 @@ class DeviceMirror(MirrorCommunicator):
 
     gathers_device_tensors = has_device_streams = True
 
-    def __init__(self, rank, size):
-        super().__init__(rank, size)
+    device_calls = 0  # of all instances
+
+    def __init__(self, *args, **options):
+        super().__init__(*args, **options)
         self._queue = StreamQueue("mirror")
-        self.device_calls = 0
 
     def check_device(self, x):
         pass
 
     def _allreduce_device(self, x, op, scale):
-        self.device_calls += 1
+        DeviceMirror.device_calls += 1
 
     def _reduce_scatter_into(self, out, x, op, scale):
-        self.device_calls += 1
+        DeviceMirror.device_calls += 1
         out.view(-1).copy_(x.view(self.size, -1)[self.rank])
 
     def _allgather_into(self, out, x):
-        self.device_calls += 1
+        DeviceMirror.device_calls += 1
         out.view(self.size, -1).copy_(x.clone())
 
     def _alltoall_into(self, out, x, out_counts, in_counts):
-        self.device_calls += 1
+        DeviceMirror.device_calls += 1
         out.zero_()
 
 
@@ -66,7 +67,7 @@ def run(size, options):
     for _ in range(3):  # Plan the buckets, and learn the order of the collectives.
         step()
     comm.reset()
-    comm.device_calls = 0
+    DeviceMirror.device_calls = 0
     with measured(lines=True) as counted:
         step()
     figures = {

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpc_dl.arrays import TensorShard
+from hpc_dl.arrays import TensorShard, host_view
 from hpc_dl.checkpoint import Checkpointer, coordination, planner, save
 from hpc_dl.checkpoint.collective_read import Needs
 from hpc_dl.checkpoint.coordination import RanksOverCollectives, RanksOverMessages, ranks_of
@@ -54,6 +54,8 @@ def save_steps(folder, size, states, steps=(1,)):
         destination = Destination(Store(folder), ranks, {}, None, planner.Planner())
         for step in steps:
             flat = flatten(states(ranks.rank, step))
+            # Once torch is imported, tracked objects include its generator's state.
+            flat.tensors.update({path: host_view(x) for path, x in flat.tensors.items()})
             saved = destination.save(step, lambda flat=flat: flat)
             destination.remove_old(saved, Retention(None, None))
 

@@ -23,7 +23,8 @@ def test_a_step_costs_the_same_at_any_size(mode):
     small = step(mode, SIZES[0])
     for size in SIZES:
         figures = step(mode, size)
-        assert 1 <= figures["device_collectives"] <= 3
+        # Hierarchical compression adds a reduce-scatter and an all-gather within the node.
+        assert 1 <= figures["device_collectives"] <= (3 if mode in ("plain", "sharded") else 5)
         # A sharded step also all-reduces a hash of which gradients exist; see `_exchange_flags`.
         assert figures["messages"] <= (2 if mode == "sharded" else 1)
         assert figures["bytes"] <= 100
