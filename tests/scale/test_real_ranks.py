@@ -7,9 +7,11 @@ from pathlib import Path
 import pytest
 import torch
 
+from hpc_dl.comm.torch.tree import Tree
 from hpc_dl.launch.request import Request, launch
 from hpc_dl.testing.hosts import Hosts, unavailable
 from scale import phases_start, real_rank
+from scale.harness import node_of
 
 TESTS = Path(__file__).parents[1]
 PER_NODE, TIMEOUT = 4, 900
@@ -56,11 +58,15 @@ def test_real_ranks_have_the_counts_of_the_simulation(tmp_path):
         print(f"{len(ranks)} ranks: at most {most}; {opens} opens in all; simulated: {simulated}")
         assert (most["nodes"], most["first_step"]) == (nodes, first)
         assert most["store_operations"] <= simulated["store_operations"]
-        assert most["threads_at_start"] == simulated["threads"]
         assert most["sockets"] <= 64
         assert most["threads"] <= 16
         assert opens <= 4 * len(ranks)
-        for rank in ranks:
+        hosts = [node_of(number, PER_NODE) for number in range(len(ranks))]
+        for number, rank in enumerate(ranks):
+            # The simulated start makes no collective, which adds a thread per tree neighbor.
+            # One more thread of rank 0 waits for the store's process.
+            neighbors = len(Tree(None, number, hosts).children) + (number > 0)
+            assert rank["threads_at_start"] == simulated["threads"] + neighbors + (number == 0)
             agreement, gradients = rank["allreduce_bytes"]
             assert agreement == 32
             assert gradients >= gradient_bytes
