@@ -1,6 +1,8 @@
 """Which package may import which, and what importing a package loads."""
 
 import ast
+import functools
+import graphlib
 import json
 import subprocess
 import sys
@@ -47,8 +49,10 @@ def _files() -> Iterator[tuple[str, Path]]:
         yield "jobs", path
 
 
-def _imported(path: Path) -> Iterator[tuple[int, str]]:
-    """Yield (line, module below hpc_dl) for every import in a file, also within functions."""
+@functools.cache
+def _imported(path: Path) -> list[tuple[int, str]]:
+    """Return (line, module below hpc_dl) for every import in a file, also within functions."""
+    found = []
     for node in ast.walk(ast.parse(path.read_text())):
         names: list[str] = []
         if isinstance(node, ast.Import):
@@ -59,7 +63,8 @@ def _imported(path: Path) -> Iterator[tuple[int, str]]:
         for name in names:
             package, _, module = name.partition(".")
             if package == "hpc_dl" and not module.startswith("__"):
-                yield node.lineno, module
+                found.append((node.lineno, module))
+    return found
 
 
 def test_every_package_has_a_layer() -> None:
@@ -89,6 +94,20 @@ def test_elasticity_is_hidden_behind_group() -> None:
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "isinstance"
         if "ElasticCommunicator" in ast.unparse(node.args[1])
     ] == []
+
+
+def test_modules_have_no_import_cycle() -> None:
+    """Imports within functions and under ``TYPE_CHECKING`` count, too."""
+    paths = {}
+    for _, path in _files():
+        parts = path.relative_to(PACKAGE.parent).with_suffix("").parts
+        paths[".".join(parts).removeprefix("hpc_dl.").removesuffix(".__init__")] = path
+    graph = {
+        module: {name if name in paths else name.rpartition(".")[0] for _, name in _imported(path)}
+        - {module}
+        for module, path in paths.items()
+    }
+    graphlib.TopologicalSorter(graph).prepare()  # raises CycleError
 
 
 def _loaded(statement: str) -> set[str]:

@@ -1,6 +1,7 @@
 """`Part`, the interface through which a checkpoint saves and loads an object's state."""
 
 import logging
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
@@ -252,3 +253,11 @@ def type_and_shape(value: Any) -> str:
     if not hasattr(value, "dtype") or not hasattr(value, "shape"):
         return ""
     return f"{str(value.dtype).removeprefix('torch.')}{[int(length) for length in value.shape]}"
+
+
+def is_model_parallel() -> bool:
+    """Return whether Keras is in use and shards variables across devices."""
+    keras = sys.modules.get("keras")
+    return keras is not None and isinstance(
+        keras.distribution.distribution(), keras.distribution.ModelParallel
+    )

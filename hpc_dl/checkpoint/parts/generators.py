@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from hpc_dl.checkpoint.parts.base import LOAD_LAST, entries_of_all
+from hpc_dl.checkpoint.parts.base import LOAD_LAST, entries_of_all, is_model_parallel
 from hpc_dl.checkpoint.snapshot import host_array
 from hpc_dl.core.arrays import gpu_module, gpu_type
 
@@ -99,18 +99,10 @@ def state_for_rank(states: Sequence[Any], rank: int, generator: SavableGenerator
     source = states[rank % len(states)]
     text = _fingerprint(source)
     is_common = all(state is source or _fingerprint(state) == text for state in states)
-    if is_common and (len(states) > 1 or _keras_divides()):
+    if is_common and (len(states) > 1 or is_model_parallel()):
         return states[0]
     digest = hashlib.blake2b(f"{rank} {text}".encode(), digest_size=8)
     return generator.seeded(int.from_bytes(digest.digest(), "big") >> 1)
-
-
-def _keras_divides() -> bool:
-    if "keras" not in sys.modules:
-        return False
-    from hpc_dl.checkpoint.parts.on_keras import is_model_parallel
-
-    return is_model_parallel()
 
 
 def _fingerprint(state: Any) -> str:

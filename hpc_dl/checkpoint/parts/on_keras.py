@@ -15,6 +15,7 @@ from hpc_dl.checkpoint.parts.base import (
     LibraryPart,
     Part,
     entries_of_all,
+    is_model_parallel,
     state_for_new_rank,
     type_and_shape,
 )
@@ -442,11 +443,6 @@ def _variable_role(path: str) -> str:
 
 
 # --- variables sharded by ModelParallel -------------------------------------------------
-
-
-def is_model_parallel() -> bool:
-    """Return whether Keras shards variables across devices."""
-    return isinstance(keras.distribution.distribution(), keras.distribution.ModelParallel)
 
 
 def check_distribution(name: str) -> None:

@@ -13,7 +13,6 @@ from hpc_dl.comm import abort
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import ANY
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
-from hpc_dl.comm.torch.store import JobIdentity, dist
 from hpc_dl.comm.torch.tree import Bytes, parents_of
 from hpc_dl.core.launcher_env import rank_label
 
@@ -111,17 +110,3 @@ class FailureNotices:
             abort.before_end.remove(self._announce)
             self._mailbox.abort("closed")
             self._thread.join()
-
-
-class FailureListener:
-    """Failure notices for the ranks of a job that has no communicator; see ``FailureNotices``."""
-
-    def __init__(self, job: JobIdentity):
-        """Connect the ranks. Collective: every rank must call it."""
-        from hpc_dl.comm.torch.communicator import JobRanks  # That module imports this one.
-
-        self._ranks = JobRanks(job._replace(store=dist.PrefixStore("failures", job.store)))
-
-    def close(self) -> None:
-        """Stop listening, and close the connections."""
-        self._ranks.close()

@@ -123,8 +123,8 @@ class BlockOrder:
             order, done = last[2], len(last[1])
         del last  # so that the order of the epoch before is not in memory beside this one
         if order is None:
-            anew = assignments and assignments[0].start == 0 and self._order.weights is None
-            order = np.arange(self._order.samples) if anew else self._order(epoch)
+            from_start = assignments and assignments[0].start == 0 and self._order.weights is None
+            order = np.arange(self._order.samples) if from_start else self._order(epoch)
         for assignment in assignments[done:]:
             order = order.copy() if done else order  # a loader may still be reading it
             self._assign(order[assignment.start :], epoch, assignment)

@@ -13,7 +13,8 @@ from hpc_dl.comm import abort
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.tcp.roster import Peer
 from hpc_dl.comm.torch import failures
-from hpc_dl.comm.torch.failures import FailureListener, FailureNotices
+from hpc_dl.comm.torch.communicator import FailureListener
+from hpc_dl.comm.torch.failures import FailureNotices
 from hpc_dl.comm.torch.store import JobIdentity, dist
 
 NODES = [str(rank // 3) for rank in range(21)]
