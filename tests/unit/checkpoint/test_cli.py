@@ -86,7 +86,7 @@ def test_verify_reports_a_damaged_pack_once_with_its_full_size(tmp_path: Path) -
     pack.unlink()
     (error,) = errors()
     assert f"cannot read {pack}" in error
-    assert "0 of 1 files are here" in call("ls", tmp_path).stdout
+    assert "0 of 1 files are here" in call("ls", "--json", tmp_path).stdout
 
 
 def test_list_is_an_alias_of_ls(run: Path) -> None:
