@@ -348,7 +348,7 @@ def test_groups_share_the_beta_of_momentum_and_are_added_before_the_first_step(r
     net = model()
     first, *others = net.parameters()
     groups = [{"params": [first], "betas": (0.8, 0.9)}, {"params": others}]
-    with pytest.raises(OptionError, match="one for all"):
+    with pytest.raises(OptionError, match="the same for all"):
         hvd.OneBitAdam(groups, freeze_step=5)
     optimizer = distributed(net)
     train(net, optimizer, range(1), rows)
