@@ -136,7 +136,7 @@ class TrackedObjects:
         Args:
             own: The state of this rank, or of rank 0.
             union: The state with the entries of all ranks, or None if all have the same.
-            alike: Whether ``own`` is this rank's, and the world size is unchanged.
+            alike: Whether the world size is unchanged, so that this rank saved ``own``.
         """
         if union is None:
             return own

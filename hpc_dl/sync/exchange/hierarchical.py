@@ -147,6 +147,7 @@ class HierarchicalExchange(Exchange):
         if counts:
             self._carry = None
 
+    # These two abstract methods are unused: `_attempt` delegates their work to the inner exchange.
     def _average(self, bucket: Any, new: StepState, step: Step, finite: Any) -> tuple[int, Any]:
         raise NotImplementedError("the inner exchange averages")
 
