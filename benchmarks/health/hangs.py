@@ -40,7 +40,7 @@ QUICK_START = SCRIPT.parents[2] / "tests" / "quick_start"
 #: Times what the probe adds to each optimizer step and each batch.
 HOOKS = """\
 import time, torch
-from hpc_dl.health import probe
+from hpc_dl.health import instrumentation
 optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], 0.1)
 def measure():
     begin = time.thread_time()
@@ -48,7 +48,8 @@ def measure():
         optimizer.step()
     return (time.thread_time() - begin) / 500
 before = min(measure() for _ in range(10))
-probe.watch_frameworks(None)
+instrumentation.watch_steps()
+instrumentation.watch_loaders()
 print(max(0.0, min(measure() for _ in range(10)) - before))
 """
 _one_network = threading.Lock()

@@ -19,8 +19,9 @@ from hpc_dl.core.launcher_env import ELASTIC, LAUNCHED, NEW_RUN_DIR, RUN_DIR, Ra
 from hpc_dl.core.peak_flops import PEAK_TFLOPS, peak_flops, positive_variable
 from hpc_dl.core.step_clock import REPORT, clock
 from hpc_dl.errors import OptionError
+from hpc_dl.health import instrumentation
+from hpc_dl.health.instrumentation import median_low
 from hpc_dl.health.ledger import FOLDER, Interval, Ledger, append_interval, encode
-from hpc_dl.health.script_timing import ScriptObserver, median_low
 from hpc_dl.health.threads import start_hidden
 
 #: The model FLOPs of one step on one rank, for scripts that do not call ``set_flops``.
@@ -54,7 +55,10 @@ def start(place: RankPlacement, environ: Mapping[str, str] = os.environ) -> None
     except RuntimeError as error:  # The limit on threads has been reached.
         accountant.warn(f"goodput is not recorded: {error}")
         return
-    accountant.script.install()
+    accountant.script.is_starting = True
+    instrumentation.watch_steps()
+    instrumentation.watch_loaders()
+    instrumentation.watch_checkpoints()
     clock.on_step = accountant.count
     atexit.register(accountant.close, os.getpid())
 
@@ -76,7 +80,7 @@ class Accountant:
         self._header = Ledger(
             place.rank, place.node, now, now, False, launched, nodes, per_node, self._elastic
         )
-        self.script = ScriptObserver(self.count)
+        self.script = instrumentation.observed
         self._counts: dict[object, int] = {}
         """The steps since the last reading, by who has counted them."""
         self._first_step: float | None = None

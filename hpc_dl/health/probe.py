@@ -17,14 +17,12 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import timedelta
-from functools import partial, wraps
-from types import FrameType, ModuleType
+from types import FrameType
 from typing import Any
 
-from hpc_dl.core.import_hooks import when_imported
 from hpc_dl.health import collectives, frames, processes
 from hpc_dl.health.frames import Frame
+from hpc_dl.health.instrumentation import observed
 from hpc_dl.health.memory_usage import device_memory
 from hpc_dl.health.settings import ABANDON_TICKS, DUMP_SIGNAL, TICK
 from hpc_dl.health.threads import start_hidden
@@ -36,7 +34,7 @@ samplers: dict[str, Callable[[], Any]] = {"memory": device_memory}
 is_active = False
 
 _MAX_FRAMES = 200
-_steps = _events = 0
+_events = 0
 
 
 def progress() -> None:
@@ -55,65 +53,6 @@ def user_line() -> str:
     main = _current_frames().get(threading.main_thread().ident or 0)
     found = frames.user_frame([_describe(frame) for frame in _chain(main)])
     return found.place if found else "an unknown line"
-
-
-def watch_frameworks(timeout: timedelta | None) -> None:
-    """Count optimizer steps and loader batches, once the script imports torch.
-
-    Args:
-        timeout: The least default timeout of torch's collectives, if any.
-    """
-    patches: dict[str, Callable[[ModuleType], None]] = {
-        "torch.optim.optimizer": _count_steps,
-        "torch.utils.data.dataloader": _count_batches,
-        "torch.version": _enable_flight_recorder,
-    }
-    if timeout is not None:
-        patches["torch.distributed.constants"] = partial(_extend_timeouts, least=timeout)
-    for name, patch in patches.items():
-        when_imported(name, partial(_try_patch, patch))
-
-
-def _try_patch(patch: Callable[[ModuleType], None], module: ModuleType) -> None:
-    # In a version of torch that lacks the hook, the other signs of progress remain.
-    with suppress(AttributeError, KeyError, ValueError):
-        patch(module)
-
-
-def _count_steps(module: ModuleType) -> None:
-    torch = sys.modules["torch"]
-
-    def count_step(_optimizer: Any, _args: Any, _kwargs: Any) -> None:
-        global _steps
-        if not torch.compiler.is_compiling():  # A changing counter would recompile every step.
-            _steps += 1
-
-    version = sys.modules["torch.torch_version"].__version__
-    if tuple(map(int, version.split(".")[:2])) >= (2, 3):
-        module.register_optimizer_step_post_hook(count_step)
-
-
-def _count_batches(module: ModuleType) -> None:
-    load = module._BaseDataLoaderIter.__next__
-
-    @wraps(load)
-    def counted_next(self: Any) -> Any:
-        batch = load(self)
-        progress()
-        return batch
-
-    module._BaseDataLoaderIter.__next__ = counted_next
-
-
-def _enable_flight_recorder(module: ModuleType) -> None:
-    if module.__version__.startswith("2.6."):  # It is on by default since torch 2.7.
-        os.environ.setdefault("TORCH_NCCL_TRACE_BUFFER_SIZE", "2000")
-
-
-def _extend_timeouts(constants: ModuleType, least: timedelta) -> None:
-    for name in ("default_pg_timeout", "default_pg_nccl_timeout"):
-        if isinstance(default := getattr(constants, name, None), timedelta):
-            setattr(constants, name, max(default, least))
 
 
 class Probe:
@@ -188,14 +127,14 @@ class Probe:
         """Park the thread for good: Python would abort if it ended it inside a call to torch."""
         if os.getpid() == self._process and self._busy.acquire(timeout=TICK):
             with suppress(OSError):
-                message = {"finished": True, "steps": _steps, "samples": _take_samples()}
+                message = {"finished": True, "steps": observed.steps, "samples": _take_samples()}
                 flags = socket.MSG_NOSIGNAL | socket.MSG_DONTWAIT
                 self._link.send(json.dumps(message).encode() + b"\n", flags)
 
     def _sample(self) -> dict[str, Any]:
         self._ticks += 1
-        count = _steps + _events + collectives.count()
-        message: dict[str, Any] = {"steps": _steps, **_membership()}
+        count = observed.steps + observed.batches + _events + collectives.count()
+        message: dict[str, Any] = {"steps": observed.steps, **_membership()}
         if self._ticks % 2:
             message["samples"] = _take_samples()
         if count == self._count:  # The stack matters only while the counters stand still.

@@ -26,10 +26,10 @@ from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.comm.small_collectives import prefers_allgather
 from hpc_dl.core.launcher_env import EXCLUDE_SLOW, RUN_DIR, node_name
-from hpc_dl.core.loader_timing import time_torch_loaders
 from hpc_dl.core.network import neighbour_pairs
 from hpc_dl.core.step_clock import StepTimes, clock
 from hpc_dl.errors import OptionError
+from hpc_dl.health.instrumentation import watch_loaders
 from hpc_dl.observe import step_times as record
 from hpc_dl.observe.stragglers import (
     MIN_FACTOR,
@@ -305,7 +305,7 @@ class StepMonitor:
         Raises:
             OptionError: An environment variable has an invalid value.
         """
-        time_torch_loaders()
+        watch_loaders()
         self.admission = group.generation
         """The group's generation. New ranks start with a fresh monitor, so all others must too."""
         self.device: Any = None

@@ -2,7 +2,7 @@
 
 Two groups of patches cannot live here, because they must not import ``hpc_dl.torch``:
 ``hpc_dl.torch_backend`` patches ``torch.distributed`` during ``import torch``, and
-``hpc_dl.core.loader_timing`` times ``DataLoader`` for all adapters, from a lower layer.
+``hpc_dl.health.instrumentation`` times ``DataLoader`` for all adapters, from a lower layer.
 """
 
 import gc

@@ -89,7 +89,7 @@ def test_stacks_on_demand(start: Start) -> None:
 def test_steps_and_batches_are_counted_and_torch_waits_longer(launch: Launch) -> None:
     check = """
 from hpc_dl.health import probe
-assert (probe._steps, probe._events) == (20, 20)
+assert (probe.observed.steps, probe.observed.batches) == (20, 20)
 assert dist.distributed_c10d.default_pg_timeout.total_seconds() > 3600"""
     text = DDP.format(fault="pass", in_loader=False) + check
     done = launch(text, ranks=1, options=("--hang-timeout", 3600))

@@ -40,7 +40,7 @@ def compare_steps(size, rank=0, clock=None, **counters):
     hosts = [f"{number} {node_of(number)}" for number in range(size)]
     with (
         mock.patch.multiple(step_monitor, clock=clock, allgather_text=lambda *_: hosts),
-        mock.patch.object(step_monitor, "time_torch_loaders"),
+        mock.patch.object(step_monitor, "watch_loaders"),
         mock.patch.object(record, "run_folder", None),
     ):
         monitor = step_monitor.StepMonitor(Group(comm))

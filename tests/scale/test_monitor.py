@@ -133,7 +133,7 @@ def test_a_large_group_gathers_times_only_to_record_them(cause, tmp_path, monkey
     monkeypatch.setattr(step_monitor, "node_name", lambda: here.host)
     monkeypatch.setattr(step_monitor, "FEWEST_BYTES", 8)
     monkeypatch.setattr(step_monitor, "seconds_of", lambda call, device: (call(), here.link)[1])
-    monkeypatch.setattr(step_monitor, "time_torch_loaders", lambda: None)
+    monkeypatch.setattr(step_monitor, "watch_loaders", lambda: None)
     monkeypatch.setattr(step_monitor, "is_initialized", lambda: False)
     monkeypatch.setattr(step_monitor, "RANKS_PER_SECOND", 1e-6)
     monkeypatch.setattr(record, "run_folder", record.StepTimesDirectory(tmp_path, RANKS))

@@ -1,10 +1,8 @@
 """Goodput: ledgers stay small, their categories add up, and the commands show them."""
 
 import json
-import os
 import random
 import time
-from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +15,7 @@ from hpc_dl.core.launcher_env import LAUNCHED, RUN_DIR, RankPlacement
 from hpc_dl.core.peak_flops import PEAK_TFLOPS, peak_flops, peak_of
 from hpc_dl.core.step_clock import REDUCTION, REPORT, StepClock, set_flops
 from hpc_dl.errors import OptionError
-from hpc_dl.health import accounting, script_timing
+from hpc_dl.health import accounting, instrumentation
 from hpc_dl.health.goodput import CATEGORIES, Allocation, Goodput, divide
 from hpc_dl.health.ledger import (
     MAX_INTERVALS,
@@ -204,8 +202,8 @@ def test_at_most_eight_ranks_write_a_ledger(size: int) -> None:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> StepClock:
     fresh = StepClock()
-    for module in (accounting, script_timing):
-        monkeypatch.setattr(module, "clock", fresh)
+    monkeypatch.setattr(accounting, "clock", fresh)
+    monkeypatch.setattr(instrumentation, "observed", instrumentation.Observations())
     return fresh
 
 
@@ -244,22 +242,6 @@ def test_an_unwritable_directory_and_a_bad_setting_only_warn(
         assert warning in capsys.readouterr().err
         monkeypatch.setenv(accounting.FLOPS_PER_STEP, "many")
     assert len(read_ledgers(tmp_path / "run")) == 1
-
-
-def test_only_files_count_as_checkpoints(tmp_path: Path, clock: StepClock) -> None:
-    save = script_timing._timed_save(lambda state, file: time.sleep(0.001))
-    save({}, BytesIO())
-    assert clock.checkpoint == 0
-    save({}, tmp_path / "last.pt")
-    assert clock.checkpoint > 0
-    script = script_timing.ScriptObserver(lambda *_: None)
-    load = script_timing._noted_load(script, lambda f: "state")
-    for name, modified in (("last.pt", T + 9), ("data.pt", T)):
-        (tmp_path / name).touch()
-        os.utime(tmp_path / name, (modified, modified))
-    with (tmp_path / "last.pt").open("rb") as file:
-        assert [load(file), load(BytesIO()), load(f=tmp_path / "data.pt")] == ["state"] * 3
-    assert script.loaded == T + 9
 
 
 def test_peaks_and_flops(monkeypatch: pytest.MonkeyPatch) -> None:

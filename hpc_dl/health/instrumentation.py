@@ -1,0 +1,443 @@
+"""Observe the steps, batches and files of a script that does not call hpc_dl.
+
+The script must not notice. Steps and models come from torch's global hooks, and file operations
+from Python's audit hook. Data loaders and native checkpoint I/O have no hook, so a function
+*inside* the public one is wrapped: ``torch.save`` and the like remain the original objects, with
+their signatures, stack levels and meaning for TorchScript and Dynamo. The wrappers only read
+clocks, and remove themselves from tracebacks.
+
+Each hook is installed when the script imports its module. They are tested on torch 2.6 to 2.16, and
+a function that a version lacks is not observed.
+"""
+
+import os
+import sys
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from datetime import timedelta
+from functools import cache, partial, wraps
+from types import ModuleType
+from typing import Any, Literal, NamedTuple, TypeVar
+
+from hpc_dl.core.import_hooks import when_imported
+from hpc_dl.core.step_clock import clock, on_training_thread
+
+Function = Callable[..., Any]
+Number = TypeVar("Number", int, float)
+Action = Literal["read", "write", "rename", "remove"]
+
+
+class FileEvent(NamedTuple):
+    """A file operation that is about to happen, and that may still fail."""
+
+    action: Action
+    path: str
+    """The absolute path, with symbolic links unresolved. For a rename, the destination."""
+    source: str = ""
+    """The absolute source of a rename."""
+    is_checkpoint: bool = False
+    """Whether the operation is part of a known function that saves or loads checkpoints."""
+
+
+class _CheckpointFunction(NamedTuple):
+    """A function whose file operations belong to a checkpoint."""
+
+    name: str
+    action: Action
+    path: tuple[int, str] | None = None
+    """The position and name of its path argument, if it accesses that without an audit event."""
+    suffix: str = ""
+    """Turns that argument into the name of a file."""
+
+
+_KERAS = (
+    _CheckpointFunction("save_model", "write"),
+    _CheckpointFunction("load_model", "read", (0, "filepath")),
+    _CheckpointFunction("save_weights_only", "write", (1, "filepath")),
+    _CheckpointFunction("load_weights_only", "read", (1, "filepath")),
+)
+_TRAINER = (_CheckpointFunction("Trainer.save_checkpoint", "write"),)
+_FABRIC = (_CheckpointFunction("_atomic_save", "write"),)
+_CHECKPOINT_FUNCTIONS = {
+    "torch.distributed.checkpoint.state_dict_saver": (
+        _CheckpointFunction("_save_state_dict", "write"),
+        _CheckpointFunction("async_save", "write"),  # It is a generic wrapper already.
+    ),
+    "torch.distributed.checkpoint.state_dict_loader": (
+        _CheckpointFunction("_load_state_dict", "read", (1, "storage_reader"), "/.metadata"),
+    ),
+    "torch.distributed.checkpoint.filesystem": (
+        _CheckpointFunction("_write_files_from_queue", "write"),  # It may run on other threads.
+    ),
+    "safetensors": (_CheckpointFunction("serialize_file", "write", (1, "filename")),),
+    "transformers.trainer": (
+        _CheckpointFunction("Trainer._save_checkpoint", "write"),
+        _CheckpointFunction("Trainer._save", "write"),
+    ),
+    "lightning.pytorch.trainer.trainer": _TRAINER,
+    "pytorch_lightning.trainer.trainer": _TRAINER,
+    "lightning.fabric.utilities.cloud_io": _FABRIC,
+    "lightning_fabric.utilities.cloud_io": _FABRIC,
+    "keras.src.saving.saving_lib": _KERAS,
+    "tf_keras.src.saving.saving_lib": _KERAS,
+    "tensorflow.python.checkpoint.checkpoint": (
+        _CheckpointFunction("Checkpoint._write", "write", (1, "file_prefix"), ".index"),
+        _CheckpointFunction("TrackableSaver.restore", "read", (1, "save_path"), ".index"),
+    ),
+}
+_AUDITED = frozenset(("open", "os.rename", "os.remove"))
+
+
+def median_low(values: Iterable[Number]) -> Number:
+    """Return the low median. The user may have a ``statistics.py``, so that is not imported."""
+    ordered = sorted(values)
+    return ordered[(len(ordered) - 1) // 2]
+
+
+class Observations:
+    """What the hooks have seen of the script, in addition to what they tell the step clock."""
+
+    def __init__(self) -> None:
+        self.steps = self.batches = 0
+        """The numbers of optimizer steps and of ``DataLoader`` batches, on all threads."""
+        self.has_compiled_step = False
+        """Set by an optimizer step under ``torch.compile``, which cannot be counted."""
+        self.is_starting = False
+        """Set by the reader of ``loaded``. A data set may consist of checkpoint files, too."""
+        self.loaded: float | None = None
+        """The modification time of the newest checkpoint that was loaded while ``is_starting``."""
+        self.ddp: Callable[[], Any] = lambda: None
+        """A weak reference to the last ``DistributedDataParallel`` model."""
+        self._exposed = deque[float](maxlen=3)
+        self.ddp_reduction: float | None = None
+        """The typical seconds per step that DDP's reduction continues after backward."""
+
+    def sample_ddp(self) -> None:
+        """Read the timers that DDP keeps anyway. Call it on the training thread, between steps.
+
+        On GPUs, DDP times its first ten steps and then every hundredth.
+        """
+        if (ddp := self.ddp()) is None:
+            return
+        try:
+            if ddp.device_type == "cpu":  # Timing every step synchronizes nothing here.
+                ddp._set_ddp_runtime_logging_sample_rate(1)
+            timers = ddp._get_ddp_logging_data()
+            exposed = timers["backward_comm_time"] - timers["backward_compute_comm_overlap_time"]
+        except (AttributeError, AssertionError, KeyError, RuntimeError):  # It has timed no step.
+            return
+        if exposed > 0 and exposed not in self._exposed:
+            self._exposed.append(exposed)
+            self.ddp_reduction = median_low(self._exposed) / 1e9
+
+
+class _ThreadState(threading.local):
+    in_checkpoint = in_callback = False
+
+
+observed = Observations()
+_thread = _ThreadState()
+_file_callbacks: list[Callable[[FileEvent], None]] = []
+
+
+def watch_files(callback: Callable[[FileEvent], None]) -> None:
+    """Call ``callback`` before each file operation of this process, on the thread that does it.
+
+    It sees opens, renames and removals by Python code, and the native I/O of the known checkpoint
+    functions. Appending, imports, the callback's own operations and those of forked children are
+    left out. An exception from the callback propagates, and prevents the operation.
+
+    One operation may be reported twice. In particular, a file that the script opens and then passes
+    to ``torch.save`` is reported as a checkpoint only after it has been opened.
+    """
+    watch_checkpoints()
+    _add_audit_hook()
+    _file_callbacks.append(callback)
+
+
+@cache
+def watch_steps() -> None:
+    """Count torch's optimizer steps, and find the DDP model."""
+    _patch("torch", _hook_torch)
+
+
+@cache
+def watch_loaders() -> None:
+    """Make every ``DataLoader`` count its batches, and report how long training waits for each."""
+    _patch("torch.utils.data.dataloader", _hook_loaders)
+
+
+@cache
+def watch_checkpoints() -> None:
+    """Report the time of saves to the step clock, and note what is loaded."""
+    _patch("torch.serialization", _hook_serialization)
+    _patch("safetensors", _hook_safe_open)
+    for name in _CHECKPOINT_FUNCTIONS:
+        _patch(name, _hook_checkpoint_functions)
+    os.register_at_fork(after_in_child=_stop_watching_files)
+
+
+def prepare_collectives(timeout: timedelta | None) -> None:
+    """Turn on torch's flight recorder, and raise its default timeouts to ``timeout``, if given."""
+
+    def enable_flight_recorder(version: ModuleType) -> None:
+        if version.__version__.startswith("2.6."):  # It is on by default since torch 2.7.
+            os.environ.setdefault("TORCH_NCCL_TRACE_BUFFER_SIZE", "2000")
+
+    def extend_timeouts(least: timedelta, constants: ModuleType) -> None:
+        for name in ("default_pg_timeout", "default_pg_nccl_timeout"):
+            if isinstance(default := getattr(constants, name, None), timedelta):
+                setattr(constants, name, max(default, least))
+
+    _patch("torch.version", enable_flight_recorder)
+    if timeout is not None:
+        _patch("torch.distributed.constants", partial(extend_timeouts, timeout))
+
+
+def _patch(name: str, patch: Callable[[Any], None]) -> None:
+    def try_patch(module: ModuleType) -> None:
+        # An error would fail the script's import of a version that lacks the hook.
+        with suppress(AttributeError, KeyError, TypeError, ValueError):
+            patch(module)
+
+    when_imported(name, try_patch)
+
+
+def _wrap(owner: object, name: str, around: Callable[..., AbstractContextManager[object]]) -> None:
+    """Make a function run inside the context that ``around`` returns for the same arguments."""
+    function = getattr(owner, name)
+
+    @wraps(function)
+    def wrapper(*arguments: Any, **options: Any) -> Any:
+        try:
+            with around(*arguments, **options):
+                return function(*arguments, **options)
+        except BaseException as error:
+            _hide_frames(error)
+            raise
+
+    setattr(owner, name, wrapper)
+
+
+def _hide_frames(error: BaseException) -> None:
+    """Drop the catching frame from a traceback. A bare ``raise`` does not add it again."""
+    if error.__traceback__ is not None:
+        error.__traceback__ = error.__traceback__.tb_next
+
+
+def _hook_torch(torch: Any) -> None:
+    is_compiling = torch.compiler.is_compiling
+
+    def after_step(optimizer: object, *_: object) -> None:
+        if is_compiling():
+            # Dynamo replays a constant assignment without a graph break or a guard.
+            observed.has_compiled_step = True
+            return
+        observed.steps += 1
+        if clock.on_step is not None:
+            clock.on_step(id(optimizer), 1)
+
+    def find_ddp(parent: object, *_: object) -> None:
+        if isinstance(parent, torch.nn.parallel.DistributedDataParallel):
+            observed.ddp = weakref.ref(parent)
+
+    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(after_step)
+    torch.nn.modules.module.register_module_module_registration_hook(find_ddp)
+
+
+def _hook_loaders(module: Any) -> None:
+    @contextmanager
+    def starting(*_: object, **__: object) -> Iterator[None]:
+        before, begin = clock.data, time.perf_counter()
+        try:
+            yield
+        finally:
+            if on_training_thread():
+                clock.data = before + time.perf_counter() - begin
+
+    @contextmanager
+    def fetching(kind: type, iterator: Any) -> Iterator[None]:
+        before, begin = clock.data, time.perf_counter()
+        try:
+            yield
+        finally:
+            if on_training_thread():
+                clock.end_loading(before, begin)
+        if type(iterator)._next_data is vars(kind)["_next_data"]:  # Not a call through super().
+            observed.batches += 1
+            if on_training_thread():
+                sampler = getattr(iterator, "_index_sampler", None)
+                clock.samples += _batch_size(sampler, module.BatchSampler)
+
+    def hook(kind: type) -> None:
+        if "_next_data" in vars(kind):
+            _wrap(kind, "_next_data", partial(fetching, kind))
+        for subclass in kind.__subclasses__():
+            hook(subclass)
+
+    def init_subclass(kind: Any, **options: object) -> None:
+        super(base, kind).__init_subclass__(**options)
+        hook(kind)
+
+    base = module._BaseDataLoaderIter
+    hook(base)
+    base.__init_subclass__ = classmethod(init_subclass)  # torchdata has iterators of its own.
+    _wrap(module.DataLoader, "_get_iterator", starting)
+    _wrap(module._MultiProcessingDataLoaderIter, "_reset", starting)
+
+
+def _batch_size(batches: object, kind: type) -> int:
+    """Return the size of a batch sampler's batches, or 0 if it is not of the usual ``kind``."""
+    if not hasattr(batches, "batch_size"):  # Accelerate wraps the sampler when it resumes.
+        batches = getattr(batches, "batch_sampler", None)
+    size = getattr(batches, "batch_size", None)
+    return size if isinstance(batches, kind) and isinstance(size, int) else 0
+
+
+@contextmanager
+def _checkpoint_io(action: Action, path: str = "") -> Iterator[None]:
+    """Attribute the enclosed file operations to a checkpoint, after reporting ``path``, if any."""
+    was_inside, _thread.in_checkpoint = _thread.in_checkpoint, True
+    try:
+        if path:
+            _report(action, path)
+        if path and action == "read" and observed.is_starting and on_training_thread():
+            with suppress(OSError, ValueError):
+                observed.loaded = max(observed.loaded or 0, os.stat(path).st_mtime) or None
+        with clock.saving() if action == "write" and on_training_thread() else nullcontext():
+            yield
+    finally:
+        _thread.in_checkpoint = was_inside
+
+
+def _path_of(file: object) -> str:
+    """Return the path of an open file or of a DCP reader, a path itself, or an empty string."""
+    for name in (file, getattr(file, "name", None), getattr(file, "path", None)):
+        if isinstance(name, str | bytes | os.PathLike):
+            return os.fsdecode(name)
+    return ""
+
+
+def _hook_checkpoint_functions(module: ModuleType) -> None:
+    def around(
+        known: _CheckpointFunction, /, *arguments: object, **options: object
+    ) -> AbstractContextManager[None]:
+        path = ""
+        if known.path is not None:
+            index, name = known.path
+            path = _path_of(arguments[index] if index < len(arguments) else options.get(name))
+        return _checkpoint_io(known.action, path and path + known.suffix)
+
+    for known in _CHECKPOINT_FUNCTIONS[module.__name__]:
+        kind, _, name = known.name.rpartition(".")
+        with suppress(AttributeError):
+            _wrap(getattr(module, kind) if kind else module, name, partial(around, known))
+
+
+def _hook_safe_open(safetensors: Any) -> None:
+    def note_read(_self: object, filename: object = None, *_: object, **__: object) -> None:
+        with _checkpoint_io("read", _path_of(filename)):
+            pass
+
+    # The native class does all of its work in __new__, and cannot be subclassed.
+    if "__init__" not in vars(safetensors.safe_open):
+        safetensors.safe_open.__init__ = note_read
+
+
+def _hook_serialization(module: Any) -> None:
+    """Observe ``torch.save`` and ``torch.load`` through the context managers that open their file.
+
+    No frame of ours is then on the stack while objects are pickled, and none holds a tensor, which
+    would make Dynamo compile it.
+    """
+    saves = weakref.WeakKeyDictionary[object, ExitStack]()
+
+    @contextmanager
+    def opening(opener: object, action: Action, file: object) -> Iterator[None]:
+        path = _path_of(file)
+        # Pickling a tensor saves it to a buffer, and DCP saves many to one open file.
+        if not path or (_thread.in_checkpoint and not isinstance(file, str | os.PathLike)):
+            yield
+            return
+        with ExitStack() as stack:
+            stack.enter_context(_checkpoint_io(action, path))
+            yield
+            if action == "write":
+                saves[opener] = stack.pop_all()
+
+    def opening_path(opener: object, name: object, mode: str = "w") -> AbstractContextManager[None]:
+        return opening(opener, "write" if "w" in mode else "read", name)
+
+    def reading(opener: object, buffer: object) -> AbstractContextManager[None]:
+        return opening(opener, "read", buffer)
+
+    def writing(opener: object, buffer: object = None, **_: object) -> AbstractContextManager[None]:
+        return opening(opener, "write", buffer)
+
+    def closing(opener: object, *_: object) -> AbstractContextManager[object]:
+        return saves.pop(opener, None) or nullcontext()
+
+    for name, around in (
+        ("_open_file", opening_path),
+        ("_open_zipfile_writer_file", opening_path),
+        ("_open_buffer_reader", reading),
+        ("_open_buffer_writer", writing),
+        ("_open_zipfile_writer_buffer", writing),
+    ):
+        _wrap(getattr(module, name), "__exit__", closing)
+        _wrap(getattr(module, name), "__init__", around)
+
+
+@cache
+def _add_audit_hook() -> None:
+    sys.addaudithook(_audit)
+
+
+def _stop_watching_files() -> None:
+    _file_callbacks.clear()
+    observed.is_starting = False
+
+
+def _audit(event: str, arguments: tuple[Any, ...], audited: frozenset[str] = _AUDITED) -> None:
+    # This runs for every id() call, too, and after the module's globals are gone at exit.
+    if event not in audited or not _file_callbacks or isinstance(arguments[0], int):
+        return
+    if event == "os.rename":
+        source, path, source_folder, folder = arguments
+        _report("rename", _relative_to(path, folder), _relative_to(source, source_folder))
+    elif event == "os.remove":
+        _report("remove", _relative_to(*arguments))
+    elif not arguments[2] & (os.O_APPEND | os.O_DIRECTORY):
+        path = os.fsdecode(arguments[0])
+        if not arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            if not path.endswith(".py"):
+                _report("read", path)
+        elif not os.path.isdir(path):  # tempfile passes its directory to open().
+            _report("write", path)
+
+
+def _relative_to(path: str | bytes | os.PathLike[str], descriptor: int) -> str:
+    """Resolve the ``dir_fd`` argument of a function of `os`."""
+    if descriptor >= 0:
+        with suppress(OSError):
+            return os.path.join(os.readlink(f"/proc/self/fd/{descriptor}"), os.fsdecode(path))
+    return os.fsdecode(path)
+
+
+def _report(action: Action, path: str, source: str = "") -> None:
+    if not _file_callbacks or _thread.in_callback or "__pycache__/" in path:
+        return
+    try:
+        path, source = os.path.abspath(path), source and os.path.abspath(source)
+    except OSError:  # The working directory has been removed, so the operation will fail.
+        return
+    _thread.in_callback = True
+    try:
+        for callback in _file_callbacks:
+            callback(FileEvent(action, path, source, _thread.in_checkpoint))
+    finally:
+        _thread.in_callback = False
