@@ -20,7 +20,7 @@ from rich.table import Table
 
 from hpc_dl import __version__
 from hpc_dl.cli.horovod_build import installed, toolchain, wheel_cache
-from hpc_dl.core.launcher_env import find_place
+from hpc_dl.core.launcher_env import AS_HOROVOD, find_place
 from hpc_dl.core.programs import program_output
 from hpc_dl.core.resources import cores
 from hpc_dl.errors import HpcDlError
@@ -340,6 +340,7 @@ def check_allreduce(communicator: str, framework: str | None, ranks: int = 2) ->
         module=True,
         timeout=CHECK_TIMEOUT,
         prefix=False,
+        environment={AS_HOROVOD: "0"},  # The check is of the installed Horovod.
     )
     try:
         result = launch(request, out, err)

@@ -9,8 +9,15 @@ from pathlib import Path
 
 import click
 
-from hpc_dl.cli.options import given_options, host_options, parse_time, read_host_options
+from hpc_dl.cli.options import (
+    as_horovod_option,
+    given_options,
+    host_options,
+    parse_time,
+    read_host_options,
+)
 from hpc_dl.core.launcher_env import (
+    AS_HOROVOD,
     DEADLINE,
     HANG_TIMEOUT,
     LAUNCHED,
@@ -215,6 +222,7 @@ def _check_timeline(path: Path, may_lose_ranks: bool) -> str:
     metavar="FILE",
     help="Write a timeline of all ranks, for ui.perfetto.dev or chrome://tracing.",
 )
+@as_horovod_option
 @click.argument("script")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def command(
@@ -243,6 +251,7 @@ def command(
     arguments: tuple[str, ...],
     no_merge: bool = False,
     hang_timeout: float = 0.0,
+    as_horovod: bool = False,
 ) -> None:
     """Run a Python script on several ranks, on this machine or over ssh.
 
@@ -276,6 +285,8 @@ def command(
     if ddp_backend is not None:
         check_autoload()
         environment[DDP_BACKEND] = ddp_backend
+    if as_horovod:
+        environment[AS_HOROVOD] = "1"
     if timeline is not None:
         environment[TIMELINE] = _check_timeline(timeline, bool(elastic or servers))
     environment |= _run_variables(run_dir, label([*(["-m"] if module else []), script]))

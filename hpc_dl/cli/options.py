@@ -125,3 +125,10 @@ def _parse_quantity(text: str, kind: str, units: Mapping[str, float], example: s
     if not 0 < value < float("inf"):
         raise click.BadParameter(f"{text!r} is not a valid {kind}; use a value such as {example}")
     return value
+
+
+as_horovod_option = click.option(
+    "--as-horovod",
+    is_flag=True,
+    help="Run a Horovod script unchanged: every `import horovod` gives hpc_dl's adapter.",
+)

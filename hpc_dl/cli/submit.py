@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 
 import click
 
+from hpc_dl.cli.options import as_horovod_option
 from hpc_dl.cli.run_status import jobs_of, wait_for
-from hpc_dl.core.launcher_env import EXCLUDE_SLOW
+from hpc_dl.core.launcher_env import AS_HOROVOD, EXCLUDE_SLOW
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch.slurm import jobs, programs, record
 from hpc_dl.launch.slurm.jobs import ids
@@ -206,6 +207,7 @@ def job_settings(function: Any, without: Collection[str] = ()) -> Any:
     help="At the next restart, exclude a straggler node that slows steps down by FACTOR, "
     "such as 1.5.",
 )
+@as_horovod_option
 @job_settings
 def command(
     job: JobRequest,
@@ -214,6 +216,7 @@ def command(
     elastic: bool,
     grow: int | None,
     exclude_slow: float | None,
+    as_horovod: bool = False,
 ) -> None:
     """Submit a Python script to Slurm. Put the script's own options after `--`.
 
@@ -250,6 +253,8 @@ def command(
     if exclude_slow is not None:
         variables = {EXCLUDE_SLOW: f"{exclude_slow:g}"}
         requested["environment"] = {**requested.get("environment", {}), **variables}
+    if as_horovod:
+        requested["environment"] = {**requested.get("environment", {}), AS_HOROVOD: "1"}
     if template is None:
         template = "array" if "array" in requested else "train"
     submit_job(job, requested, template)

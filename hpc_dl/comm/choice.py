@@ -15,6 +15,7 @@ from hpc_dl.core.launcher_env import (
     find_launcher,
     find_place,
     process_group_size,
+    runs_as_horovod,
 )
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
@@ -57,6 +58,11 @@ def choose(framework: str | None = None) -> Choice:
     if launcher.name == "horovodrun":
         if fits:
             return Choice("horovod", "started by horovodrun")
+        if horovod_is_replaced():
+            raise LaunchError(
+                "only Horovod can connect the ranks of horovodrun, but hpc_dl has taken its place; "
+                "start them with `hpc-dl launch --as-horovod`"
+            )
         raise MissingComponentError(_not_installed(launcher.name, framework))
     if not launcher.mpi and (choice := _choose_without_mpi(launcher)):
         return choice
@@ -176,8 +182,7 @@ _LIBRARIES = {"torch": "torch/mpi_lib_v2*.so", "tensorflow": "tensorflow/mpi_lib
 def installed_horovod() -> HorovodBuild | None:
     """Inspect the files of an installed Horovod without loading its libraries.
 
-    Returns None if Horovod is missing, or cannot be imported because the script has aliased it to
-    this package.
+    Returns None if Horovod is missing, or cannot be imported because it is aliased to this package.
     """
     if horovod_is_replaced():
         return None
@@ -197,6 +202,8 @@ def installed_horovod() -> HorovodBuild | None:
 
 
 def horovod_is_replaced() -> bool:
-    """Return whether the script has aliased Horovod to this package in ``sys.modules``."""
+    """Return whether ``--as-horovod`` or the script has aliased Horovod to this package."""
+    if runs_as_horovod():
+        return True
     modules = (sys.modules.get(f"horovod.{name}") for name in _LIBRARIES)
     return any(getattr(module, "__name__", "").startswith("hpc_dl") for module in modules)

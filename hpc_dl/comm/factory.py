@@ -204,7 +204,7 @@ BUILD = "build it with `hpc-dl horovod build`"
 def _horovod(framework: str | None) -> Communicator:
     if horovod_is_replaced():
         raise MissingComponentError(
-            "Horovod cannot be loaded: this script has put hpc_dl in its place in sys.modules. Use "
+            "Horovod cannot be loaded: --as-horovod or the script has put hpc_dl in its place. Use "
             "another communicator: HPC_DL_COMM=mpi"
         )
     found = installed_horovod()

@@ -40,6 +40,8 @@ START_TIMEOUT = "HPC_DL_START_TIMEOUT"
 DEADLINE = "HPC_DL_DEADLINE"
 #: Seconds without progress after which a hung job is ended; set by ``--hang-timeout``.
 HANG_TIMEOUT = "HPC_DL_HANG_TIMEOUT"
+#: ``1`` makes ``import horovod`` give this package's adapters; set by ``--as-horovod``.
+AS_HOROVOD = "HPC_DL_AS_HOROVOD"
 #: The signal that asks a rank to save and continue. A process without a handler ignores it.
 SAVE_SIGNAL = signal.SIGURG
 #: When a Slurm job restarts, it excludes a straggler node that slows steps by this factor.
@@ -212,6 +214,14 @@ def node_name() -> str:
 def rank_label() -> str:
     """Return ``rank N`` of this process for an error message, without touching MPI."""
     return f"rank {find_place().rank}"
+
+
+def runs_as_horovod() -> bool:
+    """Return whether this package takes Horovod's place in this job."""
+    value = os.environ.get(AS_HOROVOD, "")
+    if value not in ("", "0", "1"):
+        raise OptionError(f"{AS_HOROVOD}={value!r}: expected 1 or 0")
+    return value == "1"
 
 
 def process_group_size() -> int:

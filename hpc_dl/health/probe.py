@@ -167,7 +167,7 @@ class Probe:
             "waiting": waiting,
             "called_again": called_again,
             "loading": frames.waits_for_loader(stack),
-            "spins": accelerator or "horovod" in sys.modules,
+            "spins": accelerator or "horovod.common.basics" in sys.modules,
             "allocations": allocations,
             "line": stack[0][:2] if stack and not called else None,
             "usage": processes.usage(f"self/task/{self._process}")[0],

@@ -48,7 +48,7 @@ from hpc_dl.health import accounting
 from hpc_dl.health.memory import record_killed_worker
 from hpc_dl.health.memory_usage import oom_kills
 from hpc_dl.health.start import start_monitoring
-from hpc_dl.launch import lightning_guard, outcome, protocol
+from hpc_dl.launch import as_horovod, lightning_guard, outcome, protocol
 from hpc_dl.launch.mpirun import unset_missing_shared_memory
 from hpc_dl.launch.processes import core_sharing_variables, find_ancestor
 from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Stream
@@ -105,6 +105,7 @@ def main(arguments: Sequence[str]) -> None:
         if (place.size or 1) > 1:
             mark_rank("started", os.environ)
             lightning_guard.install()
+        as_horovod.install()
         start_monitoring(place, os.environ)  # It forks, so it precedes all threads.
         accounting.start(place)
         report = _run_script(arguments)
@@ -123,6 +124,7 @@ def main(arguments: Sequence[str]) -> None:
             trace = _script_part(error.__traceback__)
             traceback.print_exception(type(error), error, trace)
             _exit_child(ExitReport(1))
+        as_horovod.explain_import_error(error)
         outcome.record_error(error, batch)
         record_killed_worker(error, earlier_kills)
         outcome.record_failure(1, failures)
@@ -344,7 +346,8 @@ def check_library_sizes(expected: int) -> None:
             raise _wrong_size(size, expected)
     for name in ("horovod.torch", "horovod.tensorflow"):
         horovod = sys.modules.get(name)
-        if horovod is not None and horovod.is_initialized():
+        # Under --as-horovod, these are our own adapters, which have checked their size.
+        if horovod is not None and horovod.__name__ == name and horovod.is_initialized():
             connected = True
             if horovod.size() != expected:
                 raise _wrong_size(horovod.size(), expected)

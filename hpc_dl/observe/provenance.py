@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpc_dl.core.launcher_env import runs_as_horovod
 from hpc_dl.core.programs import git
 from hpc_dl.observe.run_directory import STARTS
 
@@ -30,6 +31,8 @@ def versions() -> dict[str, str]:
         for name in LIBRARIES
         if name in sys.modules
     }
+    if runs_as_horovod():
+        loaded.pop("horovod", None)
     return {"python": platform.python_version(), **loaded}
 
 

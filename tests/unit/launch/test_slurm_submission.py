@@ -333,6 +333,11 @@ def test_a_job_does_not_inherit_the_one_that_submits_it() -> None:
     assert submit_environment(script, {"SLURM_TIME_FORMAT": "%s"}) == {"SLURM_TIME_FORMAT": "%s"}
 
 
+def test_as_horovod_reaches_the_ranks(here: Path) -> None:
+    script = hpc_dl("submit", "train.py", "--dry-run", "--as-horovod").output
+    assert 'export HPC_DL_AS_HOROVOD="1"' in script
+
+
 def test_a_slow_node_is_left_out_by_the_next_start(
     here: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
