@@ -12,7 +12,7 @@ from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import NAME, dense, outside_graph, to_numpy
 from hpc_dl.sync.options import is_overwritten_by_gradient
 
-ApplyStep = Callable[[list[Any]], None]
+ApplyStep = Callable[[list[Any]], object]
 
 
 class BackwardPasses(NamedTuple):
@@ -86,8 +86,14 @@ class Accumulator:
                 "variables in the same order each time"
             )
 
-    def add(self, gradients: Sequence[Any], step: ApplyStep) -> None:
-        """Add the gradients that are not None, and call ``step`` with the sums in the last pass."""
+    def add(
+        self, gradients: Sequence[Any], step: ApplyStep, otherwise: Callable[[], object]
+    ) -> Any:
+        """Add the gradients that are not None, and call ``step`` with the sums in the last pass.
+
+        Args:
+            otherwise: Called in the other passes.
+        """
         for i, gradient in enumerate(gradients):
             if gradient is None:
                 continue
@@ -100,7 +106,11 @@ class Accumulator:
         self._count.assign_add(1)
         if NAME != "torch":
             is_last = keras.ops.equal(self._count, self._passes)
-            keras.ops.cond(is_last, lambda: self._apply(step), lambda: None)
+
+            def skip() -> None:
+                otherwise()
+
+            keras.ops.cond(is_last, lambda: self._apply(step), skip)
         elif self._count.value == self._passes:
             self._apply(step)
 
@@ -145,7 +155,13 @@ class Accumulation:
         self._loaded = AccumulationState()
         """The state with which the accumulator will start."""
 
-    def add(self, gradients: Sequence[Any], variables: Sequence[Any], step: ApplyStep) -> None:
+    def add(
+        self,
+        gradients: Sequence[Any],
+        variables: Sequence[Any],
+        step: ApplyStep,
+        otherwise: Callable[[], object] = lambda: None,
+    ) -> Any:
         """Add the gradients of one pass; see ``Accumulator.add``.
 
         Raises:
@@ -155,7 +171,7 @@ class Accumulation:
             self._accumulator = self._make(variables)
             self._start()
         self._accumulator.check(variables)
-        self._accumulator.add(gradients, step)
+        return self._accumulator.add(gradients, step, otherwise)
 
     def state(self) -> AccumulationState:
         """Return the gradients accumulated since the last step."""

@@ -17,6 +17,14 @@ from hpc_dl.checkpoint.parts.keras_layers import (
     write_layers,
 )
 from hpc_dl.checkpoint.parts.on_keras import build_optimizer, model_optimizers, trained_variables
+from hpc_dl.core.keras_api import (
+    inner_optimizer,
+    is_keras2,
+    is_optimizer_built,
+    optimized_variables,
+    optimizer_name,
+    optimizer_variables,
+)
 from hpc_dl.errors import MismatchError, UnsupportedError
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.collectives import broadcast_variables
@@ -78,7 +86,7 @@ def broadcast_model(
     _check_sharded(optimizers)
     try:
         variables = [v for v in global_variables(model, optimizers) if not stays(v)]
-        adopt_names(variables, optimizers, root_rank)
+        adopt_names(variables, optimizers, root_rank, is_keras2(model))
         broadcast_variables(variables, root_rank, layers_follow=True)
     except MismatchError as error:
         if others:
@@ -86,19 +94,19 @@ def broadcast_model(
             raise MismatchError(f"{error}. {_ADAPTED.format(names=names)}") from error
         raise
     _broadcast_layers(model, layers, others, root_rank)
-    return all(optimizer.built for optimizer in optimizers)
+    return all(map(is_optimizer_built, optimizers))
 
 
 def _build_optimizers(model: Any, optimizers: Sequence[Any]) -> None:
     """Build the optimizers that another rank has built, for example by loading a model."""
-    everyone = allgather_object([optimizer.built for optimizer in optimizers])
+    everyone = allgather_object([is_optimizer_built(optimizer) for optimizer in optimizers])
     for optimizer, flags in zip(optimizers, zip(*everyone, strict=False), strict=False):
         if any(flags) and not all(flags):
             numbers = broadcast_object(trained_variables(optimizer, model), flags.index(True))
             if numbers is None:
                 raise MismatchError(
-                    f"optimizer {optimizer.name!r} is built on some ranks only, for variables "
-                    "that do not belong to the model; call its build(variables) on all ranks"
+                    f"optimizer {optimizer_name(optimizer)!r} is built on some ranks only, for "
+                    "variables outside the model; call its build(variables) on all ranks"
                 )
             build_optimizer(optimizer, model, numbers)
 
@@ -116,7 +124,7 @@ def _check_sharded(optimizers: Sequence[Any]) -> None:
     ]
     if not sharded:
         return
-    steps = allgather_object([int(to_numpy(x._iterations)) for x in map(_innermost, sharded)])
+    steps = allgather_object([int(to_numpy(x._iterations)) for x in map(inner_optimizer, sharded)])
     if any(theirs != steps[0] for theirs in steps):
         raise MismatchError(
             f"the optimizers of the ranks have taken {[theirs[0] for theirs in steps]} steps, and "
@@ -125,17 +133,13 @@ def _check_sharded(optimizers: Sequence[Any]) -> None:
         )
 
 
-def _innermost(optimizer: Any) -> Any:
-    return getattr(optimizer, "inner_optimizer", optimizer)
-
-
 def global_variables(model: Any, optimizers: Sequence[Any]) -> list[Any]:
     """Return the variables of a model and its optimizers, and any others that they train."""
     variables = [*model.weights]
     for optimizer in optimizers:
-        trained = optimizer._trainable_variables if optimizer.built else ()
+        trained = optimized_variables(optimizer)
         distribution = getattr(optimizer, "distribution", None)
-        own = optimizer.variables if distribution is None else distribution.replicated_state
+        own = distribution.replicated_state if distribution else optimizer_variables(optimizer)
         variables += [*trained, *own]
     return list({id(v): v for v in variables}.values())
 
@@ -208,21 +212,28 @@ def _digest(state: LayerState) -> str | None:
     return digest
 
 
-def adopt_names(variables: Sequence[Any], optimizers: Sequence[Any], root_rank: int) -> None:
+def adopt_names(
+    variables: Sequence[Any], optimizers: Sequence[Any], root_rank: int, in_keras2: bool = False
+) -> None:
     """Give variables the names that they have on the root, because ranks compare them by name.
 
     Keras numbers the layers of a process, so names depend on the models created earlier. They also
     depend on whether a layer was built on its own, as by ``adapt``, or within its model. Names that
     differ in other ways are kept, and cause an error later.
     """
-    slots = {id(v) for optimizer in optimizers for v in optimizer.variables}
-    named = [v for v in variables if isinstance(v, keras.Variable)]
-    names = [v.path for v in named]
+    slots = {id(v) for optimizer in optimizers for v in optimizer_variables(optimizer)}
+    named = [v for v in variables if in_keras2 or isinstance(v, keras.Variable)]
+    names = [getattr(v, "path", v.name) for v in named]
     root_names = broadcast_object(names, root_rank)
     of_layers = [id(v) not in slots for v in named]
     if len(names) != len(root_names):
         return
-    if _comparable_names(names, of_layers) == _comparable_names(root_names, of_layers):
+    if in_keras2:
+        # These names also depend on the scope in which a variable was created, so any are adopted.
+        # The name of a tf.Variable goes into saved files, so it gets a path instead.
+        for variable, name in zip(named, root_names, strict=True):
+            variable.path = name
+    elif _comparable_names(names, of_layers) == _comparable_names(root_names, of_layers):
         for variable, name in zip(named, root_names, strict=True):
             variable._path = name
 

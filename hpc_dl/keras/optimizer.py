@@ -1,8 +1,9 @@
-"""``DistributedOptimizer`` for Keras 3, and ``load_model``, which applies it.
+"""``DistributedOptimizer`` for Keras, and ``load_model``, which applies it.
 
-Keras trains through ``optimizer.apply(gradients, variables)``, whether from ``fit``, a custom loop
-or another optimizer. ``OptimizerWrapper`` replaces that method. The optimizer's class and
-configuration do not change, so a saved model also loads in plain Keras.
+Keras 3 trains through ``optimizer.apply(gradients, variables)``, whether from ``fit``, a custom
+loop or another optimizer. ``OptimizerWrapper`` replaces that method. The optimizer's class and
+configuration do not change, so a saved model also loads in plain Keras. Keras 2 has other
+entry points, which ``keras2.OptimizerHooks`` connects to the same wrapper.
 
 A gradient takes this path:
 
@@ -23,7 +24,7 @@ this rank's rows, and ``hpc_dl.keras.zero`` updates them.
 
 import sys
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 from typing import Any
@@ -32,8 +33,18 @@ import keras
 
 from hpc_dl.comm import Op
 from hpc_dl.compress import compatibility
+from hpc_dl.core.keras_api import (
+    build_optimizer,
+    default_keras,
+    inner_optimizer,
+    is_keras2,
+    is_optimizer,
+    learning_rate_variable,
+    optimized_variables,
+    optimizer_variables,
+)
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.keras.accumulation import Accumulation, AccumulationState, BackwardPasses
+from hpc_dl.keras.accumulation import Accumulation, AccumulationState, ApplyStep, BackwardPasses
 from hpc_dl.keras.backend import (
     adapter,
     count_ranks,
@@ -41,9 +52,11 @@ from hpc_dl.keras.backend import (
     is_traced,
     outside_graph,
     parse_compression,
+    to_numpy,
     without_autograph,
 )
 from hpc_dl.keras.collectives import broadcast_variables
+from hpc_dl.keras.keras2 import OptimizerHooks
 from hpc_dl.keras.onebit import SharedMomentum
 from hpc_dl.keras.patches import leave_reduction_to_optimizers, overlap_with_backward
 from hpc_dl.keras.strategies import StrategySteps
@@ -95,7 +108,8 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     operate on the reduced gradients, as they would on one rank with the full batch.
 
     Args:
-        optimizer: A Keras 3 optimizer. It is modified in place and keeps its state.
+        optimizer: An optimizer of Keras 3 or Keras 2 (``tf_keras``), including the legacy ones. It
+            is modified in place and keeps its state.
         name: The name of the optimizer in error messages.
         device_dense: Ignored; accepted for compatibility with Horovod.
         device_sparse: Ignored; accepted for compatibility with Horovod.
@@ -128,9 +142,10 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
         The same optimizer.
 
     Raises:
-        OptionError: The optimizer is not a Keras 3 optimizer or is already distributed, or an
+        OptionError: The optimizer is not a Keras optimizer or is already distributed, or an
             option is invalid.
-        UnsupportedError: The state of this optimizer cannot be sharded.
+        UnsupportedError: The state of this optimizer cannot be sharded, or ``shard`` or
+            ``strategy`` is used with Keras 2.
 
     >>> import keras, hpc_dl.keras as hvd
     >>> hvd.init()
@@ -165,6 +180,12 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
         )
         options = options._replace(compression=optimizer.policy())
     chosen = make(strategy)
+    if is_keras2(optimizer) and (shard is not None or chosen != AllReduce()):
+        option = f"strategy={chosen.name!r}" if shard is None else f"shard={shard!r}"
+        raise UnsupportedError(
+            f"{option} needs Keras 3, and this optimizer belongs to Keras 2 (tf_keras); remove "
+            "the option, or use Keras 3"
+        )
     if chosen != AllReduce():
         check_allreduce_options(chosen, options)
     if chosen.travels is Travels.GRADIENT:
@@ -194,7 +215,7 @@ def PartialDistributedOptimizer(  # noqa: N802  (Horovod's name)
     """Create a ``DistributedOptimizer`` that does not reduce the gradients of some layers.
 
     Args:
-        optimizer: A Keras 3 optimizer.
+        optimizer: A Keras optimizer.
         *args: Passed to ``DistributedOptimizer``.
         local_layers: One or more built Keras layers that each rank trains independently.
         **options: Passed to ``DistributedOptimizer``.
@@ -232,7 +253,7 @@ def load_model(
         shard: See ``DistributedOptimizer``.
     """
     known = {kind.__name__: kind for kind in custom_optimizers or ()}
-    model = keras.models.load_model(filepath, custom_objects={**known, **(custom_objects or {})})
+    model = default_keras().models.load_model(filepath, {**known, **(custom_objects or {})})
     if getattr(model, "optimizer", None) is not None:
         options = {"compression": compression, "strategy": strategy, "shard": shard}
         DistributedOptimizer(model.optimizer, **options)
@@ -251,23 +272,25 @@ class OptimizerWrapper:
         label: str,
         strategy: Strategy,
         sharded: ShardedUpdates | None = None,
+        hooks: OptimizerHooks | None = None,
     ):
         """Replace ``optimizer.apply``, and add the methods of a distributed optimizer.
 
         Args:
             sharded: Performs the updates if the optimizer state is sharded.
+            hooks: The hooks that an earlier wrapper has installed on a Keras 2 optimizer.
         """
         check_momentum(optimizer)
         check_layouts()
         self._optimizer, self._options, self._passes = optimizer, options, passes
         self._local, self._label = local, label
-        self._own_apply = optimizer.apply
+        self._own_apply: Any = None if is_keras2(optimizer) else optimizer.apply
         self._accumulation = Accumulation(passes, options.op)
         self._joined: JoinedRank | None = None
         find_rows = shard = None
         if sharded is not None:
             find_rows, shard = sharded.choose_reduction(optimizer, options), sharded.shard
-            group, inner = options.process_set.group(), _inner(optimizer)
+            group, inner = options.process_set.group(), inner_optimizer(optimizer)
             self._joined = JoinedRank(inner, group, label, self.is_local, self._reduce_and_update)
             if shard == "gradients":
                 self._accumulation = RowAccumulation(passes, options.op, sharded, group.comm.size)
@@ -287,8 +310,13 @@ class OptimizerWrapper:
         """Takes the steps of a strategy; None if gradients are all-reduced."""
         # With a strategy, the compression state is part of rank_state.
         load = synchronizer.load_compression_state if steps is None else warn_of_unused_state
+        if hooks is not None:
+            hooks.wrapper = self
+        elif is_keras2(optimizer):
+            hooks = OptimizerHooks(inner_optimizer(optimizer), self, passes.number)
+        self._hooks = hooks
         attributes = {
-            "apply": self.apply,
+            **({"apply": self.apply} if hooks is None else {}),
             "finish": self.finish,
             "count_samples": self.count_samples,
             "receipt": self.receipt,
@@ -338,16 +366,21 @@ class OptimizerWrapper:
         else:
             variables = list(trainable_variables)
         if self._passes.number > 1 or self._sharded is not None:
-            self._build(variables)
+            build_optimizer(optimizer, variables)
         if self._reduces_each_pass:
             self._step(gradients, variables)
         else:
-            self._accumulation.add(gradients, variables, lambda sums: self._step(sums, variables))
+            self.accumulate(gradients, variables, lambda sums: self._step(sums, variables))
 
-    def _build(self, variables: Sequence[Any]) -> None:
-        if not self._optimizer.built:
-            with keras.name_scope(self._optimizer.name):
-                self._optimizer.build(variables)
+    def accumulate(
+        self,
+        gradients: Sequence[Any],
+        variables: Sequence[Any],
+        step: ApplyStep,
+        otherwise: Callable[[], object] = lambda: None,
+    ) -> Any:
+        """Add the gradients of a backward pass; see ``Accumulator.add``."""
+        return self._accumulation.add(gradients, variables, step, otherwise)
 
     def watching(self, variables: Sequence[Any]) -> AbstractContextManager[None]:
         """Return a context for a torch backward pass and its ``apply``, which overlaps the two."""
@@ -375,13 +408,15 @@ class OptimizerWrapper:
                 trains them.
         """
         if self._sharded is not None:
-            is_compiled = _inner(getattr(model, "optimizer", None)) is _inner(self._optimizer)
+            is_compiled = inner_optimizer(getattr(model, "optimizer", None)) is inner_optimizer(
+                self._optimizer
+            )
             if not (self._optimizer.built or (is_compiled and model.trainable_variables)):
                 raise OptionError(
                     "gather_during_forward(): the optimizer has no variables yet; build the model, "
                     "and compile it with this optimizer or call optimizer.build(variables)"
                 )
-            self._build(model.trainable_variables)
+            build_optimizer(self._optimizer, model.trainable_variables)
             self._sharded.gather_during_forward(model)
 
     def wait(self) -> None:
@@ -445,6 +480,7 @@ class OptimizerWrapper:
             self._label,
             self._strategy,
             self._sharded,
+            self._hooks,
         )
         moved.load_rank_states([self.rank_state()], 0, 1)
         moved._accumulation = self._accumulation
@@ -499,20 +535,17 @@ class OptimizerWrapper:
     @property
     def learning_rate(self) -> Any:
         """The learning rate variable; None for a schedule, or if the ranks may differ."""
-        if not self._options.guard:
-            return None
-        rate = _inner(self._optimizer)._learning_rate
-        return rate if isinstance(rate, keras.Variable) else None
+        return learning_rate_variable(self._optimizer) if self._options.guard else None
 
     @property
     def trained(self) -> list[Any]:
         """The variables that the optimizer trains; empty until it is built."""
-        return list(self._optimizer._trainable_variables) if self._optimizer.built else []
+        return optimized_variables(self._optimizer)
 
     @property
     def replicated_state(self) -> list[Any]:
         """The optimizer's variables, except for the sharded ones."""
-        variables = list(self._optimizer.variables)
+        variables = optimizer_variables(self._optimizer)
         if self._sharded is None:
             return variables
         return [v for v in variables if self._sharded.slots.of(v).is_everywhere]
@@ -554,14 +587,14 @@ class OptimizerWrapper:
             with outside_graph():
                 broadcast_variables(self.replicated_state, 0, self._options.process_set)
             self._states_differ = False
-        combined = self._combined(gradients, variables)
+        combined = self.reduce(gradients, variables)
         if self._sharded is not None and self._reduces_each_pass and self._passes.number > 1:
             rows = self._sharded.own_rows(combined, variables)
             self._accumulation.add(rows, variables, lambda sums: self._update(sums, variables))
         else:
             self._update(combined, variables)
 
-    def _combined(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
+    def reduce(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
         """Return the reduced gradients. Gradients of local variables pass through unchanged."""
         names = variable_names(variables)
         flat = [Gradient(*entry) for entry in zip(names, gradients, variables, strict=True)]
@@ -577,12 +610,15 @@ class OptimizerWrapper:
         return [results[name] for name in names]
 
     def _update(self, combined: Sequence[Any], variables: Sequence[Any]) -> None:
+        self._own_apply(self.scale_local(combined, variables), variables)
+
+    def scale_local(self, combined: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
+        """Return the gradients to apply; see ``scale_local_gradients``."""
         local = self._local
-        gradients = [
+        return [
             local.scaled(g, count_ranks) if g is not None and v in local else g
             for g, v in zip(combined, variables, strict=True)
         ]
-        self._own_apply(gradients, variables)
 
     # --- checks ---------------------------------------------------------------------
 
@@ -597,32 +633,35 @@ def is_distributed(optimizer: Any) -> bool:
     return isinstance(getattr(optimizer, "distribution", None), OptimizerWrapper)
 
 
-def _inner(optimizer: Any) -> Any:
-    """Unwrap a ``LossScaleOptimizer``; any other optimizer is returned unchanged."""
-    return getattr(optimizer, "inner_optimizer", optimizer)
-
-
 def _describe(optimizer: Any) -> compatibility.OptimizerTraits:
     """Return the properties of an optimizer that a compression must be compatible with."""
-    inner = _inner(optimizer)
+    inner = inner_optimizer(optimizer)
     kinds = type(inner).__mro__
     shares = isinstance(inner, SharedMomentum)
+    # A legacy optimizer would create a variable if it were asked for the attribute.
+    momentum = getattr(inner, "_hyper", vars(inner)).get("momentum")
+    if hasattr(momentum, "assign"):
+        momentum = to_numpy(momentum)
+    elif callable(momentum):
+        momentum = momentum()
     return compatibility.OptimizerTraits(
         type(inner).__name__,
         compatibility.family_of(kind.__name__ for kind in kinds),
-        float(getattr(inner, "momentum", 0) or 0),
+        float(momentum or 0),
         inner.beta_1 if shares else 0.0,
     )
 
 
 def _check_optimizer(optimizer: Any) -> None:
-    if not isinstance(optimizer, keras.optimizers.Optimizer):
+    if not is_optimizer(optimizer):
         raise OptionError(
-            f"got {type(optimizer).__module__}.{type(optimizer).__name__}; pass a Keras 3 "
-            "optimizer such as keras.optimizers.SGD(0.1). Optimizers of TensorFlow 1 and of "
-            "tf_keras (Keras 2) are not supported: use DistributedGradientTape with them"
+            f"got {type(optimizer).__module__}.{type(optimizer).__name__}; pass a Keras "
+            "optimizer such as keras.optimizers.SGD(0.1). For an optimizer of TensorFlow 1, use "
+            "hpc_dl.tensorflow.DistributedOptimizer"
         )
-    if is_distributed(optimizer):
+    # The inner optimizer of a distributed LossScaleOptimizer has only the hooks.
+    hooks = getattr(getattr(optimizer, "apply_gradients", None), "__self__", None)
+    if is_distributed(optimizer) or isinstance(hooks, OptimizerHooks):
         raise OptionError("this optimizer is already distributed; wrap it only once")
     inner = getattr(optimizer, "inner_optimizer", None)
     if is_distributed(inner):

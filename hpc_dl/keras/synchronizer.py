@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 from hpc_dl.comm import Op
+from hpc_dl.core.keras_api import optimized_variables
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import NAME, adapter, outside_graph
 from hpc_dl.keras.onebit import SharedMomentum
@@ -113,8 +114,7 @@ class KerasSynchronizer:
 
     def _start(self, group: Group, shared: Sequence[Gradient]) -> None:
         """Create the reduction for a process group, and carry the compression state over."""
-        if self._optimizer.built:
-            self._names |= dict.fromkeys(variable_names(self._optimizer._trainable_variables))
+        self._names |= dict.fromkeys(variable_names(optimized_variables(self._optimizer)))
         saved = self._saved
         if self._group is not None and not saved:
             saved = self.compression_state()

@@ -428,7 +428,7 @@ def test_a_model_that_keras_divides_is_refused():
 
 def test_bad_options_are_named():
     sgd = keras.optimizers.SGD
-    with pytest.raises(OptionError, match="Keras 3 optimizer"):
+    with pytest.raises(OptionError, match="pass a Keras optimizer"):
         hvd.DistributedOptimizer("sgd")
     with pytest.raises(OptionError, match="already distributed"):
         hvd.DistributedOptimizer(hvd.DistributedOptimizer(sgd(0.1)))

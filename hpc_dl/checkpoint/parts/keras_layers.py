@@ -12,6 +12,8 @@ from weakref import WeakKeyDictionary
 import keras
 import numpy as np
 
+from hpc_dl.core.keras_api import keras_of
+
 #: Arrays by name, or None if the layer has not been adapted yet.
 LayerState = dict[str, Any] | None
 
@@ -63,12 +65,13 @@ def vocabulary_of(state: LayerState) -> list[Any]:
 
 
 def _stateful_layers(thing: Any) -> Iterator[tuple[Any, StateAccess]]:
+    layers = keras_of(thing).layers
     for layer in thing._flatten_layers():
-        if isinstance(layer, keras.layers.StringLookup | keras.layers.IntegerLookup):
+        if isinstance(layer, layers.StringLookup | layers.IntegerLookup):
             yield layer, StateAccess(_vocabulary, _set_vocabulary)
-        elif isinstance(layer, keras.layers.Discretization):
+        elif isinstance(layer, layers.Discretization):
             yield layer, StateAccess(_boundaries, _set_boundaries)
-        elif isinstance(layer, keras.layers.Normalization) and layer.input_mean is not None:
+        elif isinstance(layer, layers.Normalization) and layer.input_mean is not None:
             yield layer, StateAccess(_moments, _set_moments)
         elif isinstance(layer, keras.layers.TorchModuleWrapper):
             yield layer, StateAccess(_buffers, _set_buffers)
@@ -140,7 +143,7 @@ def _set_buffers(layer: Any, state: Mapping[str, Any]) -> None:
 
 def _has_own_loading(layer: Any) -> bool:
     """Return whether a user's layer overrides how Keras loads it."""
-    return not str(layer.load_own_variables.__module__).startswith("keras.")
+    return not str(layer.load_own_variables.__module__).startswith(("keras.", "tf_keras."))
 
 
 def _own_state(layer: Any) -> LayerState:

@@ -1,0 +1,180 @@
+"""The protocols by which Keras 2 (``tf_keras``) calls optimizers and callbacks.
+
+``hpc_dl.core.keras_api`` has the differences in how the two versions keep their state.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import keras
+
+from hpc_dl.core.keras_api import build_optimizer, is_legacy_optimizer, keras_version
+from hpc_dl.errors import UnsupportedError
+from hpc_dl.keras import backend
+
+if TYPE_CHECKING:
+    from hpc_dl.keras.optimizer import OptimizerWrapper
+
+#: Gradients with their variables.
+Pairs = list[tuple[Any, Any]]
+
+
+class Callback(keras.callbacks.Callback):
+    """Base class of callbacks that work with the models of Keras 3 and of Keras 2."""
+
+    _chief_worker_only = None
+    # Keras 2 would otherwise copy the logs to the host after each batch, and so wait for the GPU.
+    _supports_tf_logs = True
+
+    def _implements_train_batch_hooks(self) -> bool:
+        return self._overrides("batch") or self._overrides("train_batch")
+
+    def _implements_test_batch_hooks(self) -> bool:
+        return self._overrides("test_batch")
+
+    def _implements_predict_batch_hooks(self) -> bool:
+        return self._overrides("predict_batch")
+
+    def _overrides(self, event: str) -> bool:
+        hooks = (f"on_{event}_begin", f"on_{event}_end")
+        base = keras.callbacks.Callback
+        return any(getattr(type(self), hook) is not getattr(base, hook) for hook in hooks)
+
+
+class OptimizerHooks:
+    """Routes the gradients of a Keras 2 optimizer through its ``OptimizerWrapper``.
+
+    Each gradient is reduced once, by the first of these methods that it passes:
+
+    1. ``compute_gradients``, as in Horovod, so that a script clips or logs reduced gradients.
+    2. ``aggregate_gradients``, which a ``LossScaleOptimizer`` calls on its inner optimizer before
+       it looks for overflow. All ranks therefore skip the same steps.
+    3. ``apply_gradients``.
+
+    Args:
+        optimizer: The optimizer, without its ``LossScaleOptimizer``.
+        passes: The number of backward passes per step.
+    """
+
+    def __init__(self, optimizer: Any, wrapper: "OptimizerWrapper", passes: int):
+        if backend.NAME != "tensorflow":
+            raise UnsupportedError(
+                f"Keras 2 runs on TensorFlow, but Keras 3 has selected the backend {backend.NAME} "
+                "for this process; set KERAS_BACKEND=tensorflow"
+            )
+        self.wrapper, self._optimizer, self._passes = wrapper, optimizer, passes
+        self._is_applying = False
+        self._reduced_in: dict[int, Any] = {}
+        """The graph in which each variable's gradient was reduced, until it is applied."""
+        prefix = "_" if is_legacy_optimizer(optimizer) else ""
+        self._own_compute = getattr(optimizer, f"{prefix}compute_gradients")
+        self._own_aggregate = getattr(optimizer, f"{prefix}aggregate_gradients")
+        self._own_apply = optimizer.apply_gradients
+        hooks: dict[str, Callable[..., Any]] = {
+            f"{prefix}compute_gradients": self.compute_gradients,
+            f"{prefix}aggregate_gradients": self.aggregate_gradients,
+            "apply_gradients": self.apply_gradients,
+            "_allreduce": self.reduce,  # Horovod's name, which scripts call.
+        }
+        if prefix:
+            self._own_get = optimizer.get_gradients
+            hooks["get_gradients"] = self.get_gradients
+            hooks["compute_gradients"] = self.compute_legacy_gradients
+        for name, hook in hooks.items():
+            setattr(optimizer, name, hook)
+
+    @property
+    def _reduces_sums(self) -> bool:
+        """Whether the passes of a step are accumulated first, and then reduced together."""
+        # Loss scaling looks for overflow in each pass, so each pass must be reduced.
+        is_scaled = getattr(self._optimizer, "_is_wrapped_by_loss_scale_optimizer", False)
+        return self._passes > 1 and not is_scaled
+
+    def compute_gradients(self, *args: Any, **kwargs: Any) -> Pairs:
+        """Return the reduced gradients of a loss with their variables."""
+        gradients, variables = _unzip(self._own_compute(*args, **kwargs))
+        return list(zip(self.reduce(gradients, variables), variables, strict=True))
+
+    def compute_legacy_gradients(self, loss: Any, var_list: Any, tape: Any = None) -> Pairs:
+        """Provide ``compute_gradients`` on a legacy optimizer, as Horovod does."""
+        return self.compute_gradients(loss, var_list, tape=tape)
+
+    def get_gradients(self, loss: Any, params: Any) -> list[Any]:
+        """Return the reduced gradients of a loss in a TensorFlow 1 graph."""
+        return self.reduce(self._own_get(loss, params), keras.tree.flatten(params))
+
+    def reduce(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
+        """Reduce gradients that will be applied later, unless they are to be accumulated first."""
+        if self._reduces_sums:
+            return list(gradients)
+        self._reduced_in |= dict.fromkeys(map(id, variables), _current_graph())
+        return self._reduce(gradients, variables)
+
+    def aggregate_gradients(self, grads_and_vars: Iterable[tuple[Any, Any]]) -> Any:
+        """Reduce the gradients that are not reduced yet."""
+        gradients, variables = _unzip(grads_and_vars)
+        if not self._is_applying and not self._reduces_sums and not self._are_reduced(variables):
+            gradients = self._reduce(gradients, variables)
+        return self._own_aggregate(list(zip(gradients, variables, strict=True)))
+
+    @backend.without_autograph
+    def apply_gradients(
+        self, grads_and_vars: Iterable[tuple[Any, Any]], *args: Any, **kwargs: Any
+    ) -> Any:
+        """Reduce the gradients that are not reduced yet, and let the optimizer apply them."""
+        gradients, variables = _unzip(grads_and_vars)
+        is_aggregated = kwargs.get("skip_gradients_aggregation") or not kwargs.get(
+            "experimental_aggregate_gradients", True
+        )
+        reduces = self._reduces_sums or not (is_aggregated or self._are_reduced(variables))
+
+        def step(values: Sequence[Any]) -> Any:
+            values = self._reduce(values, variables) if reduces else values
+            pairs = zip(self.wrapper.scale_local(values, variables), variables, strict=True)
+            self._is_applying = True
+            try:
+                return self._own_apply(list(pairs), *args, **kwargs)
+            finally:
+                self._is_applying = False
+
+        if not variables:
+            return self._own_apply([], *args, **kwargs)
+        self._build(variables)
+        if self._passes == 1:
+            return step(gradients)
+        # As in Horovod, `iterations` counts backward passes, and so do learning rate schedules.
+        iterations = self._optimizer.iterations
+        return self.wrapper.accumulate(gradients, variables, step, lambda: iterations.assign_add(1))
+
+    def _reduce(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
+        reduced: list[Any] = backend.without_autograph(self.wrapper.reduce)(gradients, variables)
+        return reduced
+
+    def _build(self, variables: Sequence[Any]) -> None:
+        if any(keras_version(variable) == 3 for variable in variables):
+            raise UnsupportedError(
+                f"this {type(self._optimizer).__name__} belongs to Keras 2 (tf_keras), but the "
+                "variables belong to a Keras 3 model; create both with the same Keras"
+            )
+        build_optimizer(self._optimizer, variables)
+
+    def _are_reduced(self, variables: Sequence[Any]) -> bool:
+        """Return whether ``compute_gradients`` has reduced the gradients that are being applied."""
+        graph, keys = _current_graph(), [id(variable) for variable in variables]
+        are_reduced = all(key in self._reduced_in for key in keys)
+        # Another tf.function was traced once, but reduces the gradients in each of its calls.
+        for key in keys:
+            if self._reduced_in.get(key) is graph:
+                del self._reduced_in[key]
+        return are_reduced
+
+
+def _unzip(pairs: Iterable[tuple[Any, Any]]) -> tuple[list[Any], list[Any]]:
+    given = list(pairs)
+    return [gradient for gradient, _ in given], [variable for _, variable in given]
+
+
+def _current_graph() -> Any:
+    import tensorflow as tf
+
+    return tf.compat.v1.get_default_graph()
