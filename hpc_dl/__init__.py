@@ -9,6 +9,17 @@ Import one of the adapters in a training script::
 Importing ``hpc_dl`` itself does not import a framework, MPI or Horovod.
 """
 
+import sys
+
+# `python -m` puts the working directory first on the path, where a file such as tokenize.py would
+# replace a standard module. While it imports the module's packages, sys.argv[0] is "-m".
+if getattr(sys, "argv", [])[:1] == ["-m"] and not sys.flags.safe_path:
+    _program = "".join(sys.orig_argv[-len(sys.argv) :][:1]).removeprefix("-m")
+    if _program == "hpc_dl.launch.worker":
+        del sys.path[0]  # The worker adds the script's directory.
+    elif _program.startswith(("hpc_dl.launch.", "hpc_dl.health.", "hpc_dl.cli")):
+        sys.path.append(sys.path.pop(0))
+
 from typing import Any
 
 from hpc_dl import former_names

@@ -4,46 +4,46 @@ Otherwise a rank that raises would block in ``MPI_Finalize`` while the others wa
 collective, and the job would hang instead of failing.
 """
 
-import atexit
 import io
 import os
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, NoReturn
 
+from hpc_dl.core import shutdown
 from hpc_dl.core.launcher_env import rank_label
+from hpc_dl.core.shutdown import before_end as before_end
+from hpc_dl.core.shutdown import end_job as end_job
 
-#: Called before this rank ends the job, to inform processes that ``MPI_Abort`` does not reach.
-before_end: list[Callable[[], object]] = []
+#: The process that has called `install`.
+_rank_process = 0
 
 
 def install() -> None:
-    """Abort the job on an unhandled exception in any thread, or on a nonzero ``sys.exit``."""
+    """Abort the job on an unhandled exception in any thread, or on a nonzero ``sys.exit``.
+
+    After a failure of the main thread, Python shuts down first.
+    """
+    global _rank_process
     if threading.excepthook is _report_thread:
         return
-    sys.excepthook = report_and_end
+    _rank_process, previous = os.getpid(), sys.excepthook
+
+    def report(
+        kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
+        if os.getpid() == _rank_process and not shutdown.has_failed():
+            shutdown.begin_after_failure(130 if issubclass(kind, KeyboardInterrupt) else 1)
+            sys.stderr.write(f"hpc_dl: {rank_label()} failed; ending the job\n")
+        error = original_error(error)
+        previous(type(error), error, trace)
+
+    sys.excepthook = report
     threading.excepthook = _report_thread
     track_exit()
-    atexit.register(_end_job_after_failed_exit)
-
-
-def end_job(code: int) -> NoReturn:
-    """Flush the output and terminate every rank with exit code ``code``. Does not return.
-
-    Uses ``MPI_Abort`` if MPI is running. Otherwise this process exits immediately without cleanup,
-    which every launcher treats as a job failure.
-    """
-    sys.stdout.flush()
-    sys.stderr.flush()
-    for call in before_end:
-        call()
-    mpi = sys.modules.get("mpi4py.MPI")
-    if mpi is not None and mpi.Is_initialized() and not mpi.Is_finalized():
-        mpi.COMM_WORLD.Abort(code)
-    os._exit(code)
 
 
 def report_and_end(
@@ -101,6 +101,11 @@ class _TrackedExit(SystemExit):
         if sys._getframe().f_back is None:
             code = self.code
             _TrackedExit.status = code if isinstance(code, int) else int(bool(code))
+            if self.status and os.getpid() == _rank_process:
+                shutdown.begin_after_failure(self.status)
+                with suppress(OSError):
+                    text = f"{rank_label()} left with exit code {self.status}; ending the job"
+                    os.write(2, f"hpc_dl: {text}\n".encode())
 
 
 def track_exit() -> None:
@@ -115,10 +120,4 @@ def _exit(status: Any = None, /) -> NoReturn:
 
 def fails() -> bool:
     """Return whether this rank is exiting with an error, which will abort the job."""
-    return bool(_TrackedExit.status)
-
-
-def _end_job_after_failed_exit() -> None:
-    if status := _TrackedExit.status:
-        sys.stderr.write(f"hpc_dl: {rank_label()} left with exit code {status}; ending the job\n")
-        end_job(status)
+    return bool(_TrackedExit.status) or shutdown.has_failed()

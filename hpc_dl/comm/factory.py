@@ -4,7 +4,6 @@ A child process of a rank gets the ``serial`` communicator, so that it does not 
 exception is a wrapper script that never connects: the program that it starts may act as the rank.
 """
 
-import atexit
 import faulthandler
 import gc
 import importlib.util
@@ -29,6 +28,7 @@ from hpc_dl.core.launcher_env import (
     process_group_size,
     state_of_parent,
 )
+from hpc_dl.core.shutdown import at_clean_exit
 from hpc_dl.core.spec import check_options, parse
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
@@ -143,7 +143,7 @@ def _mpi(
 
     communicator = MpiCommunicator(MPI.COMM_WORLD, node_size, cuda, allreduce)
     if starts:
-        atexit.register(communicator.quiesce)
+        at_clean_exit(communicator.quiesce)
     return communicator
 
 
@@ -176,7 +176,7 @@ def start_mpi() -> tuple[Any, bool]:
     starts = not MPI.Is_initialized()  # a script may have set mpi4py.rc.initialize = False
     if starts:
         MPI.Init_thread()
-        atexit.register(_end_mpi)
+        at_clean_exit(_end_mpi)
     return MPI, starts
 
 

@@ -11,7 +11,6 @@ import faulthandler
 import importlib.util
 import os
 import re
-import runpy
 import signal
 import socket
 import stat
@@ -20,9 +19,9 @@ import tempfile
 import traceback
 from collections.abc import Mapping, MutableMapping, Sequence
 from pathlib import Path
-from types import FrameType, TracebackType
-from typing import NoReturn
+from types import FrameType
 
+from hpc_dl.core import shutdown
 from hpc_dl.core.framework_variables import (
     LAUNCH_PORT,
     LAUNCH_VARIABLES,
@@ -40,6 +39,7 @@ from hpc_dl.core.launcher_env import (
     find_place,
     mark_rank,
     process_group_size,
+    rank_label,
 )
 from hpc_dl.core.network import check_address, device_towards, own_name_is_local
 from hpc_dl.core.resources import raise_open_file_limit
@@ -48,10 +48,11 @@ from hpc_dl.health import accounting
 from hpc_dl.health.memory import record_killed_worker
 from hpc_dl.health.memory_usage import oom_kills
 from hpc_dl.health.start import start_monitoring
-from hpc_dl.launch import as_horovod, lightning_guard, outcome, protocol
+from hpc_dl.launch import as_horovod, lightning_guard, outcome, protocol, script
 from hpc_dl.launch.mpirun import unset_missing_shared_memory
 from hpc_dl.launch.processes import core_sharing_variables, find_ancestor
 from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Stream
+from hpc_dl.launch.script import exit_code
 
 #: For each GPU driver's device file, the cache variables and their subdirectories. Unlike
 #: ``TRITON_CACHE_DIR``, ``TRITON_HOME`` only moves the default, so Inductor's choice still wins.
@@ -64,54 +65,32 @@ KERNEL_CACHES = {
     },
 }
 
-#: The files that run the script. Their frames are omitted from tracebacks.
-_RUNNER_FILES = (__file__, runpy.__file__ or "<frozen runpy>", "<frozen runpy>")
-
 
 def main(arguments: Sequence[str]) -> None:
-    """Run the script in ``arguments`` as this rank."""
+    """Run the script in ``arguments`` as this rank, and report how it ended.
+
+    The report precedes Python's shutdown, which begins when this function ends. A script whose exit
+    hangs is thus known to have run to its end, and the first rank to fail is the first to report.
+    """
     faulthandler.enable()
     # The launcher sends SIGQUIT before it ends a job at its time limit: print all stacks.
     faulthandler.register(signal.SIGQUIT, all_threads=True)
     control: socket.socket | None = None
+    error: BaseException | None = None
     process, earlier_kills = os.getpid(), oom_kills()
     batch = outcome.take_path(os.environ)
     # A fault-tolerant job may survive this rank, and its launcher knows each rank's exit code.
     failures = None if ROSTER in os.environ else batch
     assign_rank(os.environ)
-    raise_open_file_limit()
-    if protocol.SOCKET in os.environ:  # In a multi-node job, the script may need UCX.
-        # As comm.factory.quieten_mpi does, which comes too late if the script itself starts MPI.
-        os.environ.setdefault("OMPI_MCA_osc", "^ucx")
-        unset_missing_shared_memory(os.environ)
     try:
         if batch is not None:
             defer_signal(signal.SIGUSR1)
         place = find_place()
-        if protocol.REMOTE in os.environ:  # The launcher cannot count this host's cores.
-            for name, value in core_sharing_variables(place.local_size or 1).items():
-                os.environ.setdefault(name, value)
         control = _connect_to_launcher(place.rank, os.environ)
-        # Use a duplicate of stderr, because programs such as pytest redirect theirs.
-        faulthandler.register(signal.SIGQUIT, file=os.dup(2), all_threads=True)
-        if (place.size or 1) > (place.local_size or 1) or ROSTER in os.environ:
-            warning = use_local_kernel_caches(socket.gethostname(), os.environ)
-            if warning and not place.local_rank:
-                print(f"hpc-dl: {warning}", file=sys.stderr)
         expected = int(os.environ.get(EXPECTED_SIZE, 0))
-        if expected and (place.size or 1) != expected:
-            raise _wrong_size(place.size or 1, expected)
-        _set_framework_variables(place, os.environ)
-        if (place.size or 1) > 1:
-            mark_rank("started", os.environ)
-            lightning_guard.install()
-        as_horovod.install()
-        start_monitoring(place, os.environ)  # It forks, so it precedes all threads.
-        accounting.start(place)
+        _prepare(place, expected)
         report = _run_script(arguments)
-        if os.getpid() != process:
-            _exit_child(report)
-        if report.code == 0:
+        if report.code == 0 and os.getpid() == process:
             check_library_sizes(expected or place.mpi_size)
             # Rank 0 writes the outcome; every worker does in a job that may lose rank 0.
             writes = place.rank == 0 or (ROSTER in os.environ and place.rank < expected)
@@ -119,26 +98,63 @@ def main(arguments: Sequence[str]) -> None:
                 writes = not has_left_early()
             if writes:
                 outcome.write("saved" if report.resumable else "finished", batch)
-    except BaseException as error:
-        if os.getpid() != process:
-            trace = _script_part(error.__traceback__)
-            traceback.print_exception(type(error), error, trace)
-            _exit_child(ExitReport(1))
+    except BaseException as raised:
+        error = raised.with_traceback(script.without_runner(raised.__traceback__))
+        if (abort := sys.modules.get("hpc_dl.comm.abort")) is not None:
+            error = abort.original_error(error)
         as_horovod.explain_import_error(error)
+        report = _describe_error(error)
+
+    if os.getpid() != process:  # The exit of a child that the script forked is not the rank's.
+        shutdown.skip_mpi_finalize(report.code)
+        _show_failure(report, error, quiet=False)
+        raise SystemExit(report.code)
+
+    if error is not None:
         outcome.record_error(error, batch)
         record_killed_worker(error, earlier_kills)
-        outcome.record_failure(1, failures)
-        _exit_with_error(control, error)
-    if report.code != 0:
-        outcome.record_failure(report.code, failures)
-        if report.summary and control is None:
-            print(report.summary, file=sys.stderr)
-        _exit_job(control, report)
-    # Threads and exit handlers of the script may still run. The connection stays open, so that
-    # signals reach this process until it ends.
+    if report.code:
+        outcome.record_failure(1 if error is not None else report.code, failures)
+    shutdown.flush_output()
     _send_report(control, report)
+
+    if report.code:
+        shutdown.begin_after_failure(report.code)
+        if error is not None and control is None:
+            with contextlib.suppress(OSError):  # the script may have closed it
+                os.write(2, f"hpc_dl: {rank_label()} failed; ending the job\n".encode())
+        _show_failure(report, error, quiet=control is not None)
+        raise SystemExit(report.code)
     if report.resumable and control is None and batch is None:
         raise SystemExit(os.EX_TEMPFAIL)
+
+
+def _prepare(place: RankPlacement, expected: int) -> None:
+    """Set up this process as one of ``expected`` ranks, which is 0 if the number is unknown."""
+    # Use a duplicate of stderr, because programs such as pytest redirect theirs.
+    faulthandler.register(signal.SIGQUIT, file=os.dup(2), all_threads=True)
+    shutdown.timeout(os.environ)  # Refuse an invalid value now, rather than after a failure.
+    raise_open_file_limit()
+    if protocol.SOCKET in os.environ:  # In a multi-node job, the script may need UCX.
+        # As comm.factory.quieten_mpi does, which comes too late if the script itself starts MPI.
+        os.environ.setdefault("OMPI_MCA_osc", "^ucx")
+        unset_missing_shared_memory(os.environ)
+    if protocol.REMOTE in os.environ:  # The launcher cannot count this host's cores.
+        for name, value in core_sharing_variables(place.local_size or 1).items():
+            os.environ.setdefault(name, value)
+    if (place.size or 1) > (place.local_size or 1) or ROSTER in os.environ:
+        warning = use_local_kernel_caches(socket.gethostname(), os.environ)
+        if warning and not place.local_rank:
+            print(f"hpc-dl: {warning}", file=sys.stderr)
+    if expected and (place.size or 1) != expected:
+        raise _wrong_size(place.size or 1, expected)
+    _set_framework_variables(place, os.environ)
+    if (place.size or 1) > 1:
+        mark_rank("started", os.environ)
+        lightning_guard.install()
+    as_horovod.install()
+    start_monitoring(place, os.environ)  # It forks, so it precedes all threads.
+    accounting.start(place)
 
 
 def use_local_kernel_caches(node: str, environ: MutableMapping[str, str]) -> str:
@@ -221,34 +237,17 @@ def _find_obstacle(place: RankPlacement, environ: Mapping[str, str]) -> str:
     return check_address(environ["MASTER_ADDR"], environ["MASTER_PORT"])
 
 
-def _exit_child(report: ExitReport) -> NoReturn:
-    """Exit a process that the script forked, without reporting it as the rank's exit."""
-    try:
-        if report.summary:
-            print(report.summary, file=sys.stderr)
-        sys.stdout.flush()
-        sys.stderr.flush()
-    finally:  # Even if the streams are closed.
-        os._exit(report.code)
-
-
 def _run_script(arguments: Sequence[str]) -> ExitReport:
-    """Run the script as ``__main__``, and return its exit report."""
+    """Run the script, and return its exit report unless it raises an error."""
     try:
-        if arguments[0] == "-m":
-            sys.argv = list(arguments[1:])
-            sys.path[0] = os.getcwd()
-            keep_models(runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True))
-        else:
-            sys.argv = list(arguments)
-            sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))
-            keep_models(runpy.run_path(sys.argv[0], run_name="__main__"))
+        script.run(arguments)
     except ExitWithMessage as error:
         return ExitReport(error.status, str(error))
     except Interrupted as stop:
         return ExitReport(0, stop.message, resumable=True)
     except SystemExit as stop:
         return ExitReport(*exit_code(stop.code))
+    keep_models(getattr(sys.modules.get("__main__"), "__dict__", {}))
     return ExitReport(0)
 
 
@@ -260,9 +259,12 @@ def keep_models(variables: Mapping[str, object]) -> None:
     """
     parallel = sys.modules.get("torch.nn.parallel")
     if parallel is not None and not process_group_size():
-        for value in variables.values():
+        for value in list(variables.values()):
             if issubclass(type(value), parallel.DistributedDataParallel):
                 ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
+                # The model's class may refer to the script's globals, such as open files. Python
+                # frees them all the same if their module is still alive.
+                ctypes.pythonapi.Py_IncRef(ctypes.py_object(sys.modules["__main__"]))
 
 
 def has_left_early() -> bool:
@@ -272,19 +274,6 @@ def has_left_early() -> bool:
         return False  # The script never connected to the other ranks.
     member = module.local_member()
     return member.number not in member.view.workers
-
-
-def exit_code(status: object) -> tuple[int, str]:
-    """Translate the argument of ``sys.exit`` into an exit code and a message.
-
-    >>> exit_code("no such file")
-    (1, 'no such file')
-    """
-    if status is None:
-        return 0, ""
-    if isinstance(status, int):
-        return status & 0xFF or (1 if status else 0), ""
-    return 1, str(status)
 
 
 def _connect_to_launcher(rank: int, environ: Mapping[str, str]) -> socket.socket | None:
@@ -369,20 +358,20 @@ def _wrong_size(size: int, expected: int) -> Exception:
     )
 
 
-def _exit_with_error(control: socket.socket | None, error: BaseException) -> None:
-    trace = _script_part(error.__traceback__)
-    if (abort := sys.modules.get("hpc_dl.comm.abort")) is not None:
-        error = abort.original_error(error)
-    if control is None:
-        _send_report(None, ExitReport(1, summarize(error)))
-        from hpc_dl.comm.abort import report_and_end
+def _describe_error(error: BaseException) -> ExitReport:
+    if isinstance(error, KeyboardInterrupt):
+        return ExitReport(128 + signal.SIGINT, summarize(error))
+    text = script.format_traceback(error)
+    return ExitReport(1, summarize(error), text[-protocol.TRACEBACK_LIMIT :])
 
-        report_and_end(type(error), error, trace)
-    interrupted = isinstance(error, KeyboardInterrupt)
-    text = "" if interrupted else "".join(traceback.format_exception(type(error), error, trace))
-    summary = summarize(error)
-    code = 128 + signal.SIGINT if interrupted else 1
-    _exit_job(control, ExitReport(code, summary, text[-protocol.TRACEBACK_LIMIT :]))
+
+def _show_failure(report: ExitReport, error: BaseException | None, quiet: bool) -> None:
+    """Print what Python prints when a script fails. With ``quiet``, the launcher shows that."""
+    if error is not None:
+        script.call_excepthook(error, quiet)
+    elif report.summary and not quiet:
+        with contextlib.suppress(OSError, ValueError):  # the script may have closed it
+            print(report.summary, file=sys.stderr)
 
 
 def summarize(error: BaseException) -> str:
@@ -405,27 +394,6 @@ def summarize(error: BaseException) -> str:
     return " ".join([head, *(quoted[-1:] or rest[:1])]).removesuffix(":")
 
 
-def _script_part(trace: TracebackType | None) -> TracebackType | None:
-    """Return a traceback without the worker's own frames."""
-    while trace is not None and trace.tb_frame.f_code.co_filename in _RUNNER_FILES:
-        trace = trace.tb_next
-    return trace
-
-
-def _exit_job(control: socket.socket | None, report: ExitReport) -> NoReturn:
-    """Report a failure and abort all ranks."""
-    try:
-        with contextlib.suppress(OSError, ValueError):  # the script may have closed them
-            sys.stdout.flush()
-            sys.stderr.flush()
-        _send_report(control, report)
-        from hpc_dl.comm.abort import end_job
-
-        end_job(report.code)
-    finally:  # Even if the script has left the interpreter unusable.
-        os._exit(report.code)
-
-
 def _send_report(control: socket.socket | None, report: ExitReport) -> None:
     if protocol.REMOTE in os.environ:
         with contextlib.suppress(OSError):  # the script may have closed it
@@ -433,7 +401,7 @@ def _send_report(control: socket.socket | None, report: ExitReport) -> None:
     if control is not None:
         with contextlib.suppress(OSError):  # the launcher has ended
             control.sendall(protocol.encode(report))
-        control.detach()  # the kernel closes it when this process ends
+        control.detach()  # It stays open, so that signals reach this process until it ends.
 
 
 class DeferredSignal:

@@ -22,6 +22,7 @@ from hpc_dl.comm import abort as job_abort
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.elastic.communicator import stays_alone
 from hpc_dl.core.launcher_env import mark_rank
+from hpc_dl.core.shutdown import at_clean_exit
 from hpc_dl.errors import NotInitializedError, OptionError
 from hpc_dl.world.group import Group
 
@@ -225,7 +226,7 @@ def _finish_at_exit() -> None:
         job_abort.report_and_end(type(error), error, error.__traceback__)
 
 
-@atexit.register
+@at_clean_exit
 def _at_exit() -> None:
     """Complete queued collectives before MPI is finalized, and announce this rank's exit."""
     if _process_world is not None and isinstance(_process_world.comm, BaseCommunicator):

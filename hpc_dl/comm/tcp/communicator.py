@@ -1,6 +1,5 @@
 """The ``tcp`` communicator: shared-memory collectives within a node, and sockets between nodes."""
 
-import atexit
 import itertools
 import logging
 import math
@@ -42,6 +41,7 @@ from hpc_dl.comm.through_host import ThroughHost
 from hpc_dl.comm.torch.tree import Tree, as_bytes
 from hpc_dl.core.arrays import gpu_type
 from hpc_dl.core.launcher_env import ELASTIC
+from hpc_dl.core.shutdown import at_clean_exit
 from hpc_dl.core.size_limits import MAX_TCP_NODES, check_tcp
 from hpc_dl.errors import HpcDlError, MismatchError
 
@@ -73,12 +73,12 @@ def make_world() -> MailboxCommunicator:
         elastic = ElasticCommunicator(
             member, connect, _HostWarmup, _make_queue(TcpCommunicator.name)
         )
-        atexit.register(elastic.quiesce)
+        at_clean_exit(elastic.quiesce)
         return elastic
     number = next(_worlds)
     view = member.view if number else member.first_view  # A rank may have exited by now.
     world = TcpCommunicator(member, view.workers, f"world{number}")
-    atexit.register(world.quiesce)  # before this process leaves the job
+    at_clean_exit(world.quiesce)  # before this process leaves the job
     return world
 
 

@@ -1,6 +1,5 @@
 """The client of the membership service: this process as a member of a fault-tolerant job."""
 
-import atexit
 import contextlib
 import functools
 import logging
@@ -21,6 +20,7 @@ from hpc_dl.comm.tcp.roster import HEARTBEAT_SECONDS, MAX_TIMEOUT, FailureDetect
 from hpc_dl.comm.tcp.updates import decode_runs, encode_runs, is_relayed, patch_view
 from hpc_dl.core import connection
 from hpc_dl.core.launcher_env import ELASTIC, RANK, ROSTER, ROSTER_SECRET, node_name
+from hpc_dl.core.shutdown import at_clean_exit
 from hpc_dl.errors import LaunchError, OptionError
 
 log = logging.getLogger("hpc_dl.comm")
@@ -45,7 +45,7 @@ def local_member() -> "Member":
         if ELASTIC not in os.environ:
             raise
         _end_process(str(error))  # The job continues, and the launcher retries this host.
-    atexit.register(member.leave)
+    at_clean_exit(member.leave)
     if assigned_number() is not None:  # A server that was added later is not essential.
         before_end.append(member.end_others)
     return member

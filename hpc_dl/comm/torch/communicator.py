@@ -37,6 +37,7 @@ from hpc_dl.comm.torch.tree import Bytes, Tree, as_bytes
 from hpc_dl.core.arrays import is_device_tensor, torch_view
 from hpc_dl.core.launcher_env import find_place
 from hpc_dl.core.network import address_towards
+from hpc_dl.core.shutdown import has_failed
 from hpc_dl.errors import HpcDlError, MissingComponentError
 from hpc_dl.health.settings import collective_timeout
 
@@ -72,7 +73,7 @@ def make_group(process_group: Any) -> "TorchCommunicator":
 
 def _connect(ranks: "JobRanks") -> "TorchCommunicator":
     world = TorchCommunicator(ranks, range(ranks.job.size), "world")
-    atexit.register(world.close)
+    atexit.register(world.close_at_exit)
     if world._node is None:  # Setting up shared memory has been a barrier already.
         world._barrier()  # Rank 0 must not exit with the store while others still read from it.
     return world
@@ -364,8 +365,13 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
         self._ranks.connections.remove_mailbox(self._tree_label)
         self._gloo = self._node = None
         if self._is_world:
-            atexit.unregister(self.close)
+            atexit.unregister(self.close_at_exit)
             self._ranks.close()
+
+    def close_at_exit(self) -> None:
+        """Close the communicator, unless this rank has failed and cannot wait for the others."""
+        if not has_failed():
+            self.close()
 
     # --- messages -------------------------------------------------------------------
 

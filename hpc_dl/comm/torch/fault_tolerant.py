@@ -4,7 +4,6 @@ Host arrays use the ``tcp`` communicator's transport. Gloo is not used, because 
 interrupted while it waits for a stopped or unreachable rank.
 """
 
-import atexit
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -29,6 +28,7 @@ from hpc_dl.comm.torch.communicator import make_process_group
 from hpc_dl.comm.torch.devices import DeviceCollectives, DeviceTensors, check_backend
 from hpc_dl.comm.torch.store import dist, host_elastic_store, open_store
 from hpc_dl.core.arrays import gpu_module, is_device_tensor
+from hpc_dl.core.shutdown import at_clean_exit
 from hpc_dl.errors import HpcDlError
 
 T = TypeVar("T")
@@ -56,7 +56,7 @@ def make_world(backend: str = "auto") -> ElasticCommunicator:
     """Connect all workers of an elastic job. For ``backend``, see ``communicator.make_world``."""
     check_backend(backend)
     world = connect_elastic(local_member(), backend)
-    atexit.register(world.quiesce)
+    at_clean_exit(world.quiesce)
     return world
 
 
