@@ -20,7 +20,7 @@ from rich.table import Table
 from hpc_dl.cli.options import given_options, host_options, read_host_options
 from hpc_dl.cli.output import console
 from hpc_dl.cli.run_status import job_statuses, record_exit, wait_for
-from hpc_dl.cli.submit import JobRequest, ScriptCommand, job_settings, submit_job
+from hpc_dl.cli.submit import SBATCH_OPTIONS, JobRequest, ScriptCommand, job_settings, submit_job
 from hpc_dl.core.launcher_env import RUN_DIR
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.hostfile import assign_ranks, read_host_list
@@ -28,7 +28,8 @@ from hpc_dl.launch.job_result import TIMED_OUT
 from hpc_dl.launch.request import Request, launch
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.record import write_private
-from hpc_dl.launch.slurm.settings import Settings, merge
+from hpc_dl.launch.slurm.resources import parse_option, resolve
+from hpc_dl.launch.slurm.settings import Settings
 from hpc_dl.launch.slurm.site import load
 from hpc_dl.launch.slurm.submission import label
 from hpc_dl.observe import make_run_folder
@@ -52,7 +53,7 @@ _NO_SPEED = (
 )
 
 #: Parameters that apply only to Slurm jobs, in addition to the job settings.
-_SLURM = ("site", "after", "pairs", "sbatch_arg", "dry_run", "wait")
+_SLURM = ("site", "after", "pairs", "sbatch_arg", "dry_run", "wait", *SBATCH_OPTIONS)
 
 
 class StudyBatch(NamedTuple):
@@ -444,7 +445,13 @@ def command(
         _refuse_slurm_options({*job.given, *_SLURM})
     check_matplotlib()
     requested = {} if ranks else job.settings()
-    per_node = 1 if ranks else merge(load(job.site).settings, requested).tasks_per_node
+    totals = {parse_option(text).name for text in requested.get("sbatch_args", ())}
+    if totals & {"ntasks", "gpus"}:
+        raise OptionError(
+            "--ntasks and --gpus do not grow with the nodes; use --tasks-per-node and "
+            "--gpus-per-node"
+        )
+    per_node = 1 if ranks else resolve(load(job.site).settings, requested).tasks_per_node
     batch = StudyBatch(global_batch, batch_option)
     sizes = ranks or nodes
     for size in sizes:  # Validate every size before running any.

@@ -3,6 +3,7 @@
 import shlex
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,7 +26,7 @@ from hpc_dl.observe import make_run_folder
 #: Settings that have their own command-line option, with its type and help text.
 _SETTINGS = {
     "nodes": (int, "Number of nodes."),
-    "tasks_per_node": (int, "Ranks per node."),
+    "tasks_per_node": (int, "Ranks per node. Default: one for each GPU."),
     "gpus_per_node": (str, "GPUs per node, such as 4 or a100:4."),
     "cpus_per_task": (int, "CPU cores per rank."),
     "mem": (str, "Memory per node, such as 64G."),
@@ -46,6 +47,22 @@ _SETTINGS = {
     ),
     "stage_env": (bool, "Copy the Python environment to each node's local disk."),
     "stage_background": (bool, "Start training while the data is still being copied."),
+}
+#: Further sbatch options that need no --sbatch-arg, with their value and help text.
+SBATCH_OPTIONS = {
+    "gres": ("LIST", "Generic resources per node, such as gpu:a100:4."),
+    "gpus": ("N", "GPUs on all nodes together."),
+    "gpus_per_task": ("N", "GPUs per rank."),
+    "ntasks": ("N", "Ranks on all nodes together."),
+    "ntasks_per_node": ("N", "The name of --tasks-per-node in sbatch."),
+    "cpus_per_gpu": ("N", "CPU cores per GPU."),
+    "mem_per_cpu": ("SIZE", "Memory per CPU core."),
+    "mem_per_gpu": ("SIZE", "Memory per GPU."),
+    "qos": ("NAME", "Slurm quality of service."),
+    "constraint": ("LIST", "Features that the nodes must have."),
+    "reservation": ("NAME", "Slurm reservation to run in."),
+    "nodelist": ("NODES", "Nodes to run on."),
+    "exclude": ("NODES", "Nodes to avoid."),
 }
 _METAVARS = {"stage_data": "PATH", "hang_timeout": "SECONDS"}
 
@@ -117,6 +134,46 @@ def _listing_option(
     )
 
 
+def setting_options(names: Collection[str]) -> list[Callable[[Any], Any]]:
+    """Return the click options for these settings, for sbatch's options, and for ``--set``."""
+    options: list[Callable[[Any], Any]] = []
+    for name in names:
+        kind, text = _SETTINGS[name]
+        takes: dict[str, Any] = {"type": kind, "metavar": _METAVARS.get(name)}
+        if kind is bool:
+            takes = {"flag_value": "true", "default": None}
+        options.append(click.option(_flag(name), name, help=text, **takes))
+    for name, (value, text) in SBATCH_OPTIONS.items():
+        options.append(click.option(_flag(name), name, metavar=value, help=text))
+    return [
+        *options,
+        click.option(
+            "--sbatch-arg",
+            multiple=True,
+            metavar="ARG",
+            help="Any other sbatch option, as in --sbatch-arg=--nice=10 (repeatable).",
+        ),
+        click.option(
+            "--set",
+            "pairs",
+            multiple=True,
+            metavar="KEY=VALUE",
+            help="Override a setting (repeatable); see `hpc-dl submit --list-settings`.",
+        ),
+    ]
+
+
+def pop_sbatch_options(values: dict[str, Any]) -> tuple[str, ...]:
+    """Remove the sbatch options from the values of `setting_options`, and return them as text."""
+    given = {_flag(name): values.pop(name) for name in SBATCH_OPTIONS}
+    own = [f"{flag}={value}" for flag, value in given.items() if value is not None]
+    return (*own, *values.pop("sbatch_arg"))
+
+
+def _flag(name: str) -> str:
+    return "--" + name.replace("_", "-")
+
+
 def job_settings(function: Any, without: Collection[str] = ()) -> Any:
     """Add the script argument and the Slurm options to a click command.
 
@@ -129,6 +186,7 @@ def job_settings(function: Any, without: Collection[str] = ()) -> Any:
     def command(script: str, arguments: tuple[str, ...], module: bool, **values: Any) -> object:
         words = (*(("-m",) if module else ()), script, *arguments)
         given = {name: values.pop(name) for name in _SETTINGS if name not in without}
+        values["sbatch_arg"] = pop_sbatch_options(values)
         others = {name: values.pop(name) for name in JobRequest._fields[2:]}
         return function(JobRequest(words, given, **others), **values)
 
@@ -140,29 +198,11 @@ def job_settings(function: Any, without: Collection[str] = ()) -> Any:
             help="Site profile: a name from --list-sites, or a TOML file.",
         )
     ]
-    for name, (kind, text) in _SETTINGS.items():
-        if name not in without:
-            takes: dict[str, Any] = {"type": kind, "metavar": _METAVARS.get(name)}
-            if kind is bool:
-                takes = {"flag_value": "true", "default": None}
-            options.append(click.option("--" + name.replace("_", "-"), name, help=text, **takes))
     options += [
+        *setting_options([name for name in _SETTINGS if name not in without]),
         click.option("--after", metavar="RUN|JOB", help="Start only after this job has succeeded."),
-        click.option(
-            "--set",
-            "pairs",
-            multiple=True,
-            metavar="KEY=VALUE",
-            help="Override a setting of the site profile (repeatable); see --list-settings.",
-        ),
         _listing_option("--list-sites", "List the site profiles and exit.", _site_rows),
         _listing_option("--list-settings", "List the keys of --set and exit.", _setting_rows),
-        click.option(
-            "--sbatch-arg",
-            multiple=True,
-            metavar="ARG",
-            help="Extra sbatch option, as in --sbatch-arg=--nice=10 (repeatable).",
-        ),
         click.option(
             "--run-dir",
             type=click.Path(path_type=Path),
@@ -274,14 +314,26 @@ def submit_job(
     """
     make = partial(prepare, job.command, load(job.site), settings, template, tasks=tasks)
     submission = make(run=job.run_dir, submitted=not job.dry_run)
+    for warning in submission.warnings:
+        click.echo(f"Warning: {warning}", err=True)
     if job.dry_run:
         click.echo(submission.script, nl=False)
         missing = unset_settings(submission.record.template, merge(submission.record.settings))
         click.echo(f"unset: {', '.join(missing)}", err=True)
         return
-    if job.run_dir is None:  # The job is valid, so reserve a unique directory for it.
-        submission = make(run=make_run_folder(None, label(job.command)))
-    submitted = submit(submission)
+    if job.run_dir is not None:
+        submitted = submit(submission)
+    else:  # The job is valid, so reserve a unique directory for it.
+        is_first = not Path("runs").exists()
+        folder = make_run_folder(None, label(job.command))
+        try:
+            submission = make(run=folder)
+            submitted = submit(submission)
+        finally:
+            with suppress(OSError):  # It is empty only if nothing was queued.
+                folder.rmdir()
+                if is_first:
+                    folder.parent.rmdir()
     run = submission.work.run
     shown = run.relative_to(Path.cwd()) if run.is_relative_to(Path.cwd()) else run
     click.echo(f"submitted job {ids(submitted.jobs)}; its run directory is {shown}")
@@ -311,7 +363,7 @@ def read_options(
     named = [f"{key}={value}" for key, value in given.items() if value is not None]
     found = {**read(pairs), **read(named, "option")}
     for option in more:
-        if not option.startswith("-"):
+        if not option.startswith("-") or not option.isprintable():
             raise OptionError(f"--sbatch-arg {option!r}: expected --sbatch-arg=--option=value")
     if after is not None and (job := _job_to_wait_for(after)):
         number, where = jobs.split_cluster(job)

@@ -34,6 +34,9 @@ class Record:
         settings: All settings of the job script.
         tasks: The options of each task of a sweep.
         submitted: The submission time, in ISO 8601 format.
+        folder: The job's working directory.
+        python: The directory of the Python interpreter that submitted it.
+        checksum: The CRC-32 of the job script, to tell whether it was edited.
     """
 
     jobs: tuple[str, ...]
@@ -43,6 +46,9 @@ class Record:
     settings: Mapping[str, Any]
     tasks: tuple[Mapping[str, str], ...] = ()
     submitted: str = ""
+    folder: str = ""
+    python: str = ""
+    checksum: int | None = None
 
     def write(self, run: Path) -> None:
         """Replace the ``submit.json`` of a run directory atomically."""

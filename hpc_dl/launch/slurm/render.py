@@ -22,6 +22,7 @@ from hpc_dl.core.size_limits import exceed_limit
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm import supervisor
 from hpc_dl.launch.slurm.jobs import duration, seconds
+from hpc_dl.launch.slurm.resources import gpus_per_node
 from hpc_dl.launch.slurm.settings import Settings
 
 #: Characters that are special inside double quotes, except the ``$`` of a variable.
@@ -51,12 +52,8 @@ _HOOKS = {
 _ENDING = ".sbatch.j2"
 #: The assumed time to a job's first step, in seconds: modules, preflight, imports and restore.
 STARTUP_SECONDS = 120
-#: Reads the supervisor from the comments at the end of the script.
-_EMBEDDED = """<(sed -n 's/^#|//p' "$0")"""
 #: An sbatch option without a value. It is removed, so that the site's default applies.
 _UNSET = re.compile(r"^#SBATCH --[a-z-]+=\n", re.MULTILINE)
-#: The number of GPUs in an option of sbatch.
-_GPUS = re.compile(r"--gres=gpu:(?:[\w.-]+:)?(\d+)")
 
 
 @dataclass(frozen=True)
@@ -71,7 +68,7 @@ class JobSpec:
         run: The run directory.
         log: The log file, which may contain Slurm patterns such as ``%j``.
         python: The directory of the Python interpreter.
-        supervisor: The copy of ``supervisor.py`` to run, or None to embed it in the script.
+        supervisor: The copy of ``supervisor.py`` to run, or None for the installed one.
         tasks: The arguments of each task of a job array.
     """
 
@@ -118,22 +115,32 @@ def render(template: str, settings: Settings, work: JobSpec, given: Iterable[str
             )
         text = environment.get_template(name).render(values)
     except TemplateError as error:
-        where = getattr(error, "lineno", None)
-        raise OptionError(
-            f"template {template}{f', line {where}' if where else ''}: {error.message}; known: "
-            f"{', '.join(sorted(values))}"
-        ) from error
-    text = re.sub(r"\n{3,}", "\n\n", _UNSET.sub("", text)).rstrip("\n") + "\n"
-    if work.supervisor is None and _EMBEDDED in text:
-        lines = Path(supervisor.__file__).read_text().splitlines()
-        text += "\n" + "".join(f"#|{line}\n" for line in lines)
-    return text
+        raise _template_error(template, error, f"; known: {', '.join(sorted(values))}") from error
+    return re.sub(r"\n{3,}", "\n\n", _UNSET.sub("", text)).rstrip("\n") + "\n"
+
+
+def used_settings(template: str) -> set[str]:
+    """Return the names that a template refers to.
+
+    Raises:
+        OptionError: The template does not exist or is invalid.
+    """
+    try:
+        return _used_settings(_environment(template), _name(template))
+    except TemplateError as error:
+        raise _template_error(template, error) from error
+
+
+def _template_error(template: str, error: TemplateError, hint: str = "") -> OptionError:
+    where = getattr(error, "lineno", None)
+    return OptionError(
+        f"template {template}{f', line {where}' if where else ''}: {error.message}{hint}"
+    )
 
 
 def unset_settings(template: str, settings: Settings) -> list[str]:
     """Return the settings that a template uses and that have no value."""
-    environment = _environment(template)
-    used = _used_settings(environment, _name(template)) - {"job_name"}  # It has a fallback.
+    used = used_settings(template) - {"job_name"}  # It has a fallback.
     return [key for key, value in vars(settings).items() if key in used and not value]
 
 
@@ -205,10 +212,9 @@ def _warn_seconds(settings: Settings) -> int:
 
 def _values(settings: Settings, work: JobSpec) -> dict[str, Any]:
     values = asdict(settings) | {"warn_seconds": _warn_seconds(settings)} | vars(work)
-    values["supervisor"] = words(work.supervisor) if work.supervisor else _EMBEDDED
+    values["supervisor"] = words(work.supervisor or supervisor.__file__)
     values["ranks"] = settings.nodes * settings.tasks_per_node
-    wanted = _GPUS.search(" ".join([f"--gres=gpu:{settings.gpus_per_node}", *settings.sbatch_args]))
-    values["gpus"] = int(wanted[1]) if wanted else 0
+    values["gpus"] = gpus_per_node(settings)
     # Templates join lists.
     return {
         name: list(value) if isinstance(value, tuple) else value for name, value in values.items()

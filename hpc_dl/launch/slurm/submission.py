@@ -3,23 +3,26 @@
 import os
 import re
 import shlex
+import shutil
 import sys
 import zlib
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import chdir
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from pathlib import Path
-from shutil import copyfile
 from typing import Any
 
 from hpc_dl.errors import DataError, HpcDlError, LaunchError, NoAnswerError, OptionError
 from hpc_dl.launch.mpirun import start_environment
 from hpc_dl.launch.slurm import jobs, record, supervisor
+from hpc_dl.launch.slurm.command import check_command
 from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.record import Record
-from hpc_dl.launch.slurm.render import JobSpec, home, log_name, render
-from hpc_dl.launch.slurm.settings import Settings, merge, read
+from hpc_dl.launch.slurm.render import JobSpec, home, log_name, render, used_settings
+from hpc_dl.launch.slurm.resources import SHORT_OPTIONS, parse_option, resolve
+from hpc_dl.launch.slurm.resources import apply_sbatch_arguments as apply_sbatch_arguments
+from hpc_dl.launch.slurm.run_changes import RunChanges
 from hpc_dl.launch.slurm.site import Site
 from hpc_dl.launch.slurm.stage_options import check_staging
 
@@ -32,17 +35,6 @@ _ODD = re.compile(r"[^A-Za-z0-9_.-]+")
 #: sbatch's output: the job ID, followed by the cluster name on multi-cluster sites.
 _ID = re.compile(r"^\d+(?:;\S+)?$", re.MULTILINE)
 _OPTION_VARIABLE = re.compile(r"""^#SBATCH ["']?(?:--([a-z-]+)|-([A-Za-z]))""", re.MULTILINE)
-#: One-letter options of sbatch that also have an environment variable.
-_SHORT_OPTIONS = {
-    "A": "account",
-    "C": "constraint",
-    "G": "gpus",
-    "M": "clusters",
-    "a": "array",
-    "p": "partition",
-    "q": "qos",
-    "t": "time",
-}
 #: Options whose environment variable has a different name, or the opposite meaning.
 _VARIABLES = {
     "array": "ARRAY_INX",
@@ -54,19 +46,6 @@ _VARIABLES = {
 _MAYBE_QUEUED = "the job may be queued anyway; check `squeue --me` before you retry"
 #: Variables that must be kept, because Slurm commands need them to find the cluster.
 _KEPT_VARIABLES = ("SLURM_CONF", "SLURM_CLUSTERS")
-#: The setting that each sbatch option overrides.
-_SETTINGS = {
-    "--nodes": "nodes",
-    "-N": "nodes",
-    "--ntasks-per-node": "tasks_per_node",
-    "--cpus-per-task": "cpus_per_task",
-    "-c": "cpus_per_task",
-    "--time": "time",
-    "-t": "time",
-    "--gpus-per-node": "gpus_per_node",
-}
-_TOTAL = ("--ntasks", "-n")
-_OPTION = re.compile(r"(--[a-z-]+)(?:=|\s+)(.*)|(-[A-Za-z])\s*(.*)")
 
 
 @dataclass(frozen=True)
@@ -78,12 +57,14 @@ class Submission:
         work: The job's command and paths.
         record: The contents of its ``submit.json``.
         grow_script: The script of the job that adds nodes to this one, or an empty string.
+        warnings: Doubts about the job that do not justify a refusal.
     """
 
     script: str
     work: JobSpec
     record: Record
     grow_script: str = ""
+    warnings: Sequence[str] = ()
 
 
 def prepare(
@@ -94,6 +75,7 @@ def prepare(
     run: Path | None = None,
     tasks: Sequence[Mapping[str, str]] = (),
     submitted: bool = True,
+    python: Path | None = None,
 ) -> Submission:
     """Render a job script without writing any files.
 
@@ -105,7 +87,8 @@ def prepare(
         run: The run directory. Defaults to a new name in ``runs``, which is not reserved yet.
         tasks: The options of each task of a sweep.
         submitted: False for a dry run. There is no run directory then, so the log goes to the
-            working directory and the supervisor is embedded in the script.
+            working directory and the installed supervisor is used.
+        python: The directory of the Python interpreter. Defaults to this process's.
 
     Raises:
         OptionError: A setting or argument is invalid.
@@ -117,7 +100,12 @@ def prepare(
     if run is None:
         run = Path("runs", f"{label(command)}-{datetime.now():%Y%m%d-%H%M%S}")
     run = run.absolute()
-    settings = apply_sbatch_arguments(merge(site.settings, given))
+    layers = (site.settings, given)
+    names = {parse_option(text).name for layer in layers for text in layer.get("sbatch_args", ())}
+    if template == "train" and "array" in names:  # The tasks must not share a run directory.
+        template = "array"
+    settings = resolve(*layers, used=used_settings(template))
+    warning = check_command(command, settings)
     log = log_name(run, record.LOG if template != "array" else "%a.log")
     if not submitted:
         folder, name = str(Path.cwd()), "%x-%j.log"
@@ -132,15 +120,16 @@ def prepare(
         folder=Path.cwd(),
         run=run,
         log=log,
-        python=Path(sys.executable).parent,
+        python=python or Path(sys.executable).parent,
         tasks=options,
         supervisor=run / SUPERVISOR if submitted else None,
     )
     text = render(template, settings, work, given)
     check_staging(settings, given, run, submitted)
     new = Record((), tuple(command), site.name, template, asdict(settings), tuple(tasks))
+    new = replace(new, folder=str(work.folder), python=str(work.python))
     grow = render(str(home() / "_grow.j2"), settings, work) if settings.grow_nodes else ""
-    return Submission(text, work, new, grow)
+    return Submission(text, work, new, grow, [warning] if warning else [])
 
 
 def label(command: Sequence[str]) -> str:
@@ -173,50 +162,111 @@ def submit(submission: Submission) -> Record:
         LaunchError: Slurm does not respond.
     """
     run = submission.work.run
+    if record.outcome(run) == "finished":
+        raise OptionError(
+            f"the run in {run} has finished; pass a different --run-dir for a new run, or "
+            f"continue it with `hpc-dl resume {shlex.quote(str(run))} -- MORE ARGUMENTS`"
+        )
     _refuse_used_directory(run)
-    try:
-        run.mkdir(parents=True, exist_ok=True)
+    with RunChanges(run) as changes:
         # With a history, the ranks would continue the earlier run.
-        (run / "slurm" / "history").unlink(missing_ok=True)
-        record.write_private(run / record.SCRIPT, submission.script)
-        (run / SUPERVISOR).parent.mkdir(exist_ok=True)
-        copyfile(supervisor.__file__, run / SUPERVISOR)
-        if submission.grow_script:
-            record.write_private(run / GROW_SCRIPT, submission.grow_script)
+        changes.remove("slurm/history", GROW_SCRIPT, record.ENVIRONMENT)
         environment = record.describe_environment(submission.work.folder)
         (run / record.ENVIRONMENT).write_text(environment, "utf-8", "replace")
-    except OSError as error:
-        raise OptionError(
-            f"cannot write the run directory {run} ({error.strerror}); pass a different --run-dir"
-        ) from error
-    return _queue(submission.record, run)
+        return _queue(_write_scripts(submission, changes), run, changes)
 
 
-def resume(run: Path) -> Record:
-    """Resubmit a run's job script, excluding the nodes that have failed during the run.
+def resume(
+    run: Path, arguments: Sequence[str] = (), given: Mapping[str, Any] | None = None
+) -> Record:
+    """Resubmit a run, excluding the nodes that have failed during it.
+
+    Args:
+        run: The run directory.
+        arguments: Arguments to append to the script's. With them, a finished run continues too.
+        given: Settings that replace the run's.
 
     Raises:
         OptionError: The run is in use, has finished, or was never submitted.
         LaunchError: Slurm does not answer.
     """
     saved = record.read(run)
+    if record.outcome(run) == "finished" and not arguments:
+        raise OptionError(
+            f"the run in {run} has finished; to train it further, append arguments for its "
+            f"script, as in `hpc-dl resume {shlex.quote(str(run))} -- --epochs 100`"
+        )
     _refuse_used_directory(run)
-    nodes = [*filter(None, [saved.settings["exclude"]]), *record.excluded_nodes(run)]
-    return _queue(saved, run, *([f"--exclude={','.join(nodes)}"] if nodes else []))
+    revised = _revise(run, saved, arguments, given or {}) if arguments or given else None
+    with RunChanges(run) as changes:
+        if revised is not None:
+            shutil.copy2(
+                run / record.SCRIPT, changes.replace(f"slurm/job-{len(saved.jobs)}.sbatch")
+            )
+            saved = replace(_write_scripts(revised, changes), jobs=saved.jobs)
+        if arguments:  # The supervisor has nothing to do for a run or task that has finished.
+            tasks = run.glob("[0-9]*/slurm/outcome") if saved.template == "array" else ()
+            changes.remove("slurm/outcome", *(path.relative_to(run) for path in tasks))
+        nodes = [*filter(None, [saved.settings["exclude"]]), *record.excluded_nodes(run)]
+        return _queue(saved, run, changes, *([f"--exclude={','.join(nodes)}"] if nodes else []))
 
 
-def _queue(saved: Record, run: Path, *options: str) -> Record:
+def _revise(
+    run: Path, saved: Record, arguments: Sequence[str], given: Mapping[str, Any]
+) -> Submission:
+    """Render the job script of a run again, with more arguments and other settings."""
+    try:
+        content = (run / record.SCRIPT).read_bytes()
+    except OSError as error:
+        raise OptionError(f"cannot read {run / record.SCRIPT}: {error.strerror}") from error
+    if saved.checksum not in (None, zlib.crc32(content)):
+        raise OptionError(
+            f"{run / record.SCRIPT} was edited, and new options or arguments would replace it; "
+            "make this change in that file too, and run `hpc-dl resume` without them"
+        )
+    # Earlier releases recorded the directories only in the script.
+    text = os.fsdecode(content)
+    folder = saved.folder or _word_after("#SBATCH --chdir=", text) or os.getcwd()
+    python = saved.python or _word_after("export PATH=", text).removesuffix(":$PATH")
+    if not os.path.isdir(folder):
+        raise OptionError(f"the working directory of the run, {folder}, no longer exists")
+    run, site = Path(os.path.abspath(run)), Site(saved.site, "", saved.settings)
+    with chdir(folder):
+        command, where = (*saved.command, *arguments), Path(python) if python else None
+        return prepare(command, site, given, saved.template, run, saved.tasks, python=where)
+
+
+def _word_after(start: str, script: str) -> str:
+    """Return the unquoted word that follows ``start`` in the last line that begins so, or ""."""
+    found = re.findall(f"^{re.escape(start)}(.+)", script, re.MULTILINE)
+    return shlex.split(found[-1])[0] if found else ""
+
+
+def _write_scripts(submission: Submission, changes: RunChanges) -> Record:
+    """Write the scripts of a job, and return its record."""
+    script = changes.replace(record.SCRIPT)
+    record.write_private(script, submission.script)
+    shutil.copyfile(supervisor.__file__, changes.replace(SUPERVISOR))
+    if submission.grow_script:
+        record.write_private(changes.replace(GROW_SCRIPT), submission.grow_script)
+    return replace(submission.record, checksum=zlib.crc32(script.read_bytes()))
+
+
+def _queue(saved: Record, run: Path, changes: RunChanges, *options: str) -> Record:
     """Submit a job, or all jobs of a chain to one cluster, and record each one immediately."""
     links = saved.settings["links"] if saved.template == "chain" else 1
     for link in range(links):
         try:
             job = sbatch(run / record.SCRIPT, *options)
         except HpcDlError as error:
+            if isinstance(error, NoAnswerError):  # The job may be queued, and need its files.
+                changes.commit()
             if link == 0:
                 raise
             raise LaunchError(
                 f"only {link} of the {links} jobs of the chain were queued: {error}"
             ) from error
+        changes.commit()
         saved = replace(saved, jobs=(*saved.jobs, job))
         if link == 0:
             options = (*options, *jobs.split_cluster(job)[1])
@@ -237,11 +287,7 @@ def _queue(saved: Record, run: Path, *options: str) -> Record:
 
 
 def _refuse_used_directory(run: Path) -> None:
-    """Raise an `OptionError` if a job uses a run directory, or its run has finished."""
-    if record.outcome(run) == "finished":
-        raise OptionError(
-            f"the run in {run} has finished; pass a different --run-dir for a new run"
-        )
+    """Raise an `OptionError` if a job uses a run directory."""
     if not (run / record.SUBMIT).exists():
         return
     for one in record.read(run).jobs:
@@ -289,7 +335,7 @@ def submit_environment(script: str, environ: Mapping[str, str]) -> dict[str, str
     {'SBATCH_ACCOUNT': 'a'}
     """
     options = [
-        name or _SHORT_OPTIONS.get(short, short) for name, short in _OPTION_VARIABLE.findall(script)
+        name or SHORT_OPTIONS.get(short, short) for name, short in _OPTION_VARIABLE.findall(script)
     ]
     overridden = {_VARIABLES.get(name, name.upper().replace("-", "_")) for name in options}
     without = {f"SBATCH_{name}" for name in (*overridden, "WAIT")}
@@ -302,32 +348,3 @@ def submit_environment(script: str, environ: Mapping[str, str]) -> dict[str, str
         if name not in without
         and not (inside and name.startswith("SLURM_") and name not in _KEPT_VARIABLES)
     }
-
-
-def apply_sbatch_arguments(settings: Settings) -> Settings:
-    """Update the settings with the ``sbatch_args`` that override them.
-
-    Raises:
-        OptionError: ``--ntasks`` is not divisible by the number of nodes.
-    """
-    found: dict[str, Any] = {}
-    total = 0
-    for argument in settings.sbatch_args:
-        matched = _OPTION.fullmatch(argument.strip())
-        if matched is None:
-            continue
-        name, value = matched[1] or matched[3], (matched[2] or matched[4] or "").strip("'\"")
-        if name in _TOTAL and value.isdigit():
-            total = int(value)
-        elif name in _SETTINGS:
-            with suppress(OptionError):  # --nodes=2-4: Slurm decides
-                found |= read([f"{_SETTINGS[name]}={value}"])
-    settings = replace(settings, **found)
-    if total:
-        if total % settings.nodes:
-            raise OptionError(
-                f"--ntasks={total} ranks do not spread evenly over {settings.nodes} nodes; use "
-                "--nodes and --tasks-per-node instead"
-            )
-        settings = replace(settings, tasks_per_node=total // settings.nodes)
-    return settings
