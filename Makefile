@@ -120,6 +120,8 @@ help-bench:
 
 .venv/stamp-all: .venv/stamp-python $(RECIPE)
 	$(PIP) -e '.[all]'
+	@# Keras 2 requires the distribution `tensorflow`, which would overwrite `tensorflow-cpu`.
+	$(PIP) --no-deps tf_keras
 	@$(COMPILE)
 	@touch $@ .venv/stamp-demo
 

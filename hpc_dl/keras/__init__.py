@@ -1,4 +1,4 @@
-"""Data-parallel Keras 3 with Horovod's API, on the TensorFlow and torch backends.
+"""Data-parallel Keras with Horovod's API: Keras 3 on TensorFlow or torch, and Keras 2.
 
 import hpc_dl.keras as hvd
 
@@ -7,6 +7,7 @@ model.compile(optimizer=hvd.DistributedOptimizer(keras.optimizers.Adam(1e-3 * hv
 model.fit(..., callbacks=[hvd.callbacks.BroadcastGlobalVariablesCallback(0)])
 """
 
+from hpc_dl.core.framework_versions import check_versions
 from hpc_dl.errors import MissingComponentError
 
 try:
@@ -16,6 +17,8 @@ except ModuleNotFoundError as error:
         f"hpc_dl.keras needs Keras 3 and its backend ({error}); run `pip install "
         "'hpc_dl[tensorflow]'`, or `pip install keras 'hpc_dl[torch]'` and set KERAS_BACKEND=torch"
     ) from error
+else:
+    check_versions("keras", "tf_keras")
 
 from hpc_dl.keras import backend, callbacks, elastic
 from hpc_dl.keras.backend import device

@@ -4,7 +4,7 @@ import contextlib
 import importlib
 import os
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import keras
 
@@ -13,6 +13,8 @@ from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.options import Gradient
 from hpc_dl.sync.parameters import DeferredReplicaGuard, unwrap_variable
 from hpc_dl.world import ProcessSet
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 #: The supported backends; the adapters have the same names.
 SERVED = ("tensorflow", "torch")
@@ -159,7 +161,7 @@ def without_gradients() -> contextlib.AbstractContextManager[Any]:
     return torch.no_grad()
 
 
-def without_autograph(function: Callable[..., Any]) -> Callable[..., Any]:
+def without_autograph(function: F) -> F:
     """Keep AutoGraph from rewriting ``function``, whose branches do not depend on tensors."""
     if NAME == "torch":
         return function

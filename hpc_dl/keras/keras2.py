@@ -1,14 +1,18 @@
-"""The protocols by which Keras 2 (``tf_keras``) calls optimizers and callbacks.
+"""How Keras 2 (``tf_keras``) calls optimizers and callbacks, and which files it loads.
 
 ``hpc_dl.core.keras_api`` has the differences in how the two versions keep their state.
 """
 
+import json
+import os
+import zipfile
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import keras
 
-from hpc_dl.core.keras_api import build_optimizer, is_legacy_optimizer, keras_version
+from hpc_dl.core.framework_versions import check_versions
+from hpc_dl.core.keras_api import build_optimizer, default_keras, is_legacy_optimizer, keras_version
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.keras import backend
 
@@ -62,6 +66,7 @@ class OptimizerHooks:
                 f"Keras 2 runs on TensorFlow, but Keras 3 has selected the backend {backend.NAME} "
                 "for this process; set KERAS_BACKEND=tensorflow"
             )
+        check_versions("tf_keras")  # A script may import it after this package.
         self.wrapper, self._optimizer, self._passes = wrapper, optimizer, passes
         self._is_applying = False
         self._reduced_in: dict[int, Any] = {}
@@ -70,16 +75,17 @@ class OptimizerHooks:
         self._own_compute = getattr(optimizer, f"{prefix}compute_gradients")
         self._own_aggregate = getattr(optimizer, f"{prefix}aggregate_gradients")
         self._own_apply = optimizer.apply_gradients
+        self._own_get: Any = getattr(optimizer, "get_gradients", None)
+        # Horovod gives all optimizers `_allreduce` and both kinds of `compute_gradients`.
         hooks: dict[str, Callable[..., Any]] = {
-            f"{prefix}compute_gradients": self.compute_gradients,
+            "compute_gradients": self.compute_gradients,
+            "_compute_gradients": self.compute_weighted_gradients,
             f"{prefix}aggregate_gradients": self.aggregate_gradients,
             "apply_gradients": self.apply_gradients,
-            "_allreduce": self.reduce,  # Horovod's name, which scripts call.
+            "_allreduce": self.reduce,
         }
-        if prefix:
-            self._own_get = optimizer.get_gradients
+        if self._own_get is not None:
             hooks["get_gradients"] = self.get_gradients
-            hooks["compute_gradients"] = self.compute_legacy_gradients
         for name, hook in hooks.items():
             setattr(optimizer, name, hook)
 
@@ -90,14 +96,17 @@ class OptimizerHooks:
         is_scaled = getattr(self._optimizer, "_is_wrapped_by_loss_scale_optimizer", False)
         return self._passes > 1 and not is_scaled
 
-    def compute_gradients(self, *args: Any, **kwargs: Any) -> Pairs:
+    def compute_gradients(self, loss: Any, var_list: Any, tape: Any = None, **kwargs: Any) -> Pairs:
         """Return the reduced gradients of a loss with their variables."""
-        gradients, variables = _unzip(self._own_compute(*args, **kwargs))
+        gradients, variables = _unzip(self._own_compute(loss, var_list, tape=tape, **kwargs))
         return list(zip(self.reduce(gradients, variables), variables, strict=True))
 
-    def compute_legacy_gradients(self, loss: Any, var_list: Any, tape: Any = None) -> Pairs:
-        """Provide ``compute_gradients`` on a legacy optimizer, as Horovod does."""
-        return self.compute_gradients(loss, var_list, tape=tape)
+    def compute_weighted_gradients(
+        self, loss: Any, var_list: Any, grad_loss: Any = None, tape: Any = None
+    ) -> Pairs:
+        """Call ``compute_gradients`` with the arguments of a legacy optimizer."""
+        weights = {} if grad_loss is None else {"grad_loss": grad_loss}
+        return self.compute_gradients(loss, var_list, tape, **weights)
 
     def get_gradients(self, loss: Any, params: Any) -> list[Any]:
         """Return the reduced gradients of a loss in a TensorFlow 1 graph."""
@@ -130,7 +139,7 @@ class OptimizerHooks:
 
         def step(values: Sequence[Any]) -> Any:
             values = self._reduce(values, variables) if reduces else values
-            pairs = zip(self.wrapper.scale_local(values, variables), variables, strict=True)
+            pairs = zip(values, variables, strict=True)
             self._is_applying = True
             try:
                 return self._own_apply(list(pairs), *args, **kwargs)
@@ -146,9 +155,9 @@ class OptimizerHooks:
         iterations = self._optimizer.iterations
         return self.wrapper.accumulate(gradients, variables, step, lambda: iterations.assign_add(1))
 
+    @backend.without_autograph
     def _reduce(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
-        reduced: list[Any] = backend.without_autograph(self.wrapper.reduce)(gradients, variables)
-        return reduced
+        return self.wrapper.scale_local(self.wrapper.reduce(gradients, variables), variables)
 
     def _build(self, variables: Sequence[Any]) -> None:
         if any(keras_version(variable) == 3 for variable in variables):
@@ -167,6 +176,37 @@ class OptimizerHooks:
             if self._reduced_in.get(key) is graph:
                 del self._reduced_in[key]
         return are_reduced
+
+
+def keras_for_file(filepath: Any) -> Any:
+    """Return the Keras that loads a saved model.
+
+    Raises:
+        UnsupportedError: ``TF_USE_LEGACY_KERAS`` selects Keras 2, and Keras 3 wrote the file.
+    """
+    chosen = default_keras()
+    if chosen is keras or not _written_by(filepath).startswith("3."):
+        return chosen
+    if os.environ.get("TF_USE_LEGACY_KERAS"):
+        raise UnsupportedError(
+            f"{filepath} was saved by Keras 3, but TF_USE_LEGACY_KERAS selects Keras 2, which "
+            "cannot load it; unset the variable"
+        )
+    return keras  # Libraries such as TensorFlow Probability import tf_keras in Keras 3 scripts.
+
+
+def _written_by(filepath: Any) -> str:
+    """Return the version of the Keras that saved a local file, or "" if it is unknown."""
+    import h5py
+
+    try:
+        if zipfile.is_zipfile(filepath):
+            with zipfile.ZipFile(filepath) as archive:
+                return str(json.loads(archive.read("metadata.json"))["keras_version"])
+        with h5py.File(filepath, "r") as file:
+            return str(file.attrs["keras_version"])
+    except (OSError, KeyError, TypeError, ValueError, AttributeError, zipfile.BadZipFile):
+        return ""  # Keras loads other formats and locations, or explains what is wrong.
 
 
 def _unzip(pairs: Iterable[tuple[Any, Any]]) -> tuple[list[Any], list[Any]]:

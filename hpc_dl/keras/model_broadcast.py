@@ -28,7 +28,7 @@ from hpc_dl.core.keras_api import (
 from hpc_dl.errors import MismatchError, UnsupportedError
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.collectives import broadcast_variables
-from hpc_dl.world import allgather_object, broadcast_object, rank
+from hpc_dl.world import allgather_object, broadcast_object, global_process_set, rank
 
 log = logging.getLogger("hpc_dl")
 _ADAPTED = (
@@ -84,6 +84,7 @@ def broadcast_model(
     others = _differing_layers(allgather_object([(name, _digest(state)) for name, state in layers]))
     _build_optimizers(model, optimizers)
     _check_sharded(optimizers)
+    _check_passes(optimizers)
     try:
         variables = [v for v in global_variables(model, optimizers) if not stays(v)]
         adopt_names(variables, optimizers, root_rank, is_keras2(model))
@@ -109,6 +110,33 @@ def _build_optimizers(model: Any, optimizers: Sequence[Any]) -> None:
                     "variables outside the model; call its build(variables) on all ranks"
                 )
             build_optimizer(optimizer, model, numbers)
+
+
+def _check_passes(optimizers: Sequence[Any]) -> None:
+    """Reject optimizers that would reduce their gradients in different batches.
+
+    Raises:
+        MismatchError: The ranks accumulate gradients differently. Raised on every rank.
+    """
+    wrappers = [getattr(x, "distribution", None) for x in optimizers]
+    # Other process sets may train other models, and a strategy lets each rank keep its own pace.
+    own = [
+        w.passes
+        for w in wrappers
+        if w is not None and w.process_set is global_process_set and w.strategy_steps is None
+    ]
+    for passes in zip(*allgather_object(own), strict=False):
+        options = [
+            f"backward_passes_per_step={number}"
+            + (", average_aggregated_gradients=True" if average and number > 1 else "")
+            for number, average in passes
+        ]
+        other = next((r for r, option in enumerate(options) if option != options[0]), None)
+        if other is not None:
+            raise MismatchError(
+                f"the optimizer has {options[0]} on rank 0 and {options[other]} on rank {other}. "
+                "A saved model does not have these options: pass them to hvd.load_model() too"
+            )
 
 
 def _check_sharded(optimizers: Sequence[Any]) -> None:

@@ -35,7 +35,6 @@ from hpc_dl.comm import Op
 from hpc_dl.compress import compatibility
 from hpc_dl.core.keras_api import (
     build_optimizer,
-    default_keras,
     inner_optimizer,
     is_keras2,
     is_optimizer,
@@ -56,7 +55,7 @@ from hpc_dl.keras.backend import (
     without_autograph,
 )
 from hpc_dl.keras.collectives import broadcast_variables
-from hpc_dl.keras.keras2 import OptimizerHooks
+from hpc_dl.keras.keras2 import OptimizerHooks, keras_for_file
 from hpc_dl.keras.onebit import SharedMomentum
 from hpc_dl.keras.patches import leave_reduction_to_optimizers, overlap_with_backward
 from hpc_dl.keras.strategies import StrategySteps
@@ -240,23 +239,32 @@ def load_model(
     legacy_opts: bool = False,
     strategy: Any = None,
     shard: str | None = None,
+    **options: Any,
 ) -> Any:
     """Load a saved Keras model and distribute its optimizer, keeping the optimizer's state.
 
+    A file has none of the options of ``DistributedOptimizer``, so pass them again. The model
+    belongs to Keras 2 if ``TF_USE_LEGACY_KERAS=1``, or if that is not set, ``tf_keras`` is imported
+    and the file was not written by Keras 3.
+
     Args:
-        filepath: A ``.keras`` or ``.h5`` file, which may have been saved by plain Keras.
+        filepath: A ``.keras`` or ``.h5`` file, which may have been saved by plain Keras. Keras 2
+            also loads a SavedModel directory.
         custom_optimizers: Custom optimizer classes.
         custom_objects: Other custom classes and functions, by name.
         compression: See ``DistributedOptimizer``.
-        legacy_opts: Ignored; Keras 3 has no legacy optimizers.
+        legacy_opts: Ignored; Keras 2 loads the kind of optimizer that was saved.
         strategy: See ``DistributedOptimizer``.
         shard: See ``DistributedOptimizer``.
+        **options: Passed to ``DistributedOptimizer``, such as ``backward_passes_per_step``.
     """
     known = {kind.__name__: kind for kind in custom_optimizers or ()}
-    model = default_keras().models.load_model(filepath, {**known, **(custom_objects or {})})
-    if getattr(model, "optimizer", None) is not None:
-        options = {"compression": compression, "strategy": strategy, "shard": shard}
-        DistributedOptimizer(model.optimizer, **options)
+    model = keras_for_file(filepath).models.load_model(filepath, known | dict(custom_objects or {}))
+    optimizer = getattr(model, "optimizer", None)
+    # A Horovod script may pass a custom object that creates a distributed optimizer.
+    if optimizer is not None and not is_distributed(inner_optimizer(optimizer)):
+        options |= {"compression": compression, "strategy": strategy, "shard": shard}
+        DistributedOptimizer(optimizer, **options)
     return model
 
 
@@ -526,6 +534,11 @@ class OptimizerWrapper:
         self._accumulation.load([AccumulationState(**x["passes"]) for x in states], rank, size)
 
     # --- replicated state -----------------------------------------------------------
+
+    @property
+    def passes(self) -> BackwardPasses:
+        """The number of backward passes per step, and whether their gradients are averaged."""
+        return self._passes
 
     @property
     def process_set(self) -> ProcessSet:

@@ -13,6 +13,7 @@ and import Keras only when they are used.
 import importlib
 from typing import Any
 
+from hpc_dl.core.framework_versions import check_versions
 from hpc_dl.errors import MissingComponentError, OptionError
 
 try:
@@ -21,6 +22,8 @@ except ModuleNotFoundError as error:
     raise MissingComponentError(
         f"hpc_dl.tensorflow needs TensorFlow ({error}); run `pip install 'hpc_dl[tensorflow]'`"
     ) from error
+else:
+    check_versions("tensorflow")
 
 from hpc_dl.comm import Op
 from hpc_dl.tensorflow import elastic, mpi_ops
