@@ -11,7 +11,7 @@ from hpc_dl.errors import HpcDlError, OptionError
 __all__ = ["main"]
 #: Section of --help -> command -> summary. The module ``hpc_dl.cli.COMMAND`` is imported on use.
 _SECTIONS = {
-    "Run on this machine or over ssh": {
+    "Run on this machine, over ssh or in an allocation": {
         "launch": "Run a Python script on several ranks, optionally elastic.",
         "server": "Add or remove parameter servers in a running job.",
     },

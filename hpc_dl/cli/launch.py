@@ -1,4 +1,4 @@
-"""``hpc-dl launch``: run a script on several ranks, on this machine or over ssh."""
+"""``hpc-dl launch``: run a script on several ranks: locally, over ssh or in an allocation."""
 
 import os
 import sys
@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from hpc_dl.cli.launch_flags import RUN_ONCE, LaunchCommand, parse_nodes
 from hpc_dl.cli.options import (
     as_horovod_option,
     given_options,
@@ -16,6 +17,7 @@ from hpc_dl.cli.options import (
     parse_time,
     read_host_options,
 )
+from hpc_dl.core.framework_variables import split_hosts
 from hpc_dl.core.launcher_env import (
     AS_HOROVOD,
     DEADLINE,
@@ -25,9 +27,13 @@ from hpc_dl.core.launcher_env import (
     RUN_DIR,
     TIMELINE,
 )
+from hpc_dl.core.resources import cores
 from hpc_dl.errors import OptionError
+from hpc_dl.launch.allocation import Allocation, require_allocation, single_node_notice
+from hpc_dl.launch.devices import count_gpus
 from hpc_dl.launch.elastic.slots import choose_start, parse_limits
 from hpc_dl.launch.hostfile import assign_ranks
+from hpc_dl.launch.mpirun import names_hosts
 from hpc_dl.launch.request import DEFAULT_RECOVERIES, Request, launch_with_restarts
 from hpc_dl.launch.slurm.submission import label, new_run_name
 from hpc_dl.torch_backend import DDP_BACKEND, NAME, check_autoload
@@ -55,6 +61,49 @@ def _run_variables(given: Path | None, script: str) -> dict[str, str]:
 
         return {RUN_DIR: str(make_run_folder(given.absolute(), script, goes_on=True))}
     return {NEW_RUN_DIR: str(new_run_name(script).absolute())}
+
+
+def _count_per_node(text: str, allocation: Allocation | None, has_hosts: bool) -> int:
+    """Return the number of ranks for a value of ``--nproc-per-node``."""
+    if text.isdecimal() and int(text):
+        return int(text)
+    if text not in ("auto", "gpu", "xpu", "cpu"):
+        raise OptionError(f"--nproc-per-node {text!r}: expected a number above 0, gpu, cpu or auto")
+    gpus = 0 if has_hosts or text == "cpu" else allocation.gpus if allocation else count_gpus()
+    if has_hosts or gpus is None:
+        raise OptionError(f"--nproc-per-node {text}: the nodes may differ; pass a number")
+    if not gpus and text in ("gpu", "xpu"):
+        where = "the allocation has" if allocation else "this machine has"
+        raise OptionError(f"--nproc-per-node {text}: {where} no usable GPU; pass a number")
+    return gpus or (allocation.cores if allocation else 0) or cores()
+
+
+def _apply_node_options(
+    ranks: int | None, hosts: dict[str, int], per_node: int | None, nodes: int | None
+) -> tuple[int | None, dict[str, int]]:
+    """Return the ranks and the hosts' slots after ``--nproc-per-node`` and ``--nnodes``."""
+    if nodes is not None and nodes > max(1, len(hosts)):
+        reason = f"only {len(hosts)} host(s) are listed" if hosts else RUN_ONCE
+        raise OptionError(f"--nnodes {nodes}: {reason}")
+    if not hosts and per_node is not None:
+        if ranks not in (None, per_node):
+            raise OptionError(
+                f"-n {ranks} and --nproc-per-node {per_node} differ on one node; pass only one"
+            )
+        return per_node, hosts
+    return ranks, {name: per_node or slots for name, slots in list(hosts.items())[:nodes]}
+
+
+def _describe(allocation: Allocation, hosts: list[str], is_default: bool) -> str:
+    """Return the line that says which part of an allocation the job uses."""
+    _, counts = split_hosts(hosts)
+    text = (
+        f"starting {sum(counts)} rank(s) on {len(counts)} of the {len(allocation.nodes)} node(s) "
+        f"of this {allocation.scheduler} allocation, with {allocation.program or 'mpirun'}"
+    )
+    if is_default and (allocation.gpus or 0) > max(counts):
+        text += f"; each node has {allocation.gpus} GPUs, which --nproc-per-node gpu would use"
+    return text
 
 
 def _choose_size(
@@ -87,6 +136,7 @@ def _check_timeline(path: Path, may_lose_ranks: bool) -> str:
 
 @click.command(
     "launch",
+    cls=LaunchCommand,
     context_settings={"allow_interspersed_args": False},
 )
 @click.option(
@@ -97,6 +147,23 @@ def _check_timeline(path: Path, may_lose_ranks: bool) -> str:
     "ranks",
     type=int,
     help="Number of ranks. Default: 1, or one per slot of the hosts.",
+)
+@click.option(
+    "--nproc-per-node",
+    metavar="N|gpu|cpu|auto",
+    help="Number of ranks on each node: a number, or one per GPU or core.",
+)
+@click.option(
+    "--allocation",
+    is_flag=True,
+    help="Use all nodes of the Slurm, Flux, PBS or LSF allocation that this command runs in. "
+    "Default size: one rank per requested task, or else per GPU.",
+)
+@click.option(
+    "--nnodes",
+    type=parse_nodes,
+    metavar="N",
+    help="Use only the first N nodes of the allocation or the hosts.",
 )
 @click.option("-m", "--module", is_flag=True, help="Run SCRIPT as a module, like python -m.")
 @click.option(
@@ -132,7 +199,11 @@ def _check_timeline(path: Path, may_lose_ranks: bool) -> str:
     "environment, then the first on PATH.",
 )
 @click.option(
-    "--mpirun-arg", multiple=True, metavar="ARG", help="Extra argument for mpirun (repeatable)."
+    "--mpirun-arg",
+    "--launcher-arg",
+    multiple=True,
+    metavar="ARG",
+    help="Extra argument for mpirun, or for the launcher of --allocation (repeatable).",
 )
 @click.option(
     "--run-dir",
@@ -170,7 +241,6 @@ def _check_timeline(path: Path, may_lose_ranks: bool) -> str:
 )
 @click.option(
     "--discover",
-    "--host-discovery-script",
     metavar="SCRIPT",
     default="",
     help="With --elastic: a program that prints the available hosts in the format of "
@@ -252,8 +322,11 @@ def command(
     no_merge: bool = False,
     hang_timeout: float = 0.0,
     as_horovod: bool = False,
+    allocation: bool = False,
+    nproc_per_node: str | None = None,
+    nnodes: int | None = None,
 ) -> None:
-    """Run a Python script on several ranks, on this machine or over ssh.
+    """Run a Python script on several ranks, on this machine, over ssh or in an allocation.
 
     Output lines are prefixed with the rank. On a terminal, rank 0 writes directly to the screen so
     that its progress bar works. If a rank fails, all ranks are terminated, its traceback is printed
@@ -261,6 +334,8 @@ def command(
 
     Exit code 75 means that the job was asked to stop and saved a checkpoint. Run the same command
     again to resume it.
+
+    The common flags of torchrun and horovodrun are accepted too, as is `python` before the script.
 
     \b
     Examples:
@@ -271,6 +346,7 @@ def command(
       hpc-dl launch -n 4 --timeline ranks.json train.py
       hpc-dl launch --hosts node1:4,node2:4 --max-restarts 3 train.py
       hpc-dl launch -n 8 --hostfile hosts.txt train.py
+      hpc-dl launch --allocation --nproc-per-node gpu train.py
       hpc-dl launch -n 4 --elastic 2:4 train.py
       hpc-dl launch -n 4 --servers 2 train.py --strategy parameter_server:replicas=1
       hpc-dl launch -n 2 --ddp-backend hpc_dl train_with_ddp.py
@@ -289,13 +365,33 @@ def command(
         environment[AS_HOROVOD] = "1"
     if timeline is not None:
         environment[TIMELINE] = _check_timeline(timeline, bool(elastic or servers))
-    environment |= _run_variables(run_dir, label([*(["-m"] if module else []), script]))
     if track is not None:
         from hpc_dl.observe.trackers import VARIABLE, check_trackers
 
         environment[VARIABLE] = ",".join(check_trackers(track))
     slots = read_host_options(hosts, hostfile)
-    host_list, size = _choose_size(ranks, slots, elastic, discover, spares)
+    if allocation and (slots or elastic or discover or servers):
+        raise OptionError(
+            "--allocation cannot be combined with --hosts, --hostfile, --elastic or --servers; "
+            "remove --allocation and list the hosts, or use `hpc-dl submit` on Slurm"
+        )
+    site = require_allocation(mpirun, os.environ) if allocation else None
+    per_node = None
+    if nproc_per_node is not None:
+        per_node = _count_per_node(nproc_per_node, site, bool(slots or discover))
+    if site is not None:
+        if ranks is not None and ranks < 1:
+            raise OptionError(f"-n {ranks}: the number of ranks must be 1 or more")
+        host_list = site.place(ranks, per_node, nnodes)
+        size = sum(split_hosts(host_list)[1])
+        mpirun = site.program
+        notice = _describe(site, host_list, ranks is None and per_node is None)
+    else:
+        ranks, slots = _apply_node_options(ranks, slots, per_node, nnodes)
+        host_list, size = _choose_size(ranks, slots, elastic, discover, spares)
+        is_local = not (slots or discover or names_hosts(mpirun_arg))
+        notice = single_node_notice(os.environ) if is_local else ""
+    environment |= _run_variables(run_dir, label([*(["-m"] if module else []), script]))
     environment[LAUNCHED] = f"{time.time():.3f} {len(host_list) or 1}"
     request = Request(
         script=script,
@@ -317,7 +413,10 @@ def command(
         merge_output=not no_merge,
         hang_timeout=hang_timeout,
         all_hosts=assign_ranks(slots),
+        allocation=site,
     )
+    if notice:
+        click.echo(f"hpc-dl launch: {notice}", err=True)
     recoveries = 0 if "max_restarts" in given_options() else DEFAULT_RECOVERIES
     sys.exit(_launch(request, max_restarts, run_dir, recoveries))
 

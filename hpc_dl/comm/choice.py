@@ -1,7 +1,9 @@
 """Select the default communicator from the launcher and the installed libraries."""
 
+import functools
 import importlib.util
 import os
+import re
 import sys
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -10,13 +12,18 @@ from typing import Any, NamedTuple
 from hpc_dl.core.arrays import gpu_type
 from hpc_dl.core.launcher_env import (
     ELASTIC,
+    FLUX,
     ROSTER,
     Launcher,
     find_launcher,
     find_place,
+    find_starter,
+    mpi_remedy,
     process_group_size,
     runs_as_horovod,
+    start_timeout,
 )
+from hpc_dl.core.programs import program_output
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
 
@@ -47,6 +54,8 @@ def choose(framework: str | None = None) -> Choice:
             return Choice("torch", f"GPUs are there, and {backend} survives the loss of ranks")
         return Choice("tcp", "this job survives the loss of ranks")
     launcher = find_launcher()
+    if launcher and launcher.mpi and (starter := find_starter()) and not reaches_mpi(starter):
+        launcher = starter._replace(mpi=False)
     if (launcher is None or not launcher.mpi) and process_group_size() > 1:
         return Choice("torch", "the script has made a process group of torch.distributed")
     if launcher is None:
@@ -82,6 +91,28 @@ def choose(framework: str | None = None) -> Choice:
     raise MissingComponentError(_not_installed(launcher.name, framework))
 
 
+def reaches_mpi(launcher: Launcher) -> bool:
+    """Return whether the ranks of a launcher can connect through the installed MPI library.
+
+    Open MPI 5, as in the wheel, needs PMIx, which Flux provides only with a plugin.
+    """
+    if launcher.name != FLUX or not launcher.mpi or "PMIX_RANK" in os.environ:
+        return launcher.mpi
+    return not re.match(r"Open MPI v([5-9]|\d\d)", _mpi_library())
+
+
+@functools.cache
+def _mpi_library() -> str:
+    if (mpi := sys.modules.get("mpi4py.MPI")) is not None:
+        return str(mpi.Get_library_version())
+    # In this process, the import would decide for the script whether MPI is initialized.
+    query = (
+        "import mpi4py; mpi4py.rc.initialize = False; "
+        "from mpi4py import MPI; print(MPI.Get_library_version())"
+    )
+    return program_output([sys.executable, "-P", "-c", query], start_timeout())
+
+
 def _choose_without_mpi(launcher: Launcher) -> Choice | None:
     """Choose for a launcher without MPI support; None if Slurm's PMI library may provide it."""
     place = find_place()
@@ -94,6 +125,8 @@ def _choose_without_mpi(launcher: Launcher) -> Choice | None:
     if launcher.size == 1:
         return Choice("serial", f"started by {launcher.name} with one rank{_idle_tasks()}")
     instead = f"start them with `hpc-dl launch -n {launcher.size}`"
+    if launcher.name == FLUX:
+        instead = mpi_remedy(FLUX)
     if launcher.name == "Lightning":
         raise LaunchError(
             f"Lightning started {launcher.size} ranks, but its first process called hvd.init() "

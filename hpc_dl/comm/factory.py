@@ -25,6 +25,7 @@ from hpc_dl.core.launcher_env import (
     find_launcher,
     find_outer_launchers,
     find_place,
+    mpi_remedy,
     process_group_size,
     state_of_parent,
 )
@@ -99,16 +100,13 @@ def _check_size(communicator: Communicator) -> None:
     least = max(place.rank + 1, place.local_size or 1)
     if launcher.size == size or (launcher.size is None and least <= size):
         return
-    if communicator.name == "torch":
+    if communicator.name == "torch" and process_group_size():
         remedy = (
             "the script has made a process group of another size. Leave rank= and world_size= out "
             "of init_process_group(), or call hvd.init() without it"
         )
     elif launcher.mpi:
-        remedy = (
-            "the launcher and the MPI library do not know each other. Use the mpirun of the MPI "
-            "that mpi4py loads (`hpc-dl doctor` shows it), or `srun --mpi=pmix`"
-        )
+        remedy = f"the MPI library does not support this launcher; {mpi_remedy(place.launcher)}"
     else:
         remedy = "its ranks do not know MPI. Use hvd.init('torch'), or start them with mpirun"
     raise LaunchError(

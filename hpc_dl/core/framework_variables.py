@@ -1,17 +1,18 @@
 """Compute the rendezvous variables of torch.distributed, TensorFlow and JAX for a rank.
 
 These frameworks, and Accelerate, Transformers and Lightning on top of torch, read the variables
-that their own launchers would set. All functions here are pure: they map an environment to
-variables.
+that their own launchers would set.
 """
 
 import json
 import re
 import zlib
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from hpc_dl.core.launcher_env import EXPECTED_SIZE, RankPlacement
+from hpc_dl.core.launcher_env import EXPECTED_SIZE, FLUX, RankPlacement
+from hpc_dl.core.task_map import TaskMap, allocated_slots, find_task_map
 
 #: Set by launchers: the hosts, as ``host:ranks,host:ranks``, and a free port on the first one.
 LAUNCH_HOSTS, LAUNCH_PORT = "HPC_DL_LAUNCH_HOSTS", "HPC_DL_LAUNCH_PORT"
@@ -42,7 +43,7 @@ _JOB_VARIABLES = (
 )
 #: If this is set, JAX reads the rank and the size from Open MPI's variables.
 _JAX_MARK = "OMPI_MCA_orte_hnp_uri"
-_VISIBLE_DEVICES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
+VISIBLE_DEVICES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
 class Node(NamedTuple):
@@ -72,7 +73,7 @@ def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dic
     if by_hand or place.size is None or place.rank >= place.size:
         return {}
     nodes = find_nodes(place, environ)
-    position = find_position(place, nodes)
+    position = find_position(place, nodes, environ)
     port = int(environ.get(LAUNCH_PORT) or derive_port(_describe_start(environ)))
     found = {
         "RANK": str(place.rank),
@@ -83,11 +84,11 @@ def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dic
         "NODE_RANK": str(position.node),
         # Lightning then reads these variables, and not those of Slurm or MPI.
         "TORCHELASTIC_RUN_ID": environ.get("TORCHELASTIC_RUN_ID") or "hpc_dl",
-        **_network_variables(nodes, port, environ),
+        **_network_variables(_first_host(place, nodes, environ), port, environ),
         **_jax_variables(place, position, environ),
     }
     # torch and JAX use the first two ports.
-    workers = [f"{name}:{port + 2 + i}" for name, i in _order_ranks(nodes, environ)]
+    workers = [f"{name}:{port + 2 + i}" for name, i in _order_ranks(place, nodes, environ)]
     # The rank's own index is not counted, so that either all ranks get the variable or none.
     if place.size > 1 and workers and len(json.dumps(workers)) < _LONGEST:
         task = {"type": "worker", "index": place.rank}
@@ -100,15 +101,12 @@ def is_too_large_for_tf_config(place: RankPlacement, environ: Mapping[str, str])
     found = framework_variables(place, environ)
     if not found or "TF_CONFIG" in found:
         return False
-    return len(_order_ranks(find_nodes(place, environ), environ)) > 1
+    return len(_order_ranks(place, find_nodes(place, environ), environ)) > 1
 
 
-def _network_variables(
-    nodes: Sequence[Node], port: int, environ: Mapping[str, str]
-) -> dict[str, str]:
+def _network_variables(first_host: str, port: int, environ: Mapping[str, str]) -> dict[str, str]:
     """Return rank 0's address, two ports and the network interface, unless they are already set."""
-    address = environ.get("MASTER_ADDR") or environ.get(LAUNCH_ADDRESS)
-    address = address or (nodes[0].name if nodes else _mpirun_host(environ))
+    address = environ.get("MASTER_ADDR") or environ.get(LAUNCH_ADDRESS) or first_host
     found = {"MASTER_PORT": str(port)}
     if address:
         found |= {"MASTER_ADDR": address, "JAX_COORDINATOR_ADDRESS": f"{address}:{port + 1}"}
@@ -134,7 +132,7 @@ def _jax_variables(
     if (EXPECTED_SIZE in environ or by_mpi) and not by_slurm and _JAX_MARK not in environ:
         names = ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK")
         found = {_JAX_MARK: "hpc_dl", **dict(zip(names, numbers, strict=True))}
-    visible = next((environ[name].split(",") for name in _VISIBLE_DEVICES if name in environ), [])
+    visible = next((environ[name].split(",") for name in VISIBLE_DEVICES if name in environ), [])
     if 0 < len(visible) <= position.local_rank and "JAX_LOCAL_DEVICE_IDS" not in environ:
         # JAX selects the device by local rank, even if the rank sees only its own device.
         found["JAX_LOCAL_DEVICE_IDS"] = str(position.local_rank % len(visible))
@@ -153,40 +151,93 @@ def find_nodes(place: RankPlacement, environ: Mapping[str, str]) -> list[Node]:
     if place.local_size == size:
         return [Node(_LOOPBACK, size)]
     if LAUNCH_HOSTS in environ:
-        names, ranks = _split_hosts(environ[LAUNCH_HOSTS])
-    elif _is_by_mpirun(environ):
-        names = expand_hosts(environ.get("SLURM_JOB_NODELIST", ""))
-        ranks = [place.local_size or 0] * (size // (place.local_size or size))
+        names, ranks = split_hosts(environ[LAUNCH_HOSTS].split(","))
+    elif tasks := find_task_map(place.launcher, environ):
+        counts = Counter(tasks.nodes)
+        names, ranks = tasks.names, [counts[node] for node in range(len(tasks.names))]
+    elif "SLURM_STEP_NODELIST" in environ and not _is_by_mpirun(environ):
+        names = expand_hosts(environ["SLURM_STEP_NODELIST"])
+        ranks = expand_counts(environ.get("SLURM_STEP_TASKS_PER_NODE", ""))
     else:
-        names = expand_hosts(environ.get("SLURM_STEP_NODELIST", ""))
-        ranks = _expand_counts(environ.get("SLURM_STEP_TASKS_PER_NODE", ""))
+        # mpiexec starts one rank per slot, unless it is given a number for all nodes.
+        slots = _allocated_hosts(place, environ)
+        names, ranks = list(slots), list(slots.values())
+        own = _index_of(place.node, names)
+        if sum(ranks) != size or (own is not None and ranks[own] != place.local_size):
+            ranks = [place.local_size or 0] * (size // (place.local_size or size))
     if sum(ranks) != size or len(ranks) > len(names):
         return []
     nodes = [Node(*pair) for pair in zip(names, ranks, strict=False)]
     return nodes if len(nodes) > 1 else [Node(_LOOPBACK, size)]
 
 
-def _order_ranks(nodes: Sequence[Node], environ: Mapping[str, str]) -> list[tuple[str, int]]:
+def _allocated_hosts(place: RankPlacement, environ: Mapping[str, str]) -> dict[str, int]:
+    """Return the hosts on which mpiexec starts ranks by default, with their slots if known."""
+    by_srun = "SLURM_STEP_NODELIST" in environ and not _is_by_mpirun(environ)
+    if by_srun or not place.mpi_size or place.launcher == FLUX:  # These choose their own nodes.
+        return {}
+    if "SLURM_JOB_NODELIST" in environ:
+        return dict.fromkeys(expand_hosts(environ["SLURM_JOB_NODELIST"]), 0)
+    slots = allocated_slots(environ)
+    if "JSM_NAMESPACE_RANK" in environ:  # jsrun runs on a launch node, which is listed first.
+        return dict(list(slots.items())[1:])
+    return slots
+
+
+def _first_host(place: RankPlacement, nodes: Sequence[Node], environ: Mapping[str, str]) -> str:
+    """Return the host of rank 0, or an empty string if it is unknown."""
+    if nodes:
+        return nodes[0].name
+    return _mpirun_host(environ) or next(iter(_allocated_hosts(place, environ)), "")
+
+
+def _index_of(host: str, names: Sequence[str]) -> int | None:
+    """Return the index of a host among names that may have a domain, if it is there once."""
+    found = [n for n, name in enumerate(names) if host in (name, name.partition(".")[0])]
+    return found[0] if len(found) == 1 else None
+
+
+def _order_ranks(
+    place: RankPlacement, nodes: Sequence[Node], environ: Mapping[str, str]
+) -> list[tuple[str, int]]:
     """Return each rank's node and local rank; empty if Slurm's task distribution is unknown."""
+    if len(nodes) > 1 and (tasks := _task_map(place, environ)):
+        seen: Counter[str] = Counter()
+        order = []
+        for name in (tasks.names[node] for node in tasks.nodes):
+            order.append((name, seen[name]))
+            seen[name] += 1
+        return order
     in_blocks = [(name, i) for name, ranks in nodes for i in range(ranks)]
-    order = "block" if _is_by_mpirun(environ) else environ.get("SLURM_DISTRIBUTION", "block")
-    if order.startswith("cyclic"):  # also Slurm's default where each node has one rank
+    kind = "block" if _is_by_mpirun(environ) else environ.get("SLURM_DISTRIBUTION", "block")
+    if kind.startswith("cyclic"):  # also Slurm's default where each node has one rank
         return sorted(in_blocks, key=lambda rank: rank[1])
-    return in_blocks if order.startswith(("block", "*")) else []
+    return in_blocks if kind.startswith(("block", "*")) else []
 
 
-def find_position(place: RankPlacement, nodes: Sequence[Node]) -> RankPosition:
+def _task_map(place: RankPlacement, environ: Mapping[str, str]) -> TaskMap | None:
+    """Return the launcher's task map, unless ``hpc-dl launch`` has already listed the hosts."""
+    return None if LAUNCH_HOSTS in environ else find_task_map(place.launcher, environ)
+
+
+def find_position(
+    place: RankPlacement, nodes: Sequence[Node], environ: Mapping[str, str] | None = None
+) -> RankPosition:
     """Return a rank's position. Without ``nodes``, all nodes are assumed to be equally large."""
     if not nodes:
         local_size = place.local_size or 1
-        return RankPosition(place.rank // local_size, place.local_rank or 0, local_size)
-    names = [node.name for node in nodes]
+        own = _index_of(place.node, list(_allocated_hosts(place, environ or {})))
+        number = place.rank // local_size if own is None else own
+        return RankPosition(number, place.local_rank or 0, local_size)
     number, first = 0, 0
     while first + nodes[number].ranks <= place.rank:
         first += nodes[number].ranks
         number += 1
-    if place.node in names:  # also if the ranks are not in blocks
-        number = names.index(place.node)
+    # The ranks need not be in blocks.
+    if len(nodes) > 1 and (tasks := _task_map(place, environ or {})):
+        number = tasks.nodes[place.rank]
+    elif (own := _index_of(place.node, [node.name for node in nodes])) is not None:
+        number = own
     local_rank = place.rank - first if place.local_rank is None else place.local_rank
     return RankPosition(number, local_rank, nodes[number].ranks)
 
@@ -196,7 +247,7 @@ def find_other_node(place: RankPlacement, environ: Mapping[str, str]) -> str:
     nodes = find_nodes(place, environ)
     if len(nodes) < 2:
         return ""
-    return nodes[0 if find_position(place, nodes).node else 1].name
+    return nodes[0 if find_position(place, nodes, environ).node else 1].name
 
 
 def expand_hosts(text: str) -> list[str]:
@@ -219,15 +270,15 @@ def expand_hosts(text: str) -> list[str]:
     return found
 
 
-def _expand_counts(text: str) -> list[int]:
+def expand_counts(text: str) -> list[int]:
     """Expand a Slurm task count such as ``2(x3),1``."""
     pairs = re.findall(r"(\d+)(?:\(x(\d+)\))?", text)
     return [int(count) for count, times in pairs for _ in range(int(times or 1))]
 
 
-def _split_hosts(text: str) -> tuple[list[str], list[int]]:
-    """Split ``a:2,b`` into names and numbers of ranks."""
-    pairs = [host.partition(":") for host in text.split(",") if host]
+def split_hosts(hosts: Sequence[str]) -> tuple[list[str], list[int]]:
+    """Split entries such as ``a:2`` and ``b`` into names and numbers of ranks."""
+    pairs = [host.partition(":") for host in hosts if host]
     return [name for name, *_ in pairs], [int(ranks or 1) for *_, ranks in pairs]
 
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from hpc_dl.core.programs import run_program
+from hpc_dl.core.task_map import find_task_map, is_flux_task
 from hpc_dl.errors import OptionError
 
 log = logging.getLogger("hpc_dl.comm")
@@ -69,6 +70,7 @@ class _Variables(NamedTuple):
 
 
 _TORCH = ("RANK", "WORLD_SIZE", "LOCAL_RANK")
+_PMI_LAUNCHER, FLUX = "mpiexec or srun (PMI)", "flux run"
 #: The first matching launcher wins. Inner launchers come first, because their ranks inherit the
 #: variables of both: srun starts torchrun, and Open MPI starts its ranks through srun.
 _LAUNCHERS: Mapping[str, _Variables] = {
@@ -84,21 +86,28 @@ _LAUNCHERS: Mapping[str, _Variables] = {
     "horovodrun": _Variables(
         *("HOROVOD_RANK", "HOROVOD_SIZE", "HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE")
     ),
-    # The mpiexec of MPICH, Intel MPI and Cray systems with PBS; `srun --mpi=pmi2`; Flux.
-    "mpiexec or srun (PMI)": _Variables(
+    # The mpiexec of MPICH, Intel MPI and Cray systems with PBS; `srun --mpi=pmi2`.
+    _PMI_LAUNCHER: _Variables(
         *("PMI_RANK", "PMI_SIZE"),
-        "MPI_LOCALRANKID PMI_LOCAL_RANK FLUX_TASK_LOCAL_ID SLURM_LOCALID",
-        "MPI_LOCALNRANKS PMI_LOCAL_SIZE",
+        "MPI_LOCALRANKID PMI_LOCAL_RANK PALS_LOCAL_RANKID SLURM_LOCALID",
+        "MPI_LOCALNRANKS PMI_LOCAL_SIZE PALS_LOCAL_SIZE",
     ),
     "MVAPICH's mpirun_rsh": _Variables(
         *("MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
         *("MV2_COMM_WORLD_LOCAL_RANK", "MV2_COMM_WORLD_LOCAL_SIZE"),
     ),
+    FLUX: _Variables("FLUX_TASK_RANK", "FLUX_JOB_SIZE", "FLUX_TASK_LOCAL_ID"),
+    "jsrun": _Variables(
+        *("JSM_NAMESPACE_RANK", "JSM_NAMESPACE_SIZE"),
+        *("JSM_NAMESPACE_LOCAL_RANK", "JSM_NAMESPACE_LOCAL_SIZE"),
+    ),
     # A batch script also has SLURM_PROCID, but is not a job step.
     "srun": _Variables(
         *("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", "", "SLURM_STEP_NUM_TASKS")
     ),
-    "PALS's mpiexec": _Variables("PALS_RANKID", "", "PALS_LOCAL_RANKID", "PALS_LOCAL_SIZE"),
+    "PALS's mpiexec": _Variables(
+        "PALS_RANKID", EXPECTED_SIZE, "PALS_LOCAL_RANKID", "PALS_LOCAL_SIZE"
+    ),
     "MPT's mpiexec": _Variables("MPT_MPI_RANK"),
     "a PMIx launcher": _Variables("PMIX_RANK"),
     # The variables of init_process_group(), set by an unknown launcher or by hand.
@@ -115,7 +124,7 @@ _WITHOUT_MPI = ("torchrun", "deepspeed", "a launcher for PyTorch", "Lightning", 
 #: For each launcher, the variable with its number of agents, of which there is one per node.
 _AGENTS = {"torchrun": "GROUP_WORLD_SIZE", "deepspeed": "CROSS_SIZE"}
 #: Unless it is run with `--mpi=none`, srun sets one of these, or the user names Slurm's PMI
-#: library.
+#: library. Flux sets one unless it is run with `-o pmi=off`.
 _PMI = ("PMI_RANK", "PMIX_RANK", "PALS_RANKID", "I_MPI_PMI_LIBRARY")
 
 
@@ -136,13 +145,36 @@ def find_launcher(environ: Mapping[str, str] = os.environ) -> Launcher | None:
     return next(_fitting(environ), None)
 
 
+def find_starter(environ: Mapping[str, str] = os.environ) -> Launcher | None:
+    """Return the launcher that numbered the ranks, such as the srun that ``hpc-dl launch`` ran."""
+    name = find_place(environ).launcher
+    return next((launcher for launcher in _fitting(environ) if launcher.name == name), None)
+
+
 def _fitting(environ: Mapping[str, str]) -> Iterator[Launcher]:
     for name, variables in _LAUNCHERS.items():
         marks = (variables.marks or variables.rank).split()
+        if name == _PMI_LAUNCHER and is_flux_task(environ):
+            continue
         if all(environ.get(mark) for mark in marks):
-            pmi = name != "srun" or any(variable in environ for variable in _PMI)
+            pmi = name not in ("srun", FLUX) or any(variable in environ for variable in _PMI)
             size = _number(environ.get(variables.size))
+            if size is None and (tasks := find_task_map(name, environ)):
+                size = len(tasks.nodes)
             yield Launcher(name, size, pmi and name not in _WITHOUT_MPI, marks[-1])
+
+
+def mpi_remedy(launcher: str) -> str:
+    """Return what to do if the ranks of a launcher each start an MPI world of their own."""
+    if launcher == FLUX:
+        return (
+            "use an MPICH-based MPI, or `flux run -o pmi=pmix` with the flux-pmix plugin, which "
+            "Open MPI 5 needs"
+        )
+    own = "use the mpirun of the MPI that mpi4py loads (`hpc-dl doctor` shows it)"
+    if launcher in ("srun", _PMI_LAUNCHER) and "SLURM_STEP_ID" in os.environ:
+        return f"{own}, or select srun's plugin for it, as in SLURM_MPI_TYPE=pmix or --mpi=pmix"
+    return f"{own}, which `hpc-dl launch` takes as --mpirun"
 
 
 def find_outer_launchers(environ: Mapping[str, str] = os.environ) -> list[Launcher]:
@@ -190,10 +222,11 @@ def find_place(environ: Mapping[str, str] = os.environ) -> RankPlacement:
     host = socket.gethostname().partition(".")[0]
     for launcher in _fitting(environ):
         variables = _LAUNCHERS[launcher.name][:4]
-        rank, size, local_rank, local_size = (_first_number(names, environ) for names in variables)
+        rank, _, local_rank, local_size = (_first_number(names, environ) for names in variables)
         if rank is not None:
             # Other launchers may hand the environment of the first node to all ranks.
             node = environ.get("SLURMD_NODENAME") if launcher.name == "srun" else None
+            size = launcher.size
             return RankPlacement(launcher.name, rank, size, local_rank, local_size, node or host)
     return RankPlacement("", 0, 1, 0, 1, host)
 
@@ -249,6 +282,7 @@ _START_VARIABLES = (
     *("SLURM_STEP_ID", "SLURM_PROCID", "HOROVOD_RANK", "HOROVOD_GLOO_RENDEZVOUS_PORT"),
     *("TORCHELASTIC_ERROR_FILE", "HPC_DL_LAUNCH_SOCKET", ROSTER, RANK),
     *("SLURM_JOB_ID", "PBS_JOBID", "PALS_APID", "FLUX_JOB_ID"),  # a rank may have submitted it
+    *("FLUX_TASK_RANK", "LSB_JOBID"),
 )
 
 

@@ -9,7 +9,7 @@ import codecs
 import math
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from hpc_dl.core.framework_variables import expand_hosts
@@ -89,7 +89,12 @@ def assign_ranks(hosts: Mapping[str, int], ranks: int | None = None) -> list[str
     >>> assign_ranks({"a": 2, "b": 4, "c": 4}, 3)
     ['a:2', 'b:1']
     """
-    total = sum(hosts.values())
+    return fill_hosts(list(hosts.items()), ranks)
+
+
+def fill_hosts(hosts: Sequence[tuple[str, int]], ranks: int | None) -> list[str]:
+    """Like `assign_ranks`, for pairs of a name and its slots."""
+    total = sum(slots for _, slots in hosts)
     left = total if ranks is None else ranks
     if left > total:
         raise OptionError(
@@ -97,7 +102,7 @@ def assign_ranks(hosts: Mapping[str, int], ranks: int | None = None) -> list[str
             "hosts, or give each host's slots as HOST:SLOTS; a host without a number has one"
         )
     assigned = []
-    for name, slots in hosts.items():
+    for name, slots in hosts:
         if (taken := min(left, slots)) > 0:
             assigned.append(f"{name}:{taken}")
             left -= taken

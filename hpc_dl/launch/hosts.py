@@ -1,4 +1,4 @@
-"""Run a job on remote hosts, through an mpirun that uses ssh and forwards the ranks' output.
+"""Run a job on remote hosts, through an mpirun or srun that labels and forwards the ranks' output.
 
 Remote ranks cannot connect to the launcher's Unix socket. They write their exit report to stderr
 instead, on a line that starts with `protocol.REPORT_PREFIX`.
@@ -12,10 +12,12 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
 
+from hpc_dl.core.framework_variables import VISIBLE_DEVICES, split_hosts
 from hpc_dl.core.launcher_env import EXPECTED_SIZE
 from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.launch import processes, protocol
@@ -24,14 +26,37 @@ from hpc_dl.launch.job import Job, show_message, shutdown_scale, until_started
 from hpc_dl.launch.job_result import JobObservations, JobResult, determine_result
 from hpc_dl.launch.mpirun import Mpirun
 from hpc_dl.launch.protocol import ExitReport
-from hpc_dl.launch.screen import LineSplitter, Screen
+from hpc_dl.launch.screen import LONGEST_LINE, Screen, visible_part
 
-#: Open MPI's output-tagging option before and since version 5, and the pattern of its tags, which
-#: name the job, rank and stream.
-_TAGS = {
-    "--tag-output": re.compile(rb"\[\d+,(\d+)\]<(?:stdout|stderr)>:"),
-    "--output": re.compile(rb"\[\d+,(\d+)\]<(?:stdout|stderr)>: "),
-}
+
+@dataclass(frozen=True)
+class Dialect:
+    """How a launcher labels its ranks' output, and how it is told to end them.
+
+    Args:
+        name: The launcher's name in messages.
+        tag: The label. Its only group is the rank.
+        line_limit: The length of the pieces into which it cuts long lines, if it does.
+        terminate: The signals that make it end the ranks.
+    """
+
+    name: str
+    tag: re.Pattern[bytes]
+    line_limit: int | None = None
+    terminate: tuple[int, ...] = (signal.SIGTERM,)
+
+
+#: Open MPI before and since version 5. Its tags name the job, rank and stream. MPICH and the
+#: launcher of fault-tolerant jobs write the latter form.
+_OLD_MPIRUN = Dialect("mpirun", re.compile(rb"\[\d+,(\d+)\]<(?:stdout|stderr)>:"))
+_MPIRUN = Dialect("mpirun", re.compile(rb"\[\d+,(\d+)\]<(?:stdout|stderr)>: "))
+#: Variables that describe this host or shell, or that a scheduler sets on each host.
+_LOCAL_VARIABLES = re.compile(
+    r"_|HOST|HOSTNAME|DISPLAY|PWD|OLDPWD|SHLVL|TMPDIR|XDG_RUNTIME_DIR|KRB5CCNAME"
+    r"|(SSH|DBUS|SLURM|SLURMD|PBS|LSB|LSF|LS|FLUX|OMPI_MCA|PRTE_MCA|PMIX_MCA)_.*"
+)
+#: Returns the command that runs a shell command on a host.
+RemoteShell = Callable[[str, str], list[str]]
 #: The variable that names the remote shell, which is called like ssh.
 SSH_VARIABLE = "HPC_DL_SSH"
 #: Seconds between attempts to write to a slow reader.
@@ -92,34 +117,57 @@ def ssh_command(host: str, remote: str) -> list[str]:
 def host_options(hosts: Sequence[str], mpirun: Mpirun) -> list[str]:
     """Return the mpirun options that start ranks on these hosts and tag their output.
 
-    Raises:
-        OptionError: The mpirun is not Open MPI's, and cannot tag output.
+    Hydra needs ``-ppn``, because Intel's ignores the numbers in a host list.
     """
     if not hosts:
         return []
-    if mpirun.family != "openmpi":
-        raise OptionError(
-            f"--hosts needs Open MPI's mpirun, but {mpirun.path} is {mpirun.version}; pass "
-            "another with --mpirun, or start `python -m hpc_dl.launch.worker SCRIPT` with this "
-            "one"
-        )
+    if mpirun.family == "hydra":
+        names, counts = split_hosts(hosts)
+        where = ["-hosts", ",".join(names), "-ppn", str(counts[0])]
+        if set(counts[:-1]) - {counts[0]} or counts[-1] > counts[0]:
+            where = ["-hosts", ",".join(f"{n}:{c}" for n, c in zip(names, counts, strict=True))]
+        return [*where, "-prepend-pattern", "[0,%r]<stdout>: "]
     old = re.search(r"Open MPI\) [1-4]\.", mpirun.version)
     return ["--host", ",".join(hosts), *(["--tag-output"] if old else ["--output", "tag"])]
 
 
-def run_on_hosts(job: Job, screen: Screen) -> JobResult:
+def equal_slots(hosts: Sequence[str], launcher: str) -> int:
+    """Return the number of ranks per host, for a launcher that needs the same on all of them."""
+    _, counts = split_hosts(hosts)
+    if min(counts) != max(counts):
+        raise OptionError(
+            f"{launcher} needs the same number of ranks on each node, but {sum(counts)} ranks on "
+            f"{len(counts)} nodes differ; pass --nproc-per-node N without -n"
+        )
+    return counts[0]
+
+
+def shared_variables(environ: Mapping[str, str]) -> list[str]:
+    """Return the variables to export to other hosts, as horovodrun and the schedulers do."""
+    names = (name for name in environ if name.isidentifier() and name not in VISIBLE_DEVICES)
+    return [name for name in names if not _LOCAL_VARIABLES.fullmatch(name)]
+
+
+def run_on_hosts(job: Job, screen: Screen, dialect: Dialect | None = None) -> JobResult:
     """Run a job on remote hosts until it ends, and forward its output.
+
+    Args:
+        job: The job to run.
+        screen: The destination of its output.
+        dialect: The launcher, unless it is mpirun. Its own messages are shown at once, because it
+            may be waiting for resources.
 
     Raises:
         LaunchError: mpirun could not be started.
     """
-    return until_started(partial(_run_once, job, screen))
+    if dialect is None:
+        dialect = _OLD_MPIRUN if "--tag-output" in job.command else _MPIRUN
+        return until_started(partial(_run_once, job, screen, dialect))
+    return replace(_run_once(job, screen, dialect), mpirun_output="")
 
 
-def _run_once(job: Job, screen: Screen) -> JobResult:
-    output = _TaggedOutput(
-        screen, next(tag for option, tag in _TAGS.items() if option in job.command)
-    )
+def _run_once(job: Job, screen: Screen, dialect: Dialect) -> JobResult:
+    output = _TaggedOutput(screen, dialect)
     timer = _StopTimer(job.timeout, _TERMINATE_TIMEOUT * shutdown_scale(job.size), job.is_hung)
     try:
         mpirun = subprocess.Popen(
@@ -136,7 +184,10 @@ def _run_once(job: Job, screen: Screen) -> JobResult:
 
     def forward(number: int, _frame: object) -> None:
         translated = timer.translate(number, job.grace)
-        mpirun.send_signal(number if job.is_elastic else translated)
+        if job.is_elastic:
+            mpirun.send_signal(number)
+        else:
+            _send(mpirun, translated, dialect)
 
     forwarded = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
     before = {number: signal.signal(number, forward) for number in forwarded}
@@ -160,8 +211,18 @@ def _run_once(job: Job, screen: Screen) -> JobResult:
             timeout=job.timeout if timer.has_timed_out else None,
             may_lose_ranks=job.may_lose_ranks,
             is_elastic=job.is_elastic,
+            launcher=dialect.name,
         )
     )
+
+
+def _send(mpirun: "subprocess.Popen[bytes]", number: int, dialect: Dialect) -> None:
+    """Signal the launcher. SIGINT and SIGTERM make it end the ranks."""
+    first, *others = dialect.terminate if number in (signal.SIGINT, signal.SIGTERM) else (number,)
+    mpirun.send_signal(first)
+    for other in others:
+        time.sleep(0.5)  # The kernel would merge two equal signals.
+        mpirun.send_signal(other)
 
 
 def _forward_output(
@@ -171,10 +232,10 @@ def _forward_output(
     with selectors.DefaultSelector() as selector:
         for stream in (mpirun.stdout, mpirun.stderr):
             assert stream is not None
-            selector.register(stream, selectors.EVENT_READ, LineSplitter())
+            selector.register(stream, selectors.EVENT_READ, bytearray())
         while selector.get_map():
             if due := timer.due_signal():
-                mpirun.send_signal(due)
+                _send(mpirun, due, output.dialect)
                 if due == signal.SIGKILL:  # Its ssh processes may hold the streams open.
                     with suppress(OSError):
                         os.killpg(mpirun.pid, due)
@@ -184,45 +245,67 @@ def _forward_output(
                 continue
             for key, _ in selector.select(_POLL_INTERVAL if screen.blocked else 0.2):
                 data = os.read(key.fd, 1 << 16)
-                for line in key.data.feed(data) if data else key.data.close():
+                *lines, rest = (bytes(key.data) + data).split(b"\n")
+                is_complete = rest and (not data or len(rest) > LONGEST_LINE)
+                key.data[:] = b"" if is_complete else rest
+                for line in [*lines, rest] if is_complete else lines:
                     output.add_line(line, key.fileobj is mpirun.stderr)
                 if not data:
                     selector.unregister(key.fileobj)
+    output.close()
 
 
 class _TaggedOutput:
     """Demultiplexes mpirun's output into rank output, exit reports and mpirun's own messages."""
 
-    def __init__(self, screen: Screen, tag: re.Pattern[bytes]) -> None:
+    def __init__(self, screen: Screen, dialect: Dialect) -> None:
         self.exit_reports: dict[int, ExitReport] = {}
         self.ranks: set[int] = set()
         self.mpirun_output = b""
-        self._screen, self._tag = screen, tag
+        self._screen, self.dialect = screen, dialect
+        #: For a rank and stream, the start of a line that has not arrived completely.
+        self._partial: dict[tuple[int, bool], bytes] = {}
         #: The ranks whose last line on stderr is blank and has not been shown. A rank writes a line
         #: break before its report, in case the script has left a line unfinished.
         self._blank: set[int] = set()
 
     def add_line(self, text: bytes, error: bool) -> None:
         """Handle one line from mpirun, which may contain partial lines of several ranks."""
-        before, *pairs = self._tag.split(text)
+        before, *pairs = self.dialect.tag.split(text)
         if before and not show_message(before, self._screen, self._take_report):
             self.mpirun_output = (self.mpirun_output + before + b"\n")[-(1 << 16) :]
-        for rank, line in zip(map(int, pairs[::2]), pairs[1::2], strict=True):
+            if self.dialect.name != "mpirun":
+                self._screen.write_line(visible_part(before), error=error)
+        pieces = list(zip(map(int, pairs[::2]), pairs[1::2], strict=True))
+        for number, (rank, piece) in enumerate(pieces, 1):
             self.ranks.add(rank)
-            if line.startswith(protocol.REPORT_PREFIX):
-                self._blank.discard(rank)
-                # If the line is garbled, fall back to mpirun's exit code.
-                with suppress(ValueError):
-                    report = protocol.decode_exit_report(line[len(protocol.REPORT_PREFIX) :])
-                    self.exit_reports.setdefault(rank, report)
-                continue
-            if error and rank in self._blank:
-                self._blank.remove(rank)
-                self._screen.write_line(b"", rank, error=True)
-            if error and not line:
-                self._blank.add(rank)
+            line = self._partial.pop((rank, error), b"") + piece
+            goes_on = number < len(pieces) or len(piece) == self.dialect.line_limit
+            if goes_on and len(line) <= LONGEST_LINE:
+                self._partial[rank, error] = line
             else:
-                self._screen.write_line(line, rank, error=error)
+                self._add_rank_line(rank, visible_part(line), error)
+
+    def close(self) -> None:
+        """Show the lines that the ranks have left unfinished."""
+        for (rank, error), line in self._partial.items():
+            self._add_rank_line(rank, visible_part(line), error)
+
+    def _add_rank_line(self, rank: int, line: bytes, error: bool) -> None:
+        if line.startswith(protocol.REPORT_PREFIX):
+            self._blank.discard(rank)
+            # If the line is garbled, fall back to mpirun's exit code.
+            with suppress(ValueError):
+                report = protocol.decode_exit_report(line[len(protocol.REPORT_PREFIX) :])
+                self.exit_reports.setdefault(rank, report)
+            return
+        if error and rank in self._blank:
+            self._blank.remove(rank)
+            self._screen.write_line(b"", rank, error=True)
+        if error and not line:
+            self._blank.add(rank)
+        else:
+            self._screen.write_line(line, rank, error=error)
 
     def _take_report(self, rank: int) -> ExitReport | None:
         return self.exit_reports.pop(rank, None)

@@ -53,6 +53,7 @@ class JobObservations:
         may_lose_ranks: Whether the program that started the ranks decides if lost ranks are fatal.
         is_elastic: Whether it also decides if failed ranks are. The last line of its output then
             explains any failure that no rank reported.
+        launcher: The name of the program that started the ranks.
     """
 
     size: int
@@ -66,6 +67,7 @@ class JobObservations:
     timeout: float | None = None
     may_lose_ranks: bool = False
     is_elastic: bool = False
+    launcher: str = "mpirun"
 
 
 @dataclass(frozen=True)
@@ -190,14 +192,15 @@ def _result_without_reports(job: JobObservations, done: bool) -> JobResult:
     if absent:
         return JobResult(
             1,
-            f"mpirun reports success, but {_list_ranks(absent)} of {job.size} never started; "
-            "`hpc-dl doctor` checks the MPI installation",
+            f"{job.launcher} reports success, but {_list_ranks(absent)} of {job.size} never "
+            "started; `hpc-dl doctor` checks the MPI installation",
         )
     unfinished = sorted(set(range(job.size)) - job.exit_reports.keys())
     return JobResult(
         1,
-        f"mpirun reports success, but {_list_ranks(unfinished)} exited without finishing the "
-        "script (os._exit, or a node failure); end a script by returning or by calling sys.exit",
+        f"{job.launcher} reports success, but {_list_ranks(unfinished)} exited without finishing "
+        "the script (os._exit, or a node failure); end a script by returning or by calling "
+        "sys.exit",
     )
 
 
@@ -222,7 +225,7 @@ def _mpirun_result(job: JobObservations) -> JobResult:
             if _NO_SLOTS.search(job.mpirun_output)
             else "; see its output above. `hpc-dl doctor` checks the MPI installation"
         )
-        message = f"mpirun started no rank and ended with exit code {code}{hint}"
+        message = f"{job.launcher} started no rank and ended with exit code {code}{hint}"
         return JobResult(code, message, needs_another_pid=_NO_LISTENER in job.mpirun_output)
     aborting = _ABORTING_RANK.search(job.mpirun_output)
     if aborting is not None:

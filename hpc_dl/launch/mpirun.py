@@ -173,7 +173,7 @@ def start_options(
     given_names = _option_names(given)
     options = ["-n", str(ranks)]
     # Inside a batch allocation mpirun would otherwise spread the ranks over all of its nodes.
-    if not given_names & _HOST_OPTIONS:
+    if not names_hosts(given):
         options += {
             "openmpi": ["--host", f"localhost:{ranks}"],
             "hydra": ["-hosts", "localhost"],
@@ -191,6 +191,11 @@ def start_options(
 
 
 _HOST_OPTIONS = frozenset({"-host", "-hosts", "-H", "-hostfile", "-machinefile", "-f"})
+
+
+def names_hosts(options: Sequence[str]) -> bool:
+    """Return whether these options of mpirun say where the ranks run."""
+    return bool(_option_names(options) & _HOST_OPTIONS)
 
 
 def _option_names(options: Sequence[str]) -> set[str]:
@@ -213,7 +218,7 @@ def allocation_overrides(
         environ: The ranks' environment. A launch method set there is kept, unless it is a
             scheduler.
     """
-    if _option_names(given) & _HOST_OPTIONS:
+    if names_hosts(given):
         return {}
     return {
         name: value

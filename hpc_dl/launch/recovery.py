@@ -13,13 +13,14 @@ import time
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 
 from hpc_dl.core.programs import run_program
 from hpc_dl.health.devices import device_problems
 from hpc_dl.health.memory import REMEDY
 from hpc_dl.health.memory_usage import oom_kills
 from hpc_dl.launch.hostfile import read_hosts
-from hpc_dl.launch.hosts import ssh_command
+from hpc_dl.launch.hosts import RemoteShell, ssh_command
 from hpc_dl.launch.job_result import JobResult
 from hpc_dl.launch.slurm.supervisor import (
     CHECK_TIMEOUT,
@@ -103,18 +104,23 @@ def locate(failure: Failure, hosts: Sequence[str], is_elastic: bool) -> Failure:
     return failure._replace(node=host, faulty=faulty)
 
 
-def find_faulty_hosts(failure: Failure, hosts: Sequence[str], run: str) -> dict[str, str]:
+def find_faulty_hosts(
+    failure: Failure, hosts: Sequence[str], run: str, shell: RemoteShell = ssh_command
+) -> dict[str, str]:
     """Check the health of a job's hosts, and return those at fault, each with the reason.
 
     Args:
         failure: The hang or device error that has ended the job.
         hosts: The names of the hosts; empty for this machine.
         run: The run directory.
+        shell: Returns the command that runs a shell command on a host.
     """
     assert failure.cause in (HANG, DEVICE_ERROR)
     if hosts:
         with ThreadPoolExecutor(_PARALLEL_CHECKS) as pool:
-            found = dict(zip(hosts, pool.map(_check_host, hosts), strict=True))
+            found = dict(
+                zip(hosts, pool.map(partial(_check_host, shell=shell), hosts), strict=True)
+            )
     else:
         problems = device_problems() if failure.cause == DEVICE_ERROR else []
         found = {socket.gethostname(): "; ".join(problems)}
@@ -122,11 +128,11 @@ def find_faulty_hosts(failure: Failure, hosts: Sequence[str], run: str) -> dict[
     return find_faulty_nodes(failure, unhealthy, list(found), run)
 
 
-def _check_host(host: str) -> str:
+def _check_host(host: str, shell: RemoteShell = ssh_command) -> str:
     """Return the problems of a host's devices, or "" if there are none."""
     check = f"cd {shlex.quote(os.getcwd())}; {shlex.quote(sys.executable)} -m hpc_dl.health.devices"
     try:
-        done = run_program(ssh_command(host, check), CHECK_TIMEOUT)
+        done = run_program(shell(host, check), CHECK_TIMEOUT)
     except subprocess.TimeoutExpired:
         return f"it did not complete the health check within {CHECK_TIMEOUT:g} s"
     except OSError as error:

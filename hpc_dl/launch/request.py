@@ -16,9 +16,16 @@ from hpc_dl.core.framework_variables import LAUNCH_HOSTS, LAUNCH_PORT, NETWORK_V
 from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, EXPECTED_SIZE, HANG_TIMEOUT
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch import protocol
+from hpc_dl.launch.allocation import DIALECTS, Allocation
 from hpc_dl.launch.elastic.slots import parse_limits
 from hpc_dl.launch.hostfile import assign_ranks, read_hosts
-from hpc_dl.launch.hosts import host_options, names_for_all, run_on_hosts
+from hpc_dl.launch.hosts import (
+    host_options,
+    names_for_all,
+    run_on_hosts,
+    shared_variables,
+    ssh_command,
+)
 from hpc_dl.launch.job import Job, run_job
 from hpc_dl.launch.job_result import JobResult
 from hpc_dl.launch.monitoring import run_directory, start_coordinator
@@ -77,6 +84,7 @@ class Request:
             print.
         hang_timeout: Seconds without progress after which a hung job is ended, or 0 for never.
         all_hosts: ``hosts`` with their unused slots, which can replace those of a faulty host.
+        allocation: The allocation that ``hosts`` belong to, whose launcher starts the ranks.
     """
 
     script: str
@@ -98,6 +106,7 @@ class Request:
     merge_output: bool = False
     hang_timeout: float = 0.0
     all_hosts: Sequence[str] = ()
+    allocation: Allocation | None = None
 
     def __post_init__(self) -> None:
         if self.servers < 0:
@@ -215,16 +224,18 @@ def launch(request: Request, out: BinaryIO, err: BinaryIO) -> JobResult:
         terminal=interactive and not request.is_remote,
         merge_repeats=request.merge_output and request.ranks > MAX_UNMERGED_RANKS,
     )
-    mpirun = None if request.servers or request.elastic else _find_mpirun(request, screen)
+    dialect = DIALECTS.get(request.allocation.launcher) if request.allocation else None
+    is_tolerant = request.servers or request.elastic
+    mpirun = None if is_tolerant or dialect else _find_mpirun(request, screen)
     attempt = Attempt(run_directory({**os.environ, **request.environment}), not request.is_remote)
     with ExitStack() as stack:
-        if request.hosts and mpirun is not None:  # Fault-tolerant jobs host their own.
+        if request.hosts and not is_tolerant:  # Fault-tolerant jobs host their own.
             request = _with_coordinator(request, screen, stack)
         job = plan_job(request, mpirun, os.environ)
         if job.environment.get(HANG_TIMEOUT):
             job = replace(job, is_hung=attempt.is_hung)
         if request.is_remote:
-            result = run_on_hosts(job, screen)
+            result = run_on_hosts(job, screen, dialect)
         else:
             with open_terminal(out.fileno()) if interactive else nullcontext() as terminal:
                 result = run_job(job, screen, terminal)
@@ -263,7 +274,7 @@ def _find_mpirun(request: Request, screen: Screen) -> Mpirun | None:
     try:
         return find_mpirun(request.mpirun, os.environ)
     except MissingComponentError:
-        if request.ranks > 1 or request.mpirun or os.environ.get(MPIRUN_VARIABLE):
+        if request.ranks > 1 or request.hosts or request.mpirun or os.environ.get(MPIRUN_VARIABLE):
             raise
         text = b"hpc-dl launch: no mpirun found; the single rank runs without MPI"
         screen.write_line(text, error=True)
@@ -308,8 +319,13 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
         limits = request.timeout, request.grace
         return Job(command, environment, size, *limits, True, is_elastic=bool(request.elastic))
     command = [sys.executable, *worker]
-    if mpirun is not None:
-        own = (protocol.REMOTE,) if request.hosts else (protocol.SOCKET, "OMP_NUM_THREADS")
+    if request.allocation and request.allocation.launcher in DIALECTS:
+        site_launcher = request.allocation.command(request.hosts, environment)
+        command = [*site_launcher, *request.mpirun_options, *command]
+    elif mpirun is not None:
+        own = [protocol.SOCKET, "OMP_NUM_THREADS"]
+        if request.hosts:
+            own = [protocol.REMOTE, *shared_variables(environment)]
         names = tuple(dict.fromkeys((*own, EXPECTED_SIZE, *exported)))
         given = [*host_options(request.hosts, mpirun), *request.mpirun_options]
         options = start_options(mpirun, request.ranks, names, given)
@@ -368,7 +384,8 @@ def launch_with_restarts(
             limit = max(restarts, recoveries)
             failure = locate(failure, request.hosts, bool(request.elastic))
             if not request.discover:  # Its program decides which hosts are usable.
-                faulty = find_faulty_hosts(failure, list(read_hosts(request.hosts)), run)
+                shell = request.allocation.shell_command if request.allocation else ssh_command
+                faulty = find_faulty_hosts(failure, list(read_hosts(request.hosts)), run, shell)
             for host, why in faulty.items():
                 report(f"{host} is at fault: {why}")
             unsaved = 0 if supervisor.has_saved(run, began) else unsaved + 1

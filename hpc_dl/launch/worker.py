@@ -23,6 +23,7 @@ from types import FrameType
 
 from hpc_dl.core import shutdown
 from hpc_dl.core.framework_variables import (
+    LAUNCH_ADDRESS,
     LAUNCH_PORT,
     LAUNCH_VARIABLES,
     derive_port,
@@ -38,11 +39,13 @@ from hpc_dl.core.launcher_env import (
     assign_rank,
     find_place,
     mark_rank,
+    mpi_remedy,
     process_group_size,
     rank_label,
 )
 from hpc_dl.core.network import check_address, device_towards, own_name_is_local
 from hpc_dl.core.resources import raise_open_file_limit
+from hpc_dl.core.task_map import hydra_host
 from hpc_dl.errors import Interrupted, LaunchError
 from hpc_dl.health import accounting
 from hpc_dl.health.memory import record_killed_worker
@@ -199,10 +202,13 @@ def _set_framework_variables(place: RankPlacement, environ: MutableMapping[str, 
         environ.pop(name, None)
     start = dict(environ)
     # Hydra's variables are the same in every job, so derive the port from its proxy's PID.
-    proxy = find_ancestor("hydra_") if place.local_size == place.size else 0
-    if proxy and LAUNCH_PORT not in environ:
+    proxy = find_ancestor("hydra_")
+    if proxy and place.local_size == place.size and LAUNCH_PORT not in environ:
         start[LAUNCH_PORT] = str(derive_port(str(proxy)))
     found = framework_variables(place, start)
+    if proxy and found and "MASTER_ADDR" not in {**environ, **found}:
+        # No scheduler lists the hosts here. As with Open MPI, expect rank 0 beside mpiexec.
+        found = framework_variables(place, {**start, LAUNCH_ADDRESS: hydra_host(proxy)})
     other = find_other_node(place, environ) if found else ""
     if other and not environ.get("GLOO_SOCKET_IFNAME") and own_name_is_local():
         found["GLOO_SOCKET_IFNAME"] = device_towards(other)  # "" counts as unset.
@@ -350,11 +356,10 @@ def check_library_sizes(expected: int) -> None:
 
 
 def _wrong_size(size: int, expected: int) -> Exception:
+    launcher = find_place().launcher
     return LaunchError(
-        f"{expected} ranks were started, but this one sees a world of {size}: the mpirun that "
-        "started it does not match the MPI library that it loads, or the library does not "
-        "support srun's --mpi plugin. Run `hpc-dl doctor`, then select the library's own mpirun "
-        "with --mpirun"
+        f"{expected} ranks were started, but this one sees a world of {size}: the launcher that "
+        f"started it does not match the MPI library that it loads; {mpi_remedy(launcher)}"
     )
 
 

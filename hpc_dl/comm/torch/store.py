@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch.distributed
 
+from hpc_dl.comm.choice import reaches_mpi
 from hpc_dl.core.framework_variables import framework_variables
 from hpc_dl.core.launcher_env import find_launcher, find_place, start_timeout
 from hpc_dl.core.network import check_address
@@ -93,7 +94,8 @@ def _job_of_launcher() -> JobIdentity:
     place, launcher = find_place(), find_launcher()
     if place.size == 1:
         return JobIdentity(dist.HashStore(), 0, 1)
-    if not {"MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys() and launcher and launcher.mpi:
+    has_address = {"MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys()
+    if not has_address and launcher and reaches_mpi(launcher):
         with suppress(ImportError):
             return _meet_over_mpi()
     environ = {**os.environ, **framework_variables(place, os.environ)}

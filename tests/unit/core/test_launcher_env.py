@@ -86,7 +86,23 @@ RANKS = {
     ),
     "Flux": Rank(
         "FLUX_JOB_SIZE=8 FLUX_TASK_LOCAL_ID=3 FLUX_TASK_RANK=7 PMI_FD=8 PMI_RANK=7 PMI_SIZE=8",
-        *("mpiexec or srun (PMI)", 7, 8, 3, "mpi"),
+        *("flux run", 7, 8, 3, "torch"),  # Open MPI 5 cannot connect these ranks.
+    ),
+    "Flux with PMIx": Rank(
+        "FLUX_JOB_SIZE=8 FLUX_TASK_LOCAL_ID=3 FLUX_TASK_RANK=7 PMIX_RANK=7",
+        *("flux run", 7, 8, 3, "mpi"),
+    ),
+    "Flux without PMI": Rank(
+        "FLUX_JOB_SIZE=8 FLUX_TASK_LOCAL_ID=3 FLUX_TASK_RANK=7", "flux run", 7, 8, 3, "torch"
+    ),
+    "Hydra in a Flux job": Rank(
+        f"FLUX_JOB_SIZE=1 FLUX_TASK_LOCAL_ID=0 FLUX_TASK_RANK=0 {HYDRA}",
+        *("mpiexec or srun (PMI)", 1, 3, 1, "mpi"),
+    ),
+    "jsrun": Rank(
+        "JSM_NAMESPACE_LOCAL_RANK=1 JSM_NAMESPACE_LOCAL_SIZE=6 JSM_NAMESPACE_RANK=7 "
+        "JSM_NAMESPACE_SIZE=12 PMIX_RANK=7",
+        *("jsrun", 7, 12, 1, "mpi"),
     ),
     "MVAPICH": Rank(
         "MV2_COMM_WORLD_LOCAL_RANK=1 MV2_COMM_WORLD_LOCAL_SIZE=2 MV2_COMM_WORLD_RANK=3 "
@@ -133,6 +149,7 @@ RANKS = {
 def _by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (*LAUNCHER_VARIABLES, "MASTER_ADDR", "HPC_DL_COMM", "I_MPI_PMI_LIBRARY"):
         monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(choice, "_mpi_library", lambda: "Open MPI v5.0.11, package: Open MPI")
 
 
 def variables(text: str) -> dict[str, str]:
