@@ -26,6 +26,7 @@ from hpc_dl.checkpoint.lock import Lock
 from hpc_dl.checkpoint.membership import ElasticRanks, FixedRanks, FollowsMembers
 from hpc_dl.checkpoint.model_metadata import MODELS_KEY, describe_models
 from hpc_dl.checkpoint.node_local.nodes import open_level
+from hpc_dl.checkpoint.ownership import own_directory, owner_facts
 from hpc_dl.checkpoint.planner import Planner
 from hpc_dl.checkpoint.restore import restore
 from hpc_dl.checkpoint.rollback import RollbackLog, RolledBack
@@ -101,7 +102,8 @@ class Checkpointer:
 
         Args:
             directory: A directory that all ranks can access. It is created if necessary, and must
-                not be in use by another job.
+                not be in use by another job. If several tasks of a sweep name the same directory,
+                all but the first get a subdirectory of it.
             keep: The number of checkpointed steps with finite parameters to keep, or None for all.
             every_steps: Save at every multiple of this many steps.
             every_seconds: Save this many seconds after the previous save.
@@ -135,11 +137,14 @@ class Checkpointer:
         """The reaction to a divergence."""
         if self.policy.rolls_back and keep == 1:
             keep = 2  # A save may precede the report of its step's loss.
-        self._folder = CheckpointDirectory(directory, node_local, redundancy)
         self._interval = Interval(every_steps, every_seconds, overhead, node_failure_seconds)
         self._retention, self._async_save = Retention(keep, keep_every), async_save
         self._group = job_group()
         self._membership = ElasticRanks.of(self._group.comm) or FixedRanks(self._group)
+        root = Path(directory)
+        if self.elastic is None:  # A sweep is never elastic.
+            root = own_directory(root, self._group.comm)
+        self._folder = CheckpointDirectory(root, node_local, redundancy)
         self._watcher, self._tracked = StopWatcher(), TrackedObjects()
         self.monitor = DivergenceMonitor(
             self._tracked.named_parameters,
@@ -944,7 +949,7 @@ class CheckpointDirectory:
         """The job's time limit, as a Unix time."""
         self._node_local, self._owner = node_local, ""
         # This runs git, so do it once: all ranks would wait for it at every reopening.
-        self._facts = facts()
+        self._facts = facts() | owner_facts()
         self.models: dict[str, Any] = {}
         """The configurations of the tracked models, which `track` may add after the opening."""
         self._facts[MODELS_KEY] = self.models

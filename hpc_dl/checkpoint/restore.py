@@ -18,6 +18,7 @@ from hpc_dl.checkpoint.node_local.restore import (
     checkpoints_on_node,
     read_from_nodes,
 )
+from hpc_dl.checkpoint.ownership import log_other_owner
 from hpc_dl.checkpoint.store import MANIFEST, Entry, Store
 from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.errors import CheckpointError, MissingComponentError
@@ -156,6 +157,9 @@ def _candidates(
             f"no checkpoint in {store.root} can be read (the reasons are above); start a new run "
             "in another directory"
         )
+    for entry in found.complete:
+        if wanted and entry.attempt == wanted[0].attempt:
+            log_other_owner(entry)
     return [candidate.where for candidate in wanted]
 
 

@@ -24,6 +24,7 @@ from hpc_dl.checkpoint.save_scheduler import Interval, SaveScheduler
 from hpc_dl.checkpoint.stop import Reason, StopWatcher, exit_after_save
 from hpc_dl.core.launcher_env import find_deadline
 from hpc_dl.core.step_clock import clock
+from hpc_dl.core.sweep_task import current_task
 from hpc_dl.errors import CheckpointError, Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence
 from hpc_dl.torch.transformers.patches import constructed_trainer, move_to_end, running_trainer
@@ -118,6 +119,11 @@ class CheckpointCallback(TrainerCallback):
 
     def _open(self, folder: Path) -> None:
         """Start watching for divergence and for stop signals."""
+        if (task := current_task()) is not None:  # Fail now, rather than at the first save.
+            path = folder.resolve()
+            RanksOverCollectives(current().comm).run_on_all_ranks(
+                f"opening {folder}", str, lambda _: task.check(path, "save in", claim=True)
+            )
         self._monitor = DivergenceMonitor(
             lambda: self._trainer.model.named_parameters(),
             current().group,

@@ -1,0 +1,82 @@
+"""Record which run wrote a checkpoint, and give each task of a sweep its own directory."""
+
+import logging
+import os
+from pathlib import Path
+
+from hpc_dl.checkpoint.coordination import RanksOverCollectives
+from hpc_dl.checkpoint.store import Entry, Store
+from hpc_dl.comm import Communicator
+from hpc_dl.core.launcher_env import RUN_DIR
+from hpc_dl.core.sweep_task import SHARED_PATHS, SweepTask, current_task
+from hpc_dl.errors import CheckpointError
+
+log = logging.getLogger("hpc_dl.checkpoint")
+
+
+def owner_facts() -> dict[str, str]:
+    """Return the entries of a manifest that name this run and its task, if it has them."""
+    run, task = os.environ.get(RUN_DIR), current_task()
+    facts = {"run": run and os.path.abspath(run), "task": task and task.name}
+    return {name: value for name, value in facts.items() if value}
+
+
+def log_other_owner(entry: Entry) -> None:
+    """Log whose checkpoint this run continues from, unless it is its own."""
+    if entry.manifest.facts.get("run") != owner_facts().get("run"):
+        log.warning("continuing from %s, which was saved by %s", entry.folder, _writer(entry))
+
+
+def own_directory(named: Path, comm: Communicator) -> Path:
+    """Return the checkpoint directory to use for the one that the script names. Collective.
+
+    In a sweep, the first task to name a directory keeps it, so a script that derives the name from
+    its settings finds its checkpoints there. Every other task gets a subdirectory.
+
+    Raises:
+        CheckpointError: The directory has checkpoints from before the sweep, with other settings.
+    """
+    task = current_task()
+    if task is None:
+        return named
+    ranks = RanksOverCollectives(comm)
+    what = f"opening {named}"
+    return named / str(ranks.run_on_all_ranks(what, str, lambda _: _subdirectory(named, task)))
+
+
+def _subdirectory(named: Path, task: SweepTask) -> str:
+    """Return the name of the task's subdirectory, or an empty string if it needs none."""
+    root = Path(os.path.realpath(named))
+    if not task.needs_claim(root):
+        return ""
+    if not (root / task.name).exists():
+        # Listed before the claim is read, because a task claims the directory before it saves.
+        entries = Store(root).entries()
+        if task.owner(root) is not None or not entries or _has_settings(entries[0], task):
+            if task.claim(root) == task.folder.name:
+                return ""
+        elif not any(root.glob("task-*")):  # Otherwise, an earlier sweep has divided it already.
+            raise CheckpointError(
+                f"{named} holds checkpoints of {_writer(entries[0])}, which would replace the "
+                f"settings of task {task.folder.name} of this sweep. To train from the start, move "
+                "them away, or use a directory in os.environ['HPC_DL_RUN_DIR']. If the tasks only "
+                f"load their initial weights from there, list it in {SHARED_PATHS}"
+            )
+    log.warning("%s belongs to another task, so this one uses %s", named, named / task.name)
+    return task.name
+
+
+def _has_settings(entry: Entry, task: SweepTask) -> bool:
+    """Return whether a checkpoint was saved with the settings of a task."""
+    facts = entry.manifest.facts
+    return facts.get("task") == task.name or (
+        task.has_settings_of(facts.get("command", ""))
+        # The tasks of a plain job array all have the same command.
+        and bool(task.settings or "task" not in facts)
+    )
+
+
+def _writer(entry: Entry) -> str:
+    facts = entry.manifest.facts
+    run = f"the run {facts['run']}" if facts.get("run") else "an earlier job"
+    return f"{run} (`{facts['command']}`)" if facts.get("command") else run
