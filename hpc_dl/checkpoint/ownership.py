@@ -2,6 +2,9 @@
 
 import logging
 import os
+import shlex
+import sys
+from collections.abc import Iterable
 from pathlib import Path
 
 from hpc_dl.checkpoint.coordination import RanksOverCollectives
@@ -34,7 +37,7 @@ def own_directory(named: Path, comm: Communicator) -> Path:
     its settings finds its checkpoints there. Every other task gets a subdirectory.
 
     Raises:
-        CheckpointError: The directory has checkpoints from before the sweep, with other settings.
+        CheckpointError: The directory has checkpoints of another command.
     """
     task = current_task()
     if task is None:
@@ -55,7 +58,8 @@ def _subdirectory(named: Path, task: SweepTask) -> str:
         if task.owner(root) is not None or not entries or _has_settings(entries[0], task):
             if task.claim(root) == task.folder.name:
                 return ""
-        elif not any(root.glob("task-*")):  # Otherwise, an earlier sweep has divided it already.
+        elif not any(root.glob("task-*")) and not _differs_only_in_settings(entries[0], task):
+            # The script may save here, or it may load pretrained weights.
             raise CheckpointError(
                 f"{named} holds checkpoints of {_writer(entries[0])}, which would replace the "
                 f"settings of task {task.folder.name} of this sweep. To train from the start, move "
@@ -69,11 +73,24 @@ def _subdirectory(named: Path, task: SweepTask) -> str:
 def _has_settings(entry: Entry, task: SweepTask) -> bool:
     """Return whether a checkpoint was saved with the settings of a task."""
     facts = entry.manifest.facts
-    return facts.get("task") == task.name or (
-        task.has_settings_of(facts.get("command", ""))
-        # The tasks of a plain job array all have the same command.
-        and bool(task.settings or "task" not in facts)
-    )
+    if not task.settings:  # The tasks of a plain job array all have the same command.
+        return facts.get("task") in (None, task.name)
+    return facts.get("task") == task.name or set(task.settings.split()) <= _command(entry)
+
+
+def _differs_only_in_settings(entry: Entry, task: SweepTask) -> bool:
+    """Return whether a checkpoint was saved by this task's command, apart from the grid."""
+    names = {word.partition("=")[0] for word in task.settings.split()}
+    return all(word.partition("=")[0] in names for word in _command(entry) ^ _words(sys.argv))
+
+
+def _command(entry: Entry) -> set[str]:
+    return _words(shlex.split(entry.manifest.facts.get("command", "")))
+
+
+def _words(arguments: Iterable[str]) -> set[str]:
+    """Split at all spaces, since the settings of a task have lost their quotes."""
+    return set(" ".join(arguments).split())
 
 
 def _writer(entry: Entry) -> str:

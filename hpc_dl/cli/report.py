@@ -361,7 +361,7 @@ def _task_rows(tasks: Mapping[str, str], submitted: record.Record | None) -> Tab
     grid = dict(enumerate(submitted.tasks)) if submitted else {}
     rows = []
     for number, state in tasks.items():
-        options = redact_command([f"--{k}={v}" for k, v in grid.get(int(number), {}).items()])
+        options = redact_command(record.task_arguments(grid.get(int(number), {})))
         rows.append((f"{number}: {state}", options))
     return rows
 

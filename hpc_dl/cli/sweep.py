@@ -37,7 +37,13 @@ _NUMBER = re.compile(r"[-+]?[0-9]*\.?[0-9]+(e[-+]?[0-9]+)?", re.IGNORECASE)
 #: An escaped comma, a bracket, or a comma that does not continue a spec such as
 #: ``topk:ratio=0.01,momentum=0.9``.
 _SYNTAX = re.compile(r"\\,|[\[\](){}]|,(?!\w+=)")
-_NAME = re.compile(r"[A-Za-z][\w-]*")
+_NAME = re.compile(r"[A-Za-z_][\w.-]*")
+#: A key of Hydra's override grammar, such as ``+trainer.max_epochs`` or ``model/optimizer@opt``.
+_KEY = re.compile(r"(\+\+?|~)?[A-Za-z_][\w./@-]*")
+#: Functions of that grammar that only Hydra's own sweepers expand.
+_HYDRA_SWEEP = re.compile(r"(choice|range|glob|interval)\(")
+#: Hydra's default is named after the time, so tasks that start together would share it.
+_HYDRA_RUN_DIR = "hydra.run.dir=${oc.env:HPC_DL_RUN_DIR}/hydra"
 
 
 class SweepGroup(click.Group):
@@ -75,10 +81,15 @@ def command() -> None:
     "--grid",
     "texts",
     multiple=True,
-    required=True,
     metavar="OPTION=A,B",
     help="A script option and the values to try (repeatable). A comma inside brackets, or written "
     "as \\, belongs to the value.",
+)
+@click.option(
+    "--hydra",
+    is_flag=True,
+    help="Pass the values as KEY=VALUE instead of --OPTION=VALUE, and put Hydra's output directory "
+    "in each task's run directory.",
 )
 @click.option(
     "--max-parallel",
@@ -86,21 +97,48 @@ def command() -> None:
     help="Maximum number of tasks that run at the same time.",
 )
 @job_settings
-def start(job: JobRequest, texts: tuple[str, ...], max_parallel: int | None) -> None:
+def start(job: JobRequest, texts: tuple[str, ...], hydra: bool, max_parallel: int | None) -> None:
     """Submit a grid search as one Slurm job array.
 
     Each combination of values is a task with its own directory, and requeues itself like any job
-    from `hpc-dl submit`.
+    from `hpc-dl submit`. Without --grid, the script's arguments of the form KEY=A,B are swept, as
+    by Hydra's --multirun.
 
     \b
     Examples:
       hpc-dl sweep jobs/digits.py --grid lr=0.01,0.1 --max-parallel 8 --nodes 2
       hpc-dl sweep jobs/digits.py --grid compression=none,topk:ratio=0.01 -- --epochs 20
       hpc-dl sweep jobs/resnet50.py --grid batch-size=32,64 --grid lr=0.0125,0.025 --nodes 4
+      hpc-dl sweep train.py --hydra model.optimizer.lr=0.1,0.01 trainer=ddp
     """
-    tasks = grid(texts)
+    split = 2 if job.command[0] == "-m" else 1
+    script, arguments = job.command[:split], job.command[split:]
+    has_keys = hydra or not texts
+    if has_keys:
+        swept = tuple(filter(_has_several_values, arguments))
+        texts += swept
+        # The job array replaces Hydra's own sweeper.
+        arguments = tuple(x for x in arguments if x not in (*swept, "--multirun"))
+    if not texts:
+        raise OptionError("there is nothing to sweep; pass --grid OPTION=A,B, or KEY=A,B for Hydra")
+    tasks = grid(texts, has_keys)
+    if hydra and not any(x.lstrip("+").startswith("hydra.run.dir=") for x in (*arguments, *texts)):
+        arguments += (_HYDRA_RUN_DIR,)
+    if not has_keys and (dotted := [name for name in tasks[0] if "." in name]):
+        click.echo(f"passing --{dotted[0]}=VALUE; for {dotted[0]}=VALUE, add --hydra", err=True)
+    if has_keys:
+        tasks = [{f"{key}=": value for key, value in task.items()} for task in tasks]
     array = f"0-{len(tasks) - 1}" + (f"%{max_parallel}" if max_parallel else "")
+    job = job._replace(command=(*script, *arguments))
     submit_job(job, job.settings({"array": array}), "array", tasks)
+
+
+def _has_several_values(argument: str) -> bool:
+    """Return whether a script argument is a sweep in Hydra's syntax."""
+    key, _, values = argument.partition("=")
+    if not _KEY.fullmatch(key):
+        return False
+    return len(_split_values(values)) > 1 or bool(_HYDRA_SWEEP.match(values))
 
 
 @command.command("report")
@@ -128,7 +166,10 @@ def report(run: str | None, metric: str | None, lowest: bool | None) -> None:
       hpc-dl sweep report runs/digits-20261218-150000 --metric test_loss
     """
     folder = find_run(run)
-    tasks = record.read(folder).tasks
+    tasks = [
+        {name.removesuffix("="): value for name, value in task.items()}
+        for task in record.read(folder).tasks
+    ]
     if not tasks:
         raise OptionError(
             f"{folder} is not a sweep; use `hpc-dl report` for a single run, or start a sweep with "
@@ -155,11 +196,12 @@ def report(run: str | None, metric: str | None, lowest: bool | None) -> None:
     click.echo(f"written to {folder / 'sweep.csv'} and {folder / 'sweep.png'}")
 
 
-def grid(texts: Sequence[str]) -> list[dict[str, str]]:
+def grid(texts: Sequence[str], has_keys: bool = False) -> list[dict[str, str]]:
     """Return every combination of the values of each option.
 
     Args:
         texts: ``option=value,value``.
+        has_keys: Whether the texts are Hydra's overrides rather than options.
 
     Raises:
         OptionError: A text is malformed, or an option is given twice.
@@ -172,8 +214,17 @@ def grid(texts: Sequence[str]) -> list[dict[str, str]]:
         name, _, rest = text.partition("=")
         name = name.strip().removeprefix("--")
         several = _split_values(rest)
-        if not _NAME.fullmatch(name) or not all(several):
+        if not _KEY.fullmatch(name) or not all(several):
             raise OptionError(f"--grid {text!r}: expected OPTION=VALUE,VALUE")
+        if not has_keys:
+            if not _NAME.fullmatch(name):
+                raise OptionError(
+                    f"--grid {text!r}: {name} is not the name of an option; if it is a key for "
+                    "Hydra, add --hydra"
+                )
+            several = [value.replace("\\,", ",") for value in several]  # Hydra does this itself.
+        elif any(map(_HYDRA_SWEEP.match, several)):
+            raise OptionError(f"{text!r}: list the values instead, as in {name}=A,B")
         if name in values:
             raise OptionError(f"--grid {name} is given twice; list all its values in one --grid")
         values[name] = list(dict.fromkeys(several))
@@ -206,7 +257,7 @@ def _split_values(text: str) -> list[str]:
             f"--grid: {last!r} has an unclosed bracket or quote, so it is unclear where its values "
             "end; close it"
         )
-    return [value.replace("\\,", ",") for value in (*values, last)]
+    return [*values, last]
 
 
 class Result(NamedTuple):

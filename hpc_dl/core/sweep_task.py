@@ -8,7 +8,6 @@ script that lists its checkpoints would find it.
 import hashlib
 import os
 import re
-import shlex
 import zlib
 from contextlib import suppress
 from pathlib import Path
@@ -41,10 +40,6 @@ class SweepTask(NamedTuple):
             return f"task-{self.folder.name}"
         words = re.findall(r"[A-Za-z0-9][A-Za-z0-9_.=-]*", self.settings)
         return f"task-{'_'.join(words)[:80]}-{zlib.crc32(os.fsencode(self.settings)):08x}"
-
-    def has_settings_of(self, command: str) -> bool:
-        """Return whether a quoted command line includes all of this task's settings."""
-        return set(self.settings.split()) <= set(" ".join(shlex.split(command)).split())
 
     def needs_claim(self, path: Path) -> bool:
         """Return whether other tasks may name this path by accident."""

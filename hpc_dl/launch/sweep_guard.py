@@ -46,9 +46,10 @@ class _Guard:
 
     def _write(self, path: Path, is_checkpoint: bool) -> None:
         is_trained = observed.steps or observed.has_compiled_step or path.suffix in _MODEL_SUFFIXES
-        if is_checkpoint and not is_trained:
-            # A loop without a torch optimizer shows itself by replacing what it has saved.
-            is_checkpoint = path in self._saved_before_training and _has_content(path)
+        if path in self._saved_before_training and _has_content(path):
+            is_checkpoint = True  # A loop without a torch optimizer replaces what it has saved.
+        elif is_checkpoint and not is_trained:
+            is_checkpoint = False
             self._saved_before_training.add(path)
         self._task.check(path, "overwrite", claim=is_checkpoint)
 

@@ -51,7 +51,7 @@ from hpc_dl.health import accounting
 from hpc_dl.health.memory import record_killed_worker
 from hpc_dl.health.memory_usage import oom_kills
 from hpc_dl.health.start import start_monitoring
-from hpc_dl.launch import as_horovod, lightning_guard, outcome, protocol, script
+from hpc_dl.launch import as_horovod, lightning_guard, outcome, protocol, script, sweep_guard
 from hpc_dl.launch.mpirun import unset_missing_shared_memory
 from hpc_dl.launch.processes import core_sharing_variables, find_ancestor
 from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Stream
@@ -158,6 +158,7 @@ def _prepare(place: RankPlacement, expected: int) -> None:
     as_horovod.install()
     start_monitoring(place, os.environ)  # It forks, so it precedes all threads.
     accounting.start(place)
+    sweep_guard.install()
 
 
 def use_local_kernel_caches(node: str, environ: MutableMapping[str, str]) -> str:

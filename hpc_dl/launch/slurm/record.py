@@ -32,7 +32,7 @@ class Record:
         site: The site profile.
         template: The template of the job script.
         settings: All settings of the job script.
-        tasks: The options of each task of a sweep.
+        tasks: The options of each task of a sweep. A name that ends with ``=`` is a key for Hydra.
         submitted: The submission time, in ISO 8601 format.
         folder: The job's working directory.
         python: The directory of the Python interpreter that submitted it.
@@ -57,6 +57,15 @@ class Record:
             write_private(run / SUBMIT, json.dumps(values, indent=2) + "\n")
         except OSError as error:
             raise DataError(f"{run / SUBMIT} cannot be written ({error.strerror})") from error
+
+
+def task_arguments(task: Mapping[str, str]) -> list[str]:
+    """Return the script arguments for one task of a sweep.
+
+    >>> task_arguments({"lr": "0.1", "model.depth=": "4"})
+    ['--lr=0.1', 'model.depth=4']
+    """
+    return [key + value if key.endswith("=") else f"--{key}={value}" for key, value in task.items()]
 
 
 def write_private(path: Path, text: str) -> None:

@@ -110,7 +110,7 @@ def prepare(
     if not submitted:
         folder, name = str(Path.cwd()), "%x-%j.log"
         log = log_name(Path(folder), name) if "%" in folder else Path(name)
-    options = [[f"--{key}={value}" for key, value in task.items()] for task in tasks]
+    options = [record.task_arguments(task) for task in tasks]
     # Slurm serializes a chain by job name, so the name must be unique to this run.
     unique = f"-{zlib.crc32(os.fsencode(run)):08x}" if template == "chain" else ""
     work = JobSpec(

@@ -22,6 +22,7 @@ case $SLURM_ARRAY_TASK_ID in
     1) settings=(--lr=0.1 --compression=topk:ratio=0.01) ;;
     *) echo "there is no task $SLURM_ARRAY_TASK_ID"; exit 2 ;;
 esac
+export HPC_DL_TASK=$run HPC_DL_TASK_SETTINGS="${settings[*]}"  # keeps the tasks' checkpoints apart
 
 # supervisor.py runs the rest of this script, and requeues the job after a signal or a node failure.
 if [[ $HPC_DL_SUPERVISOR != "$PPID" ]]; then

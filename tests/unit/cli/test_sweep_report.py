@@ -1,7 +1,8 @@
 """``hpc-dl sweep``: the values of ``--grid``, and the ranking of the results."""
 
 import csv
-from collections.abc import Sequence
+import subprocess
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
@@ -97,3 +98,60 @@ def test_the_direction_of_a_metric_follows_from_its_name() -> None:
     costs = ["valLoss", "ValMSE", "loss_per_token", "seconds_per_step", "epoch_time", "val_mape"]
     gains = ["val_acc", "mAP", "images_per_second", "bytes_per_second", "real_time_accuracy"]
     assert [name for name in costs + gains if lower_is_better(name)] == costs
+
+
+def task_arguments(script: str, index: int) -> list[str]:
+    """Run the part of a job script that selects a task's settings."""
+    part = script[script.index("\nrun=") : script.index("export HPC_DL_TASK=")]
+    text = f'SLURM_ARRAY_TASK_ID={index}\n{part}\nprintf "%s\\n" "${{settings[@]}}"'
+    done = subprocess.run(["bash", "-c", text], capture_output=True, text=True, timeout=60)
+    return done.stdout.splitlines()
+
+
+@pytest.fixture
+def dry_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Result]:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    return lambda text: CliRunner().invoke(main, ["sweep", "train.py", "--dry-run", *text.split()])
+
+
+@pytest.mark.parametrize(
+    ("typed", "second"),
+    [
+        ("--grid model.optimizer.lr=1,2", ["--model.optimizer.lr=2"]),
+        ("--grid lr=1,2 -- tags=a,b", ["--lr=2"]),
+        ("--hydra --grid model.lr=1,2 --grid +seed=3", ["model.lr=2", "+seed=3"]),
+        ("model.lr=1,2 trainer=ddp sizes=[1,2]", ["model.lr=2"]),
+        (r"--hydra db/engine@x=a,b\,c -- --multirun", [r"db/engine@x=b\,c"]),
+    ],
+)
+def test_dotted_names_and_overrides_reach_the_script(
+    dry_run: Callable[[str], Result], typed: str, second: list[str]
+) -> None:
+    done = dry_run(typed)
+    assert done.exit_code == 0, done.output
+    assert "--array=0-1\n" in done.stdout
+    assert task_arguments(done.stdout, 1) == second
+    assert ("hydra.run.dir=" in done.stdout) == ("--hydra" in typed)
+    assert "--multirun" not in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("typed", "remedy"),
+    [("--grid +a=1,2", "add --hydra"), ("a=range(1,4)", "list the values"), ("a=1", "--grid")],
+)
+def test_unclear_sweeps_are_refused(
+    dry_run: Callable[[str], Result], typed: str, remedy: str
+) -> None:
+    done = dry_run(typed)
+    assert done.exit_code != 0
+    assert remedy in done.output
+
+
+def test_a_large_grid_takes_one_line_per_option(dry_run: Callable[[str], Result]) -> None:
+    texts = ["a=1,2,3", "b=x,X,$y,*", "c=0", "d=7,8"]
+    script = dry_run(" ".join(f"--grid {text}" for text in texts)).stdout
+    assert script.count("--a=1") == 1
+    for index, task in enumerate(grid(texts)):
+        assert task_arguments(script, index) == [f"--{key}={value}" for key, value in task.items()]
+    assert task_arguments(script, 24) == ["there is no task 24"]
