@@ -32,6 +32,8 @@ def _number(*names: str, default: int) -> int:
 # The ranks compare their times after the first steps, and not again after some seconds: which test
 # that was would depend on the machine, and so would a warning of a slow rank in its log.
 os.environ.setdefault("HPC_DL_STEP_TIMES_SECONDS", "1e9")
+# Some files import tf_keras, which would make it the Keras of the layers that other files create.
+os.environ.setdefault("TF_USE_LEGACY_KERAS", "0")
 
 RANK = _number("OMPI_COMM_WORLD_RANK", "PMI_RANK", default=0)
 SIZE = _number("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", default=1)
