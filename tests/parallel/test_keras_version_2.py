@@ -59,14 +59,14 @@ def data(steps, ranks=None):
     return x, np.sin(x[:, :1])
 
 
-def fit(net, steps=4, ranks=None, **options):
+def fit(net, steps=4, ranks=None, merged=1, **options):
     x, y = data(steps, ranks)
-    net.fit(x, y, batch_size=len(x) // steps, shuffle=False, verbose=0, **options)
+    net.fit(x, y, batch_size=len(x) // steps * merged, shuffle=False, verbose=0, **options)
     return net
 
 
-def alone(optimizer, steps=4):
-    return fit(model(optimizer, run_eagerly=True), steps, range(hvd.size()))
+def alone(optimizer, steps=4, merged=1):
+    return fit(model(optimizer, run_eagerly=True), steps, range(hvd.size()), merged)
 
 
 def state(net):
@@ -131,7 +131,7 @@ def test_compute_gradients_returns_reduced_gradients_also_from_its_own_function(
 def test_backward_passes_add_up_and_count_as_iterations_as_in_horovod(kind):
     options = {"backward_passes_per_step": 2, "average_aggregated_gradients": True}
     net = fit(model(hvd.DistributedOptimizer(KINDS[kind].SGD(0.1, momentum=0.9), **options)))
-    assert_trained_like(net, alone(KINDS[kind].SGD(0.1, momentum=0.9), steps=2))
+    assert_trained_like(net, alone(KINDS[kind].SGD(0.1, momentum=0.9), merged=2))
     assert net.optimizer.iterations.numpy() == 4
 
 
