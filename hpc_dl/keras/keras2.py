@@ -7,7 +7,7 @@ import json
 import os
 import zipfile
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import keras
 
@@ -15,9 +15,7 @@ from hpc_dl.core.framework_versions import check_versions
 from hpc_dl.core.keras_api import build_optimizer, default_keras, is_legacy_optimizer, keras_version
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.keras import backend
-
-if TYPE_CHECKING:
-    from hpc_dl.keras.optimizer import OptimizerWrapper
+from hpc_dl.keras.accumulation import ApplyStep
 
 #: Gradients with their variables.
 Pairs = list[tuple[Any, Any]]
@@ -45,6 +43,22 @@ class Callback(keras.callbacks.Callback):
         return any(getattr(type(self), hook) is not getattr(base, hook) for hook in hooks)
 
 
+class Wrapper(Protocol):
+    """The methods of ``OptimizerWrapper`` that the hooks call."""
+
+    def reduce(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]: ...
+
+    def scale_local(self, combined: Sequence[Any], variables: Sequence[Any]) -> list[Any]: ...
+
+    def accumulate(
+        self,
+        gradients: Sequence[Any],
+        variables: Sequence[Any],
+        step: ApplyStep,
+        otherwise: Callable[[], object],
+    ) -> Any: ...
+
+
 class OptimizerHooks:
     """Routes the gradients of a Keras 2 optimizer through its ``OptimizerWrapper``.
 
@@ -60,7 +74,7 @@ class OptimizerHooks:
         passes: The number of backward passes per step.
     """
 
-    def __init__(self, optimizer: Any, wrapper: "OptimizerWrapper", passes: int):
+    def __init__(self, optimizer: Any, wrapper: Wrapper, passes: int):
         if backend.NAME != "tensorflow":
             raise UnsupportedError(
                 f"Keras 2 runs on TensorFlow, but Keras 3 has selected the backend {backend.NAME} "

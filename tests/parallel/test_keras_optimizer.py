@@ -238,6 +238,25 @@ def test_rows_of_embeddings(sparse_as_dense):
 
 
 @needs_tensorflow
+def test_adam_updates_repeated_rows_as_it_does_a_dense_gradient():
+    """Plain Keras 3 squares each occurrence of a row, so its result depends on the batch split."""
+    import tensorflow as tf
+
+    if hvd.size() == 1:
+        pytest.skip("one rank reduces nothing")
+    slices = tf.IndexedSlices(tf.constant([[1.0], [2.0], [4.0]]), [0, 0, 1], tf.constant([3, 1]))
+
+    def updated(optimizer, gradient):
+        table = keras.Variable(np.ones((3, 1)), dtype="float32", name="table")
+        optimizer.apply([gradient], [table])
+        return table.numpy()
+
+    ours = updated(hvd.DistributedOptimizer(keras.optimizers.Adam(0.1)), slices)
+    dense = updated(keras.optimizers.Adam(0.1), tf.convert_to_tensor(slices))
+    np.testing.assert_allclose(ours, dense, atol=1e-6)
+
+
+@needs_tensorflow
 @pytest.mark.parametrize(
     ("compression", "row_bytes"),
     [("none", 4 + 96), ("fp16", 4 + 48), (only("*", "int8", min_bytes=0), 4 + 4 + 24)],
