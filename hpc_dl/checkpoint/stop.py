@@ -11,6 +11,7 @@ from enum import IntEnum
 from types import FrameType, TracebackType
 from typing import Any, NoReturn, Self
 
+from hpc_dl.core import stop_requests
 from hpc_dl.core.launcher_env import SAVE_SIGNAL, find_launcher
 from hpc_dl.errors import Interrupted
 
@@ -88,7 +89,7 @@ class StopWatcher:
                 )
                 continue
             other = _is_watcher(previous)
-            if hasattr(previous, "received"):  # `hpc_dl.launch.worker.DeferredSignal`
+            if isinstance(previous, stop_requests.DeferredSignal):
                 self._reason = Reason(number) if previous.received else self._reason
             elif not other and previous not in (signal.SIG_DFL, signal.default_int_handler):
                 log.warning(
@@ -165,6 +166,8 @@ class StopWatcher:
         if number == SAVE_SIGNAL:
             self._save_requested = True
             return
+        if signal.getsignal(number) == self._handle:
+            stop_requests.intercepted.add(number)
         now = self._now()
         first = self._first_received.setdefault(number, now)
         own = os.getpid() == self._process
@@ -202,4 +205,5 @@ def exit_after_save(step: int, reason: Reason, rank: int) -> NoReturn:
     launcher = find_launcher()
     if rank == 0 and (launcher is None or launcher.name != "hpc-dl launch"):
         log.warning("%s", message)  # `hpc-dl launch` prints it itself
+    stop_requests.note_final_save()
     raise Interrupted(message)

@@ -36,6 +36,7 @@ from hpc_dl.launch.hostfile import assign_ranks
 from hpc_dl.launch.mpirun import names_hosts
 from hpc_dl.launch.request import DEFAULT_RECOVERIES, Request, launch_with_restarts
 from hpc_dl.launch.slurm.submission import label, new_run_name
+from hpc_dl.launch.slurm.supervisor import write_ending
 from hpc_dl.torch_backend import DDP_BACKEND, NAME, check_autoload
 
 
@@ -431,7 +432,7 @@ def _launch(request: Request, restarts: int, run: Path | None, recoveries: int) 
         if not run.is_dir():  # The ranks create it only if they have something to record.
             return result.code
     # These import NumPy.
-    from hpc_dl.cli.run_status import has_records, record_exit, record_launcher
+    from hpc_dl.cli.run_status import record_launcher
     from hpc_dl.observe.run_directory import LAUNCHER
 
     if result is None:
@@ -439,8 +440,7 @@ def _launch(request: Request, restarts: int, run: Path | None, recoveries: int) 
             record_launcher(run)
         result = launch_with_restarts(request, restarts, *streams, recoveries)
     with _warn_if_unwritable(run):
-        if not has_records(run):
-            record_exit(run, result.code, result.message)
+        write_ending(str(run), result.ending())
         (run / LAUNCHER).unlink(missing_ok=True)
     return result.code
 

@@ -38,9 +38,9 @@ from hpc_dl.cli.run_status import (
     find_any_run,
     is_running,
     last_error,
+    launched_ending,
     progress,
     running_launcher,
-    status_from_exit,
     task_state,
 )
 from hpc_dl.core.step_clock import PARTS
@@ -328,15 +328,15 @@ def _state(run: Path, summary: Mapping[str, Any], runs_now: bool) -> tuple[str, 
         return "hung" if runs_now else "stopped while hung", "bad", describe_hang(run, hang)
     if runs_now:
         return "running", "", done
-    if (failure := final_failure(run)) is not None and outcome != "saved":
+    if (failure := final_failure(run)) is not None and outcome != "stopped":
         return "failed", "bad", failure[1]
-    if (ended := status_from_exit(run)) is not None:
-        if ended.state == "failed":
-            return "failed", "bad", ended.message
-        outcome = "saved" if ended.code else "finished"
+    ending = record.ending(run) if (run / "slurm").is_dir() else launched_ending(run)
+    outcome = "" if ending is None else ending.state
+    if ending is not None and outcome == "failed":
+        return "failed", "bad", ending.message
     if outcome == "finished":
         return "complete", "good", done
-    if outcome == "saved":
+    if ending is not None and ending.code == os.EX_TEMPFAIL and ending.message.startswith("saved"):
         return "checkpointed, waiting to resume", "", done
     return "stopped before completion", "bad", done
 

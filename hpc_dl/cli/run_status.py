@@ -32,6 +32,7 @@ from hpc_dl.launch.elastic.size_changes import read_size_changes
 from hpc_dl.launch.processes import start_time
 from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.jobs import KILLED_STATES, SlurmJob, duration, explain_reason
+from hpc_dl.launch.slurm.supervisor import FAILED, FINISHED, STOPPED, Ending
 from hpc_dl.observe import divergence
 from hpc_dl.observe.divergence import describe_divergence, read_tails
 from hpc_dl.observe.heartbeat import POSITION, last_heartbeat, read_run_position
@@ -46,6 +47,8 @@ MIN_INTERVAL, MAX_INTERVAL = 0.5, 15.0
 _ERROR = re.compile(r"^(?:\w+\.)*\w*(?:Error|Exception): .*", re.MULTILINE)
 #: Errors that only Slurm reports, such as an invalid --mpi, a crash or an out-of-memory kill.
 _SLURM_ERROR = re.compile(r"^(?:srun|slurmstepd): error: .*", re.MULTILINE)
+#: The escape sequences with which scripts color their errors.
+_COLOR = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 #: The number of bytes at the end of a log that are searched for errors.
 _TAIL_BYTES = 1 << 16
 #: The states of a task, in the order in which they are ranked.
@@ -81,9 +84,7 @@ def job_statuses(run: Path) -> list[JobStatus]:
         LaunchError: Slurm does not respond.
     """
     submitted = record.read(run)
-    said = any(event.words == "finished" for event in record.history(run)[-1:])
-    # The supervisor logs "finished" before it removes staged files. Until then, ignore the outcome.
-    if said and record.outcome(run) == "finished":
+    if record.outcome(run) == FINISHED:
         # Slurm may have forgotten the job.
         return [_job_status(run, False, SlurmJob(jobs.ids(submitted.jobs[-1:]), ""))]
     found: list[SlurmJob] = []
@@ -112,24 +113,33 @@ def _job_status(run: Path, array: bool, job: SlurmJob) -> JobStatus:
     folder = run / task if array and task.isdigit() else run
     events = record.history(folder)
     last = events[-1].words if events else ""
-    finished = record.outcome(folder) == "finished"
-    state = "finished" if finished and (job.ended or not job.state) else job.state.lower()
-    state = state.replace("completed", "ended") or ("failed" if events else "unknown")
-    ended = job.ended or not job.state
-    code = None if not ended else 0 if finished else job.code or 1
+    ending, ended = record.ending(folder), job.ended or not job.state
+    # Slurm names the states into which it has forced a job, such as "cancelled".
+    is_judged = job.state in ("", "COMPLETED", "FAILED")
+    if ending is not None and ended and (is_judged or ending.state == FINISHED):
+        state, code = ending.state, ending.code
+    else:
+        state = job.state.lower().replace("completed", "ended") or (FAILED if events else "unknown")
+        code = (job.code or 1) if ended else None
     message = explain_reason(job.reason) if job.state == "PENDING" else last
     if job.state == "RUNNING":
         message = _describe_running(folder) or message
     if code:
+        resume = f"`hpc-dl resume {shlex.quote(str(run))}` continues it"
+        if ending is None and last.startswith("started on "):
+            message = "the job was killed before it could record its end"
         # Slurm ends a job at its time limit without a word about its hang.
         if (hang := current_hang(folder)) is not None:
             message = "; ".join(filter(None, (message, describe_hang(folder, hang))))
         if job.state in KILLED_STATES:
-            message = (
-                f"{KILLED_STATES[job.state]}; `hpc-dl resume {shlex.quote(str(run))}` continues it"
-            )
-        log = run / (f"{task}.log" if folder != run else record.LOG)
-        message = "; ".join(filter(None, (message, last_error(log))))
+            message = f"{KILLED_STATES[job.state]}; {resume}"
+        elif state == STOPPED and "hpc-dl resume" not in message:
+            message = f"{message}; {resume}"
+        # The last error in the log is usually a consequence of the first, or of a stop.
+        if ending is None or ending.rank is None:
+            log = run / (f"{task}.log" if folder != run else record.LOG)
+            message = "; ".join(filter(None, (message, last_error(log))))
+    message = _COLOR.sub("", message)
     starts = len({(event.job, event.start) for event in events})
     done = progress(folder, job.state == "RUNNING")
     return mark_diverged(JobStatus(folder, job.number, state, message, starts, done, code))
@@ -185,7 +195,7 @@ def last_error(log: Path) -> str:
     try:
         with log.open("rb") as file:
             file.seek(max(0, log.stat().st_size - _TAIL_BYTES))
-            text = file.read().decode(errors="replace")
+            text = _COLOR.sub("", file.read().decode(errors="replace"))
             errors = _ERROR.findall(text) or _SLURM_ERROR.findall(text)
     except OSError as error:
         return f"{log}: {error.strerror}"
@@ -398,32 +408,34 @@ def _find_launcher(run: Path) -> tuple[str, bool]:
     return "", False
 
 
-def record_exit(run: Path, code: int, message: str) -> None:
-    """Record how a launched job ended. The file is private, because errors may quote secrets."""
-    end = {"code": code, "message": message.partition("\n")[0]}
-    record.write_private(run / END, json.dumps(end) + "\n")
-
-
 def has_records(run: Path) -> bool:
     """Return whether the ranks or Slurm have written files that show the run's progress."""
     return any((run / name).exists() for name in (record.SUBMIT, METRICS, POSITION, SUMMARY))
 
 
-def status_from_exit(run: Path) -> JobStatus | None:
-    """Return the status of a launched run that has ended without reporting any metrics."""
-    if has_records(run):  # They may be from a later start, without the launcher.
-        return None
-    with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
-        end = json.loads((run / END).read_text())
-        code = int(end["code"])
-        state = {0: "finished", os.EX_TEMPFAIL: "stopped"}.get(code, "failed")
-        failure = final_failure(run) if code else None
-        message = str(end["message"]) if failure is None else failure[1]
-        if code and failure is None and (hang := current_hang(run)) is not None:
-            message = "; ".join(filter(None, (message, describe_hang(run, hang))))
-        starts, done = count_starts(run), _counted_steps(run)
-        return JobStatus(run, "", state, message or _last_change(run), starts, done, code)
+def launched_ending(run: Path) -> Ending | None:
+    """Return how a launched run has ended, unless it has since run again without the launcher."""
+    ending = record.ending(run)
+    with suppress(OSError):
+        ended = (run / END).stat().st_mtime
+        files = [path for path in (run / METRICS, run / POSITION, run / SUMMARY) if path.exists()]
+        return ending if all(path.stat().st_mtime <= ended for path in files) else None
     return None
+
+
+def status_from_exit(run: Path) -> JobStatus | None:
+    """Return the status of a launched run whose launcher has recorded its end."""
+    ending = launched_ending(run)
+    if ending is None:
+        return None
+    failure = final_failure(run) if ending.code else None
+    message = ending.message if failure is None else failure[1]
+    if ending.code and failure is None and (hang := current_hang(run)) is not None:
+        message = "; ".join(filter(None, (message, describe_hang(run, hang))))
+    message = _COLOR.sub("", message or _last_change(run))
+    return JobStatus(
+        run, "", ending.state, message, count_starts(run), progress(run, False), ending.code
+    )
 
 
 def count_starts(run: Path) -> int:

@@ -19,7 +19,7 @@ from rich.table import Table
 
 from hpc_dl.cli.options import given_options, host_options, read_host_options
 from hpc_dl.cli.output import console
-from hpc_dl.cli.run_status import job_statuses, record_exit, wait_for
+from hpc_dl.cli.run_status import job_statuses, wait_for
 from hpc_dl.cli.submit import SBATCH_OPTIONS, JobRequest, ScriptCommand, job_settings, submit_job
 from hpc_dl.core.launcher_env import RUN_DIR
 from hpc_dl.errors import DataError, OptionError
@@ -32,11 +32,12 @@ from hpc_dl.launch.slurm.resources import parse_option, resolve
 from hpc_dl.launch.slurm.settings import Settings
 from hpc_dl.launch.slurm.site import load
 from hpc_dl.launch.slurm.submission import label
+from hpc_dl.launch.slurm.supervisor import read_ending, write_ending
 from hpc_dl.observe import make_run_folder
 from hpc_dl.observe.heartbeat import read_run_position
 from hpc_dl.observe.metrics import read_metrics, steps_over_epochs, training_steps
 from hpc_dl.observe.plots import check_matplotlib, scaling_chart
-from hpc_dl.observe.run_directory import END, METRICS
+from hpc_dl.observe.run_directory import METRICS
 from hpc_dl.observe.step_times import read_last
 from hpc_dl.sync.auto.step_recorder import VARIABLE
 
@@ -140,7 +141,7 @@ def launch_size(
         result = launch(request, output, output)
     if result.interrupted and result.code >= 128:  # An interrupt also skips the remaining sizes.
         raise SystemExit(result.code)
-    record_exit(place, result.code, result.message)
+    write_ending(str(place), result.ending())
 
 
 def first_hosts(hosts: str | None, ranks: int) -> list[str]:
@@ -216,12 +217,11 @@ def read_size(place: Path, number: int, ranks: int) -> Size:
         # The measurement is valid even if the script failed when its time limit stopped it.
         found = _measured(place, empty)
         return found if found.speed else empty._replace(state=failure or _NO_SPEED)
-    try:
-        end = json.loads((place / END).read_text())
-    except (OSError, ValueError):
+    ending = read_ending(str(place))
+    if ending is None:
         return empty._replace(state="interrupted")
-    if end["code"] not in _ENDED:
-        return empty._replace(state=f"failed: {end['message']}")
+    if ending.code not in _ENDED:
+        return empty._replace(state=f"failed: {ending.message}")
     return _measured(place, empty)
 
 

@@ -10,7 +10,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from hpc_dl.launch.protocol import ExitReport
-from hpc_dl.launch.slurm.supervisor import Failure
+from hpc_dl.launch.slurm.supervisor import (
+    ERROR,
+    FAILED,
+    FINISHED,
+    SIGNAL,
+    STOPPED,
+    TIME_LIMIT,
+    Ending,
+    Failure,
+)
 
 #: The exit code of a job that reached its time limit, as in timeout(1).
 TIMED_OUT = 124
@@ -85,6 +94,8 @@ class JobResult:
         needs_another_pid: Whether mpirun started no rank, but may succeed under a different PID.
         failure: The hang, device error or out-of-memory kill that ended the job, if any.
         error: The best description of the first failure that a rank reported, if any did.
+        is_final: Whether a restart would destroy work, as when the script has run to its end.
+        is_rank_0_done: Whether rank 0 has run the script to its end.
     """
 
     code: int
@@ -97,10 +108,33 @@ class JobResult:
     needs_another_pid: bool = False
     failure: Failure | None = None
     error: str = ""
+    is_final: bool = False
+    is_rank_0_done: bool = False
+
+    def ending(self) -> Ending:
+        """Return the record that ``hpc-dl status`` reads, as it does for a Slurm job."""
+        message, failure = self.message.partition("\n")[0], self.failure
+        if self.code == 0:
+            return Ending(FINISHED, 0, message, is_final=True)
+        if self.interrupted or self.code == os.EX_TEMPFAIL:
+            return Ending(
+                STOPPED, self.code, message, TIME_LIMIT if self.code == TIMED_OUT else SIGNAL
+            )
+        cause, node = (ERROR, "") if failure is None else (failure.cause, failure.node)
+        return Ending(FAILED, self.code, message, cause, self.failed_rank, node, self.is_final)
 
 
 def determine_result(job: JobObservations) -> JobResult:
     """Return a job's result from its root cause. mpirun's exit code alone is not trusted."""
+    reports = job.exit_reports
+    ended = {rank for rank, report in reports.items() if not (report.code or report.resumable)}
+    # The ranks of an elastic job also end when they are retired.
+    ran_to_end = len(ended) == job.size and not job.is_elastic
+    is_rank_0_done = 0 in ended and not job.is_elastic
+    return replace(_root_cause(job), is_final=ran_to_end, is_rank_0_done=is_rank_0_done)
+
+
+def _root_cause(job: JobObservations) -> JobResult:
     failed = {rank: report for rank, report in job.exit_reports.items() if report.code != 0}
     if job.is_elastic and job.mpirun_code in (0, os.EX_TEMPFAIL):
         failed = {}
@@ -115,8 +149,11 @@ def determine_result(job: JobObservations) -> JobResult:
             "above show each rank's stack. If it just needs more time, raise --timeout"
         )
         return _interrupted_result(TIMED_OUT, message, failed)
-    if job.stop_signal is not None and not (done and job.mpirun_code == 0):
+    if job.stop_signal is not None:
         name = signal.Signals(job.stop_signal).name
+        if done and job.mpirun_code == 0:  # Many scripts answer the signal with exit code 0.
+            message = f"the script exited after {name}, so it may not have finished"
+            return JobResult(os.EX_TEMPFAIL, message, interrupted=True)
         message = f"interrupted by {name}; all {job.size} ranks were terminated"
         return _interrupted_result(128 + job.stop_signal, message, failed)
     if failed:

@@ -1,24 +1,90 @@
 """Report the outcome of training to the supervisor of a Slurm job.
 
-mpirun's exit code is not enough, because it can be 0 after a node failure.
+The exit code of srun or mpirun is not enough: it is 0 for a script that has exited on a stop
+request, can be 0 after a node failure, and is usually that of a rank that did not fail first.
 """
 
 import json
 import os
-import traceback
-from collections.abc import MutableMapping
+import signal
+import sys
+from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from hpc_dl.core.launcher_env import find_place
-from hpc_dl.launch.protocol import TRACEBACK_LIMIT
+from hpc_dl.core.launcher_env import ROSTER, RankPlacement, find_place
+from hpc_dl.core.stop_requests import StopRequests, defer_signal
+from hpc_dl.health.threads import start_hidden
+from hpc_dl.launch.protocol import TRACEBACK_LIMIT, ExitReport
 
 #: Names the file that ``launch/slurm/supervisor.py`` reads when the ranks have ended.
 VARIABLE = "HPC_DL_OUTCOME"
 
-#: The script finished, it saved a checkpoint to resume from, or a node failed the preflight.
-Outcome = Literal["finished", "saved", "unfit"]
+#: The script has finished, saved a checkpoint to resume from, or exited on a stop request. `unfit`
+#: means that a node has failed the preflight.
+Outcome = Literal["finished", "saved", "stopped", "unfit"]
+
+
+class RankRecord:
+    """Leaves the facts about one rank of a Slurm job next to the outcome file.
+
+    Create it on the main thread as early as possible, because it keeps SIGUSR1 from killing the
+    rank.
+
+    Args:
+        path: The outcome file.
+        environ: The rank's environment.
+    """
+
+    def __init__(self, path: Path, environ: Mapping[str, str]) -> None:
+        self._path, self._marks = path, path.with_name("ranks")
+        # A fault-tolerant job may survive this rank, and its launcher knows each rank's exit code.
+        self._is_dispensable = ROSTER in environ
+        self._requests = StopRequests(self._marks / "stop", int(environ.get("SLURM_NTASKS") or 1))
+        self._place: RankPlacement | None = None
+        defer_signal(signal.SIGUSR1)
+
+    def begin(self, place: RankPlacement) -> None:
+        """Note that the script is about to run, and start to watch for stop requests."""
+        self._place = place
+        # srun's exit code is reliable, so a script may also finish with os._exit(0).
+        by_srun = "srun" in place.launcher and "MPI_LOCALRANKID" not in os.environ
+        if place.rank == 0 and by_srun and not self._is_dispensable:
+            self._mark("srun")
+        start_hidden(self._requests.deliver)
+
+    def end(self, report: ExitReport, speaks_for_job: bool) -> None:
+        """Note how the script's main code has ended. Python's shutdown is still to come.
+
+        Args:
+            report: The rank's exit report.
+            speaks_for_job: Whether this rank writes the outcome, as rank 0 does.
+        """
+        was_stopped = self._requests.has_reached_script()
+        if was_stopped and (speaks_for_job or not self._is_dispensable):
+            self._mark("stopped")
+        if report.code != 0:
+            _record_error(report, self._path)
+            if not self._is_dispensable:
+                record_failure(report.code, self._path)
+            return
+        if speaks_for_job:
+            ended: Outcome = "stopped" if was_stopped else "finished"
+            try:
+                write("saved" if report.resumable else ended, self._path)
+            except OSError as error:
+                print(f"hpc-dl: cannot write {self._path}: {error.strerror}", file=sys.stderr)
+        if report.resumable or was_stopped or self._place is None:
+            return
+        if not self._is_dispensable:
+            self._mark(f"{self._place.rank}-of-{self._place.size or 1}")
+        elif speaks_for_job:
+            self._mark("0-of-1")
+
+    def _mark(self, name: str) -> None:
+        with suppress(OSError):  # The supervisor of an earlier release creates no such directory.
+            (self._marks / name).touch()
 
 
 def take_path(environ: MutableMapping[str, str]) -> Path | None:
@@ -51,15 +117,15 @@ def record_failure(exit_code: int, path: Path | None) -> None:
             os.symlink(str(exit_code), path.with_name("failure"))
 
 
-def record_error(error: BaseException, path: Path | None) -> None:
-    """Record the traceback of the first rank that raises, next to the outcome file.
+def _record_error(report: ExitReport, path: Path) -> None:
+    """Record the report of the first rank that fails, next to the outcome file.
 
     From it, the supervisor tells a device error from a bug. Later errors may be mere consequences.
     """
-    if path is not None:
-        place = find_place()
-        text = "".join(traceback.format_exception(error))[-TRACEBACK_LIMIT:]
+    if report.code != os.EX_TEMPFAIL:
+        place, text = find_place(), report.traceback[-TRACEBACK_LIMIT:]
+        fields = {"rank": place.rank, "node": place.node, "error": text}
         with suppress(OSError):
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
             with open(os.open(path.with_name("error"), flags, 0o600), "w") as file:
-                json.dump({"rank": place.rank, "node": place.node, "error": text}, file)
+                json.dump(fields | {"summary": report.summary.partition("\n")[0][:300]}, file)

@@ -28,6 +28,7 @@ from hpc_dl.launch.slurm.supervisor import (
     HANG,
     HUNG,
     OUT_OF_MEMORY,
+    RAN_TO_END,
     Evidence,
     Failure,
     explain_failure,
@@ -70,6 +71,16 @@ class Attempt:
         """
         if result.code in (0, os.EX_TEMPFAIL) or result.interrupted:
             return result
+        if self._evidence.saves("refused"):
+            return replace(result, is_final=True)
+        explained = self._find_root_cause(result, output)
+        if result.is_final:
+            message = f"{RAN_TO_END}: {explained.message}"
+            return replace(explained, message=message, is_final=True)
+        # A restart would overwrite the final model, which rank 0 has saved.
+        return replace(explained, is_final=result.is_rank_0_done and explained.failure is not None)
+
+    def _find_root_cause(self, result: JobResult, output: Iterable[bytes]) -> JobResult:
         if hang := self._evidence.hang():  # The ranks' errors are consequences of the kill.
             message = f"{hang.message}; all ranks were terminated (--hang-timeout)"
             return JobResult(HUNG, message, hang.rank, failure=hang)

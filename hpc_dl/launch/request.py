@@ -371,7 +371,7 @@ def launch_with_restarts(
     run = run_directory({**os.environ, **request.environment})
     pause, unsaved = 1.0, 0
     for start in itertools.count(1):
-        began = time.time_ns()
+        began, evidence = time.time_ns(), supervisor.Evidence(run)
         result = launch(request, out, err)
         if result.code == 0:
             return result
@@ -380,7 +380,9 @@ def launch_with_restarts(
         failure = result.failure or Failure(cause, result.message.partition("\n")[0])
         limit, refusal = 0 if is_final else restarts, ""
         faulty: dict[str, str] = {}
-        if failure.cause in (supervisor.HANG, supervisor.DEVICE_ERROR):
+        if result.is_final:
+            limit = 0
+        elif failure.cause in (supervisor.HANG, supervisor.DEVICE_ERROR):
             limit = max(restarts, recoveries)
             failure = locate(failure, request.hosts, bool(request.elastic))
             if not request.discover:  # Its program decides which hosts are usable.
@@ -388,7 +390,7 @@ def launch_with_restarts(
                 faulty = find_faulty_hosts(failure, list(read_hosts(request.hosts)), run, shell)
             for host, why in faulty.items():
                 report(f"{host} is at fault: {why}")
-            unsaved = 0 if supervisor.has_saved(run, began) else unsaved + 1
+            unsaved = 0 if evidence.has_progress(began) else unsaved + 1
             if start > limit > 0:
                 refusal = f"giving up after {limit} restart(s); raise --max-restarts for more"
             elif limit >= start > restarts and unsaved >= MAX_UNSAVED_FAILURES and not faulty:

@@ -19,7 +19,6 @@ import tempfile
 import traceback
 from collections.abc import Mapping, MutableMapping, Sequence
 from pathlib import Path
-from types import FrameType
 
 from hpc_dl.core import shutdown
 from hpc_dl.core.framework_variables import (
@@ -51,7 +50,16 @@ from hpc_dl.health import accounting
 from hpc_dl.health.memory import record_killed_worker
 from hpc_dl.health.memory_usage import oom_kills
 from hpc_dl.health.start import start_monitoring
-from hpc_dl.launch import as_horovod, lightning_guard, outcome, protocol, script, sweep_guard
+from hpc_dl.launch import (
+    as_horovod,
+    lightning_guard,
+    lightning_requeue,
+    outcome,
+    protocol,
+    resume_guard,
+    script,
+    sweep_guard,
+)
 from hpc_dl.launch.mpirun import unset_missing_shared_memory
 from hpc_dl.launch.processes import core_sharing_variables, find_ancestor
 from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Stream
@@ -82,25 +90,26 @@ def main(arguments: Sequence[str]) -> None:
     error: BaseException | None = None
     process, earlier_kills = os.getpid(), oom_kills()
     batch = outcome.take_path(os.environ)
-    # A fault-tolerant job may survive this rank, and its launcher knows each rank's exit code.
-    failures = None if ROSTER in os.environ else batch
+    record = None if batch is None else outcome.RankRecord(batch, os.environ)
+    speaks_for_job = False
     assign_rank(os.environ)
     try:
-        if batch is not None:
-            defer_signal(signal.SIGUSR1)
         place = find_place()
         control = _connect_to_launcher(place.rank, os.environ)
         expected = int(os.environ.get(EXPECTED_SIZE, 0))
         _prepare(place, expected)
+        if record is not None:
+            record.begin(place)
+            lightning_requeue.install()
+        if place.rank == 0:
+            resume_guard.install(os.environ, is_submitted=record is not None)
         report = _run_script(arguments)
         if report.code == 0 and os.getpid() == process:
             check_library_sizes(expected or place.mpi_size)
             # Rank 0 writes the outcome; every worker does in a job that may lose rank 0.
-            writes = place.rank == 0 or (ROSTER in os.environ and place.rank < expected)
+            speaks_for_job = place.rank == 0 or (ROSTER in os.environ and place.rank < expected)
             if ELASTIC in os.environ:
-                writes = not has_left_early()
-            if writes:
-                outcome.write("saved" if report.resumable else "finished", batch)
+                speaks_for_job = not has_left_early()
     except BaseException as raised:
         error = raised.with_traceback(script.without_runner(raised.__traceback__))
         if (abort := sys.modules.get("hpc_dl.comm.abort")) is not None:
@@ -114,10 +123,9 @@ def main(arguments: Sequence[str]) -> None:
         raise SystemExit(report.code)
 
     if error is not None:
-        outcome.record_error(error, batch)
         record_killed_worker(error, earlier_kills)
-    if report.code:
-        outcome.record_failure(1 if error is not None else report.code, failures)
+    if record is not None:
+        record.end(report, speaks_for_job)
     shutdown.flush_output()
     _send_report(control, report)
 
@@ -408,27 +416,6 @@ def _send_report(control: socket.socket | None, report: ExitReport) -> None:
         with contextlib.suppress(OSError):  # the launcher has ended
             control.sendall(protocol.encode(report))
         control.detach()  # It stays open, so that signals reach this process until it ends.
-
-
-class DeferredSignal:
-    """A signal handler that only records the signal in ``received``.
-
-    Slurm's time-limit warning can arrive while a job is still importing libraries or is about to
-    exit, and would kill it without a handler. A Checkpointer checks ``received`` when it takes over
-    the signal.
-    """
-
-    def __init__(self) -> None:
-        self.received = False
-
-    def __call__(self, number: int, frame: FrameType | None) -> None:
-        self.received = True
-
-
-def defer_signal(number: int) -> None:
-    """Install a `DeferredSignal`, unless the signal is handled or ignored already."""
-    if signal.getsignal(number) is signal.SIG_DFL:
-        signal.signal(number, DeferredSignal())
 
 
 if __name__ == "__main__":

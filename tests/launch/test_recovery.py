@@ -13,6 +13,7 @@ from launches import TIMEOUT, Launch, Outcome, command, lend_hosts
 
 from hpc_dl.health.memory import read_memory, read_oom_kill
 from hpc_dl.health.restarts import read_restarts
+from hpc_dl.launch.slurm import record
 from hpc_dl.testing.hosts import Hosts
 
 TRAINING = failing_training.__file__
@@ -168,3 +169,31 @@ def test_the_kill_of_a_loader_worker_is_reported() -> None:
     assert kill is not None
     assert "loader worker of rank 0" in kill.message
     assert "hpc-dl launch: out of memory on " in done.err
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        f"import atexit; atexit.register(lambda: (print({WATCHDOG!r}, flush=True), os.abort()))",
+        pytest.param("import threading; threading.Timer(600, id).start()", marks=pytest.mark.slow),
+    ],
+    ids=["abort", "hang"],
+)
+def test_a_script_that_ran_to_its_end_is_not_restarted(launch: Launch, source: str) -> None:
+    options = ("--run-dir", RUN, "--max-restarts", 2, "--hang-timeout", 8)
+    done = launch(f"print('trained'); {source}", ranks=1, options=options)
+    assert done.out.count("trained") == 1
+    ending = record.ending(RUN)
+    assert (ending.state, ending.code, ending.is_final) == ("failed", done.code, True)
+    assert ending.message.startswith("the script ran to its end, but did not exit cleanly")
+
+
+@pytest.mark.slow
+def test_a_restart_does_not_overwrite_a_checkpoint_that_it_has_not_loaded(launch: Launch) -> None:
+    source = (
+        "import torch; torch.optim.SGD([torch.zeros(1, requires_grad=True)]).step()\n"
+        "torch.save('HPC_DL_STARTED_BEFORE' in os.environ, 'last.pt'); sys.exit(3)"
+    )
+    done = launch(source, ranks=1, options=("--run-dir", RUN, "--max-restarts", 3))
+    assert "was stopped before it could overwrite" in done.err
+    assert [action for _, action in actions()] == ["restart", "end"]

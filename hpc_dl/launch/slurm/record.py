@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.programs import git
 from hpc_dl.errors import DataError, OptionError
+from hpc_dl.launch.slurm.supervisor import Ending, read_ending
 
 SUBMIT, SCRIPT, LOG, ENVIRONMENT = "submit.json", "job.sbatch", "job.log", "environment.txt"
 
@@ -128,17 +129,15 @@ def runs(folder: Path) -> list[Path]:
     return sorted(found, key=lambda run: (run / SUBMIT).stat().st_mtime, reverse=True)
 
 
-def outcome(run: Path) -> str:
-    """Return a run's last outcome: ``finished``, ``saved``, ``unfit``, or an empty string.
+def ending(run: Path) -> Ending | None:
+    """Return how a run's last start has ended, or None if it is running or was killed."""
+    return read_ending(os.fspath(run))
 
-    A running job has no outcome, because rank 0 may finish before the other ranks.
-    """
-    if (run / "slurm" / "nodes").exists():
-        return ""
-    try:
-        return (run / "slurm" / "outcome").read_text()
-    except OSError:
-        return ""
+
+def outcome(run: Path) -> str:
+    """Return the state of a run's `ending`, or an empty string if it has none."""
+    found = ending(run)
+    return "" if found is None else found.state
 
 
 def excluded_nodes(run: Path) -> list[str]:

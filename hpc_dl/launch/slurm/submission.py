@@ -162,7 +162,8 @@ def submit(submission: Submission) -> Record:
         LaunchError: Slurm does not respond.
     """
     run = submission.work.run
-    if record.outcome(run) == "finished":
+    # A job may continue a run that `hpc-dl launch` has finished, as after a short trial.
+    if record.outcome(run) == supervisor.FINISHED and (run / "slurm").is_dir():
         raise OptionError(
             f"the run in {run} has finished; pass a different --run-dir for a new run, or "
             f"continue it with `hpc-dl resume {shlex.quote(str(run))} -- MORE ARGUMENTS`"
@@ -170,7 +171,7 @@ def submit(submission: Submission) -> Record:
     _refuse_used_directory(run)
     with RunChanges(run) as changes:
         # With a history, the ranks would continue the earlier run.
-        changes.remove("slurm/history", GROW_SCRIPT, record.ENVIRONMENT)
+        changes.remove("slurm/history", supervisor.ENDING, GROW_SCRIPT, record.ENVIRONMENT)
         environment = record.describe_environment(submission.work.folder)
         (run / record.ENVIRONMENT).write_text(environment, "utf-8", "replace")
         return _queue(_write_scripts(submission, changes), run, changes)
@@ -191,7 +192,7 @@ def resume(
         LaunchError: Slurm does not answer.
     """
     saved = record.read(run)
-    if record.outcome(run) == "finished" and not arguments:
+    if record.outcome(run) == supervisor.FINISHED and not arguments:
         raise OptionError(
             f"the run in {run} has finished; to train it further, append arguments for its "
             f"script, as in `hpc-dl resume {shlex.quote(str(run))} -- --epochs 100`"
@@ -204,9 +205,12 @@ def resume(
                 run / record.SCRIPT, changes.replace(f"slurm/job-{len(saved.jobs)}.sbatch")
             )
             saved = replace(_write_scripts(revised, changes), jobs=saved.jobs)
-        if arguments:  # The supervisor has nothing to do for a run or task that has finished.
-            tasks = run.glob("[0-9]*/slurm/outcome") if saved.template == "array" else ()
-            changes.remove("slurm/outcome", *(path.relative_to(run) for path in tasks))
+        tasks = [path.parents[1] for path in run.glob("[0-9]*/slurm/history")]
+        for folder in tasks if saved.template == "array" else [run]:
+            # The supervisor has nothing to do for a run or task that has finished.
+            if arguments or record.outcome(folder) != supervisor.FINISHED:
+                names = (supervisor.ENDING, "slurm/outcome")
+                changes.remove(*(folder.relative_to(run) / name for name in names))
         nodes = [*filter(None, [saved.settings["exclude"]]), *record.excluded_nodes(run)]
         return _queue(saved, run, changes, *([f"--exclude={','.join(nodes)}"] if nodes else []))
 

@@ -1,8 +1,9 @@
 """Restart a Slurm job after a preemption, its time limit, a hang, or a node or device failure.
 
 This program runs on the job's first node, with ``job.sbatch`` as its child. When Slurm signals the
-time limit or a preemption, the ranks save and exit. `decide` then chooses whether to end the job,
-requeue it, or rerun its script. ``hpc-dl launch`` shares the functions that explain a failure.
+time limit or a preemption, the ranks save and exit. `classify` then turns the `Facts` about that
+start into an `Ending`, and `decide` chooses whether to end the job, requeue it, or rerun its
+script. ``hpc-dl launch`` shares the `Ending` and the functions that explain a failure.
 
 This file runs outside the job's Python environment, so it may use only Python 3.6 and the standard
 library.
@@ -13,6 +14,7 @@ import json
 import os
 import random
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -24,9 +26,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Dict, List, Mapping, MutableMapping, NamedTuple, Optional, Sequence
 
-#: The actions of `decide`: end the job, requeue it, rerun its script in the same allocation, or
-#: look for failed nodes and decide again.
-END, REQUEUE, RESTART, CHECK_NODES = "end", "requeue", "restart", "check nodes"
+#: The actions of `decide`: end the job, requeue it, or rerun its script in the same allocation.
+END, REQUEUE, RESTART = "end", "requeue", "restart"
 #: A job that starts this many times in a row without saving makes no progress, and is ended.
 MAX_UNSAVED_STARTS = 5
 #: After a hang or a device error for which no node is at fault, the script may be. The job then
@@ -34,10 +35,18 @@ MAX_UNSAVED_STARTS = 5
 MAX_UNSAVED_FAILURES, MAX_RECOVERIES = 2, 10
 #: The causes of a `Failure`.
 HANG, DEVICE_ERROR, OUT_OF_MEMORY = "hang", "device error", "out of memory"
+#: The states of an `Ending`.
+FINISHED, STOPPED, FAILED = "finished", "stopped", "failed"
+#: Why a start was stopped. `SIGNAL` is any request that is not known to be one of the others.
+TIME_LIMIT, PREEMPTION, CANCEL, SIGNAL = "time limit", "preemption", "cancel", "signal"
+#: Why a start has failed, in addition to the causes of a `Failure`.
+ERROR, NODE_FAILURE = "error", "node failure"
 #: The exit code of a job that was ended because it hung.
 HUNG = os.EX_SOFTWARE
 #: Files in the run directory; see `hpc_dl.health`, which this file cannot import.
 RESTARTS, HANGS, OOM_KILL = "restarts.jsonl", "health/hangs.jsonl", "health/out-of-memory.json"
+#: The run's `Ending`, and the record of `hpc_dl.launch.resume_guard`.
+ENDING, SAVES = "end.json", "saves.jsonl"
 #: The job's log, which is this process's stderr, and the bytes at its end that are searched.
 LOG, LOG_BYTES = "/proc/self/fd/2", 1 << 22
 #: With this variable, a job script checks the devices of its nodes instead of training.
@@ -46,6 +55,7 @@ CHECK_DEVICES = "HPC_DL_CHECK_DEVICES"
 CHECK_TIMEOUT, KILL_TIMEOUT = 180.0, 120.0
 #: Seconds before the end of a job within which an out-of-memory kill may be its cause.
 OOM_SECONDS = 300.0
+RAN_TO_END = "the script ran to its end, but did not exit cleanly"
 REPEATED = "the last two failures began there"
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGCHLD)
 #: New files that do not count as a save: logs, figures, and files that a `Checkpointer` writes
@@ -88,6 +98,83 @@ _SLURM_OOM = re.compile(
     r"error: (Detected \d+ oom.kill event.*|\S+ tasks? [\d,-]+: Out Of Memory"
     r"|.*exceeded memory limit.*)"
 )
+#: The reports of srun and mpirun on a rank that has exited abnormally.
+_SRUN_EXIT = re.compile(r"srun: error: (?P<node>\S+): tasks? (?P<rank>\d+)[\d,-]*: (?P<how>.+)")
+_MPIRUN_EXIT = re.compile(
+    r"process rank (?P<rank>\d+) with PID \d+ on node (?P<node>\S+)\s+exited\s+on\s+signal\s+"
+    r"(?P<number>\d+)"
+)
+#: How srun, which uses strsignal(3), names the signals with which a process crashes or is killed.
+_FATAL_SIGNALS = {
+    "Aborted": signal.SIGABRT,
+    "Bus error": signal.SIGBUS,
+    "Floating point exception": signal.SIGFPE,
+    "Illegal instruction": signal.SIGILL,
+    "Killed": signal.SIGKILL,
+    "Segmentation fault": signal.SIGSEGV,
+}
+#: Errors about a child process that has died of the stop signal, which Slurm sends to all of them.
+_STOPPED_CHILD = re.compile(r"SIGUSR1|User defined signal 1")
+
+
+class Ending(NamedTuple):
+    """How a start of a job has ended, as stored in ``end.json``.
+
+    Args:
+        state: `FINISHED`, `STOPPED` or `FAILED`.
+        code: The exit code: 0 if the run has finished, and 75 if a stopped job can be resumed.
+        message: One line for the user.
+        cause: Why it was stopped or has failed, such as `PREEMPTION` or `HANG`.
+        rank: The rank that failed first, if it is known.
+        node: The node of that rank, if it is known.
+        is_final: Whether an automatic restart is ruled out, as when the script has run to its end.
+    """
+
+    state: str
+    code: int
+    message: str = ""
+    cause: str = ""
+    rank: Optional[int] = None
+    node: str = ""
+    is_final: bool = False
+
+
+def write_ending(run: str, ending: Ending) -> None:
+    """Replace a run's `Ending`. The file is private, because errors may quote secrets."""
+    descriptor, temporary = tempfile.mkstemp(prefix=f".{ENDING}.", dir=run)
+    try:
+        with open(descriptor, "w") as file:
+            file.write(json.dumps(ending._asdict()) + "\n")
+        os.replace(temporary, os.path.join(run, ENDING))
+    except OSError:
+        os.remove(temporary)
+        raise
+
+
+def read_ending(run: str) -> Optional[Ending]:
+    """Return how a run's last start has ended, or None if it is running or has left no record."""
+    if os.path.exists(os.path.join(run, "slurm", "nodes")):
+        return None  # The supervisor has not judged this start.
+    for values in read_lines(os.path.join(run, ENDING)):
+        with suppress(KeyError, TypeError, ValueError):
+            code = int(values["code"])
+            # Earlier releases stored only the code and the message.
+            state = values.get("state") or {0: FINISHED, os.EX_TEMPFAIL: STOPPED}.get(code, FAILED)
+            known = {name: values[name] for name in Ending._fields if name in values}
+            known.update(state=str(state), code=code, message=str(values["message"]))
+            return Ending(**known)
+    # Their supervisors, of which each run directory has a copy, keep only the word of rank 0.
+    outcome = read_text(os.path.join(run, "slurm", "outcome")).strip()
+    if outcome == "finished":
+        return Ending(FINISHED, 0, outcome, is_final=True)
+    return Ending(STOPPED, os.EX_TEMPFAIL, outcome, SIGNAL) if outcome == "saved" else None
+
+
+def forget_ending(run: str) -> None:
+    """Remove the record of a run's last start, so that even a finished run can start again."""
+    for name in (ENDING, "slurm/outcome"):
+        with suppress(FileNotFoundError):
+            os.remove(os.path.join(run, name))
 
 
 class Restarts(NamedTuple):
@@ -142,6 +229,61 @@ def hang_failure(hang: Mapping[str, Any]) -> Failure:
     node, rank = hosts[0] if len(hosts) == 1 else "", ranks[0] if ranks else None
     message = "the job hung: {}".format(hang["message"])
     return Failure(HANG, message, node, rank, hang["began"], hang["faulty_hosts"])
+
+
+class Crash(NamedTuple):
+    """The rank that failed first, its exit code, and its error or the signal that killed it."""
+
+    code: int
+    rank: Optional[int] = None
+    node: str = ""
+    reason: str = ""
+    is_indirect: bool = False
+    """Whether a stop request could explain it, as when a peer or a child process has died."""
+
+    def describe(self) -> str:
+        """Return one line, such as ``rank 3 on n2 failed with exit code 1: KeyError: 'loss'``."""
+        who = "" if self.rank is None else f"rank {self.rank} "
+        if who and self.node:
+            who += f"on {self.node} "
+        reason = f": {self.reason}" if self.reason else ""
+        return f"{who}failed with exit code {self.code}{reason}"
+
+
+def find_crash(code: int, first: Mapping[str, Any], log: str) -> Optional[Crash]:
+    """Return the first failure of a rank, or None if no rank has failed by itself.
+
+    srun's own exit code does not tell: it is the highest of all, which is usually the 143 of the
+    ranks that srun has terminated.
+
+    Args:
+        code: The exit code that the first failing rank has recorded, or 0.
+        first: Its ``rank``, ``node``, ``error`` (the traceback) and ``summary``.
+        log: The end of the job's output, which alone tells of ranks that could record nothing.
+    """
+    recorded = None
+    if code:
+        error = first.get("error", "")
+        is_indirect = bool(_FOLLOW_ON.search(error) or _STOPPED_CHILD.search(error))
+        where = first.get("rank"), first.get("node", "")
+        recorded = Crash(code, where[0], where[1], first.get("summary", ""), is_indirect)
+        if not is_indirect:
+            return recorded
+    for found in _MPIRUN_EXIT.finditer(log):
+        for name, number in _FATAL_SIGNALS.items():
+            if number == int(found["number"]):
+                return Crash(128 + number, int(found["rank"]), found["node"], name)
+    for found in _SRUN_EXIT.finditer(log):
+        rank, node, how = int(found["rank"]), found["node"], found["how"].strip()
+        fatal = _FATAL_SIGNALS.get(how.replace(" (core dumped)", ""))
+        exited = re.fullmatch(r"Exited with exit code (\d+)", how)
+        if fatal:
+            return Crash(128 + fatal, rank, node, how)
+        if not exited or int(exited[1]) in (os.EX_TEMPFAIL, 128 + signal.SIGTERM):
+            break  # The ranks were terminated, and any later kill is that of a slow one.
+        if recorded is None:
+            return Crash(int(exited[1]), rank, node, is_indirect=True)
+    return recorded
 
 
 def explain_failure(
@@ -252,11 +394,28 @@ def record_restart(run: str, failure: Failure, action: str, excluded: Mapping[st
 
 
 class Evidence:
-    """The records that the monitor adds to a run directory during one start of a job."""
+    """The records that the monitor and rank 0 add to a run directory during one start."""
 
     def __init__(self, run: str) -> None:
         self._hangs, self._oom_kill = os.path.join(run, HANGS), os.path.join(run, OOM_KILL)
         self._offset, self._earlier_kill = file_size(self._hangs), modified(self._oom_kill)
+        self._saves = os.path.join(run, SAVES)
+        self._saves_offset = file_size(self._saves)
+
+    def saves(self, event: str) -> str:
+        """Return the text of the resume guard's last event of a kind, or an empty string."""
+        records = read_lines(self._saves, self._saves_offset)
+        return ([""] + [str(one.get("text")) for one in records if one.get("event") == event])[-1]
+
+    def has_progress(self, since: int) -> bool:
+        """Return whether the job has saved, and has not started from scratch to do so.
+
+        Args:
+            since: The start of the job, as a modification time in nanoseconds.
+        """
+        if self.saves("from scratch"):
+            return False
+        return bool(self.saves("saved")) or has_saved(os.path.dirname(self._saves), since)
 
     def hang(self) -> Optional[Failure]:
         """Return the hang for which the monitor has ended the job, if it has."""
@@ -274,49 +433,123 @@ class Evidence:
         return "".join(str(record.get("message", "")) for record in read_lines(self._oom_kill))
 
 
-def decide(
-    exit_code: int,
-    outcome: str,
-    lost_nodes: Optional[Sequence[str]],
-    signalled: bool,
-    restarts: Restarts,
-) -> Decision:
-    """Decide what to do with a job whose script has exited.
+class JobState(NamedTuple):
+    """Whether Slurm is ending a job, and whether the cause is its time limit or a preemption."""
+
+    ending: bool = False
+    timed_out: bool = False
+    preempted: bool = False
+    restarts: int = 0
+
+
+class Facts(NamedTuple):
+    """What is known about a start whose job script has exited.
 
     Args:
-        exit_code: The script's exit code. mpirun may return 0 even after a node failure.
-        outcome: ``finished``, ``saved`` or ``unfit`` (a node failed the preflight) as written by
-            the ranks, ``end REASON`` or ``requeue REASON`` as written by the script, or empty.
-        lost_nodes: The unresponsive nodes, or None if they have not been checked yet.
-        signalled: Whether the job received a stop signal.
-        restarts: The job's restart counts and policy.
+        exit_code: The job script's exit code, or None if it was still running at the time limit.
+            mpirun may return 0 even after a node failure.
+        outcome: One of `hpc_dl.launch.outcome.Outcome` as written by the ranks, ``end REASON`` or
+            ``requeue REASON`` as written by the job script, or empty.
+        ran_to_end: Whether every rank has run the script to its end.
+        request: `TIME_LIMIT`, `PREEMPTION`, `CANCEL` or `SIGNAL` if the job was asked to stop.
+        crash: The first failure of a rank.
+        failure: The hang, device error or out-of-memory kill, if there was one.
+        lost_nodes: The nodes that do not respond.
+        from_scratch: The remedy, if the script trained without loading its earlier checkpoints.
     """
-    request, _, reason = outcome.partition(" ")
-    if request == "end":
-        return Decision(END, reason, exit_code)
-    if exit_code == 0 and request == "finished":
-        return Decision(END, "finished", 0)
-    if request == "requeue":
-        pass
-    elif exit_code == os.EX_TEMPFAIL or request == "saved":
-        reason = "saved"
-    elif signalled or exit_code == 128 + signal.SIGTERM:
+
+    exit_code: Optional[int]
+    outcome: str = ""
+    ran_to_end: bool = False
+    request: str = ""
+    crash: Optional[Crash] = None
+    failure: Optional[Failure] = None
+    lost_nodes: Sequence[str] = ()
+    from_scratch: str = ""
+
+
+def classify(facts: Facts) -> Ending:
+    """Return how a start has ended."""
+    word, _, reason = facts.outcome.partition(" ")
+    if word == "end":
+        code = 1 if facts.exit_code is None else facts.exit_code
+        return Ending(
+            FAILED if code else FINISHED, code, reason, ERROR if code else "", None, "", True
+        )
+    if word == "finished" and facts.exit_code == 0:
+        return Ending(FINISHED, 0, "finished", is_final=True)
+    ending = _classify_unfinished(facts)
+    # A restart after a hang or an error would overwrite the final model, which rank 0 has saved.
+    is_rank_0_done = word == "finished" and ending.state == FAILED and ending.cause != NODE_FAILURE
+    if facts.ran_to_end:
+        what = ending.message if ending.state == FAILED else f"it was ended ({ending.cause})"
+        message = f"{RAN_TO_END}: {what}"
+        code = 1 if ending.code == os.EX_TEMPFAIL else ending.code
+        return ending._replace(state=FAILED, code=code, message=message, is_final=True)
+    if is_rank_0_done:
+        return ending._replace(is_final=True)
+    if facts.from_scratch and ending.cause in (TIME_LIMIT, SIGNAL):
+        # The next start would get no further than this one.
+        message = f"{ending.message}; not requeued, because {facts.from_scratch}"
+        return ending._replace(message=message, is_final=True)
+    return ending
+
+
+def _classify_unfinished(facts: Facts) -> Ending:
+    word, _, reason = facts.outcome.partition(" ")
+    crash, failure, code = facts.crash, facts.failure, facts.exit_code
+
+    def stopped(message: str) -> Ending:
+        return Ending(STOPPED, os.EX_TEMPFAIL, message, facts.request or SIGNAL)
+
+    if word == "requeue":
+        return stopped(reason)
+    if code == os.EX_TEMPFAIL or word == "saved":
+        return stopped("saved")
+    if word == "stopped" and facts.request:
+        return stopped("the script exited on the stop signal")
+    if code is None:
+        return stopped("reached its time limit before it had saved")
+    if failure is not None and failure.cause != OUT_OF_MEMORY:
+        code = HUNG if failure.cause == HANG else 1 if code in (0, 128 + signal.SIGTERM) else code
+        return Ending(FAILED, code, failure.message, failure.cause, failure.rank, failure.node)
+    if facts.lost_nodes or word == "unfit":
+        lost = "lost " + ", ".join(facts.lost_nodes)
+        message = lost if facts.lost_nodes else "a node failed the preflight check"
+        return Ending(FAILED, os.EX_TEMPFAIL, message, NODE_FAILURE)
+    # Slurm reports a kill only when the step ends, even one that the job survived long ago. So a
+    # lost node comes first.
+    if failure is not None:
+        code = 128 + signal.SIGKILL
+        return Ending(
+            FAILED, code, f"{failure.message}; failed with exit code {code}", OUT_OF_MEMORY
+        )
+    if crash is not None and not (facts.request and crash.is_indirect):
+        return Ending(FAILED, crash.code, crash.describe(), ERROR, crash.rank, crash.node)
+    if word == "stopped":  # Somebody has signaled the ranks, and wants them to end.
+        return stopped("the script exited on SIGTERM")._replace(is_final=True)
+    if facts.request or code == 128 + signal.SIGTERM:
         # Slurm may terminate a preempted job's ranks without signaling the supervisor.
-        reason = "stopped before it had saved"
-    elif lost_nodes is None:
-        return Decision(CHECK_NODES)
-    elif lost_nodes or request == "unfit":
-        lost = "lost " + ", ".join(lost_nodes)
-        reason = lost if lost_nodes else "a node failed the preflight check"
-        if restarts.in_place:
-            return Decision(RESTART, f"{reason}; continuing on the other nodes")
-    elif exit_code == 0:
-        reason = "the launcher reports success, but rank 0 did not finish the script"
-        return Decision(END, reason, 1)
-    elif restarts.after_errors and not restarts.unsaved:
-        reason = f"failed with exit code {exit_code} after a save"
-    else:
-        return Decision(END, f"failed with exit code {exit_code}", exit_code)
+        return stopped("stopped before it had saved")
+    if code:
+        return Ending(FAILED, code, Crash(code).describe(), ERROR)
+    if word == "started":  # It has left through os._exit or os.exec, and srun vouches for the code.
+        return Ending(FINISHED, 0, "finished", is_final=True)
+    message = "the launcher reports success, but rank 0 did not finish the script"
+    return Ending(FAILED, 1, message, ERROR, is_final=True)
+
+
+def decide(ending: Ending, restarts: Restarts) -> Decision:
+    """Decide what to do with a job, unless it has hung or had a device error."""
+    reason = ending.message
+    if ending.is_final:
+        return Decision(END, reason, ending.code)
+    if ending.cause == NODE_FAILURE and restarts.in_place:
+        return Decision(RESTART, f"{reason}; continuing on the other nodes")
+    if ending.state == FAILED and ending.cause != NODE_FAILURE:
+        if restarts.unsaved or not restarts.after_errors:
+            return Decision(END, reason, ending.code)
+        reason += " after a save"
     if restarts.unsaved >= MAX_UNSAVED_STARTS:
         return Decision(END, f"{reason}; giving up after five starts in a row without a checkpoint")
     if restarts.used >= restarts.allowed:
@@ -342,23 +575,39 @@ class Supervisor:
         self.is_stuck = False
         """Whether the ranks of a hung job have outlived their kill, and so still hold its nodes."""
         self.evidence, self.log_offset = Evidence(options.run), 0
+        self.ending: Optional[Ending] = None
+        """The verdict on the last start of the job script, which `record_ending` stores."""
 
     def main(self) -> int:
         """Run the job; return its exit code."""
         self.claim_run_directory()
+        earlier = read_ending(self.options.run)
+        # The record may also be that of `hpc-dl launch`, whose runs a job may continue.
+        is_done = self.read("outcome").strip() == "finished"
         if os.path.exists(self.path("nodes")):  # The previous start was killed.
             nodes = "--nodes=" + self.read("nodes").strip()
             states = ("--states=down,fail,no_respond", "--format=%N")
             down = call("sinfo", "--noheader", "--Node", nodes, *states) or ""
             self.append("excluded", *sorted(set(down.split())))
             self.remove("nodes")
-        elif self.read("outcome").strip() == "finished":
+            if (self.start or self.options.chain) and self.ran_to_end():
+                self.ending = classify(Facts(1, "finished", True, SIGNAL))
+                return self.end(self.ending.code, self.ending.message)
+        elif earlier is not None and earlier.state == FINISHED and is_done:
             text = (
                 "nothing to do: the run has finished; use a different run directory for a new one"
             )
             return self.end(0, text)
+        elif (
+            earlier is not None and earlier.is_final and earlier.cause == PREEMPTION and self.start
+        ):
+            # Slurm itself requeues a preempted job, whatever its supervisor has decided.
+            return self.end(earlier.code, earlier.message)
+        self.count_late_save()
         started_before = os.path.exists(self.path("history"))
         self.append("nodes", self.nodes)
+        with suppress(OSError):
+            forget_ending(self.options.run)
         self.log(f"started on {self.nodes}")
         if self.start and os.path.exists(self.path("grow.sbatch")):
             self.add_nodes()
@@ -375,6 +624,14 @@ class Supervisor:
             with suppress(OSError):  # Its time is that of the current start.
                 os.utime(self.path("nodes"))
             started_before = True
+
+    def count_late_save(self) -> None:
+        """Credit the previous start with a save on SIGTERM, which came after it was judged."""
+        judged, run = modified(self.path("unsaved")), self.options.run
+        last = read_lines(os.path.join(run, SAVES))[-1:]
+        is_progress = all(one.get("event") == "saved" and one.get("resumed") for one in last)
+        if judged and last and is_progress and modified(os.path.join(run, SAVES)) > judged:
+            self.remove("unsaved")
 
     def claim_run_directory(self) -> None:
         """Lock the run directory for this job, or exit if another job holds it.
@@ -429,6 +686,10 @@ class Supervisor:
     def run_script(self) -> Optional[int]:
         """Run the job script, and return its exit code, or None if the time limit comes first."""
         self.remove("outcome", "failure", "error")
+        shutil.rmtree(self.path("ranks"), ignore_errors=True)
+        with suppress(OSError):
+            os.mkdir(self.path("ranks"))
+        self.append("ranks/stop")
         self.evidence, self.log_offset = Evidence(self.options.run), file_size(LOG)
         script = self.start_script({})
         deadline = float("inf")
@@ -449,6 +710,8 @@ class Supervisor:
                     return script.returncode if script.returncode >= 0 else 128 - script.returncode
                 continue
             self.signalled = True
+            # Before the signal, so that a rank can tell it from one that somebody else has sent.
+            self.append("ranks/stop", f"{received} {time.time():.3f}")
             script.send_signal(signal.SIGUSR1)
             if received == signal.SIGTERM and not self.options.chain:
                 state = job_state(self.job)
@@ -461,91 +724,106 @@ class Supervisor:
 
     def judge(self, exit_code: Optional[int]) -> Decision:
         """Decide what to do with the job, now that its script has ended."""
-        outcome = self.read("outcome").strip()
-        if exit_code is None:
-            exit_code, outcome = 1, "requeue reached its time limit before it had saved"
-        elif exit_code == 128 + signal.SIGTERM and not self.signalled:
-            exit_code = self.first_failure() or exit_code
-        finished = exit_code == 0 and outcome == "finished"
-        diverged = modified(os.path.join(self.options.run, "diverged.json"))
-        if not finished and diverged >= modified(self.path("nodes")) > 0:
-            # A requeued job would resume from the last finite checkpoint and diverge again.
-            exit_code = 1 if exit_code in (0, os.EX_TEMPFAIL) else exit_code
-            outcome = "end diverged: the parameters are no longer finite"
-        saved = exit_code == os.EX_TEMPFAIL or outcome == "saved"
-        failure = None
-        if not (finished or saved or self.signalled) and outcome in ("", "finished"):
-            failure = self.find_failure()
-        saved = finished or saved or has_saved(self.options.run, modified(self.path("nodes")))
+        run, options = self.options.run, self.options
+        facts = self.gather_facts(exit_code)
+        ending = self.ending = classify(facts)
+        saved = (
+            ending.state == FINISHED
+            or exit_code == os.EX_TEMPFAIL
+            or facts.outcome == "saved"
+            or self.evidence.has_progress(modified(self.path("nodes")))
+        )
         unsaved = 0 if saved else len(self.read("unsaved").splitlines()) + 1
-        options = self.options
         restarts = Restarts(
             self.start, options.restarts, unsaved, options.after_errors, options.elastic
         )
-        if failure is None or failure.cause == OUT_OF_MEMORY:
-            decision = self.judge_exit(exit_code, outcome, restarts, failure)
+        if facts.failure and ending.cause in (HANG, DEVICE_ERROR) and not ending.is_final:
+            decision = self.recover(facts.failure, ending.code, restarts)
         else:
-            # srun returns the code of the ranks that it has terminated, and mpirun may return 0.
-            exit_code = 1 if exit_code in (0, 128 + signal.SIGTERM) else exit_code
-            decision = self.recover(failure, HUNG if failure.cause == HANG else exit_code, restarts)
+            decision = decide(ending, restarts)
+            if decision.exit_code:
+                cause = "stop" if ending.state == STOPPED else ending.cause
+                failure = Failure(cause, decision.reason, ending.node, ending.rank)
+                excluded = dict.fromkeys(facts.lost_nodes, "it is unreachable")
+                record_restart(run, failure, decision.action, excluded)
         if saved:
             self.remove("unsaved")
-        elif decision.action == REQUEUE or (failure and decision.action == RESTART):
+        elif decision.action == REQUEUE or (facts.failure and decision.action == RESTART):
             self.append("unsaved", f"{self.id} {self.start}")
         return decision
 
-    def judge_exit(
-        self, exit_code: int, outcome: str, restarts: Restarts, oom_kill: Optional[Failure]
-    ) -> Decision:
-        """Decide what to do with a job that has neither hung nor had a device error."""
-        cause = "stop"
+    def gather_facts(self, exit_code: Optional[int]) -> Facts:
+        """Collect what the ranks, the monitor, the log and Slurm know about the script's end."""
+        outcome, marks = self.read("outcome").strip(), self.marks()
+        if outcome in ("", "finished") and "stopped" in marks:
+            outcome = "stopped"
+        elif not outcome and "srun" in marks:
+            outcome = "started"
+        if exit_code == 0 and outcome == "finished":
+            return Facts(exit_code, outcome)
+        refusal = self.evidence.saves("refused")
+        diverged = modified(os.path.join(self.options.run, "diverged.json"))
+        if diverged >= modified(self.path("nodes")) > 0:
+            # A requeued job would resume from the last finite checkpoint and diverge again.
+            refusal = "diverged: the parameters are no longer finite"
+        if refusal:
+            is_error = exit_code not in (None, 0, os.EX_TEMPFAIL, 128 + signal.SIGTERM)
+            return Facts(exit_code if is_error else 1, f"end {refusal}")
+        if outcome.startswith("end "):
+            return Facts(exit_code, outcome)
+        state = job_state(self.job)
+        facts = Facts(exit_code, outcome, self.ran_to_end(), self.stop_request(state))
+        facts = facts._replace(from_scratch=self.evidence.saves("from scratch"))
+        is_explained = outcome.partition(" ")[0] in ("saved", "requeue")
+        is_explained |= outcome == "stopped" and self.signalled
+        # When Slurm terminates ranks, others may fail merely because their peers are gone.
+        if is_explained or exit_code in (None, os.EX_TEMPFAIL) or state.ending or state.preempted:
+            return facts
+        log = read_text(LOG, max(self.log_offset, file_size(LOG) - LOG_BYTES))
+        first = (read_lines(self.path("error")) or [{}])[0]
+        code = 0
+        with suppress(OSError, ValueError):
+            code = int(os.readlink(self.path("failure")))
+        crash, failure = find_crash(code, first, log), self.find_failure(first, log)
+        if failure is not None and failure.cause != OUT_OF_MEMORY:
+            # Close to the time limit, the job is requeued anyway, and cannot check its nodes.
+            return facts if self.signalled else facts._replace(failure=failure)
         lost: List[str] = []
-        if oom_kill is not None:
-            exit_code = 128 + signal.SIGKILL
-        decision = decide(exit_code, outcome, None, self.signalled, restarts)
-        if decision.action == CHECK_NODES:
+        if crash or failure or not (self.signalled or exit_code == 128 + signal.SIGTERM):
             # An elastic job's allocation still includes the nodes that failed earlier.
             known = self.read("excluded").split() if self.options.elastic else []
             lost = find_lost_nodes(self.nodes, known)
             self.append("excluded", *lost)
-            decision = decide(exit_code, outcome, lost, self.signalled, restarts)
-            cause = "node failure" if lost or outcome == "unfit" else "error"
-        elif outcome.startswith("end "):
-            cause = "error"
-        # Slurm reports a kill only when the step ends, even one that the job survived long ago.
-        if oom_kill is not None and not lost:
-            cause = OUT_OF_MEMORY
-            decision = decision._replace(reason=f"{oom_kill.message}; {decision.reason}")
-        if decision.exit_code:
-            excluded = dict.fromkeys(lost, "it is unreachable")
-            failure = Failure(cause, decision.reason)
-            record_restart(self.options.run, failure, decision.action, excluded)
-        return decision
+        return facts._replace(crash=crash, failure=failure, lost_nodes=lost)
 
-    def first_failure(self) -> int:
-        """Return the exit code of the rank whose failure aborted the job, or 0."""
+    def stop_request(self, state: JobState) -> str:
+        """Return why the job was asked to stop, or an empty string if it was not."""
+        if state.timed_out:
+            return TIME_LIMIT
+        if state.preempted or self.requeued:
+            return PREEMPTION
+        if state.ending:  # `scontrol requeue` ends a start, too.
+            return CANCEL if state.restarts <= self.start else PREEMPTION
+        return SIGNAL if self.signalled else ""
+
+    def marks(self) -> List[str]:
+        """Return the names of the files that the ranks of this start have left."""
         try:
-            exit_code = int(os.readlink(self.path("failure")))
-        except (OSError, ValueError):
-            return 0
-        # When Slurm terminates ranks, others may fail merely because their peers are gone.
-        state = job_state(self.job)
-        return 0 if state.ending or state.preempted else exit_code
+            return os.listdir(self.path("ranks"))
+        except OSError:
+            return []
 
-    def find_failure(self) -> Optional[Failure]:
+    def ran_to_end(self) -> bool:
+        """Return whether every rank has left its mark, ``RANK-of-SIZE``, at the script's end."""
+        sizes = [name.partition("-of-")[2] for name in self.marks() if "-of-" in name]
+        return bool(sizes) and sizes[0] == str(len(sizes))
+
+    def find_failure(self, first: Mapping[str, Any], log: str) -> Optional[Failure]:
         """Return the hang, device error or out-of-memory kill that has ended the script, if any."""
-        failure = self.evidence.hang()
-        if failure is None:
-            log = read_text(LOG, max(self.log_offset, file_size(LOG) - LOG_BYTES))
-            by_slurm = "".join(f"out of memory: {line}" for line in _SLURM_OOM.findall(log)[-1:])
-            first = (read_lines(self.path("error")) or [{}])[0]
-            error, node, rank = first.get("error", ""), first.get("node", ""), first.get("rank")
-            failure = explain_failure(error, log, self.evidence.oom_kill() or by_slurm, node, rank)
-        if failure is None:
-            return None
-        # When Slurm terminates ranks, others may fail merely because their peers are gone.
-        state = job_state(self.job)
-        return None if state.ending or state.preempted else failure
+        by_slurm = "".join(f"out of memory: {line}" for line in _SLURM_OOM.findall(log)[-1:])
+        error, node, rank = first.get("error", ""), first.get("node", ""), first.get("rank")
+        oom_kill = self.evidence.oom_kill() or by_slurm
+        return self.evidence.hang() or explain_failure(error, log, oom_kill, node, rank)
 
     def check_nodes(self) -> Dict[str, str]:
         """Return the nodes that are unreachable or have an unhealthy device, with the problem."""
@@ -594,7 +872,8 @@ class Supervisor:
 
     def requeue(self, reason: str) -> int:
         """Requeue the job, or leave the rest to the next job of its chain; return the exit code."""
-        self.remove("nodes", "outcome")
+        self.remove("outcome")
+        self.record_ending(reason)
         if self.options.chain:
             links = call("squeue", "--noheader", "--format=%A", "--states=PENDING", *self.chain())
             if not links:
@@ -622,15 +901,28 @@ class Supervisor:
         """End the job, and release the run directory; return the exit code."""
         self.log(reason)
         self.end_staging(keep=False)
-        self.remove("owner", "nodes", "unsaved", "failure", "error")
+        if self.ending is not None and self.ending.state != FINISHED:
+            self.remove("outcome")  # Rank 0 may have finished, and another one failed.
+        elif self.ending is not None and not self.read("outcome"):
+            self.append("outcome", "finished")
+        self.record_ending(reason)
+        self.remove("owner", "unsaved", "failure", "error")
+        shutil.rmtree(self.path("ranks"), ignore_errors=True)
         adding = self.read("grow").split()  # a job that adds nodes to this one
         if adding:
             try_call("scancel", *adding)
-        if exit_code:
-            self.remove("outcome")  # rank 0 may have finished, and another one failed
-            if self.options.chain:
-                try_call("scancel", "--state=PENDING", *self.chain())
+        if exit_code and self.options.chain:
+            try_call("scancel", "--state=PENDING", *self.chain())
         return exit_code
+
+    def record_ending(self, message: str) -> None:
+        """Store the verdict on this start, and mark the start as judged."""
+        if self.ending is not None:
+            try:
+                write_ending(self.options.run, self.ending._replace(message=message))
+            except OSError as error:  # A full disk must not prevent a requeue.
+                write(f"cannot write {ENDING} in {self.options.run}: {error.strerror}")
+        self.remove("nodes")
 
     def end_staging(self, keep: bool) -> None:
         """Stop the staging process, which removes the staged files unless ``keep`` is set."""
@@ -709,15 +1001,6 @@ def free_port() -> int:
                 probes.enter_context(socket.socket()).bind(("", number))
             break
     return port
-
-
-class JobState(NamedTuple):
-    """Whether Slurm is ending a job, and whether the cause is its time limit or a preemption."""
-
-    ending: bool
-    timed_out: bool
-    preempted: bool
-    restarts: int = 0
 
 
 def job_state(job: str) -> JobState:
@@ -809,6 +1092,11 @@ def try_call(*command: str) -> Optional[str]:
     return done.stdout.decode("utf-8", "surrogateescape")
 
 
+def may_be_save(path: str) -> bool:
+    """Return whether a file may hold training state, unlike a log or a figure."""
+    return not _NO_SAVE.fullmatch(path)
+
+
 def has_saved(run: str, since: int) -> bool:
     """Return whether a job has saved, through a `Checkpointer` or the script's own code.
 
@@ -827,7 +1115,7 @@ def has_saved(run: str, since: int) -> bool:
                 continue
             folders[:] = [x for x in folders if x[0] != "." and x not in ("slurm", "health")]
             paths = [os.path.join(folder, name) for name in files]
-            saves = [path for path in paths if not _NO_SAVE.fullmatch(path) and path not in output]
+            saves = [path for path in paths if may_be_save(path) and path not in output]
             if any(modified(path) > since for path in saves):
                 return True
             if time.monotonic() > end:

@@ -11,7 +11,16 @@ import pytest
 from fake_slurm import Job, ranks
 
 from hpc_dl.launch.slurm import supervisor
-from hpc_dl.launch.slurm.supervisor import CHECK_NODES, END, REQUEUE, RESTART, Restarts, decide
+from hpc_dl.launch.slurm.supervisor import (
+    END,
+    REQUEUE,
+    RESTART,
+    SIGNAL,
+    Facts,
+    Restarts,
+    classify,
+    decide,
+)
 
 STOPPED = "stopped before it had saved"
 #: Ranks that ignore the signal to save; the supervisor does not wait for them.
@@ -43,8 +52,8 @@ def job(tmp_path: Path) -> Job:
 def test_an_interrupted_job_is_requeued(
     exit_code: int, outcome: str, lost_nodes: list[str] | None, signalled: bool, reason: str
 ) -> None:
-    decision = decide(exit_code, outcome, lost_nodes, signalled, Restarts())
-    assert decision == (REQUEUE, reason, 75)
+    facts = Facts(exit_code, outcome, request=SIGNAL * signalled, lost_nodes=lost_nodes or ())
+    assert decide(classify(facts), Restarts()) == (REQUEUE, reason, 75)
 
 
 @pytest.mark.parametrize(
@@ -60,7 +69,7 @@ def test_an_interrupted_job_is_requeued(
 def test_a_job_ends_with_its_script(
     exit_code: int, outcome: str, reason: str, returned: int
 ) -> None:
-    assert decide(exit_code, outcome, [], False, Restarts()) == (END, reason, returned)
+    assert decide(classify(Facts(exit_code, outcome)), Restarts()) == (END, reason, returned)
 
 
 @pytest.mark.parametrize(
@@ -82,13 +91,13 @@ def test_a_job_ends_with_its_script(
     ],
 )
 def test_restarts_have_limits(restarts: Restarts, action: str, reason: str) -> None:
-    assert decide(1, "", ["n2"], False, restarts) == (action, reason, 75)
+    assert decide(classify(Facts(1, lost_nodes=["n2"])), restarts) == (action, reason, 75)
 
 
-def test_nodes_are_checked_only_after_an_unexplained_end() -> None:
-    assert decide(1, "", None, False, Restarts()).action == CHECK_NODES
-    for outcome in ("finished", "saved"):
-        assert decide(0, outcome, None, False, Restarts()).action != CHECK_NODES
+def test_nodes_are_checked_only_after_an_unexplained_end(job: Job) -> None:
+    assert "show node" in job.start("exit 1").calls
+    for outcome in ("saved", "finished"):
+        assert "show node" not in job.start(ranks(outcome)).calls
 
 
 def test_it_runs_on_old_systems() -> None:

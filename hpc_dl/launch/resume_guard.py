@@ -1,0 +1,169 @@
+"""Keep a restarted script from overwriting checkpoints that it has not loaded.
+
+Many scripts always save, but load only when given an option such as ``--resume``. Restarted as they
+are, they train from scratch and replace the last checkpoint with that of their first epoch.
+
+Rank 0 appends the checkpoints that it saves during training to ``saves.jsonl`` in the run
+directory. The launcher and the Slurm supervisor read the verdicts from the same file.
+"""
+
+import json
+import os
+import shlex
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from hpc_dl.health.instrumentation import FileEvent, observed, watch_files, watch_steps
+from hpc_dl.health.settings import run_directory
+from hpc_dl.launch.protocol import ExitWithMessage
+
+#: Set to 1 to let a restarted script start over.
+ALLOW_OVERWRITE = "HPC_DL_ALLOW_OVERWRITE"
+#: The record in the run directory.
+FILE = "saves.jsonl"
+#: Directories whose new files are not training state, unless the job also works or saves there.
+_TRANSIENT = ("/dev/", "/etc/", "/proc/", "/run/", "/sys/", "/tmp/", "/var/")
+
+
+def install(environ: Mapping[str, str], is_submitted: bool) -> None:
+    """Guard the saves of this rank, if its job has a run directory."""
+    run = run_directory(environ)
+    if run is None:
+        return
+    if "HPC_DL_STARTED_BEFORE" not in environ:  # A new job may overwrite whatever it likes.
+        with suppress(OSError):
+            (run / FILE).unlink()
+    watch_steps()
+    watch_files(ResumeGuard(run, is_submitted, environ.get(ALLOW_OVERWRITE) != "1"))
+
+
+class ResumeGuard:
+    """A `watch_files` callback that compares this start's files with those of earlier starts.
+
+    Args:
+        run: The run directory.
+        is_submitted: Whether ``hpc-dl resume`` can continue the run.
+        is_strict: Whether to check this start, rather than only record its saves.
+    """
+
+    def __init__(self, run: Path, is_submitted: bool, is_strict: bool) -> None:
+        self._run, self._is_submitted = run, is_submitted
+        self._written: set[str] = set()
+        self._recorded: set[str] = set()
+        self._has_warned = False
+        #: The checkpoints of earlier starts, until the script loads one, and the oldest's time.
+        self._unread, self._since = _read_checkpoints(run / FILE) if is_strict else ({}, 0.0)
+        if self._unread:
+            from hpc_dl.launch.slurm.supervisor import may_be_save
+
+            self._may_be_save = may_be_save
+            folders = {os.getcwd(), str(run), *map(os.path.dirname, self._unread)}
+            self._folders = tuple(os.path.join(folder, "") for folder in folders)
+
+    def __call__(self, event: FileEvent) -> None:
+        """Note a file operation.
+
+        Raises:
+            ExitWithMessage: It would destroy a checkpoint of a run that has not been resumed.
+        """
+        if event.action == "read":
+            # What a script reads after its own first save is no longer a resume.
+            if self._unread and not self._has_warned and self._is_earlier_state(event):
+                self._unread = {}
+            return
+        if self._unread:
+            self._written.add(event.path)
+            if os.path.realpath(event.path) in self._unread:
+                self._refuse(event)
+        is_checkpoint = event.is_checkpoint or event.source in self._recorded
+        if event.action != "remove" and is_checkpoint and _has_trained():
+            self._note_save(event.path)
+
+    def _is_earlier_state(self, event: FileEvent) -> bool:
+        """Return whether a file is one that an earlier start has written while it was training.
+
+        It need not be a known checkpoint: state may have any format, or come from another rank.
+        """
+        path = event.path
+        if os.path.realpath(path) in self._unread:
+            return True
+        if not event.is_checkpoint and not path.endswith("/manifest.json"):  # A Checkpointer's.
+            folder = next((one for one in self._folders if path.startswith(one)), "/")
+            # Compilers and libraries keep their caches in hidden directories, such as ~/.triton.
+            is_cache = "/." in path[len(folder) - 1 :] or (
+                folder == "/" and path.startswith(_TRANSIENT)
+            )
+            is_ours = path.startswith((f"{self._run}/slurm/", f"{self._run}/health/"))
+            if is_cache or is_ours or not self._may_be_save(path):
+                return False
+        try:
+            is_newer = os.path.isfile(path) and os.stat(path).st_mtime >= self._since
+        except OSError:
+            return False
+        return is_newer and path not in self._written
+
+    def _note_save(self, path: str) -> None:
+        if path not in self._recorded:
+            self._recorded.add(path)
+            self._record("saved", os.path.realpath(path), resumed=not self._unread)
+        if self._unread and not self._has_warned:
+            self._has_warned = True
+            text = f"the script has started from scratch after a restart. {self._remedy()}"
+            print(f"hpc-dl: {text}", file=sys.stderr, flush=True)
+            self._record("from scratch", text)
+
+    def _refuse(self, event: FileEvent) -> None:
+        verb = "remove" if event.action == "remove" else "overwrite"
+        text = (
+            f"the script has started from scratch after a restart, and was stopped before it could "
+            f"{verb} {event.path}. {self._remedy()}"
+        )
+        self._record("refused", text)
+        # A SystemExit passes the script's `except Exception`.
+        raise ExitWithMessage(text, 1)
+
+    def _remedy(self) -> str:
+        newest = max(self._unread, key=self._unread.__getitem__)
+        how = "run it again with the option that loads it"
+        if self._is_submitted:
+            option = f"--resume {shlex.quote(newest)}"
+            how = (
+                "pass the option that loads it, as in "
+                f"`hpc-dl resume {shlex.quote(str(self._run))} -- {option}`"
+            )
+        return (
+            f"It has not loaded {newest}: make it load that file if it exists, or {how}. To start "
+            f"over instead, set {ALLOW_OVERWRITE}=1"
+        )
+
+    def _record(self, event: str, text: str, **more: object) -> None:
+        line = json.dumps({"event": event, "text": text, "time": time.time(), **more})
+        with suppress(OSError):  # A full disk is the script's to report.
+            self._run.mkdir(parents=True, exist_ok=True)
+            with (self._run / FILE).open("a") as file:
+                file.write(line + "\n")
+
+
+def _has_trained() -> bool:
+    """Return whether training has begun. Files that are saved earlier are caches, not progress."""
+    if "torch" not in sys.modules:  # Only torch's steps are counted, and Keras saves only models.
+        return True
+    return observed.steps > 0 or observed.has_compiled_step
+
+
+def _read_checkpoints(record: Path) -> tuple[dict[str, float], float]:
+    """Return the recorded checkpoints that still exist with their times, and when saving began."""
+    found: dict[str, float] = {}
+    times = []
+    with suppress(OSError):
+        for line in record.read_bytes().splitlines():
+            with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
+                entry = json.loads(line)
+                if entry["event"] == "saved":
+                    times.append(float(entry["time"]))
+                    found[entry["text"]] = os.stat(entry["text"]).st_mtime
+    # The clock of a file server may be behind that of the node.
+    return found, min([*times, *found.values()], default=0.0)
