@@ -46,6 +46,45 @@ def leave_reduction_to_optimizers() -> None:
 
 
 @functools.cache
+def reduce_evaluation_once() -> None:
+    """Let ranks evaluate different numbers of batches, where Keras itself sums the metrics.
+
+    With a ``torch.distributed`` process group, it does so after each batch, and again at the end.
+    """
+    classes = (cls for cls in keras.Model.__mro__ if "_initialize_ddp" in vars(cls))
+    trainer: Any = next(classes, None)
+    if trainer is None:
+        return
+    evaluate, get_metrics_result = trainer.evaluate, trainer.get_metrics_result
+    get_final_result = trainer._get_metrics_result_or_logs
+    in_batches: set[int] = set()
+
+    @functools.wraps(evaluate)
+    def evaluate_locally(model: Any, *args: Any, **kwargs: Any) -> Any:
+        if keras.distribution.distribution() is None:
+            in_batches.add(id(model))
+        try:
+            return evaluate(model, *args, **kwargs)
+        finally:
+            in_batches.discard(id(model))
+
+    @functools.wraps(get_metrics_result)
+    def get_result_of_batch(model: Any) -> Any:
+        if id(model) in in_batches:
+            return super(trainer, model).get_metrics_result()
+        return get_metrics_result(model)
+
+    @functools.wraps(get_final_result)
+    def get_result_of_all(model: Any, logs: Any) -> Any:
+        in_batches.discard(id(model))
+        return get_final_result(model, logs)
+
+    trainer.evaluate = evaluate_locally
+    trainer.get_metrics_result = get_result_of_batch
+    trainer._get_metrics_result_or_logs = get_result_of_all
+
+
+@functools.cache
 def overlap_with_backward() -> None:
     """Patch ``train_step`` on the torch backend to reduce gradients during the backward pass."""
     if backend.NAME != "torch":

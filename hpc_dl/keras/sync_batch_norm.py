@@ -1,23 +1,37 @@
-"""Synchronized batch normalization for Keras."""
+"""Synchronized batch normalization for Keras 3 and Keras 2.
 
+Importing this module also makes ``BatchNormalization(synchronized=True)`` synchronize over the
+ranks. Keras itself does that only under its own distribution strategies.
+"""
+
+import functools
+from collections.abc import Sequence
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import keras
 from keras import ops
 
 from hpc_dl.comm import Op
+from hpc_dl.core.import_hooks import when_imported
+from hpc_dl.core.keras_api import is_keras2, refuse_other_keras
 from hpc_dl.errors import OptionError
-from hpc_dl.keras.backend import adapter
-from hpc_dl.world import global_process_set, is_initialized
+from hpc_dl.keras.backend import NAME, adapter, without_autograph
+from hpc_dl.world import ProcessSet, global_process_set, is_initialized
+
+#: The ranks that train each layer, where `synchronize_over` has named them.
+_process_sets: WeakKeyDictionary[Any, ProcessSet] = WeakKeyDictionary()
 
 
-@keras.saving.register_keras_serializable("hpc_dl")
-class SyncBatchNormalization(keras.layers.BatchNormalization):
-    """Batch normalization with statistics computed over the batches of all ranks.
+def synchronize_over(model: Any, process_set: ProcessSet) -> None:
+    """Restrict the statistics of a model's synchronized layers to the ranks that train it."""
+    for layer in model._flatten_layers():
+        if hasattr(layer, "synchronized"):
+            _process_sets[layer] = process_set
 
-    It has the weights and arguments of ``keras.layers.BatchNormalization``, and behaves like that
-    layer during inference and on a single rank. The batch size may differ between ranks.
-    """
+
+class _Synchronized:
+    """The constructor and the check that the layers of both Keras versions share."""
 
     def __init__(self, fused: bool = False, **kwargs: Any):
         """Create the layer.
@@ -30,27 +44,96 @@ class SyncBatchNormalization(keras.layers.BatchNormalization):
             raise OptionError(
                 f"fused={fused}; valid: False, because the fused kernel sees only one rank's batch"
             )
-        super().__init__(**kwargs)
+        super().__init__(**kwargs, **({"fused": False} if is_keras2(self) else {}))
 
-    def _moments(self, inputs: Any, mask: Any) -> tuple[Any, Any]:
-        """Return the mean and variance of each channel over all ranks.
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        refuse_other_keras(self)
+        return super().__call__(*args, **kwargs)  # type: ignore[misc]
 
-        This takes two all-reduces, of the values and then of their squared deviations from the
-        mean, because a difference of large squares would lose the variance in float32.
-        """
-        if not is_initialized() or global_process_set.is_single():
-            moments: tuple[Any, Any] = super()._moments(inputs, mask)
-            return moments
-        axes = [axis for axis in range(len(inputs.shape)) if axis != self.axis % len(inputs.shape)]
-        weights = ops.ones_like(inputs)
-        if mask is not None:
-            weights = weights * ops.cast(ops.expand_dims(mask, -1), inputs.dtype)
-        sums = ops.stack([ops.sum(inputs * weights, axes), ops.sum(weights, axes)])
-        total, count = ops.unstack(adapter.allreduce(sums, op=Op.SUM))
-        count = ops.maximum(count, 1)
-        mean = total / count
-        shape = [1] * len(inputs.shape)
-        shape[self.axis] = -1
-        squares = ops.square(inputs - ops.reshape(mean, shape)) * weights
-        variance = adapter.allreduce(ops.sum(squares, axes), op=Op.SUM) / count
-        return mean, variance
+
+@keras.saving.register_keras_serializable("hpc_dl")
+class SyncBatchNormalization(_Synchronized, keras.layers.BatchNormalization):
+    """Batch normalization with statistics computed over the batches of all ranks.
+
+    It has the weights and arguments of ``keras.layers.BatchNormalization``, and behaves like that
+    layer during inference and on a single rank. The batch size may differ between ranks.
+    """
+
+
+@functools.cache
+def sync_batch_norm_for(package: Any) -> type:
+    """Return the class `SyncBatchNormalization` for the module ``keras`` or ``tf_keras``."""
+    if package is keras:
+        return SyncBatchNormalization
+    bases = (_Synchronized, package.layers.BatchNormalization)
+    members = {"__doc__": SyncBatchNormalization.__doc__, "__module__": __name__}
+    layer: type = package.saving.register_keras_serializable("hpc_dl")(
+        type("SyncBatchNormalization", bases, members)
+    )
+    return layer
+
+
+def _is_synchronized(layer: Any) -> bool:
+    """Return whether a layer asks for the statistics of ranks that Keras does not know of."""
+    if not (layer.synchronized or isinstance(layer, _Synchronized)) or not is_initialized():
+        return False
+    if NAME == "tensorflow":
+        import tensorflow as tf
+
+        if tf.distribute.get_strategy().num_replicas_in_sync > 1:
+            return False
+    return not _process_sets.get(layer, global_process_set).is_single()
+
+
+def _moments(layer: Any, inputs: Any, axes: Sequence[int], mask: Any) -> tuple[Any, Any]:
+    """Return the mean and variance over ``axes``, which are kept, and over the ranks.
+
+    This takes two all-reduces, of the values and then of their squared deviations from the mean,
+    because a difference of large squares would lose the variance in float32.
+    """
+    ranks = _process_sets.get(layer, global_process_set)
+    add = functools.partial(adapter.allreduce, op=Op.SUM, process_set=ranks)
+    local = functools.partial(ops.sum, axis=list(axes), keepdims=True)
+    weights = ops.ones_like(inputs)
+    if mask is not None:
+        weights = weights * ops.cast(ops.expand_dims(mask, -1), inputs.dtype)
+    total, count = ops.unstack(add(ops.stack([local(inputs * weights), local(weights)])), 2)
+    count = ops.maximum(count, 1)
+    mean = total / count
+    return mean, add(local(ops.square(inputs - mean) * weights)) / count
+
+
+def _patch_keras3(package: Any) -> None:
+    original = package.layers.BatchNormalization._moments
+
+    @without_autograph
+    def moments(layer: Any, inputs: Any, mask: Any) -> Any:
+        if layer.synchronized and package.distribution.distribution() is not None:
+            return original(layer, inputs, mask)
+        axes = list(layer._reduction_axes)
+        if _is_synchronized(layer):
+            return tuple(ops.squeeze(x, axes) for x in _moments(layer, inputs, axes, mask))
+        if layer.synchronized and NAME == "torch" and mask is None:  # Keras would refuse it.
+            return ops.moments(inputs, axes)
+        return original(layer, inputs, mask)
+
+    package.layers.BatchNormalization._moments = moments
+
+
+def _patch_keras2(package: Any) -> None:
+    base = package.layers.BatchNormalization.__base__  # It also serves the experimental layer.
+    original = base._calculate_mean_and_var
+
+    @without_autograph
+    def moments(layer: Any, inputs: Any, axes: Any, keep_dims: bool, mask: Any = None) -> Any:
+        if not _is_synchronized(layer):
+            return original(layer, inputs, axes, keep_dims, mask=mask)
+        found = _moments(layer, inputs, axes, mask)
+        return found if keep_dims else tuple(ops.squeeze(x, list(axes)) for x in found)
+
+    base._calculate_mean_and_var = moments
+    sync_batch_norm_for(package)  # Registers the class, so that saved models load.
+
+
+_patch_keras3(keras)
+when_imported("tf_keras", _patch_keras2)

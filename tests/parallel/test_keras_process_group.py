@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import keras
 import pytest
-from keras_training import BACKEND, equal_on_all_ranks, furthest, model, shard
+from keras_training import BACKEND, batch, equal_on_all_ranks, furthest, model, shard
 
 import hpc_dl.keras as hvd
 
@@ -46,6 +46,18 @@ def test_gradients_are_reduced_once(tmp_path):
     assert found == losses
     assert furthest(expected.get_weights(), net.get_weights()) == 0
     assert equal_on_all_ranks(net.get_weights())
+
+
+def test_ranks_evaluate_different_numbers_of_batches(tmp_path):
+    hvd.init()
+    net = model()
+    net.compile(keras.optimizers.SGD(0.01), "mse")
+    x, y = batch(0, 2 * hvd.size() ** 2)
+    expected = net.evaluate(x, y, verbose=0)
+    own = slice(2 * hvd.rank() ** 2, 2 * (hvd.rank() + 1) ** 2)
+    with process_group(tmp_path):
+        found = net.evaluate(x[own], y[own], batch_size=2, verbose=0)
+    assert found == pytest.approx(expected, rel=1e-5)
 
 
 def test_a_plain_optimizer_is_left_to_keras(tmp_path):

@@ -56,7 +56,7 @@ def select_part(tensors: Mapping[tuple[str, ...], StoredTensor], part: str) -> W
     }
     if not chosen:
         raise OptionError.unknown("part", part, {place[0] for place in tensors})
-    if all(place[1:] and place[0] in ("variables", "optimizer") for place in chosen):
+    if all(place[1:] and place[0] in ("variables", "optimizer", "fit") for place in chosen):
         chosen = {place[1:]: x for place, x in chosen.items() if place[0] == "variables"}
     return {"/".join(place): x for place, x in chosen.items()}
 

@@ -252,7 +252,8 @@ def type_and_shape(value: Any) -> str:
     """Return a tensor's type and shape such as ``float32[2, 3]``; ``""`` for other objects."""
     if not hasattr(value, "dtype") or not hasattr(value, "shape"):
         return ""
-    return f"{str(value.dtype).removeprefix('torch.')}{[int(length) for length in value.shape]}"
+    name = getattr(value.dtype, "name", None) or str(value.dtype).removeprefix("torch.")
+    return f"{name}{[int(length) for length in value.shape]}"
 
 
 def is_model_parallel() -> bool:

@@ -1,11 +1,13 @@
-"""Checkpointing of Keras 3 models and optimizers, on any backend.
+"""Checkpointing of Keras models and optimizers: Keras 3 on any backend, and Keras 2.
 
 An optimizer may be passed to ``compile``, stored in a model attribute, or tracked separately.
 """
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
+from weakref import WeakKeyDictionary
 
 import keras
 
@@ -14,13 +16,20 @@ from hpc_dl.checkpoint.parts.base import (
     LOAD_FIRST,
     LibraryPart,
     Part,
+    PerRank,
     entries_of_all,
     is_model_parallel,
     state_for_new_rank,
     type_and_shape,
 )
-from hpc_dl.checkpoint.parts.generators import KerasSeedGenerator, state_for_rank
+from hpc_dl.checkpoint.parts.generators import (
+    KerasSeedGenerator,
+    SavableGenerator,
+    TensorFlowGenerator,
+    state_for_rank,
+)
 from hpc_dl.checkpoint.parts.keras_layers import read_layers, write_layers
+from hpc_dl.core import keras_api
 from hpc_dl.core.arrays import StoredTensor
 from hpc_dl.errors import CheckpointError
 from hpc_dl.world import current, is_initialized
@@ -39,13 +48,10 @@ def part_of(name: str, thing: object) -> Part | None:
     Raises:
         CheckpointError: The variables are sharded on a backend other than torch.
     """
-    if isinstance(thing, keras.layers.Layer | keras.optimizers.Optimizer):
-        check_distribution(name)
-    if isinstance(thing, keras.layers.Layer):
-        return ModelPart(name, thing)
-    if isinstance(thing, keras.optimizers.Optimizer):
-        return Optimizer(name, thing)
-    return None
+    if not (keras_api.is_layer(thing) or keras_api.is_optimizer(thing)):
+        return None
+    check_distribution(name)
+    return ModelPart(name, thing) if keras_api.is_layer(thing) else Optimizer(name, thing)
 
 
 def link_parts(parts: Sequence[Part]) -> None:
@@ -60,6 +66,41 @@ def link_parts(parts: Sequence[Part]) -> None:
         model.others = [part.thing for part in optimizers]
     for optimizer in optimizers:
         optimizer.models = [part.thing for part in models]
+
+
+class RunningFit(Protocol):
+    """A call of ``fit`` whose progress is saved with its model."""
+
+    def state(self) -> dict[str, Any]:
+        """Return the position in the data and the state of the callbacks."""
+
+    def rank_state(self) -> dict[str, Any] | None:
+        """Return the progress that differs between ranks."""
+
+
+@dataclass
+class FitProgress:
+    """Passes the progress of ``fit`` between a model's checkpoints and ``CheckpointCallback``.
+
+    A script may restore before it creates the callback, so the state waits here.
+    """
+
+    running: Callable[[], RunningFit | None] = lambda: None
+    """A weak reference, because the fit refers to the model."""
+    state: dict[str, Any] | None = None
+    """The state that was restored, or with which the last fit has ended."""
+    rank_state: dict[str, Any] | None = None
+    """This rank's restored state, unless the world size has changed."""
+    is_restored: bool = False
+    """Whether the model was restored after its last fit."""
+
+
+_progress: WeakKeyDictionary[Any, FitProgress] = WeakKeyDictionary()
+
+
+def fit_progress(model: Any) -> FitProgress:
+    """Return the progress that is saved with a model."""
+    return _progress.setdefault(model, FitProgress())
 
 
 class SlotOfRanks(Protocol):
@@ -111,8 +152,20 @@ class Optimizer(LibraryPart):
 
     def named_parameters(self) -> Iterator[tuple[str, Any]]:
         """Yield the variables that the optimizer trains; their model need not be tracked."""
-        trained = getattr(self.thing, "_trainable_variables", ())
-        return ((variable.path, variable) for variable in trained)
+        return ((keras_api.variable_path(v), v) for v in keras_api.optimized_variables(self.thing))
+
+    def rank_state(self) -> Any:
+        return self._distributed().rank_state()
+
+    def load_rank_states(self, states: Sequence[Any], rank: int, size: int) -> None:
+        self._distributed().load_rank_states(states, rank, size)
+
+    def _distributed(self) -> LibraryPart:
+        """Look inside the ``LossScaleOptimizer`` that ``compile`` adds, until ``fit`` adopts it."""
+        is_outer = isinstance(self.thing, PerRank)
+        return LibraryPart(
+            self.name, self.thing if is_outer else keras_api.inner_optimizer(self.thing)
+        )
 
     def _on_all_ranks(self) -> dict[str, Any]:
         return by_path([slot for slot in self.thing.sharded_variables() if slot.is_everywhere])
@@ -124,7 +177,8 @@ class Optimizer(LibraryPart):
             CheckpointError: The state belongs to a different optimizer or model.
         """
         self._build()
-        if not self.thing.built and len(state) > len(self.thing.variables):
+        variables = keras_api.optimizer_variables(self.thing)
+        if not keras_api.is_optimizer_built(self.thing) and len(state) > len(variables):
             raise CheckpointError(
                 f"{self.name}: this {type(self.thing).__name__} is not built yet, so it cannot "
                 "load the checkpoint's state; call optimizer.build(model.trainable_variables) "
@@ -141,9 +195,14 @@ class Optimizer(LibraryPart):
             )
         saved = {k: v[PART] if isinstance(v, dict) else v for k, v in state.items()}
         if isinstance(self.thing, ShardedOptimizer):
-            assign(self.name, saved, by_path(self.thing.sharded_variables()))
-        else:
-            assign(self.name, saved, by_path(self.thing.variables))
+            variables = list(self.thing.sharded_variables())
+        try:
+            assign(self.name, saved, by_path(variables))
+        except CheckpointError as error:
+            raise CheckpointError(
+                f"{error}. If the script changes the trainable layers or calls compile() again, "
+                "pass CheckpointCallback(directory) to each fit(), instead of calling restore()"
+            ) from None
 
     def boxes_to_load(self, state: Mapping[str, Any]) -> Iterator[WantedBox]:
         """Yield the boxes that `load` is going to read."""
@@ -156,12 +215,10 @@ class Optimizer(LibraryPart):
         return _variable_boxes(saved, own)
 
     def _build(self) -> None:
-        if self.thing.built or len(self.models) != 1:
+        if keras_api.is_optimizer_built(self.thing) or len(self.models) != 1:
             return
-        variables = self.models[0].trainable_variables
-        if variables:
-            with keras.name_scope(self.thing.name):
-                self.thing.build(variables)
+        if variables := trainable_variables(self.models[0]):
+            keras_api.build_optimizer(self.thing, variables)
 
 
 class ModelOptimizer(LibraryPart):
@@ -215,18 +272,21 @@ class ModelPart(LibraryPart):
 
     def named_parameters(self) -> Iterator[tuple[str, Any]]:
         """Yield the trainable variables by path."""
-        return ((variable.path, variable) for variable in self.thing.trainable_variables)
+        return ((keras_api.variable_path(v), v) for v in trainable_variables(self.thing))
 
     def _state_with(self, state_of: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
         layers = read_layers(self.thing)
         own = {name: state_of(part) for name, part in self._own_optimizers().items()}
-        optimizer = self._optimizer()
+        optimizer, progress = self._optimizer(), fit_progress(self.thing)
+        running = progress.running()
+        fit = progress.state if running is None else running.state()
         return {
             "shapes": _plain(self.thing.get_build_config()),
             "variables": own_parts(self.name, self._variables()),
             **({"learned": layers} if any(state for _, state in layers) else {}),
             **({} if optimizer is None else {"optimizer": state_of(optimizer)}),
             **({"optimizers": own} if own else {}),
+            **({} if fit is None else {"fit": fit}),
         }
 
     def replicated(self) -> list[Any]:
@@ -261,10 +321,12 @@ class ModelPart(LibraryPart):
         for name, part in self._own_optimizers().items():
             if name in state.get("optimizers", {}):
                 part.load(state["optimizers"][name])
+        progress = fit_progress(self.thing)
+        progress.state, progress.is_restored = state.get("fit"), True
 
     def boxes_to_load(self, state: Mapping[str, Any]) -> Iterator[WantedBox]:
         """Yield the boxes that `load` is going to read."""
-        yield from full_boxes(state.get("learned"))
+        yield from full_boxes([state.get("learned"), state.get("fit")])
         if is_model_parallel():
             yield from _variable_boxes(state["variables"], own_parts(self.name, self._variables()))
         else:
@@ -285,7 +347,10 @@ class ModelPart(LibraryPart):
         """Return the seeds of layers such as Dropout, and the rank states of the optimizers."""
         optimizer = self._optimizer()
         own = {name: part.rank_state() for name, part in self._own_optimizers().items()}
+        progress = fit_progress(self.thing)
+        running = progress.running()
         state = {
+            "fit": progress.rank_state if running is None else running.rank_state(),
             "seeds": [generator.read() for generator in self._seeds()] or None,
             "optimizer": None if optimizer is None else optimizer.rank_state(),
             "optimizers": {name: kept for name, kept in own.items() if kept is not None} or None,
@@ -294,8 +359,10 @@ class ModelPart(LibraryPart):
 
     def load_rank_states(self, states: Sequence[Any], rank: int, size: int) -> None:
         """Load the seeds and the optimizers' per-rank states; additional ranks get fresh seeds."""
+        fits = entries_of_all(states, "fit")
+        fit_progress(self.thing).rank_state = fits[rank] if len(fits) == size else None
         seeds = entries_of_all(states, "seeds")
-        for number, generator in enumerate(self._seeds() if seeds else ()):
+        for number, generator in enumerate(self._seeds()[: len(seeds[0])] if seeds else ()):
             generator.write(state_for_rank([state[number] for state in seeds], rank, generator))
         optimizer = self._optimizer()
         if optimizer is not None:
@@ -306,9 +373,13 @@ class ModelPart(LibraryPart):
             )
 
     def _variables(self) -> dict[str, Any]:
-        return by_path([v for v in self.thing.variables if v.name != SEED_VARIABLE])
+        return by_path([v for v in model_variables(self.thing) if v.name != SEED_VARIABLE])
 
-    def _seeds(self) -> list[KerasSeedGenerator]:
+    def _seeds(self) -> list[SavableGenerator]:
+        if keras_api.is_keras2(self.thing):
+            sources = (getattr(x, "_random_generator", None) for x in self.thing._flatten_layers())
+            generators = (getattr(source, "_generator", None) for source in sources)
+            return [TensorFlowGenerator(x) for x in generators if x is not None]
         return [KerasSeedGenerator(v) for v in self.thing.variables if v.name == SEED_VARIABLE]
 
     def _optimizer(self) -> Optimizer | None:
@@ -345,22 +416,39 @@ def _plain(config: Any) -> Any:
     return config
 
 
+def model_variables(model: Any) -> list[Any]:
+    """Return the variables that a model has created so far."""
+    return list(model.variables) if _has_variables(model) else []
+
+
+def trainable_variables(model: Any) -> list[Any]:
+    """Return the trainable variables that a model has created so far."""
+    return list(model.trainable_variables) if _has_variables(model) else []
+
+
+def _has_variables(model: Any) -> bool:
+    try:
+        getattr(model, "_assert_weights_created", bool)()
+    except ValueError:  # Keras 2 refuses to list the variables of some unbuilt models.
+        return False
+    return True
+
+
 def trained_variables(optimizer: Any, model: Any) -> list[int] | None:
     """Return the indices of the model's variables that an optimizer was built for.
 
     Returns None if the optimizer also trains variables outside the model.
     """
     places = {id(v): place for place, v in enumerate(model.variables)}
-    trained = optimizer._trainable_variables if optimizer.built else ()
+    trained = keras_api.optimized_variables(optimizer, model.variables)
     numbers = [places[id(v)] for v in trained if id(v) in places]
     return numbers if len(numbers) == len(trained) else None
 
 
 def build_optimizer(optimizer: Any, model: Any, numbers: Sequence[int]) -> None:
     """Build an optimizer for the indices from `trained_variables`, unless it is already built."""
-    if not optimizer.built:
-        variables = model.variables
-        optimizer.build([variables[number] for number in numbers])
+    variables = model.variables
+    keras_api.build_optimizer(optimizer, [variables[number] for number in numbers])
 
 
 def model_optimizers(model: Any) -> dict[str, Any]:
@@ -374,7 +462,9 @@ def model_optimizers(model: Any) -> dict[str, Any]:
         name: value
         for attribute, inside in vars(model).items()
         for name, value in _members(attribute, inside)
-        if isinstance(value, keras.optimizers.Optimizer) and not any(value is k for k in known)
+        # Keras 2 also lists every attribute in a private one.
+        if attribute != "_self_tracked_trackables"
+        if keras_api.is_optimizer(value) and not any(value is k for k in known)
     }
 
 
@@ -389,7 +479,8 @@ def _members(name: str, value: Any) -> list[tuple[str, Any]]:
 def optimizer_state(optimizer: Any) -> dict[str, Any]:
     """Return this rank's variables or shards of an optimizer, by path."""
     if not isinstance(optimizer, ShardedOptimizer):
-        return own_parts(optimizer.name, by_path(optimizer.variables))
+        variables = by_path(keras_api.optimizer_variables(optimizer))
+        return own_parts(keras_api.optimizer_name(optimizer), variables)
     parts = {path: slot.own() for path, slot in by_path(optimizer.sharded_variables()).items()}
     return {path: {} if part is None else {PART: part} for path, part in parts.items()}
 
@@ -398,10 +489,11 @@ def by_path(variables: Sequence[Any]) -> dict[str, Any]:
     """Return variables by path, in their order; a repeated path gets a number."""
     found: dict[str, Any] = {}
     for variable in variables:
-        path, number = variable.path, 1
+        path = name = keras_api.variable_path(variable)
+        number = 1
         while path in found:
             number += 1
-            path = f"{variable.path}#{number}"
+            path = f"{name}#{number}"
         found[path] = variable
     return found
 
@@ -477,7 +569,7 @@ def set_variable(variable: Any, saved: Any) -> None:
         from hpc_dl.checkpoint.parts.tensor_subclasses import read_into
 
         read_into(variable.value, saved)
-    elif isinstance(variable, keras.Variable) and isinstance(saved, StoredTensor):
+    elif not hasattr(variable, "own") and isinstance(saved, StoredTensor):
         variable.assign(saved.read())  # Read as an array, which does not need torch.
     else:
         variable.assign(saved)

@@ -1,10 +1,19 @@
 """The callback that broadcasts a model and its optimizer when training begins."""
 
+import weakref
 from collections.abc import Callable
 from typing import Any
 
 import keras
 
+from hpc_dl.core.keras_api import (
+    build_optimizer,
+    is_keras2,
+    is_optimizer_built,
+    keras_of,
+    steps_per_execution,
+    variable_path,
+)
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.keras import backend
 from hpc_dl.keras.backend import to_numpy
@@ -40,6 +49,8 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         super().__init__()
         self.root_rank = root_rank
         self.broadcast_done = False
+        self._last_optimizer: weakref.ref[Any] | None = None
+        """The optimizer of the last ``fit``; another model, or ``compile``, has another one."""
         self._local = LocalVariables(global_process_set, scale=False)
         given = [] if local_variables is None else local_variables
         for variable in given if isinstance(given, list | tuple | set) else [given]:
@@ -52,6 +63,14 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
                 f"local_variables: {variable!r} is not a variable; pass Keras variables"
             )
         self._local.add(variable)
+
+    def set_model(self, model: Any) -> None:
+        """Attach the callback to a model, which is broadcast unless it has been already."""
+        super().set_model(model)
+        optimizer = getattr(model, "optimizer", None) or model
+        if self._last_optimizer is not None and self._last_optimizer() is not optimizer:
+            self.broadcast_done = False
+        self._last_optimizer = weakref.ref(optimizer)
 
     def on_train_begin(self, logs: Any = None) -> None:
         """Broadcast now if the model is built on all ranks, and otherwise once data arrives."""
@@ -84,7 +103,7 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         others = {id(v) for d in distributions_of(self.model) for v in d.trained}
         variables = self.model.trainable_variables
         shared = [v for v in variables if v not in self._local and id(v) not in others]
-        named = [(v.path, to_numpy(v)) for v in shared]
+        named = [(variable_path(v), to_numpy(v)) for v in shared]
         check_replicas(global_process_set.group().comm, named, f"epoch {epoch + 1}")
 
     def _build_and_broadcast(self, data: Any) -> None:
@@ -102,25 +121,24 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         reasons = [reason for reason in allgather_object(reason) if reason]
         if not reasons:
             self._broadcast()
-        elif self.model.steps_per_execution > 1:
+        elif (steps := steps_per_execution(self.model)) > 1:
             raise UnsupportedError(
                 f"model {self.model.name!r} cannot be built before its first batch "
-                f"({reasons[0]}), and with steps_per_execution={self.model.steps_per_execution} "
-                "the ranks would take several steps with different weights; call the model on "
-                "some data before fit()"
+                f"({reasons[0]}), and with steps_per_execution={steps} the ranks would take "
+                "several steps with different weights; call the model on some data before fit()"
             )
 
     def _broadcast(self) -> None:
         optimizer = self.model.optimizer
-        if optimizer is not None and not optimizer.built:
-            optimizer.build(self.model.trainable_variables)
+        if optimizer is not None and not is_optimizer_built(optimizer):
+            build_optimizer(optimizer, self.model.trainable_variables)
         self.broadcast_done = broadcast_model(self.model, self.root_rank, self._local.__contains__)
 
 
 def is_built(model: Any) -> bool:
     """Return whether a model has all its variables."""
     # Models that train others, such as GANs, may have no call(), and then are never built.
-    calls = type(model).call is not keras.Model.call
+    calls = type(model).call is not keras_of(model).Model.call
     return all(layer.built for layer in model._flatten_layers(include_self=calls))
 
 
@@ -140,7 +158,10 @@ def build_model(model: Any, data: Any) -> None:
         return keras.KerasTensor(spec.shape, spec.dtype.name) if known else None
 
     x, _, _ = keras.utils.unpack_x_y_sample_weight(data.element_spec)
-    compute_output_spec(model, tf.nest.map_structure(symbolic, x), training=False)
+    if is_keras2(model):
+        tf.function(lambda inputs: model(inputs, training=False)).get_concrete_function(x)
+    else:
+        compute_output_spec(model, tf.nest.map_structure(symbolic, x), training=False)
 
 
 def call_before_first_batch(model: Any, act: Callable[[Any], None]) -> None:

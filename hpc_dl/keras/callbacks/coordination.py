@@ -1,24 +1,25 @@
 """Coordinate ``model.fit`` across the ranks, so that they train one model and stop together."""
 
 import logging
-import sys
 import time
 from collections.abc import Callable
-from types import FrameType
 from typing import Any
 
-import keras
 import numpy as np
 
 from hpc_dl.checkpoint.parts.on_keras import model_optimizers
 from hpc_dl.checkpoint.save_scheduler import steps_to_next_exchange
 from hpc_dl.comm.elastic.communicator import stays_alone
 from hpc_dl.comm.protocol import Array, FaultTolerant
+from hpc_dl.core.keras_api import keras_of
 from hpc_dl.errors import MismatchError, ReplicaDivergenceError
 from hpc_dl.keras import backend
 from hpc_dl.keras.backend import to_numpy
+from hpc_dl.keras.callbacks.patches import calling_callback_list
 from hpc_dl.keras.collectives import broadcast_variables
+from hpc_dl.keras.keras2 import Callback
 from hpc_dl.keras.optimizer import OptimizerWrapper, is_distributed
+from hpc_dl.keras.sync_batch_norm import synchronize_over
 from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.world import (
     CallSignature,
@@ -33,7 +34,7 @@ from hpc_dl.world import (
 log = logging.getLogger("hpc_dl")
 
 
-class ModelCallback(keras.callbacks.Callback):
+class ModelCallback(Callback):
     """Base class of callbacks that need a model prepared for distributed training."""
 
     of_all_ranks = False
@@ -46,18 +47,26 @@ class ModelCallback(keras.callbacks.Callback):
         self.coordinator = add_coordinator(model, self.of_all_ranks)
 
 
-def prepare_model(model: Any) -> None:
+def prepare_model(model: Any, expects_distributed: bool = True) -> None:
     """Undo two choices of ``model.compile()`` that are incompatible with a distributed optimizer.
 
     Under the policy ``mixed_float16``, Keras wraps the optimizer in a ``LossScaleOptimizer``, which
     must become the distributed one. On GPUs it enables XLA, which cannot compile collectives.
+
+    Args:
+        expects_distributed: Warn if nothing reduces the gradients.
     """
     outer = getattr(model, "optimizer", None)
     inner: Any = getattr(outer, "inner_optimizer", None)
     if is_distributed(inner):
         inner.distribution.move_to(outer)
+    distributions = distributions_of(model)
+    if distributions and distributions[0].process_set is not global_process_set:
+        synchronize_over(model, distributions[0].process_set)
+    if not expects_distributed and not distributions:
+        return
     # A custom training step may call collectives itself.
-    combines = bool(distributions_of(model)) or type(model).train_step is not keras.Model.train_step
+    combines = bool(distributions) or type(model).train_step is not keras_of(model).Model.train_step
     if outer is not None and size() > 1 and rank() == 0 and not combines:
         log.warning(
             "the optimizer of model %r is not distributed, so each rank trains independently. "
@@ -84,7 +93,7 @@ def add_coordinator(model: Any, of_all_ranks: bool = False) -> "FitCoordinator |
     Returns:
         The new or existing coordinator, or None if there is nothing to coordinate.
     """
-    callbacks = _calling_callback_list()
+    callbacks = calling_callback_list()
     if callbacks is None:
         return None
     # Otherwise Keras on torch may run a batch's callbacks on other threads, during the next batch.
@@ -97,18 +106,7 @@ def add_coordinator(model: Any, of_all_ranks: bool = False) -> "FitCoordinator |
     return known[0] if known else None
 
 
-def _calling_callback_list() -> Any:
-    """Return the ``CallbackList`` whose ``set_model`` is running."""
-    frame: FrameType | None = sys._getframe(2)
-    while frame is not None and frame.f_code.co_name == "set_model":
-        owner = frame.f_locals.get("self")
-        if isinstance(owner, keras.callbacks.CallbackList):
-            return owner
-        frame = frame.f_back
-    return None
-
-
-class FitCoordinator(keras.callbacks.Callback):
+class FitCoordinator(Callback):
     """Runs after all other callbacks, and makes the ranks agree on their decisions.
 
     * If one rank sets ``model.stop_training``, all ranks stop after the same step.

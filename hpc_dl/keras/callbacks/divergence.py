@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+from hpc_dl.core.keras_api import steps_per_execution
 from hpc_dl.keras import backend
 
 
@@ -43,7 +44,7 @@ def skip_next_batch(model: Any, logs: Mapping[str, Any]) -> None:
     def skip(data: Any) -> dict[str, Any]:
         model.train_function = train
         # On torch, ``data`` is the batch itself.
-        for _ in range(model.steps_per_execution if backend.NAME == "tensorflow" else 0):
+        for _ in range(steps_per_execution(model) if backend.NAME == "tensorflow" else 0):
             next(data, None)
         return dict(logs)
 

@@ -1,15 +1,19 @@
 """Callbacks that average metrics over the ranks and report training progress."""
 
 import math
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
 
 import keras
 import numpy as np
 
 from hpc_dl.comm import Op
+from hpc_dl.comm.protocol import Array
+from hpc_dl.core.keras_api import PACKAGES
 from hpc_dl.errors import MismatchError
+from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.callbacks.coordination import ModelCallback
+from hpc_dl.keras.keras2 import Callback
 from hpc_dl.world import allgather_object, global_process_set
 from hpc_dl.world.collectives import allreduce_now
 from hpc_dl.world.reports import reporter
@@ -42,8 +46,108 @@ class ReportLoss(ModelCallback):
             self._reported = count, mean
 
 
-class MetricAverageCallback(ReportLoss):
-    """Average all metrics over the ranks at the end of each epoch.
+class _MetricState(NamedTuple):
+    """The variables of a metric on this rank, at the end of training or validation."""
+
+    prefix: str
+    """The prefix of the metric's names in the logs."""
+    metric: Any
+    values: list[Array]
+    results: dict[str, Array]
+
+
+class MetricStates(Callback):
+    """Base class of callbacks that compute metrics from the combined state of all ranks."""
+
+    _states: Sequence[_MetricState] = ()
+    """The states of this epoch, if it had a validation, which overwrites those of training."""
+
+    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+        """Forget the states of the previous epoch."""
+        self._states = ()
+        super().on_epoch_begin(epoch, logs)
+
+    def on_test_begin(self, logs: dict[str, Any] | None = None) -> None:
+        """Keep the states of the training metrics."""
+        self._states = _read_metrics(self.model, "")
+
+    def on_test_end(self, logs: dict[str, Any] | None = None) -> None:
+        """Keep the states of the validation metrics."""
+        self._states = [*self._states, *_read_metrics(self.model, "val_")]
+
+    def _combine(self, logs: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
+        """Return the named entries of an epoch's logs, for the data of all ranks. Collective."""
+        combined = average(logs, names)
+        if self.model is None or global_process_set.is_single():
+            return combined
+        states = self._states or _read_metrics(self.model, "")
+        states = [state for state in states if not state.results.keys().isdisjoint(names)]
+        # A custom step or an earlier callback may have logged another value under the same name.
+        arrays = [x for s in states for x in (_is_logged(s, logs), *s.values)]
+        means = iter(_average_arrays(arrays))
+        for prefix, metric, values, _ in states:
+            is_logged, *merged = (next(means) for _ in range(1 + len(values)))
+            if is_logged > 1 - 1e-9:
+                results = _results_of_state(metric, merged, prefix)
+                combined |= {name: _plain(x) for name, x in results.items() if name in names}
+        return combined
+
+
+def model_metrics(model: Any) -> Iterator[Any]:
+    """Yield the metrics of a model, without the containers in which ``compile`` keeps them."""
+    for metric in model.metrics:
+        is_container = type(metric).__name__ == "CompileMetrics"
+        yield from metric.metrics if is_container else [metric]
+
+
+def _read_metrics(model: Any, prefix: str) -> list[_MetricState]:
+    if global_process_set.is_single():
+        return []
+    return [
+        _MetricState(prefix, metric, _values(metric), _results(metric, prefix))
+        for metric in model_metrics(model)
+        if metric.variables
+    ]
+
+
+def _values(metric: Any) -> list[Array]:
+    return [np.array(to_numpy(variable)) for variable in metric.variables]
+
+
+def _results(metric: Any, prefix: str) -> dict[str, Array]:
+    result = metric.result()
+    named = result if isinstance(result, dict) else {metric.name: result}
+    return {prefix + name: _as_array(value) for name, value in named.items()}
+
+
+def _is_logged(state: _MetricState, logs: dict[str, Any]) -> Array:
+    logged = [(_as_array(logs[name]), x) for name, x in state.results.items() if name in logs]
+    return np.array(all(np.array_equal(a, b, equal_nan=True) for a, b in logged), np.float64)
+
+
+def _results_of_state(metric: Any, means: Sequence[Array], prefix: str) -> dict[str, Array]:
+    """Return a metric's results for all ranks, given the mean of each of its variables."""
+    own = _values(metric)
+    # Keras' metrics keep sums. A custom one may keep its latest value instead, which must not be
+    # multiplied, and its mean state gives the same ratios. Integers have no mean, and are counts.
+    is_builtin = type(metric).update_state.__module__.partition(".")[0] in PACKAGES.values()
+    adds = is_builtin or any(x.dtype.kind in "iu" for x in own)
+    factor = global_process_set.size() if adds else 1
+    try:
+        for variable, mean, x in zip(metric.variables, means, own, strict=True):
+            value = np.rint(mean * factor) if x.dtype.kind in "iu" else mean * factor
+            variable.assign(np.asarray(value, x.dtype))
+        return _results(metric, prefix)
+    finally:
+        for variable, x in zip(metric.variables, own, strict=True):
+            variable.assign(x)
+
+
+class MetricAverageCallback(MetricStates, ReportLoss):
+    """Replace the metrics at the end of each epoch by those for the data of all ranks.
+
+    Keras metrics are computed from their combined state, so recall, AUC and R² equal those of one
+    process, and counts such as ``TruePositives`` add up. Other entries of the logs are averaged.
 
     Place it before callbacks that act on metrics, such as ``ReduceLROnPlateau``, ``EarlyStopping``
     and ``TensorBoard``, so that all ranks make the same decisions. It also reports each batch's
@@ -61,12 +165,12 @@ class MetricAverageCallback(ReportLoss):
         super().__init__()
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
-        """Replace the metrics in ``logs`` by their averages."""
+        """Replace the metrics in ``logs`` by those of all ranks."""
         if logs is not None:
-            logs.update(average(logs, sorted(logs)))
+            logs.update(self._combine(logs, sorted(logs)))
 
 
-class ReportCallback(keras.callbacks.Callback):
+class ReportCallback(Callback):
     """Report each step and each epoch's metrics, as ``hvd.report`` does in a custom loop.
 
     It can be used on all ranks. The metrics of rank 0 are reported, so place
@@ -76,6 +180,12 @@ class ReportCallback(keras.callbacks.Callback):
     def __init__(self) -> None:
         super().__init__()
         self._done = self._before = 0
+
+    def set_model(self, model: Any) -> None:
+        """Attach the callback to a model; the steps of another model count from zero."""
+        if model is not self.model:
+            self._done = 0
+        super().set_model(model)
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Continue the step count of earlier epochs, including those before ``initial_epoch``."""
@@ -118,12 +228,21 @@ def average(logs: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
             f"{', '.join(all_names[other])} on rank {other}. Compile the same metrics, and "
             "validate, on all ranks"
         )
-    values = [np.asarray(keras.ops.convert_to_numpy(logs[name]), np.float64) for name in names]
-    flat = np.concatenate([value.reshape(-1) for value in values] or [np.empty(0)])
+    means = _average_arrays([_as_array(logs[name]) for name in names])
+    return {name: _plain(mean) for name, mean in zip(names, means, strict=True)}
+
+
+def _average_arrays(arrays: Sequence[Array]) -> list[Array]:
+    """Average arrays over the ranks in float64, with one all-reduce."""
+    flat = np.concatenate([np.empty(0), *(x.reshape(-1).astype(np.float64) for x in arrays)])
     allreduce_now(flat, Op.AVERAGE, 1.0, None, global_process_set)
-    ends = np.cumsum([value.size for value in values])[:-1]
-    averages = np.split(flat, ends) if values else []
-    return {
-        name: average.reshape(value.shape) if value.ndim else float(average[0])
-        for name, value, average in zip(names, values, averages, strict=True)
-    }
+    pieces = np.split(flat, np.cumsum([x.size for x in arrays], dtype=int))
+    return [piece.reshape(x.shape) for piece, x in zip(pieces, arrays, strict=False)]
+
+
+def _as_array(value: Any) -> Array:
+    return np.array(keras.ops.convert_to_numpy(value), np.float64)
+
+
+def _plain(value: Array) -> Any:
+    return value if value.ndim else float(value)

@@ -1,15 +1,18 @@
 """Callbacks that save checkpoints during ``model.fit``, or the model with the best metric."""
 
+import os
 import sys
 from typing import Any
 
 import keras
 
 from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.core.keras_api import default_keras, is_keras2, keras_of
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.callbacks.coordination import FitCoordinator, add_coordinator
 from hpc_dl.keras.callbacks.divergence import BatchLosses, skip_next_batch
-from hpc_dl.keras.callbacks.metrics import average
+from hpc_dl.keras.callbacks.metrics import MetricStates
+from hpc_dl.keras.keras2 import Callback
 from hpc_dl.keras.optimizer import is_distributed
 from hpc_dl.world import broadcast_object, rank
 
@@ -20,7 +23,7 @@ _UNFINISHED = (
 )
 
 
-class PreserveRandomState(keras.callbacks.Callback):
+class PreserveRandomState(Callback):
     """Restores, when training begins, the random state that torch had before ``fit``.
 
     On torch, ``fit`` first takes a batch to build the metrics, for which the data loader draws
@@ -146,7 +149,7 @@ class CheckpointCallback(PreserveRandomState):
         self._checkpoint.wait()
 
 
-class BestModelCheckpoint(keras.callbacks.ModelCheckpoint):
+class BestModelCheckpoint(MetricStates, keras.callbacks.ModelCheckpoint):
     """Save the model on rank 0 whenever a metric, averaged over the ranks, improves."""
 
     def __init__(
@@ -179,8 +182,9 @@ class BestModelCheckpoint(keras.callbacks.ModelCheckpoint):
                 "epoch"
             )
         default = "best_model.weights.h5" if save_weights_only else "best_model.keras"
+        path = default if filepath is None else os.fspath(filepath)
         super().__init__(
-            default if filepath is None else filepath,
+            path if default_keras() is keras else default,  # Keras 2 has more file formats.
             monitor=monitor,
             verbose=verbose,
             save_best_only=True,
@@ -188,13 +192,30 @@ class BestModelCheckpoint(keras.callbacks.ModelCheckpoint):
             mode=mode,
             save_freq="epoch",
         )
+        self.filepath, self._mode = path, mode
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Average the metric over the ranks, and save on rank 0 if it is the best so far."""
         logs = dict(logs or {})
-        logs.update(average(logs, [self.monitor] if self.monitor in logs else []))
+        logs.update(self._combine(logs, [self.monitor] if self.monitor in logs else []))
         if is_distributed(self.model.optimizer):
             self.model.optimizer.consolidate_state()
-        if rank() == 0:
+        if rank() == 0 and is_keras2(self.model):
+            self._save_in_keras2(epoch, logs)
+        elif rank() == 0:
             super().on_epoch_end(epoch, logs)  # It warns if the metric does not exist.
         self.best: Any = broadcast_object(self.best)
+
+    def _save_in_keras2(self, epoch: int, logs: dict[str, Any]) -> None:
+        saver = keras_of(self.model).callbacks.ModelCheckpoint(
+            self.filepath,
+            self.monitor,
+            self.verbose,
+            save_best_only=True,
+            save_weights_only=self.save_weights_only,
+            mode=self._mode,
+            initial_value_threshold=self.best,
+        )
+        saver.set_model(self.model)
+        saver.on_epoch_end(epoch, logs)
+        self.best = saver.best

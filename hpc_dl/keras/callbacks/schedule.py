@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from hpc_dl.comm.elastic.communicator import agreed_size
+from hpc_dl.core.keras_api import inner_optimizer, is_legacy_optimizer, learning_rate_variable
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.callbacks.coordination import ModelCallback
@@ -63,18 +64,21 @@ class LearningRateScheduleCallback(ModelCallback):
         else:
             base = float(multiplier)
             self.multiplier = lambda epoch: base ** (epoch - start_epoch)
-        self._epoch = 0
+        self._epoch, self._counts_steps = 0, False
+        self.first_batch = 0
+        """The batches of this epoch that an earlier ``fit`` has run; see ``CheckpointCallback``."""
 
     def on_train_begin(self, logs: Any = None) -> None:
         """Determine how many batches an epoch has."""
-        if not self.staircase and not self.steps_per_epoch:
+        self.first_batch = 0
+        if not self.staircase and (self._counts_steps or not self.steps_per_epoch):
             steps = (self.params or {}).get("steps")
             if not steps:
                 raise OptionError(
                     "Keras does not know how many batches an epoch of this dataset has; pass "
                     f"steps_per_epoch to {type(self).__name__}, or to model.fit()"
                 )
-            self.steps_per_epoch = int(steps)
+            self.steps_per_epoch, self._counts_steps = int(steps), True
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         """Record the current epoch, on which the multiplier depends."""
@@ -89,8 +93,7 @@ class LearningRateScheduleCallback(ModelCallback):
         if self.staircase and batch == 0:
             self._set(self.initial_lr * self.multiplier(self._epoch))
         elif not self.staircase:
-            assert self.steps_per_epoch is not None
-            epoch = self._epoch + batch / self.steps_per_epoch
+            epoch = self._epoch + (self.first_batch + batch) / self._epoch_length()
             self._set(self.initial_lr * self.multiplier(epoch))
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
@@ -98,31 +101,41 @@ class LearningRateScheduleCallback(ModelCallback):
         if logs is not None:
             logs["lr"] = self._get()
 
+    def _epoch_length(self) -> int:
+        assert self.steps_per_epoch is not None
+        return self.steps_per_epoch + (self.first_batch if self._counts_steps else 0)
+
     def _get(self) -> float:
-        return float(to_numpy(self.model.optimizer.learning_rate))
+        optimizer = self.model.optimizer
+        rate = optimizer.learning_rate
+        # A legacy optimizer returns its schedule, rather than the current value.
+        return float(to_numpy(rate(optimizer.iterations) if callable(rate) else rate))
 
     def _set(self, new: float) -> None:
         optimizer, old = self.model.optimizer, self._get()
-        try:
-            optimizer.learning_rate = new
-        except TypeError as error:
+        rate = learning_rate_variable(optimizer)
+        if rate is None:
             raise OptionError(
                 "the optimizer was created with a LearningRateSchedule, which this callback "
                 "cannot change; create it with a constant learning rate, or remove the callback"
-            ) from error
+            )
+        rate.assign(new)
         if self.momentum_correction and old > 0 and new != old:
             _scale_velocities(optimizer, new / old)
 
 
 def _scale_velocities(optimizer: Any, ratio: float) -> None:
     """Scale velocities as if the learning rate had always been the new one."""
-    optimizer = getattr(optimizer, "inner_optimizer", optimizer)
-    if not getattr(optimizer, "momentum", 0):
+    optimizer = inner_optimizer(optimizer)
+    if is_legacy_optimizer(optimizer):
+        velocities = [slots.get("momentum") for slots in optimizer._slots.values()]
+    elif getattr(optimizer, "momentum", 0):
+        velocities = [v for name in _VELOCITIES for v in getattr(optimizer, name, None) or ()]
+    else:
         return
-    for attribute in _VELOCITIES:
-        for velocity in getattr(optimizer, attribute, None) or ():
-            if velocity is not None:
-                velocity.assign(velocity * ratio)
+    for velocity in velocities:
+        if velocity is not None:
+            velocity.assign(velocity * ratio)
 
 
 class LearningRateWarmupCallback(LearningRateScheduleCallback):
@@ -157,8 +170,7 @@ class LearningRateWarmupCallback(LearningRateScheduleCallback):
             )
 
         def multiplier(epoch: float) -> float:
-            assert self.steps_per_epoch is not None
-            done = min(epoch + 1.0 / self.steps_per_epoch, warmup_epochs)
+            done = min(epoch + 1.0 / self._epoch_length(), warmup_epochs)
             return (1.0 + done * (size() - 1) / warmup_epochs) / size()
 
         super().__init__(

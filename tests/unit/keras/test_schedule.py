@@ -19,14 +19,11 @@ from hpc_dl.keras.callbacks import schedule
 pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
 
 
-class Model:
-    """The attributes of a model that the callbacks use."""
-
-    name = "model"
-    jit_compile = False
-    train_step = keras.Model.train_step
+class Model(keras.Model):
+    """A model that has only an optimizer."""
 
     def __init__(self, optimizer):
+        super().__init__()
         self.optimizer = optimizer
 
 
