@@ -13,38 +13,52 @@ def when_imported(name: str, hook: Callable[[ModuleType], None]) -> None:
     module = sys.modules.get(name)
     if module is not None:
         hook(module)
-    else:
-        sys.meta_path.insert(0, _Finder(name, hook))
+        return
+    _finder.hooks.setdefault(name, []).append(hook)
+    if _finder not in sys.meta_path:
+        sys.meta_path.insert(0, _finder)
+
+
+def hide_frame(error: BaseException) -> None:
+    """Drop the catching frame from a traceback. A bare ``raise`` does not add it again."""
+    if error.__traceback__ is not None:
+        error.__traceback__ = error.__traceback__.tb_next
 
 
 class _Finder:
-    """Lets the other finders locate one module, and adds a hook to its loader."""
+    """Lets the other finders locate the awaited modules, and adds the hooks to their loaders."""
 
-    def __init__(self, name: str, hook: Callable[[ModuleType], None]):
-        self._name, self._hook = name, hook
-        self._is_searching = False
+    def __init__(self) -> None:
+        self.hooks: dict[str, list[Callable[[ModuleType], None]]] = {}
+        self._searching: set[str] = set()
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name != self._name or self._is_searching:
+        if name not in self.hooks or name in self._searching:
             return None
-        self._is_searching = True
+        self._searching.add(name)
         try:
             spec = find_spec(name)
         finally:
-            self._is_searching = False
+            self._searching.discard(name)
         if spec is None or spec.loader is None:
             return spec
         loader: Any = spec.loader
         execute = loader.exec_module
 
         def exec_module(module: ModuleType) -> None:
-            execute(module)
-            # A zip archive has one loader for all of its modules.
-            if module.__name__ == name and self in sys.meta_path:
-                sys.meta_path.remove(self)
-                self._hook(module)
+            try:
+                execute(module)
+            except BaseException as error:
+                hide_frame(error)
+                raise
+            if module.__name__ == name:  # A zip archive has one loader for all of its modules.
+                for hook in self.hooks.pop(name, ()):
+                    hook(module)
 
         loader.exec_module = exec_module
         return spec
+
+
+_finder = _Finder()

@@ -1,10 +1,12 @@
-"""Decide whether a rank whose counters stand still is working, as in a validation or a save."""
+"""Decide whether a rank whose counters stand still is working, as in a validation or a save.
 
-import ast
-import threading
+A rank works if it uses CPU time or does I/O. There are two exceptions: the cost of waking up in a
+polling loop, and spinning while a collective is under way. In doubt, it works: a missed hang only
+wastes an allocation, whereas a false one ends a healthy job.
+"""
+
 from collections import deque
-from contextlib import suppress
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from hpc_dl.health import processes
 from hpc_dl.health.processes import Usage
@@ -13,39 +15,38 @@ from hpc_dl.health.processes import Usage
 #: child processes together, which may also be loggers and the like.
 _MAIN = Usage(cpu=0.01, faults=64, read=4096, written=1)
 _BACKGROUND = Usage(cpu=0.03, faults=64, read=1 << 15, written=1 << 15)
-#: Background work counts once it has been seen in this many of the last five ticks.
+#: The CPU seconds that a polling loop may use each time it wakes up. Waking up takes about 50 us,
+#: and a call to ``stat`` with cold caches another 100 us.
+_POLL_CPU = 0.0002
+#: The CPU seconds per tick that count as work however often a thread wakes up. Threads that wait
+#: for the GIL wake up every 5 ms, and stay below this.
+_BUSY_CPU = 0.1
+#: The least CPU seconds per tick of a main thread that works in short bursts.
+_LIGHT_CPU = 0.0005
+#: Light and background work count once they have been seen in this many of the last five samples.
 _SUSTAINED = 3
 #: The thread that serves torch's TCPStore. Every NCCL rank polls it once a second, even in a hang,
 #: which would pass for file I/O from about a thousand ranks on.
 _STORE_THREAD = "pt_tcpstore"
-#: A loop that calls nothing else only waits.
-_WAITING_CALLS = frozenset(
-    {"sleep", "wait", "print", "info", "warning", "debug", "exists", "isfile", "is_file"}
-)
-_CLOCKS = frozenset({"time", "monotonic", "perf_counter", "process_time", "now"})
-
-LineKind = Literal["", "polls", "sleeps"]
 
 
 class MainThread(NamedTuple):
     """What the probe has seen of a rank's main thread."""
 
     cpu: float = 0.0
-    """Its CPU seconds so far."""
+    """Its CPU seconds so far, which ``/proc`` rounds to 10 ms."""
     moved: bool = False
     """Whether its stack has changed since the previous sample."""
     waiting: bool = False
-    """Whether the rank is in a communication call."""
+    """Whether it is in a communication call."""
     called_again: bool = False
     """Whether that call, or TensorFlow's, is another one than in the previous sample."""
-    loading: bool = False
-    """Whether it is waiting for loader workers."""
-    spins: bool = False
-    """Whether the process has a library that waits by spinning, as CUDA does."""
+    in_flight: bool = False
+    """Whether a collective is under way for which any thread may be spinning, as CUDA does."""
+    threads_spin: bool = False
+    """Whether a background thread spins even between collectives, as Horovod's does."""
     allocations: int = 0
     """The number of allocations on its accelerator so far."""
-    line: tuple[str, int] | None = None
-    """The file and line, if the innermost frame is the user's."""
     usage: Usage | None = None
     """Its own counters, of which the kernel may hide some from other processes."""
 
@@ -60,6 +61,8 @@ class Sample(NamedTuple):
     """None if the probe has not answered, because the rank holds the GIL or is stopped."""
     is_runnable: bool = False
     """Whether the main thread is on a core or waiting for one."""
+    sleeps: int = 0
+    """How often the main thread has blocked."""
 
 
 def take_sample(pid: int, probe: MainThread | None) -> Sample:
@@ -74,7 +77,9 @@ def take_sample(pid: int, probe: MainThread | None) -> Sample:
     for child in processes.descendants(pid):
         own, reaped = processes.usage(child)
         children = children.plus(own).plus(reaped)
-    return Sample(main, process, children, probe, processes.state(pid) == "R")
+    return Sample(
+        main, process, children, probe, processes.state(pid) == "R", processes.sleeps(pid)
+    )
 
 
 class Activity:
@@ -83,6 +88,8 @@ class Activity:
     def __init__(self) -> None:
         self._last: Sample | None = None
         self._background = deque[bool](maxlen=5)
+        self._bursts = deque[bool](maxlen=5)
+        """For the last ticks in which the main thread ran, whether it did more than poll."""
 
     def is_working(self, sample: Sample) -> bool:
         """Return whether the rank has worked since its previous sample."""
@@ -90,31 +97,38 @@ class Activity:
         if last is None:
             return False
         self._background.append(_works_in_background(last, sample))
-        sustained = self._background[-1] and sum(self._background) >= _SUSTAINED
-        return sustained or _works_on_main_thread(last, sample)
+        return self._works_on_main_thread(last, sample) or _is_sustained(self._background)
+
+    def _works_on_main_thread(self, last: Sample, sample: Sample) -> bool:
+        used, now, before = sample.main.plus(last.main, -1), sample.probe, last.probe
+        sleeps = sample.sleeps - last.sleeps
+        # On an overloaded node, a busy thread may get hardly any CPU time.
+        is_busy = last.is_runnable and sample.is_runnable and not sleeps
+        if now is None or before is None:
+            return is_busy or used.cpu >= _BUSY_CPU or _has_io(used, _MAIN)
+        if now.called_again or now.allocations != before.allocations:
+            return True
+        if now.waiting:  # It may be spinning, but a transfer writes or fills new memory.
+            return _has_io(used, _BACKGROUND) or used.faults >= _MAIN.faults
+        if _has_io(used, _MAIN):
+            return True
+        if now.in_flight and not now.moved and used.faults < _MAIN.faults:
+            return False
+        cpu = now.cpu - before.cpu
+        computes = cpu >= max(_LIGHT_CPU, sleeps * _POLL_CPU)
+        if cpu > 0:
+            self._bursts.append(computes)
+        if is_busy or cpu >= _BUSY_CPU:
+            return True
+        return computes and (cpu >= _MAIN.cpu or _is_sustained(self._bursts))
+
+
+def _is_sustained(recent: deque[bool]) -> bool:
+    return recent[-1] and sum(recent) >= _SUSTAINED
 
 
 def _has_io(used: Usage, least: Usage) -> bool:
     return used.read >= least.read or used.written >= least.written
-
-
-def _works_on_main_thread(last: Sample, sample: Sample) -> bool:
-    used, now, before = sample.main.plus(last.main, -1), sample.probe, last.probe
-    if now is None or before is None:  # Holding the GIL is progress only while data is moving.
-        return _has_io(used, _MAIN)
-    if now.called_again or now.allocations != before.allocations:
-        return True
-    if now.waiting:  # It may be polling, but Gloo's writes show that a transfer is under way.
-        return _has_io(used, _BACKGROUND)
-    kind = _kind_of(*now.line) if now.line else ""
-    if kind == "polls":
-        return False
-    if _has_io(used, _MAIN) or (kind == "sleeps" and now.cpu > before.cpu):
-        return True
-    is_starved = last.is_runnable and sample.is_runnable  # The node may be overloaded.
-    if now.loading or not (is_starved or now.cpu - before.cpu >= _MAIN.cpu):
-        return False
-    return now.moved or not now.spins or used.faults >= _MAIN.faults
 
 
 def _works_in_background(last: Sample, sample: Sample) -> bool:
@@ -122,66 +136,10 @@ def _works_in_background(last: Sample, sample: Sample) -> bool:
     children, probe = sample.children.plus(last.children, -1), sample.probe
     if _has_io(threads, _BACKGROUND) or _has_io(children, _BACKGROUND):
         return True
-    # Where spinning is likely, computation must also touch new memory.
-    threads_spin = probe is None or probe.spins or probe.waiting
-    children_spin = probe is not None and probe.loading
-    return (probe is not None and _computes(threads, threads_spin)) or _computes(
-        children, children_spin
-    )
-
-
-def _computes(used: Usage, may_spin: bool) -> bool:
-    return used.cpu >= _BACKGROUND.cpu and (not may_spin or used.faults >= _BACKGROUND.faults)
-
-
-_kinds: dict[tuple[str, int], LineKind] = {}
-
-
-def _kind_of(file: str, line: int) -> LineKind:
-    """Return the cached `line_kind`. The file is read on a thread, since its server may hang."""
-
-    def read() -> None:
-        with suppress(OSError, SyntaxError, ValueError), open(file, "rb") as source:
-            _kinds[file, line] = line_kind(source.read(), line)
-
-    if (file, line) not in _kinds:
-        _kinds[file, line] = ""
-        reader = threading.Thread(target=read, daemon=True)
-        reader.start()
-        reader.join(0.05)
-    return _kinds[file, line]
-
-
-def line_kind(source: str | bytes, line: int) -> LineKind:
-    r"""Classify a line of the user's code.
-
-    Returns:
-        ``polls`` in a ``while`` loop that only waits, and has no deadline. Otherwise ``sleeps`` for
-        a call of ``sleep``, where waking up means that the code around it is advancing.
-
-    >>> line_kind("while not ready():\n    time.sleep(1)", 2)
-    'polls'
-    >>> line_kind("for x in data:\n    model(x)\n    time.sleep(1)", 3)
-    'sleeps'
-    """
-    around = [
-        node
-        for node in ast.walk(ast.parse(source))  # Outer nodes come first.
-        if isinstance(node, ast.stmt) and node.lineno <= line <= (node.end_lineno or 0)
-    ]
-    scopes = [node for node in around if isinstance(node, ast.While | ast.For | ast.FunctionDef)]
-    if scopes and isinstance(loop := scopes[-1], ast.While):
-        nodes = [node for statement in loop.body for node in ast.walk(statement)]
-        counts = any(isinstance(node, ast.Assign | ast.AugAssign) for node in nodes)
-        leaves = any(isinstance(node, ast.Break | ast.Return | ast.Raise) for node in nodes)
-        is_endless = isinstance(loop.test, ast.Constant) and not leaves
-        is_bounded = _calls(loop.test) & _CLOCKS or (counts and not is_endless)
-        if not is_bounded and all(_calls(node) <= _WAITING_CALLS for node in loop.body):
-            return "polls"
-    return "sleeps" if around and "sleep" in _calls(around[-1]) else ""
-
-
-def _calls(tree: ast.AST) -> set[str]:
-    """Return the last names of the functions that some code calls."""
-    functions = (node.func for node in ast.walk(tree) if isinstance(node, ast.Call))
-    return {getattr(f, "attr", None) or getattr(f, "id", "") for f in functions}
+    if children.cpu >= _BACKGROUND.cpu:
+        return True
+    if probe is None:
+        return threads.cpu >= _BUSY_CPU
+    # Where a communication thread may be spinning, computation must also touch new memory.
+    may_spin = probe.waiting or probe.in_flight or probe.threads_spin
+    return threads.cpu >= _BACKGROUND.cpu and (not may_spin or threads.faults >= _BACKGROUND.faults)

@@ -42,6 +42,16 @@ def count() -> int:
     return total + _own_count()
 
 
+def is_in_flight() -> bool:
+    """Return whether one of torch's collectives has not completed. Touches no device."""
+    return any(_is_behind(trace) for _, trace in _dumps(entries=False))
+
+
+def _is_behind(trace: dict[str, Any]) -> bool:
+    groups = trace.get("pg_status", {}).values()
+    return any(g["last_enqueued_collective"] != g["last_completed_collective"] for g in groups)
+
+
 def _own_count() -> int:
     return int(getattr(sys.modules.get("hpc_dl.comm.stall"), "collectives", 0))
 
@@ -59,8 +69,7 @@ def pending_call() -> Call | None:
     This takes tens of milliseconds and queries CUDA events, so it is only used for a diagnosis.
     """
     for dump, trace in _dumps(entries=False):
-        groups = trace.get("pg_status", {}).values()
-        if all(g["last_enqueued_collective"] == g["last_completed_collective"] for g in groups):
+        if not _is_behind(trace):
             continue
         for entry in json.loads(dump(True, True)).get("entries", ()):
             if not entry.get("retired") and entry.get("state") != "completed":

@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Any
 
 from hpc_dl.core.connection import AuthenticatedListener, Channel, encode_json
+from hpc_dl.core.launcher_env import RUN_DIR
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.health.detector import STALL_SECONDS, StallDetector
 from hpc_dl.health.diagnosis import NodeReport, RankReport, StackGroup, diagnose, format_stacks
@@ -25,6 +26,7 @@ from hpc_dl.health.run_files import RunFiles
 from hpc_dl.health.settings import (
     ABANDON_TICKS,
     ADDRESS,
+    CHOSEN_RUN,
     SECRET,
     TICK,
     hang_timeout,
@@ -94,7 +96,6 @@ class Coordinator:
         """The latest values of the node observers, by host and name."""
         self._size, self._evict, self._is_paused = size, evict, is_paused
         self._detector = StallDetector(hang_timeout(environ))
-        self._run = run_directory(environ)
         job = environ.get("SLURM_JOB_ID")
         self._job = f"{job}.{environ.get('SLURM_RESTART_COUNT') or 0}" if job else ""
         self._clock, self._clock_read, self._now = clock, clock(), 0.0
@@ -123,7 +124,9 @@ class Coordinator:
         contact = {"host": socket.gethostname()}
         if key and not is_local:
             contact |= {"key": key, "address": address, "secret": shared}
-        self._files = RunFiles(self._run, contact, self.reports.copy, self._warnings.put)
+        run = run_directory(environ)
+        chosen = None if environ.get(RUN_DIR) else environ.get(CHOSEN_RUN)
+        self._files = RunFiles(run, contact, self.reports.copy, self._warnings.put, chosen)
         self._thread = threading.Thread(target=self._serve, name="hpc_dl.health", daemon=True)
         self._thread.start()
 
@@ -341,7 +344,7 @@ class Coordinator:
             message=hang.message + _unmonitored(missing),
             began=began,
             time=now,
-            stacks=f"{FOLDER}/stacks-{stamp}.txt" if self._run else "",
+            stacks=f"{FOLDER}/stacks-{stamp}.txt" if self._files.run else "",
             job=self._job,
         )
         stacks = format_stacks(hang.message, nodes)
@@ -353,7 +356,8 @@ class Coordinator:
         self._say(hang.message + (self._advice(hang) if previous is None else ""))
 
     def _advice(self, hang: Hang) -> str:
-        parts = [f"all stacks are in {self._run / hang.stacks}"] if self._run else []
+        run = self._files.run
+        parts = [f"all stacks are in {run / hang.stacks}"] if run else []
         if self._detector.timeout == math.inf:
             parts.append("--hang-timeout ends a job that hangs")
         return f"\nhpc-dl: {'; '.join(parts)}" if parts else ""

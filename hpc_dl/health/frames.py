@@ -10,6 +10,7 @@ _INSTALLED = ("/site-packages/", "/dist-packages/")
 #: A thread with a frame in one of these is waiting for other ranks.
 _COMMUNICATION = (
     *("/torch/distributed/distributed_c10d.py", "/torch/distributed/rendezvous.py", "/horovod/"),
+    "/torch/distributed/utils.py",  # DDP's constructor connects NCCL from here.
     *(f"{_PACKAGE}comm/", f"{_PACKAGE}torch/backend/", f"{_PACKAGE}strategies/messages.py"),
     *(f"{_PACKAGE}strategies/server/", f"{_PACKAGE}checkpoint/coordination.py"),
 )
@@ -63,6 +64,13 @@ def communication_call(stack: Sequence[Frame]) -> str:
     """Return the name of the communication function that a thread is in, or an empty string."""
     inside = [f for f in library_part(stack) if any(part in f.file for part in _COMMUNICATION)]
     return inside[-1].function if inside else ""
+
+
+def is_in_hpc_dl(stack: Sequence[Frame]) -> bool:
+    """Return whether a thread is running the code of this package, or Python's on its behalf."""
+    files = (frame.file for frame in library_part(stack))
+    others = (file for file in files if _package_of(file) or not file.startswith(_STANDARD_LIBRARY))
+    return next(others, "").startswith(_PACKAGE)
 
 
 def has_backend_call(files: Iterable[str]) -> bool:

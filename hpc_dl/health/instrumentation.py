@@ -20,10 +20,10 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import cache, partial, wraps
-from types import ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Literal, NamedTuple, TypeVar
 
-from hpc_dl.core.import_hooks import when_imported
+from hpc_dl.core.import_hooks import hide_frame, when_imported
 from hpc_dl.core.step_clock import clock, on_training_thread
 
 Function = Callable[..., Any]
@@ -106,6 +106,8 @@ class Observations:
         """The numbers of optimizer steps and of ``DataLoader`` batches, on all threads."""
         self.has_compiled_step = False
         """Set by an optimizer step under ``torch.compile``, which cannot be counted."""
+        self.has_uncounted_steps = False
+        """Whether the script has ever trained with a compiled optimizer, or with Keras' ``fit``."""
         self.is_starting = False
         """Set by the reader of ``loaded``. A data set may consist of checkpoint files, too."""
         self.loaded: float | None = None
@@ -166,14 +168,28 @@ def watch_steps() -> None:
 
 
 @cache
+def watch_keras() -> None:
+    """Notice calls of Keras' ``fit``, which adds a ``History`` callback to the user's."""
+
+    def begin(*_: object, **__: object) -> AbstractContextManager[None]:
+        observed.has_uncounted_steps = True
+        return nullcontext()
+
+    for name in ("keras.src.callbacks.history", "tf_keras.src.callbacks"):
+        _patch(name, lambda module: _wrap(module.History, "on_train_begin", begin))
+
+
+@cache
 def watch_loaders() -> None:
     """Make every ``DataLoader`` count its batches, and report how long training waits for each."""
+    _patch("torch._dynamo.eval_frame", _hide_from_dynamo)
     _patch("torch.utils.data.dataloader", _hook_loaders)
 
 
 @cache
 def watch_checkpoints() -> None:
     """Report the time of saves to the step clock, and note what is loaded."""
+    _patch("torch._dynamo.eval_frame", _hide_from_dynamo)
     _patch("torch.serialization", _hook_serialization)
     _patch("safetensors", _hook_safe_open)
     for name in _CHECKPOINT_FUNCTIONS:
@@ -217,16 +233,24 @@ def _wrap(owner: object, name: str, around: Callable[..., AbstractContextManager
             with around(*arguments, **options):
                 return function(*arguments, **options)
         except BaseException as error:
-            _hide_frames(error)
+            hide_frame(error)
             raise
 
     setattr(owner, name, wrapper)
 
 
-def _hide_frames(error: BaseException) -> None:
-    """Drop the catching frame from a traceback. A bare ``raise`` does not add it again."""
-    if error.__traceback__ is not None:
-        error.__traceback__ = error.__traceback__.tb_next
+def _hide_from_dynamo(dynamo: Any) -> None:
+    """Keep ``torch.compile`` from compiling our hooks when a compiled function triggers them."""
+    functions = (getattr(value, "__wrapped__", value) for value in globals().values())
+    own = (f for f in functions if isinstance(f, FunctionType) and f.__module__ == __name__)
+    codes = [function.__code__ for function in own]
+    for code in codes:
+        codes += [nested for nested in code.co_consts if isinstance(nested, CodeType)]
+        if code.co_name == "wrapper" or not hasattr(dynamo, "FrameExecStrategy"):  # torch 2.6
+            dynamo.skip_code(code)  # The script's code beneath it is compiled as usual.
+        else:
+            skip = dynamo.FrameAction.SKIP
+            dynamo.set_code_exec_strategy(code, dynamo.FrameExecStrategy(skip, skip))
 
 
 def _hook_torch(torch: Any) -> None:
@@ -235,7 +259,7 @@ def _hook_torch(torch: Any) -> None:
     def after_step(optimizer: object, *_: object) -> None:
         if is_compiling():
             # Dynamo replays a constant assignment without a graph break or a guard.
-            observed.has_compiled_step = True
+            observed.has_compiled_step = observed.has_uncounted_steps = True
             return
         observed.steps += 1
         if clock.on_step is not None:
@@ -351,8 +375,7 @@ def _hook_safe_open(safetensors: Any) -> None:
 def _hook_serialization(module: Any) -> None:
     """Observe ``torch.save`` and ``torch.load`` through the context managers that open their file.
 
-    No frame of ours is then on the stack while objects are pickled, and none holds a tensor, which
-    would make Dynamo compile it.
+    No frame of ours is then on the stack while objects are pickled, which may warn.
     """
     saves = weakref.WeakKeyDictionary[object, ExitStack]()
 

@@ -20,16 +20,28 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
+from hpc_dl.core.step_clock import clock
 from hpc_dl.health import collectives, frames, processes
 from hpc_dl.health.frames import Frame
 from hpc_dl.health.instrumentation import observed
 from hpc_dl.health.memory_usage import device_memory
-from hpc_dl.health.settings import ABANDON_TICKS, DUMP_SIGNAL, TICK
+from hpc_dl.health.settings import ABANDON_TICKS, DUMP_SIGNAL, RUN_SAMPLE, TICK
 from hpc_dl.health.threads import start_hidden
+
+
+def _run_folder() -> str | None:
+    """On rank 0, return the run directory that the script has chosen, if any."""
+    if clock.run_folder is None or os.environ.get("RANK", "0") != "0":
+        return None
+    return os.path.abspath(clock.run_folder)
+
 
 #: Name -> function that returns a small JSON value for the observers, without synchronizing a
 #: device. They are called on the probe's thread every other tick, and at exit.
-samplers: dict[str, Callable[[], Any]] = {"memory": device_memory}
+samplers: dict[str, Callable[[], Any]] = {
+    "memory": device_memory,
+    RUN_SAMPLE: _run_folder,
+}
 #: Whether the node's monitor is watching this process.
 is_active = False
 
@@ -152,8 +164,11 @@ class Probe:
         stack = [_describe(frame) for frame in chain]
         position = hash(tuple((id(frame.f_code), frame.f_lasti) for frame in chain))
         moved, self._position = position != self._position, position
-        waiting = bool(collectives.own_call() or frames.communication_call(stack))
-        waiting = waiting or frames.has_backend_call(files)
+        in_flight = bool(collectives.own_call()) or frames.has_backend_call(files)
+        # The script may compute while another thread serves an asynchronous collective.
+        waiting = bool(frames.communication_call(stack)) or (
+            in_flight and frames.is_in_hpc_dl(stack)
+        )
         called = len(frames.library_part(stack))
         # Without counters, many short calls from one line would look like a single long call.
         is_new = waiting and called > 0 and _is_first_sight(chain[called - 1])
@@ -166,10 +181,9 @@ class Probe:
             "moved": moved,
             "waiting": waiting,
             "called_again": called_again,
-            "loading": frames.waits_for_loader(stack),
-            "spins": accelerator or "horovod.common.basics" in sys.modules,
+            "in_flight": in_flight or (accelerator and collectives.is_in_flight()),
+            "threads_spin": "horovod.common.basics" in sys.modules,
             "allocations": allocations,
-            "line": stack[0][:2] if stack and not called else None,
             "usage": processes.usage(f"self/task/{self._process}")[0],
         }
 

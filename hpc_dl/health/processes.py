@@ -44,6 +44,12 @@ def state(pid: int) -> str:
     return (_stat(pid) or ["X"])[0]
 
 
+def sleeps(pid: int) -> int:
+    """Return how often a process's main thread has blocked, or 0 if the kernel does not tell."""
+    count = read_proc(f"{pid}/status").partition("\nvoluntary_ctxt_switches:")[2].split()
+    return int(count[0]) if count else 0
+
+
 def usage(name: int | str) -> tuple[Usage, Usage]:
     """Return the usage of a process, or of ``PID/task/TID``, and that of its reaped children.
 

@@ -13,7 +13,7 @@ from typing import Any
 from hpc_dl.core.files import replace_file
 from hpc_dl.health.observers import JOB_OBSERVERS, Observers
 from hpc_dl.health.records import ANSWER, COORDINATOR, FOLDER, REQUEST, Hang, append_hang
-from hpc_dl.health.settings import TICK
+from hpc_dl.health.settings import RUN_SAMPLE, TICK
 
 #: Seconds between calls of the job observers.
 _OBSERVE_SECONDS = 5.0
@@ -27,6 +27,8 @@ class RunFiles:
         contact: The content of ``coordinator.json``.
         reports: Returns the latest values of the node observers, by host and name.
         warn: Prints a warning.
+        chosen: If the run directory is only a default, the file that tells the launcher which
+            one the script has chosen instead.
     """
 
     def __init__(
@@ -35,10 +37,12 @@ class RunFiles:
         contact: Mapping[str, str],
         reports: Callable[[], Mapping[str, Mapping[str, Any]]],
         warn: Callable[[str], object],
+        chosen: str | None = None,
     ) -> None:
         self.requests = queue.SimpleQueue[str]()
         """The names of the requests for stacks that have not been answered."""
-        self._run, self._contact, self._reports, self._warn = run, contact, reports, warn
+        self.run, self._chosen = run, chosen
+        self._contact, self._reports, self._warn = contact, reports, warn
         self._observers = Observers(JOB_OBSERVERS, warn)
         self._tasks = queue.SimpleQueue[tuple[Callable[[Path], object], threading.Event]]()
         self._is_announced = self._is_closing = False
@@ -73,7 +77,7 @@ class RunFiles:
         return done
 
     def _work(self) -> None:
-        run, observed = self._run, time.monotonic()
+        observed = time.monotonic()
         if "address" in self._contact:  # The other nodes are waiting for it.
             self._poll()
         while not (self._is_closing and self._tasks.empty()):
@@ -86,21 +90,38 @@ class RunFiles:
                     self._observe(final=False)
                 continue
             try:
-                if run is not None:
+                if (run := self.run) is not None:
                     task(run)
             except OSError as error:
                 self._warn(f"cannot write the diagnosis to {run}: {error.strerror}")
             done.set()
-        if run is not None and self._is_announced:
-            with suppress(OSError):
-                (run / FOLDER / COORDINATOR).unlink()
-                (run / FOLDER).rmdir()
+        self._withdraw_contact()
         self._observe(final=True)
 
-    def _poll(self) -> None:
-        if self._run is None:
+    def _withdraw_contact(self) -> None:
+        if self.run is not None and self._is_announced:
+            self._is_announced = False
+            with suppress(OSError):
+                (self.run / FOLDER / COORDINATOR).unlink()
+                (self.run / FOLDER).rmdir()
+
+    def _follow_script(self) -> None:
+        """Move to the run directory that the script has chosen, as a bundled job does."""
+        if self._chosen is None:
             return
-        folder = self._run / FOLDER
+        reports = self._reports().values()
+        named = next((name for one in reports for name in one.get(RUN_SAMPLE, {}).values()), None)
+        if named is not None and Path(named) != self.run and os.path.isdir(named):
+            with suppress(OSError):  # The launcher must find a hang, so tell it first.
+                replace_file(Path(self._chosen), [os.fsencode(named)], durable=False)
+                self._withdraw_contact()
+                self.run = Path(named)
+
+    def _poll(self) -> None:
+        self._follow_script()
+        if self.run is None:
+            return
+        folder = self.run / FOLDER
         with suppress(OSError):  # The run directory may not exist yet.
             if not self._is_announced:
                 folder.mkdir(exist_ok=True)
@@ -112,7 +133,7 @@ class RunFiles:
                     self.requests.put(name.removeprefix(REQUEST))
 
     def _observe(self, final: bool) -> None:
-        run = self._run if self._run is not None and os.path.isdir(self._run) else None
+        run = self.run if self.run is not None and os.path.isdir(self.run) else None
         reports = self._reports()
         for name in self._observers.names:
             values = {host: found[name] for host, found in reports.items() if name in found}

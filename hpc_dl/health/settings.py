@@ -1,8 +1,10 @@
 """The environment variables and intervals of the health monitor."""
 
 import math
+import os
 import signal
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -14,6 +16,11 @@ from hpc_dl.errors import OptionError
 ENABLED = "HPC_DL_MONITOR"
 #: The addresses and the secret of a coordinator that runs in the launcher.
 ADDRESS, SECRET = "HPC_DL_MONITOR_ADDRESS", "HPC_DL_MONITOR_SECRET"
+#: A file on the launcher's machine, in which the coordinator names the run directory that the
+#: script has chosen. It is set only if the launcher was given none.
+CHOSEN_RUN = "HPC_DL_CHOSEN_RUN_FILE"
+#: The name under which the ranks report that directory.
+RUN_SAMPLE = "the run directory"
 
 #: Seconds between two samples of a rank.
 TICK = 1.0
@@ -50,5 +57,9 @@ def collective_timeout(environ: Mapping[str, str]) -> timedelta | None:
 
 def run_directory(environ: Mapping[str, str]) -> Path | None:
     """Return the job's run directory, which may not exist yet, or None if it has none."""
-    named = environ.get(RUN_DIR) or environ.get(NEW_RUN_DIR)
+    named = environ.get(RUN_DIR)
+    if not named and CHOSEN_RUN in environ:
+        with suppress(OSError):
+            named = os.fsdecode(Path(environ[CHOSEN_RUN]).read_bytes())
+    named = named or environ.get(NEW_RUN_DIR)
     return Path(named).absolute() if named else None

@@ -18,6 +18,7 @@ from hpc_dl.health.settings import DUMP_SIGNAL
 Threads = list[list[Frame]]
 
 _SPY_TIMEOUT, _SIGNAL_TIMEOUT = 4.0, 1.0
+_RUNNERS = ("runpy>", "/runpy.py", "/hpc_dl/launch/script.py")
 #: The files in which the monitoring threads of a rank start.
 _OWN_THREADS = {
     os.path.join(os.path.dirname(os.path.abspath(__file__)), name)
@@ -106,7 +107,7 @@ def _without_own(threads: Threads) -> Threads:
 
 def format_stack(stack: list[Frame]) -> str:
     """Format a stack as a traceback, with the most recent call last and without the worker."""
-    runner = [n for n, frame in enumerate(stack) if frame.file.endswith(("runpy>", "/runpy.py"))]
+    runner = [n for n, frame in enumerate(stack) if frame.file.endswith(_RUNNERS)]
     shown = stack[: runner[0]] if runner and runner[0] else stack
     lines = [f'  File "{f.file}", line {f.line}, in {f.function}' for f in reversed(shown)]
     return "\n".join(lines) or "  (no stack)"

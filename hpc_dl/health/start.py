@@ -19,7 +19,7 @@ from typing import NoReturn
 from hpc_dl.core.files import anonymous_file
 from hpc_dl.core.framework_variables import LAUNCH_PORT
 from hpc_dl.core.launcher_env import ROSTER, RankPlacement, node_name
-from hpc_dl.health import instrumentation, probe, processes
+from hpc_dl.health import independent_ranks, instrumentation, probe, processes
 from hpc_dl.health.settings import ADDRESS, DUMP_SIGNAL, ENABLED, SECRET, collective_timeout
 
 _PR_SET_NAME, _PR_SET_PTRACER = 15, 0x59616D61
@@ -55,6 +55,7 @@ def start_monitoring(place: RankPlacement, environ: MutableMapping[str, str]) ->
         instrumentation.watch_steps()
         instrumentation.watch_loaders()
         instrumentation.prepare_collectives(timeout)
+        independent_ranks.check.start(place.rank, place.size or 1)
     except Exception as error:
         print(
             f"hpc-dl: the health monitor cannot start on {place.node} ({error}); the job "

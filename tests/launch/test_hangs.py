@@ -43,6 +43,7 @@ for step, batch in enumerate(torch.utils.data.DataLoader(Samples(), num_workers=
 FAULT_LINE = "a script.py:7"
 FAULTS = {
     "poll": ("while True: time.sleep(0.1)", ""),
+    "file": ("while not os.path.exists(os.path.join('a', 'b')): time.sleep(1)", ""),
     "gil": ("ctypes.PyDLL(None).sleep(1000)", ", holding the GIL"),
     "loader": ("threading.Event().wait()", ", waiting for a data loader worker"),
     "stopped": ("os.kill(os.getpid(), signal.SIGSTOP)", ", stopped by a signal or a debugger"),
@@ -160,14 +161,33 @@ def test_a_failed_monitor_does_not_end_the_job(start: Start, number: int) -> Non
     assert "the job continues without hang detection" in errors
 
 
+#: Waiting for this lock is one native call that keeps a core busy, and touches no memory.
+SPIN_LOCK = """
+import ctypes, mmap
+def locked_for(seconds):
+    lock, libc = ctypes.byref(ctypes.c_int.from_buffer(mmap.mmap(-1, 4))), ctypes.CDLL(None)
+    libc.pthread_spin_init(lock, 1); libc.pthread_spin_lock(lock)
+    if not os.fork(): time.sleep(seconds); libc.pthread_spin_unlock(lock); os._exit(0)
+    return lock
+"""
+
+
 @pytest.mark.slow
 def test_long_work_on_one_rank_is_not_a_hang(launch: Launch) -> None:
     work = """\
-for _ in range(24): time.sleep(0.5)
+for _ in range(24): sum(range(200_000)); time.sleep(0.5)
+    ctypes.PyDLL(None).pthread_spin_lock(locked_for(12))
     with open("weights", "wb", 0) as file:
         for _ in range(24): file.write(bytes(9999)); threading.Event().wait(0.5)
     os.system(f"{sys.executable} -Sc 'import time\\nwhile time.time() < {time.time() + 12}: 0'")"""
-    done = launch(DDP.format(fault=work, in_loader=False), options=ENDS)
+    done = launch(SPIN_LOCK + DDP.format(fault=work, in_loader=False), options=ENDS)
+    assert (done.code, done.err) == (0, "")
+
+
+@pytest.mark.slow
+def test_a_loader_worker_that_computes_in_place_is_not_a_hang(launch: Launch) -> None:
+    work = "end = time.time() + 16\n    while time.time() < end: pass"
+    done = launch(DDP.format(fault=work, in_loader=True), options=ENDS)
     assert (done.code, done.err) == (0, "")
 
 

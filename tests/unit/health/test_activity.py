@@ -1,13 +1,15 @@
 """What counts as progress while a rank's counters stand still."""
 
+import itertools
 import os
 import subprocess
 import sys
+import time
 
 import pytest
 
 from hpc_dl.health import processes
-from hpc_dl.health.activity import Activity, MainThread, Sample, line_kind, take_sample
+from hpc_dl.health.activity import Activity, MainThread, Sample, take_sample
 from hpc_dl.health.processes import Usage
 
 BUSY, ALLOCATES, WRITES = Usage(cpu=1.0), Usage(cpu=1.0, faults=999), Usage(written=1 << 20)
@@ -16,10 +18,12 @@ BUSY, ALLOCATES, WRITES = Usage(cpu=1.0), Usage(cpu=1.0, faults=999), Usage(writ
 def works(main=Usage(), threads=Usage(), children=Usage(), ticks=6, **probe) -> bool:  # noqa: B008
     """Return whether a rank that uses this much in each tick counts as working."""
     activity, answers, found = Activity(), probe.pop("answers", True), []
+    sleeps, is_runnable = probe.pop("sleeps", 0), probe.pop("is_runnable", False)
     for tick in range(ticks):
         own, others, below = (Usage(*(tick * x for x in one)) for one in (main, threads, children))
         seen = MainThread(own.cpu, **probe) if answers else None
-        found.append(activity.is_working(Sample(own, own.plus(others), below, seen)))
+        sample = Sample(own, own.plus(others), below, seen, is_runnable, tick * sleeps)
+        found.append(activity.is_working(sample))
     return found[-1]
 
 
@@ -27,14 +31,21 @@ def works(main=Usage(), threads=Usage(), children=Usage(), ticks=6, **probe) -> 
     "case",
     [
         pytest.param({"main": BUSY}, id="a long call on the CPU"),
-        pytest.param({"main": BUSY, "spins": True, "moved": True}, id="validation on a GPU"),
-        pytest.param({"main": ALLOCATES, "spins": True}, id="a native compiler"),
+        pytest.param({"main": BUSY, "answers": False}, id="a long call that holds the GIL"),
+        pytest.param({"threads": BUSY, "answers": False}, id="such a call on a thread"),
+        pytest.param({"main": BUSY, "threads_spin": True}, id="a long call beside Horovod"),
+        pytest.param({"main": BUSY, "in_flight": True, "moved": True}, id="a pending receive"),
+        pytest.param({"main": ALLOCATES, "in_flight": True}, id="a native compiler"),
+        pytest.param({"main": ALLOCATES, "waiting": True}, id="receiving a large object"),
+        pytest.param({"main": Usage(cpu=0.002), "sleeps": 5}, id="small batches between sleeps"),
+        pytest.param({"main": Usage(cpu=0.5), "sleeps": 9000}, id="many short operations"),
+        pytest.param({"is_runnable": True}, id="an overloaded node"),
         pytest.param({"main": Usage(written=40)}, id="a progress bar"),
         pytest.param({"main": WRITES, "answers": False}, id="pickling to a file"),
         pytest.param({"threads": WRITES, "waiting": True}, id="an asynchronous save"),
         pytest.param({"threads": BUSY}, id="a thread pool"),
         pytest.param({"children": BUSY}, id="a compiler process"),
-        pytest.param({"children": ALLOCATES, "loading": True}, id="a slow loader"),
+        pytest.param({"children": BUSY, "in_flight": True}, id="a loader that computes in place"),
         pytest.param({"waiting": True, "called_again": True}, id="uncounted collectives"),
     ],
 )
@@ -46,10 +57,13 @@ def test_work(case: dict) -> None:
     "case",
     [
         pytest.param({}, id="blocked"),
-        pytest.param({"main": ALLOCATES, "answers": False}, id="a held GIL"),
-        pytest.param({"main": BUSY, "threads": BUSY, "spins": True}, id="waiting for a GPU"),
+        pytest.param({"threads": Usage(cpu=0.04), "answers": False}, id="waiting for the GIL"),
+        pytest.param({"threads": BUSY, "threads_spin": True}, id="Horovod's idle cycles"),
+        pytest.param({"main": Usage(cpu=0.0004), "sleeps": 1}, id="polling once a second"),
+        pytest.param({"main": Usage(cpu=0.045), "sleeps": 850}, id="polling every millisecond"),
+        pytest.param({"is_runnable": True, "sleeps": 50}, id="polling on an overloaded node"),
+        pytest.param({"main": BUSY, "threads": BUSY, "in_flight": True}, id="waiting for NCCL"),
         pytest.param({"main": BUSY, "waiting": True, "moved": True}, id="polling a barrier"),
-        pytest.param({"children": BUSY, "loading": True}, id="a spinning loader worker"),
         pytest.param({"children": Usage(cpu=0.01, read=2000, written=500)}, id="a logger"),
         pytest.param({"children": ALLOCATES, "ticks": 3}, id="a burst in a logger"),
     ],
@@ -58,20 +72,24 @@ def test_no_work(case: dict) -> None:
     assert not works(**case)
 
 
-@pytest.mark.parametrize(
-    ("source", "expected"),
-    [
-        ("while True:\n    pass", False),
-        ("while True:\n    time.sleep(1); n += 1", False),
-        ("while not os.path.exists(f):\n    time.sleep(1); print('waiting')", False),
-        ("while time.time() < end:\n    pass", True),
-        ("while n < 100:\n    time.sleep(1); n += 1", True),
-        ("while True:\n    time.sleep(1); model(x)", True),
-        ("for x in data:\n    time.sleep(1)", True),
-    ],
-)
-def test_a_loop_that_only_waits_is_no_work(source: str, expected: bool) -> None:
-    assert (line_kind(source, 2) != "polls") == expected
+def verdicts(bursts: list[float]) -> list[bool]:
+    """Return the verdicts on a main thread that wakes up for this many seconds in each tick."""
+    totals = list(itertools.accumulate([0.0, *bursts]))
+    activity = Activity()
+    samples = (Sample(Usage(), Usage(), Usage(), MainThread(cpu)) for cpu in totals)
+    return [activity.is_working(sample) for sample in samples][1:]
+
+
+def test_rare_bursts_are_work_but_an_outlier_among_polls_is_not() -> None:
+    assert verdicts([0, 0, 0, 0, 0.003] * 3)[-1]
+    assert not any(verdicts([0.0001, 0.0001, 0.0001, 0.0001, 0.003] * 3))
+
+
+def test_sleeps_are_counted() -> None:
+    before = processes.sleeps(os.getpid())
+    for _ in range(5):
+        time.sleep(0.01)
+    assert processes.sleeps(os.getpid()) > before
 
 
 def test_descendants_include_grandchildren() -> None:
