@@ -167,9 +167,9 @@ def test_the_message_names_the_stop_signal(number: signal.Signals) -> None:
     assert number.name in result.message
 
 
-def test_ranks_that_finish_after_a_signal_have_succeeded() -> None:
+def test_ranks_that_exit_with_0_after_a_signal_were_stopped() -> None:
     result = result_of(2, {0: ExitReport(0), 1: ExitReport(0)}, 0, stop_signal=signal.SIGTERM)
-    assert result.code == 0
+    assert result.ending()[:2] == ("stopped", 75)
 
 
 FATAL = (
