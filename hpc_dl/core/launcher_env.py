@@ -70,7 +70,7 @@ class _Variables(NamedTuple):
 
 
 _TORCH = ("RANK", "WORLD_SIZE", "LOCAL_RANK")
-_PMI_LAUNCHER, FLUX = "mpiexec or srun (PMI)", "flux run"
+_OPEN_MPI, _PMI_LAUNCHER, FLUX = "Open MPI's mpirun", "mpiexec or srun (PMI)", "flux run"
 #: The first matching launcher wins. Inner launchers come first, because their ranks inherit the
 #: variables of both: srun starts torchrun, and Open MPI starts its ranks through srun.
 _LAUNCHERS: Mapping[str, _Variables] = {
@@ -79,7 +79,7 @@ _LAUNCHERS: Mapping[str, _Variables] = {
     "torchrun": _Variables(*_TORCH, "LOCAL_WORLD_SIZE", "RANK TORCHELASTIC_RESTART_COUNT"),
     "deepspeed": _Variables(*_TORCH, "LOCAL_SIZE", "RANK CROSS_SIZE"),
     "hpc-dl launch": _Variables(RANK, EXPECTED_SIZE, LOCAL_RANK, LOCAL_SIZE, EXPECTED_SIZE),
-    "Open MPI's mpirun": _Variables(
+    _OPEN_MPI: _Variables(
         *("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
         *("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
     ),
@@ -154,7 +154,7 @@ def find_starter(environ: Mapping[str, str] = os.environ) -> Launcher | None:
 def _fitting(environ: Mapping[str, str]) -> Iterator[Launcher]:
     for name, variables in _LAUNCHERS.items():
         marks = (variables.marks or variables.rank).split()
-        if name == _PMI_LAUNCHER and is_flux_task(environ):
+        if name in (_OPEN_MPI, _PMI_LAUNCHER) and is_flux_task(environ):
             continue
         if all(environ.get(mark) for mark in marks):
             pmi = name not in ("srun", FLUX) or any(variable in environ for variable in _PMI)

@@ -31,7 +31,8 @@ class TaskMap(NamedTuple):
 
 def is_flux_task(environ: Mapping[str, str]) -> bool:
     """Return whether Flux started this process, and not an mpirun that runs in a Flux job."""
-    inner = ("MPI_LOCALNRANKS", "OMPI_COMM_WORLD_RANK")
+    # The worker sets Open MPI's other variables under every launcher, for JAX.
+    inner = ("MPI_LOCALNRANKS", "OMPI_COMM_WORLD_LOCAL_SIZE")
     return "FLUX_TASK_RANK" in environ and not any(name in environ for name in inner)
 
 

@@ -22,9 +22,19 @@ from hpc_dl.launch.mpirun import MPIRUN_VARIABLE
 #: The launchers other than the mpirun of Open MPI and MPICH.
 DIALECTS = {
     # Slurm forwards longer lines in pieces, and labels each one.
-    "srun": Dialect("srun", re.compile(rb"^ *(\d+): "), line_limit=1024),
+    "srun": Dialect(
+        "srun",
+        re.compile(rb"^ *(\d+): "),
+        line_limit=1024,
+        failure=re.compile(r"^srun: error: \S+: tasks? (?P<rank>\d+)\S*: (?P<cause>.+)"),
+    ),
     # `flux run` only forwards SIGTERM, which a hung rank may handle. A second Ctrl-C cancels.
-    "flux": Dialect("flux run", re.compile(rb"^(\d+): "), terminate=(signal.SIGINT,) * 2),
+    "flux": Dialect(
+        "flux run",
+        re.compile(rb"^(\d+): "),
+        terminate=(signal.SIGINT,) * 2,
+        failure=re.compile(r"task rank (?P<rank>\d+) on host \S+ failed(?P<cause>.*) and exit-on"),
+    ),
     "pals": Dialect("mpiexec", re.compile(rb"^\S+ (\d+): ")),
     "jsrun": Dialect("jsrun", re.compile(rb"^(?:\d+: )?(\d+): ")),
 }
@@ -122,8 +132,13 @@ class Allocation:
         self, names: Sequence[str], counts: Sequence[int], environment: dict[str, str]
     ) -> list[str]:
         options = [f"--nodes={len(names)}", f"--ntasks={sum(counts)}", "--distribution=block"]
-        if list(counts) != list(self.slots) or not self.has_tasks:
-            options.append(f"--ntasks-per-node={max(counts)}")
+        if min(counts) == max(counts):
+            options.append(f"--ntasks-per-node={counts[0]}")
+        if list(counts) != list(self.slots):  # srun would apply these requests to the new ranks.
+            if "SLURM_GPUS_PER_TASK" in environment and self.gpus:
+                options.append(f"--gpus-per-node={self.gpus}")
+            for name in ("SLURM_NTASKS_PER_NODE", "SLURM_GPUS_PER_TASK", "SLURM_TRES_PER_TASK"):
+                environment.pop(name, None)
         if len(names) < len(self.nodes):
             options.append(f"--nodelist={','.join(names)}")
         # srun does not inherit --cpus-per-task in every version, and then binds to one core.

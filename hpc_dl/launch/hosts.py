@@ -38,12 +38,14 @@ class Dialect:
         tag: The label. Its only group is the rank.
         line_limit: The length of the pieces into which it cuts long lines, if it does.
         terminate: The signals that make it end the ranks.
+        failure: Its message about a failed rank, with the groups ``rank`` and ``cause``.
     """
 
     name: str
     tag: re.Pattern[bytes]
     line_limit: int | None = None
     terminate: tuple[int, ...] = (signal.SIGTERM,)
+    failure: re.Pattern[str] | None = None
 
 
 #: Open MPI before and since version 5. Its tags name the job, rank and stream. MPICH and the
@@ -166,6 +168,26 @@ def run_on_hosts(job: Job, screen: Screen, dialect: Dialect | None = None) -> Jo
     return replace(_run_once(job, screen, dialect), mpirun_output="")
 
 
+def _complete_reports(output: "_TaggedOutput", code: int, size: int) -> dict[int, ExitReport]:
+    """Add what a scheduler's launcher knows about ranks that exited without a report."""
+    reports, pattern = output.exit_reports, output.dialect.failure
+    if pattern is None:
+        return reports
+    if code == 0:  # Unlike mpirun's, this exit code is reliable.
+        return {rank: reports.get(rank, ExitReport(0)) for rank in range(size)}
+    if output.first_failure is None or (rank := int(output.first_failure["rank"])) in reports:
+        return reports
+    cause = output.first_failure["cause"]
+    signals = (number for number in signal.Signals if str(signal.strsignal(number)) in cause)
+    number = signal.SIGKILL if cause == "Out Of Memory" else next(signals, None)
+    if number is not None:
+        lost = ExitReport(128 + number, f"killed by {number.name}")
+    else:
+        status = re.search(r"\d+", cause)
+        lost = ExitReport(int(status[0]) if status else 1, "it exited without finishing the script")
+    return {rank: lost, **reports}  # Its peers' errors are consequences.
+
+
 def _run_once(job: Job, screen: Screen, dialect: Dialect) -> JobResult:
     output = _TaggedOutput(screen, dialect)
     timer = _StopTimer(job.timeout, _TERMINATE_TIMEOUT * shutdown_scale(job.size), job.is_hung)
@@ -200,10 +222,10 @@ def _run_once(job: Job, screen: Screen, dialect: Dialect) -> JobResult:
         if mpirun.poll() is None:
             mpirun.kill()
             mpirun.wait()
-    return determine_result(
+    result = determine_result(
         JobObservations(
             job.size,
-            output.exit_reports,
+            _complete_reports(output, code, job.size),
             frozenset(output.ranks),
             code,
             output.mpirun_output.decode(errors="replace"),
@@ -214,6 +236,7 @@ def _run_once(job: Job, screen: Screen, dialect: Dialect) -> JobResult:
             launcher=dialect.name,
         )
     )
+    return replace(result, traceback="")  # A remote rank prints its traceback itself.
 
 
 def _send(mpirun: "subprocess.Popen[bytes]", number: int, dialect: Dialect) -> None:
@@ -262,6 +285,7 @@ class _TaggedOutput:
         self.exit_reports: dict[int, ExitReport] = {}
         self.ranks: set[int] = set()
         self.mpirun_output = b""
+        self.first_failure: re.Match[str] | None = None
         self._screen, self.dialect = screen, dialect
         #: For a rank and stream, the start of a line that has not arrived completely.
         self._partial: dict[tuple[int, bool], bytes] = {}
@@ -276,6 +300,8 @@ class _TaggedOutput:
             self.mpirun_output = (self.mpirun_output + before + b"\n")[-(1 << 16) :]
             if self.dialect.name != "mpirun":
                 self._screen.write_line(visible_part(before), error=error)
+            if self.first_failure is None and self.dialect.failure is not None:
+                self.first_failure = self.dialect.failure.search(before.decode(errors="replace"))
         pieces = list(zip(map(int, pairs[::2]), pairs[1::2], strict=True))
         for number, (rank, piece) in enumerate(pieces, 1):
             self.ranks.add(rank)

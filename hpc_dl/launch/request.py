@@ -326,6 +326,8 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
         own = [protocol.SOCKET, "OMP_NUM_THREADS"]
         if request.hosts:
             own = [protocol.REMOTE, *shared_variables(environment)]
+            if mpirun.family == "hydra":  # In an allocation, Intel MPI would ignore -ppn.
+                environment["I_MPI_JOB_RESPECT_PROCESS_PLACEMENT"] = "0"
         names = tuple(dict.fromkeys((*own, EXPECTED_SIZE, *exported)))
         given = [*host_options(request.hosts, mpirun), *request.mpirun_options]
         options = start_options(mpirun, request.ranks, names, given)
