@@ -5,9 +5,11 @@ from typing import Any
 
 import click
 
-from hpc_dl.cli.run_status import find_run, wait_for
-from hpc_dl.cli.submit import ScriptCommand, pop_sbatch_options, read_options, setting_options
+from hpc_dl.cli.run_status import find_run, job_statuses, wait_for
+from hpc_dl.cli.submit import ScriptCommand, pop_sbatch_options, read_options, setting_options, warn
+from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm.jobs import ids
+from hpc_dl.launch.slurm.snapshot import describe_changes
 from hpc_dl.launch.slurm.submission import resume
 
 _SETTINGS = (
@@ -26,9 +28,20 @@ def _resource_options(function: Any) -> Any:
 @click.argument("run", metavar="RUN|JOB")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @_resource_options
+@click.option(
+    "--code",
+    type=click.Choice(["submitted", "current"]),
+    help="Run the code and configuration files as they were submitted (default), or as they are "
+    "now, such as after a fix.",
+)
 @click.option("--wait", is_flag=True, help="Wait for the job to end and return its exit code.")
 def command(
-    run: str, arguments: tuple[str, ...], pairs: tuple[str, ...], wait: bool, **values: Any
+    run: str,
+    arguments: tuple[str, ...],
+    pairs: tuple[str, ...],
+    code: str | None,
+    wait: bool,
+    **values: Any,
 ) -> None:
     """Resubmit a run, to resume from its last checkpoint.
 
@@ -41,10 +54,21 @@ def command(
       hpc-dl resume runs/digits-20261218-150000
       hpc-dl resume runs/digits-20261218-150000 --nodes 4 --time 08:00:00 --mem 128G
       hpc-dl resume runs/digits-20261218-150000 -- --epochs 40
+      hpc-dl resume runs/digits-20261218-150000 --code current
     """
     folder = find_run(run)
     more = pop_sbatch_options(values)
-    kept = resume(folder, arguments, read_options(values, pairs, more, None))
+    given = read_options(values, pairs, more, None)
+    changes = "" if code or "snapshot" in given else describe_changes(folder)
+    # After a failure, an edit is as likely to be its fix as to belong to another experiment.
+    if changes and any(status.state in ("failed", "diverged") for status in job_statuses(folder)):
+        raise OptionError(
+            f"the run has failed, and {changes}; pass --code current to run the files as they are "
+            "now, or --code submitted"
+        )
+    kept = resume(folder, arguments, given, code == "current", warn)
+    if changes:
+        warn(f"{changes}; the job runs the submitted code, unless resumed with --code current")
     click.echo(f"submitted job {ids(kept.jobs[-1:])}; its run directory is {folder}")
     if wait:
         sys.exit(wait_for(folder))

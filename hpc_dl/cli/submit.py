@@ -2,8 +2,8 @@
 
 import shlex
 import sys
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -47,6 +47,15 @@ _SETTINGS = {
     ),
     "stage_env": (bool, "Copy the Python environment to each node's local disk."),
     "stage_background": (bool, "Start training while the data is still being copied."),
+    "snapshot": (
+        click.BOOL,
+        "Run the code and configuration files as they are now (default), or at each start.",
+    ),
+    "shell_per": (
+        click.Choice(["rank", "node", "job"]),
+        "How often to run a shell script: for each rank, on each node (it calls torchrun), or "
+        "once (it calls srun or mpirun).",
+    ),
 }
 #: Further sbatch options that need no --sbatch-arg, with their value and help text.
 SBATCH_OPTIONS = {
@@ -142,7 +151,10 @@ def setting_options(names: Collection[str]) -> list[Callable[[Any], Any]]:
         takes: dict[str, Any] = {"type": kind, "metavar": _METAVARS.get(name)}
         if kind is bool:
             takes = {"flag_value": "true", "default": None}
-        options.append(click.option(_flag(name), name, help=text, **takes))
+        flag = _flag(name)
+        if kind is click.BOOL:
+            flag, takes = f"{flag}/{_flag(f'no_{name}')}", {"default": None}
+        options.append(click.option(flag, name, help=text, **takes))
     for name, (value, text) in SBATCH_OPTIONS.items():
         options.append(click.option(_flag(name), name, metavar=value, help=text))
     return [
@@ -258,12 +270,12 @@ def command(
     exclude_slow: float | None,
     as_horovod: bool = False,
 ) -> None:
-    """Submit a Python script to Slurm. Put the script's own options after `--`.
+    """Submit a Python or shell script to Slurm. Put the script's own options after `--`.
 
     When the job nears its time limit or is preempted, a script with a Checkpointer saves, is
     requeued and resumes. After a node failure, the job restarts without that node. It also
     restarts after a device error or, with --hang-timeout, a hang. The run directory holds the job
-    script, settings, environment and results.
+    script, settings, environment and results, and a snapshot of the code that the job runs.
 
     \b
     Templates:
@@ -281,6 +293,8 @@ def command(
       hpc-dl submit train.py --site perlmutter-like --account m1234 --nodes 8
       hpc-dl submit train.py --set restarts=5 --set environment.NCCL_DEBUG=INFO
       hpc-dl submit train.py --nodes 8 --stage-env --stage-data imagenet -- --data imagenet
+      hpc-dl submit train.py --nodes 2 --gres gpu:a100:4 model.lr=0.1 +seed=3
+      hpc-dl submit torchrun.sh --nodes 2 --gpus-per-node 4 --shell-per node
       hpc-dl submit evaluate.py --after runs/digits-20261218-150000
     """
     more: dict[str, Any] = {"array": array}
@@ -313,27 +327,17 @@ def submit_job(
         settings: The settings that override the site profile.
     """
     make = partial(prepare, job.command, load(job.site), settings, template, tasks=tasks)
-    submission = make(run=job.run_dir, submitted=not job.dry_run)
-    for warning in submission.warnings:
-        click.echo(f"Warning: {warning}", err=True)
     if job.dry_run:
+        submission = make(run=job.run_dir, submitted=False)
         click.echo(submission.script, nl=False)
         missing = unset_settings(submission.record.template, merge(submission.record.settings))
         click.echo(f"unset: {', '.join(missing)}", err=True)
+        for warning in submission.warnings:
+            warn(warning)
         return
-    if job.run_dir is not None:
+    with _run_directory(job) as folder:
+        submission = make(run=folder)
         submitted = submit(submission)
-    else:  # The job is valid, so reserve a unique directory for it.
-        is_first = not Path("runs").exists()
-        folder = make_run_folder(None, label(job.command))
-        try:
-            submission = make(run=folder)
-            submitted = submit(submission)
-        finally:
-            with suppress(OSError):  # It is empty only if nothing was queued.
-                folder.rmdir()
-                if is_first:
-                    folder.parent.rmdir()
     run = submission.work.run
     shown = run.relative_to(Path.cwd()) if run.is_relative_to(Path.cwd()) else run
     click.echo(f"submitted job {ids(submitted.jobs)}; its run directory is {shown}")
@@ -341,10 +345,33 @@ def submit_job(
     click.echo(f"  hpc-dl status {named}\n  hpc-dl logs -f {named}", err=True)
     merged = merge(submitted.settings)
     hints = (warn_short_time(merged), programs.missing_mpi_plugin(merged))
-    for hint in filter(None, (*hints, warn_unnamed_data(merged, submission.work))):
-        click.echo(f"Warning: {hint}", err=True)
+    unnamed = warn_unnamed_data(merged, submission.work)
+    for hint in filter(None, (*submission.warnings, *hints, unnamed)):
+        warn(hint)
     if job.wait:
         sys.exit(wait_for(run))
+
+
+def warn(text: str) -> None:
+    """Print a warning."""
+    click.echo(f"Warning: {text}", err=True)
+
+
+@contextmanager
+def _run_directory(job: JobRequest) -> Iterator[Path]:
+    """Yield a job's run directory: by default a new one, which is removed if it stays empty."""
+    if job.run_dir is not None:
+        yield job.run_dir
+        return
+    is_first = not Path("runs").exists()
+    folder = make_run_folder(None, label(job.command))
+    try:
+        yield folder
+    finally:
+        with suppress(OSError):
+            folder.rmdir()
+            if is_first:
+                folder.parent.rmdir()
 
 
 def read_options(
@@ -360,7 +387,8 @@ def read_options(
     """
     if given.get("stage_data") == "":  # For example, from an unset shell variable.
         raise OptionError("--stage-data is empty; pass a file or a directory")
-    named = [f"{key}={value}" for key, value in given.items() if value is not None]
+    texts = {key: str(x).lower() if isinstance(x, bool) else x for key, x in given.items()}
+    named = [f"{key}={value}" for key, value in texts.items() if value is not None]
     found = {**read(pairs), **read(named, "option")}
     for option in more:
         if not option.startswith("-") or not option.isprintable():

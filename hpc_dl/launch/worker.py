@@ -58,6 +58,7 @@ from hpc_dl.launch import (
     protocol,
     resume_guard,
     script,
+    snapshot_reader,
     sweep_guard,
 )
 from hpc_dl.launch.mpirun import unset_missing_shared_memory
@@ -164,6 +165,7 @@ def _prepare(place: RankPlacement, expected: int) -> None:
         mark_rank("started", os.environ)
         lightning_guard.install()
     as_horovod.install()
+    snapshot_reader.activate(reports=place.rank == 0)
     start_monitoring(place, os.environ)  # It forks, so it precedes all threads.
     accounting.start(place)
     sweep_guard.install()

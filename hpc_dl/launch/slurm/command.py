@@ -26,7 +26,13 @@ def check_command(command: Sequence[str], settings: Settings) -> str:
     """
     has_own_python = bool(settings.activate or settings.image or activates(settings.setup))
     if command[0] != "-m":
-        _check_script(command[0], has_own_python)
+        if not Path(command[0]).is_file():
+            raise OptionError(
+                f"there is no script {command[0]!r} in {os.getcwd()}; pass a file, or a module "
+                "with -m"
+            )
+        if not settings.shell_per:
+            _check_script(command[0], has_own_python)
         return ""
     name = command[1]
     if name.endswith(".py") or "/" in name or not all(name.split(".")):

@@ -70,6 +70,7 @@ class JobSpec:
         python: The directory of the Python interpreter.
         supervisor: The copy of ``supervisor.py`` to run, or None for the installed one.
         tasks: The arguments of each task of a job array.
+        snapshot_folder: The snapshot of the code, or None to run the files themselves.
     """
 
     name: str
@@ -81,6 +82,7 @@ class JobSpec:
     python: Path
     tasks: Sequence[Sequence[str]] = ()
     supervisor: Path | None = None
+    snapshot_folder: Path | None = None
 
 
 def templates() -> list[str]:
@@ -140,7 +142,7 @@ def _template_error(template: str, error: TemplateError, hint: str = "") -> Opti
 
 def unset_settings(template: str, settings: Settings) -> list[str]:
     """Return the settings that a template uses and that have no value."""
-    used = used_settings(template) - {"job_name"}  # It has a fallback.
+    used = used_settings(template) - {"job_name", "shell_per"}  # They have fallbacks.
     return [key for key, value in vars(settings).items() if key in used and not value]
 
 
@@ -214,6 +216,7 @@ def _values(settings: Settings, work: JobSpec) -> dict[str, Any]:
     values = asdict(settings) | {"warn_seconds": _warn_seconds(settings)} | vars(work)
     values["supervisor"] = words(work.supervisor or supervisor.__file__)
     values["ranks"] = settings.nodes * settings.tasks_per_node
+    values["starts_ranks"] = settings.shell_per not in ("node", "job")
     values["gpus"] = gpus_per_node(settings)
     # Templates join lists.
     return {

@@ -118,10 +118,11 @@ def gpus_per_node(settings: Settings) -> int:
     return _count_gpus(settings.gpus_per_node, options) or by_task
 
 
-def states_ranks(layer: Mapping[str, Any]) -> bool:
-    """Return whether settings state the number of ranks, in any form."""
+def states(layer: Mapping[str, Any], option: str) -> bool:
+    """Return whether settings state what an sbatch option does. ``ntasks`` stands for any form."""
+    forms = _TASKS if option == "ntasks" else {option}
     names = {parse_option(text).name for text in layer.get("sbatch_args", ())}
-    return "tasks_per_node" in layer or bool(names & _TASKS)
+    return any(name in names or _SETTINGS.get(name) in layer for name in forms)
 
 
 def _split(

@@ -11,6 +11,7 @@ from hpc_dl.errors import OptionError
 
 Launcher = Literal["srun", "mpirun"]
 Runtime = Literal["apptainer", "podman-hpc", "pyxis", "shifter", "singularity"]
+ShellPer = Literal["rank", "node", "job", ""]
 #: Minimum values. The minimum of every other integer setting is 0.
 _MINIMUM = {"nodes": 1, "tasks_per_node": 1, "cpus_per_task": 1, "links": 1, "server_nodes": 1}
 #: The preflight checks that can be skipped one by one.
@@ -24,7 +25,7 @@ class Settings:
 
     Args:
         nodes: Number of compute nodes.
-        tasks_per_node: Ranks per node.
+        tasks_per_node: Ranks per node; one for each GPU if the job has any.
         cpus_per_task: CPU cores per rank.
         gpus_per_node: GPUs per node, such as ``4`` or ``a100:4``.
         mem: Memory per node, such as ``64G``.
@@ -81,6 +82,8 @@ class Settings:
         preflight_comm: Communicator that the preflight tests, such as ``torch`` or ``mpi``. By
             default it is inferred from the script.
         preflight_ignore: Preflight checks to skip: bandwidth, binding, shm, sockets or threads.
+        snapshot: Run the code and configuration files as they are at submission.
+        shell_per: How often a shell script runs: once per ``rank``, ``node`` or ``job``.
     """
 
     nodes: int = 1
@@ -134,6 +137,8 @@ class Settings:
     nccl_net: str = ""
     preflight_comm: str = ""
     preflight_ignore: tuple[str, ...] = ()
+    snapshot: bool = True
+    shell_per: ShellPer = ""
 
 
 _TYPES: Mapping[str, Any] = {item.name: item.type for item in fields(Settings)}
@@ -250,7 +255,7 @@ def convert(value: object, kind: Any, where: str) -> Any:
             )
     if get_origin(kind) is Literal:
         if value not in get_args(kind):
-            raise OptionError(f"{where}; valid: {', '.join(get_args(kind))}")
+            raise OptionError(f"{where}; valid: {', '.join(filter(None, get_args(kind)))}")
         return value
     if get_origin(kind) is tuple:
         if not isinstance(value, list | tuple) or not all(isinstance(part, str) for part in value):

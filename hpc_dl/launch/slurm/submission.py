@@ -6,7 +6,7 @@ import shlex
 import shutil
 import sys
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import chdir
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from hpc_dl.errors import DataError, HpcDlError, LaunchError, NoAnswerError, OptionError
+from hpc_dl.launch import snapshot_reader
 from hpc_dl.launch.mpirun import start_environment
-from hpc_dl.launch.slurm import jobs, record, supervisor
+from hpc_dl.launch.slurm import jobs, record, snapshot, supervisor
 from hpc_dl.launch.slurm.command import check_command
 from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.record import Record
@@ -23,6 +24,8 @@ from hpc_dl.launch.slurm.render import JobSpec, home, log_name, render, used_set
 from hpc_dl.launch.slurm.resources import SHORT_OPTIONS, parse_option, resolve
 from hpc_dl.launch.slurm.resources import apply_sbatch_arguments as apply_sbatch_arguments
 from hpc_dl.launch.slurm.run_changes import RunChanges
+from hpc_dl.launch.slurm.settings import Settings, merge
+from hpc_dl.launch.slurm.shell_scripts import is_shell_script, shell_command, shell_settings
 from hpc_dl.launch.slurm.site import Site
 from hpc_dl.launch.slurm.stage_options import check_staging
 
@@ -58,6 +61,7 @@ class Submission:
         record: The contents of its ``submit.json``.
         grow_script: The script of the job that adds nodes to this one, or an empty string.
         warnings: Doubts about the job that do not justify a refusal.
+        files: The files to copy into a new snapshot.
     """
 
     script: str
@@ -65,6 +69,7 @@ class Submission:
     record: Record
     grow_script: str = ""
     warnings: Sequence[str] = ()
+    files: Sequence[Path] = ()
 
 
 def prepare(
@@ -76,11 +81,12 @@ def prepare(
     tasks: Sequence[Mapping[str, str]] = (),
     submitted: bool = True,
     python: Path | None = None,
+    resumed: bool = False,
 ) -> Submission:
     """Render a job script without writing any files.
 
     Args:
-        command: The Python script, or ``-m`` and a module, followed by its arguments.
+        command: The Python or shell script, or ``-m`` and a module, followed by its arguments.
         site: The site profile.
         given: The settings that the user gave explicitly.
         template: The template of the job script.
@@ -89,23 +95,24 @@ def prepare(
         submitted: False for a dry run. There is no run directory then, so the log goes to the
             working directory and the installed supervisor is used.
         python: The directory of the Python interpreter. Defaults to this process's.
+        resumed: Whether ``site`` holds the settings of ``run``, which keeps its snapshot.
 
     Raises:
         OptionError: A setting or argument is invalid.
     """
-    if command[0] != "-m" and not Path(command[0]).is_file():
-        raise OptionError(
-            f"there is no script {command[0]!r} in {os.getcwd()}; pass a file, or a module with -m"
-        )
     if run is None:
         run = Path("runs", f"{label(command)}-{datetime.now():%Y%m%d-%H%M%S}")
     run = run.absolute()
-    layers = (site.settings, given)
-    names = {parse_option(text).name for layer in layers for text in layer.get("sbatch_args", ())}
-    if template == "train" and "array" in names:  # The tasks must not share a run directory.
-        template = "array"
-    settings = resolve(*layers, used=used_settings(template))
-    warning = check_command(command, settings)
+    settings, warnings = _settings(command, site, given, template, resumed)
+    if template == "train" and any(parse_option(x).name == "array" for x in settings.sbatch_args):
+        # The tasks must not share a run directory.
+        return prepare(command, site, given, "array", run, tasks, submitted, python, resumed)
+    files: Sequence[Path] = ()
+    has_snapshot = resumed and settings.snapshot and (run / snapshot.FOLDER).exists()
+    if not has_snapshot:
+        wanted = submitted and settings.snapshot and "snapshot_folder" in used_settings(template)
+        files, more = _check_code(command, settings, wanted, resumed)
+        warnings += more
     log = log_name(run, record.LOG if template != "array" else "%a.log")
     if not submitted:
         folder, name = str(Path.cwd()), "%x-%j.log"
@@ -116,20 +123,46 @@ def prepare(
     work = JobSpec(
         name=_ODD.sub("-", settings.job_name or run.name) + unique,
         title=" ".join(ascii(word)[1:-1] for word in command)[:100],
-        command=command,
+        command=shell_command(command, settings, template) if settings.shell_per else command,
         folder=Path.cwd(),
         run=run,
         log=log,
         python=python or Path(sys.executable).parent,
         tasks=options,
         supervisor=run / SUPERVISOR if submitted else None,
+        snapshot_folder=run / snapshot.FOLDER if files or has_snapshot else None,
     )
-    text = render(template, settings, work, given)
+    text = render(template, settings, work, set(given) - {"snapshot", "shell_per"})
     check_staging(settings, given, run, submitted)
     new = Record((), tuple(command), site.name, template, asdict(settings), tuple(tasks))
     new = replace(new, folder=str(work.folder), python=str(work.python))
     grow = render(str(home() / "_grow.j2"), settings, work) if settings.grow_nodes else ""
-    return Submission(text, work, new, grow, [warning] if warning else [])
+    return Submission(text, work, new, grow, warnings, files)
+
+
+def _settings(
+    command: Sequence[str], site: Site, given: Mapping[str, Any], template: str, resumed: bool
+) -> tuple[Settings, list[str]]:
+    """Return the settings of a job, and warnings about them."""
+    used = used_settings(template)
+    if resumed:
+        return resolve(site.settings, given, used=used), []
+    if command[0] != "-m" and is_shell_script(command[0]):
+        return shell_settings(command[0], site.settings, given, used)
+    if given.get("shell_per"):
+        raise OptionError(f"--shell-per is for shell scripts, and {label(command)} is Python")
+    return replace(resolve(site.settings, given, used=used), shell_per=""), []
+
+
+def _check_code(
+    command: Sequence[str], settings: Settings, wants_snapshot: bool, resumed: bool
+) -> snapshot.Selection:
+    """Check that a command can run, and select the files for its snapshot if one is wanted."""
+    doubt = check_command(command, settings)
+    # A shell script, or a job that runs before this one, may write configuration files unseen.
+    is_written = settings.shell_per or (settings.dependency and not resumed)
+    files, warnings = snapshot.select(command, not is_written) if wants_snapshot else ((), ())
+    return snapshot.Selection(files, [*filter(None, [doubt]), *warnings])
 
 
 def label(command: Sequence[str]) -> str:
@@ -178,7 +211,11 @@ def submit(submission: Submission) -> Record:
 
 
 def resume(
-    run: Path, arguments: Sequence[str] = (), given: Mapping[str, Any] | None = None
+    run: Path,
+    arguments: Sequence[str] = (),
+    given: Mapping[str, Any] | None = None,
+    update_code: bool = False,
+    warn: Callable[[str], object] = lambda text: None,
 ) -> Record:
     """Resubmit a run, excluding the nodes that have failed during it.
 
@@ -186,21 +223,34 @@ def resume(
         run: The run directory.
         arguments: Arguments to append to the script's. With them, a finished run continues too.
         given: Settings that replace the run's.
+        update_code: Whether to take a new snapshot. If it differs, a finished run continues too.
+        warn: Receives each warning.
 
     Raises:
         OptionError: The run is in use, has finished, or was never submitted.
         LaunchError: Slurm does not answer.
     """
     saved = record.read(run)
-    if record.outcome(run) == supervisor.FINISHED and not arguments:
+    # New code alone does not repeat the finished tasks of a sweep.
+    has_new_code = update_code and saved.template != "array" and snapshot.describe_changes(run)
+    continues = bool(arguments or has_new_code)
+    if record.outcome(run) == supervisor.FINISHED and not continues:
         raise OptionError(
             f"the run in {run} has finished; to train it further, append arguments for its "
             f"script, as in `hpc-dl resume {shlex.quote(str(run))} -- --epochs 100`"
         )
     _refuse_used_directory(run)
-    revised = _revise(run, saved, arguments, given or {}) if arguments or given else None
     with RunChanges(run) as changes:
-        if revised is not None:
+        if update_code and (run / snapshot.FOLDER).exists():
+            with _in_folder(saved.folder):
+                files, warnings = _check_code(saved.command, merge(saved.settings), True, True)
+            snapshot.write(files, changes.replace(snapshot.FOLDER))
+            for warning in warnings:
+                warn(warning)
+        if arguments or given:
+            revised = _revise(run, saved, arguments, given or {})
+            for warning in revised.warnings:
+                warn(warning)
             shutil.copy2(
                 run / record.SCRIPT, changes.replace(f"slurm/job-{len(saved.jobs)}.sbatch")
             )
@@ -208,7 +258,7 @@ def resume(
         tasks = [path.parents[1] for path in run.glob("[0-9]*/slurm/history")]
         for folder in tasks if saved.template == "array" else [run]:
             # The supervisor has nothing to do for a run or task that has finished.
-            if arguments or record.outcome(folder) != supervisor.FINISHED:
+            if continues or record.outcome(folder) != supervisor.FINISHED:
                 names = (supervisor.ENDING, "slurm/outcome")
                 changes.remove(*(folder.relative_to(run) / name for name in names))
         nodes = [*filter(None, [saved.settings["exclude"]]), *record.excluded_nodes(run)]
@@ -232,12 +282,18 @@ def _revise(
     text = os.fsdecode(content)
     folder = saved.folder or _word_after("#SBATCH --chdir=", text) or os.getcwd()
     python = saved.python or _word_after("export PATH=", text).removesuffix(":$PATH")
+    run = Path(os.path.abspath(run))
+    site = Site(saved.site, "", {"snapshot": False, **saved.settings})
+    with _in_folder(folder):
+        command, where = (*saved.command, *arguments), Path(python) if python else None
+        return prepare(command, site, given, saved.template, run, saved.tasks, True, where, True)
+
+
+def _in_folder(folder: str) -> "chdir[str]":
+    """Return a context in which the working directory is that of a run."""
     if not os.path.isdir(folder):
         raise OptionError(f"the working directory of the run, {folder}, no longer exists")
-    run, site = Path(os.path.abspath(run)), Site(saved.site, "", saved.settings)
-    with chdir(folder):
-        command, where = (*saved.command, *arguments), Path(python) if python else None
-        return prepare(command, site, given, saved.template, run, saved.tasks, python=where)
+    return chdir(folder)
 
 
 def _word_after(start: str, script: str) -> str:
@@ -247,10 +303,14 @@ def _word_after(start: str, script: str) -> str:
 
 
 def _write_scripts(submission: Submission, changes: RunChanges) -> Record:
-    """Write the scripts of a job, and return its record."""
+    """Write the scripts and the snapshot of a job, and return its record."""
     script = changes.replace(record.SCRIPT)
     record.write_private(script, submission.script)
     shutil.copyfile(supervisor.__file__, changes.replace(SUPERVISOR))
+    if submission.files:
+        snapshot.write(submission.files, changes.replace(snapshot.FOLDER))
+    elif submission.work.snapshot_folder is None:
+        changes.remove(snapshot.FOLDER)
     if submission.grow_script:
         record.write_private(changes.replace(GROW_SCRIPT), submission.grow_script)
     return replace(submission.record, checksum=zlib.crc32(script.read_bytes()))
@@ -346,6 +406,10 @@ def submit_environment(script: str, environ: Mapping[str, str]) -> dict[str, str
     if "clusters" in options:
         without.add("SLURM_CLUSTERS")
     inside = "SLURM_JOB_ID" in environ
+    if folder := environ.get(snapshot_reader.VARIABLE):  # The new job has its own snapshot.
+        paths = [path for path in environ.get("PYTHONPATH", "").split(os.pathsep) if path != folder]
+        environ = {**environ, "PYTHONPATH": os.pathsep.join(paths)}
+        without.add(snapshot_reader.VARIABLE)
     return {
         name: value
         for name, value in start_environment(None, environ).items()

@@ -1,0 +1,60 @@
+"""Run a submitted shell script: ``python -m hpc_dl.launch.shell [--forward] SCRIPT ARGS...``.
+
+It runs under the worker for each rank, or by itself for each node or for the whole job. With
+``--forward``, the script and its programs get SIGUSR1, the request to save and exit.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from shlex import quote
+from types import FrameType
+
+from hpc_dl.launch import outcome, snapshot_reader
+
+#: Programs inherit the ignored SIGUSR1, so that it reaches only those with a handler. With a trap
+#: for SIGTERM, bash waits for a program that is still saving. The script may replace both.
+_TRAPS = "trap '' USR1; trap 'exit 143' TERM; "
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run the script with bash, and return its exit code."""
+    forwards = arguments[0] == "--forward"
+    script, *rest = arguments[forwards:]
+    path = outcome.take_path(os.environ)  # The worker has taken it if it runs this module.
+    is_first = os.environ.get("SLURM_PROCID", "0") == "0"
+    snapshot = snapshot_reader.activate(reports=is_first)
+    text = 'source "$0" "$@"'
+    if snapshot is not None and (copy := snapshot.find_changed(script)):
+        # Scripts find their directory through BASH_SOURCE, which cannot be assigned.
+        text = f'HPC_DL_SOURCE=("$0"); eval "$(sed s/BASH_SOURCE/HPC_DL_SOURCE/g {quote(copy)})"'
+    child: subprocess.Popen[bytes] | None = None
+    is_stopping = False
+
+    def note(number: int, frame: FrameType | None) -> None:
+        nonlocal is_stopping
+        is_stopping = True
+        if number == signal.SIGUSR1 and child is not None:  # Slurm sends SIGTERM to all processes.
+            with suppress(OSError):
+                os.killpg(child.pid, number)
+
+    signal.signal(signal.SIGTERM, note)
+    signal.signal(signal.SIGUSR1, note if forwards else lambda *_: None)
+    name = script if os.sep in script else f"./{script}"  # `source` would search PATH.
+    command = ["bash", "-c", _TRAPS + text, name, *rest]
+    # The launcher's descriptors, such as PMI_FD, must reach the programs.
+    child = subprocess.Popen(command, close_fds=False, process_group=0 if forwards else None)
+    code = child.wait()
+    code = code if code >= 0 else 128 - code
+    if code:
+        outcome.record_failure(code, path)
+    elif is_first:
+        outcome.write("stopped" if is_stopping else "finished", path)
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
