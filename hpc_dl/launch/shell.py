@@ -13,6 +13,7 @@ from contextlib import suppress
 from shlex import quote
 from types import FrameType
 
+from hpc_dl.core.stop_requests import defer_signal
 from hpc_dl.launch import outcome, snapshot_reader
 
 #: Programs inherit the ignored SIGUSR1, so that it reaches only those with a handler. With a trap
@@ -42,7 +43,10 @@ def main(arguments: Sequence[str]) -> int:
                 os.killpg(child.pid, number)
 
     signal.signal(signal.SIGTERM, note)
-    signal.signal(signal.SIGUSR1, note if forwards else lambda *_: None)
+    if forwards:
+        signal.signal(signal.SIGUSR1, note)
+    else:
+        defer_signal(signal.SIGUSR1)
     name = script if os.sep in script else f"./{script}"  # `source` would search PATH.
     command = ["bash", "-c", _TRAPS + text, name, *rest]
     # The launcher's descriptors, such as PMI_FD, must reach the programs.
