@@ -2,9 +2,11 @@
 
 import os
 import sys
+import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -29,6 +31,7 @@ from hpc_dl.core.launcher_env import (
 )
 from hpc_dl.core.resources import cores
 from hpc_dl.errors import OptionError
+from hpc_dl.health.settings import CHOSEN_RUN
 from hpc_dl.launch.allocation import Allocation, require_allocation, single_node_notice
 from hpc_dl.launch.devices import count_gpus
 from hpc_dl.launch.elastic.slots import choose_start, parse_limits
@@ -427,7 +430,13 @@ def _launch(request: Request, restarts: int, run: Path | None, recoveries: int) 
     streams = sys.stdout.buffer, sys.stderr.buffer
     result = None
     if run is None:
-        result = launch_with_restarts(request, restarts, *streams, recoveries)
+        chosen = Path(tempfile.gettempdir(), f"hpc-dl-run-{os.urandom(8).hex()}")
+        request = replace(request, environment={**request.environment, CHOSEN_RUN: str(chosen)})
+        try:
+            result = launch_with_restarts(request, restarts, *streams, recoveries)
+        finally:
+            with suppress(OSError):
+                chosen.unlink()
         run = Path(request.environment[NEW_RUN_DIR])
         if not run.is_dir():  # The ranks create it only if they have something to record.
             return result.code

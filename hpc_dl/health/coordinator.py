@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from hpc_dl.core.connection import AuthenticatedListener, Channel, encode_json
@@ -29,6 +30,7 @@ from hpc_dl.health.settings import (
     CHOSEN_RUN,
     SECRET,
     TICK,
+    chosen_run,
     hang_timeout,
     run_directory,
 )
@@ -124,7 +126,7 @@ class Coordinator:
         contact = {"host": socket.gethostname()}
         if key and not is_local:
             contact |= {"key": key, "address": address, "secret": shared}
-        run = run_directory(environ)
+        run = Path(named) if (named := chosen_run(environ)) else run_directory(environ)
         chosen = None if environ.get(RUN_DIR) else environ.get(CHOSEN_RUN)
         self._files = RunFiles(run, contact, self.reports.copy, self._warnings.put, chosen)
         self._thread = threading.Thread(target=self._serve, name="hpc_dl.health", daemon=True)

@@ -113,7 +113,8 @@ class RunFiles:
         named = next((name for one in reports for name in one.get(RUN_SAMPLE, {}).values()), None)
         if named is not None and Path(named) != self.run and os.path.isdir(named):
             with suppress(OSError):  # The launcher must find a hang, so tell it first.
-                replace_file(Path(self._chosen), [os.fsencode(named)], durable=False)
+                content = [os.fsencode(named)]
+                replace_file(Path(self._chosen), content, durable=False, several_writers=True)
                 self._withdraw_contact()
                 self.run = Path(named)
 

@@ -57,9 +57,14 @@ def collective_timeout(environ: Mapping[str, str]) -> timedelta | None:
 
 def run_directory(environ: Mapping[str, str]) -> Path | None:
     """Return the job's run directory, which may not exist yet, or None if it has none."""
-    named = environ.get(RUN_DIR)
-    if not named and CHOSEN_RUN in environ:
-        with suppress(OSError):
-            named = os.fsdecode(Path(environ[CHOSEN_RUN]).read_bytes())
-    named = named or environ.get(NEW_RUN_DIR)
+    named = environ.get(RUN_DIR) or environ.get(NEW_RUN_DIR)
     return Path(named).absolute() if named else None
+
+
+def chosen_run(environ: Mapping[str, str]) -> str:
+    """Return the run directory that the script has chosen instead of the default, if it has."""
+    if not environ.get(RUN_DIR):
+        with suppress(KeyError, OSError):
+            if os.lstat(environ[CHOSEN_RUN]).st_uid == os.geteuid():  # Anybody can write to /tmp.
+                return os.fsdecode(Path(environ[CHOSEN_RUN]).read_bytes())
+    return ""

@@ -14,6 +14,7 @@ from typing import Any
 
 from hpc_dl.core.import_hooks import when_imported
 from hpc_dl.errors import LaunchError
+from hpc_dl.health import independent_ranks
 
 log = logging.getLogger("hpc_dl")
 
@@ -73,6 +74,7 @@ def _check(name: str, devices: object) -> None:
         )
     # Lightning recommends a single-device Trainer on rank 0 for testing, which needs no warning.
     if os.environ.get("RANK") == "1":
+        independent_ranks.check.is_settled = True
         log.warning(
             "%s(devices=%r): each of the %d ranks works alone, with its own model. %s to train "
             "one model",

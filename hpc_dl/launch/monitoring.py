@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR
 from hpc_dl.health.coordinator import Coordinator
 from hpc_dl.health.records import Hang
+from hpc_dl.health.settings import chosen_run
 from hpc_dl.launch.slurm import supervisor
 
 if TYPE_CHECKING:  # It imports NumPy, which the command line does not need.
@@ -51,7 +52,7 @@ class HangEvictor:
         report: Callable[[str], object],
         is_paused: Callable[[], bool] = bool,
     ) -> None:
-        self._roster, self._report, self._run = roster, report, run_directory(os.environ)
+        self._roster, self._report = roster, report
         self.evicted: deque[Hang] = deque()
         """The evictions that have not been passed to `record` yet."""
         options = {"hosts": roster.hosts, "secret": roster.secret, "is_paused": is_paused}
@@ -88,18 +89,19 @@ class HangEvictor:
         if host:  # Its name in the user's list may be an alias.
             named = [host if name == failure.node else name for name in failure.faulty]
             failure = failure._replace(node=host, faulty=named)
-        faulty = supervisor.find_faulty_nodes(failure, {}, hosts, self._run)
+        run = chosen_run(os.environ) or run_directory(os.environ)
+        faulty = supervisor.find_faulty_nodes(failure, {}, hosts, run)
         ranks = ", ".join(map(str, hang.members))
         action = f"evicted rank {ranks}{supervisor.describe_exclusions(faulty)}"
         failure = failure._replace(message=f"{failure.message}; {action}")
-        supervisor.record_restart(self._run, failure, "evict", faulty)
+        supervisor.record_restart(run, failure, "evict", faulty)
         if faulty:
             self._report(action)
             self._exclude_from_requeues(list(faulty))
         return list(faulty)
 
     def _exclude_from_requeues(self, nodes: list[str]) -> None:
-        if (folder := Path(self._run, "slurm")).is_dir():
+        if (folder := Path(run_directory(os.environ), "slurm")).is_dir():
             try:
                 with (folder / "excluded").open("a") as file:
                     file.writelines(f"{node}\n" for node in nodes)

@@ -10,18 +10,22 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from hpc_dl.core.programs import run_program
 from hpc_dl.health.devices import device_problems
 from hpc_dl.health.memory import REMEDY
 from hpc_dl.health.memory_usage import oom_kills
+from hpc_dl.health.records import read_hangs
+from hpc_dl.health.settings import chosen_run
 from hpc_dl.launch.hostfile import read_hosts
 from hpc_dl.launch.hosts import RemoteShell, ssh_command
 from hpc_dl.launch.job_result import JobResult
+from hpc_dl.launch.monitoring import run_directory
 from hpc_dl.launch.slurm.supervisor import (
     CHECK_TIMEOUT,
     DEVICE_ERROR,
@@ -33,6 +37,7 @@ from hpc_dl.launch.slurm.supervisor import (
     Failure,
     explain_failure,
     find_faulty_nodes,
+    hang_failure,
 )
 
 #: Seconds between two looks at the monitor's records.
@@ -46,21 +51,29 @@ class Attempt:
     """Collects the evidence about one start of a job.
 
     Args:
-        run: The run directory.
+        environ: The ranks' environment, which names the run directory.
         is_local: Whether the ranks run on this machine.
     """
 
-    def __init__(self, run: str, is_local: bool) -> None:
-        self._evidence = Evidence(run)
+    def __init__(self, environ: Mapping[str, str], is_local: bool) -> None:
+        self._environ, self._began = environ, time.time()
+        self._evidence = Evidence(run_directory(environ))
         self._kills = oom_kills() if is_local else None
         self._is_hung, self._next_poll = False, 0.0
 
     def is_hung(self) -> bool:
         """Return whether the monitor has ended the job. This is cheap enough for a polling loop."""
         if not self._is_hung and time.monotonic() >= self._next_poll:
-            self._is_hung = self._evidence.hang() is not None
+            self._is_hung = self._hang() is not None
             self._next_poll = time.monotonic() + _POLL_INTERVAL
         return self._is_hung
+
+    def _hang(self) -> Failure | None:
+        if chosen := chosen_run(self._environ):  # It may hold the hangs of earlier launches.
+            for hang in read_hangs(Path(chosen)):
+                if hang.state == "ended" and hang.time >= self._began:
+                    return hang_failure(hang._asdict())
+        return self._evidence.hang()
 
     def explain(self, result: JobResult, output: Iterable[bytes]) -> JobResult:
         """Return a job's result with its root cause, if that is not an error in the script.
@@ -81,7 +94,7 @@ class Attempt:
         return replace(explained, is_final=result.is_rank_0_done and explained.failure is not None)
 
     def _find_root_cause(self, result: JobResult, output: Iterable[bytes]) -> JobResult:
-        if hang := self._evidence.hang():  # The ranks' errors are consequences of the kill.
+        if hang := self._hang():  # The ranks' errors are consequences of the kill.
             message = f"{hang.message}; all ranks were terminated (--hang-timeout)"
             return JobResult(HUNG, message, hang.rank, failure=hang)
         oom_kill = self._evidence.oom_kill()

@@ -15,6 +15,7 @@ from typing import BinaryIO
 from hpc_dl.core.framework_variables import LAUNCH_HOSTS, LAUNCH_PORT, NETWORK_VARIABLES
 from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, EXPECTED_SIZE, HANG_TIMEOUT
 from hpc_dl.errors import MissingComponentError, OptionError
+from hpc_dl.health.settings import chosen_run
 from hpc_dl.launch import protocol
 from hpc_dl.launch.allocation import DIALECTS, Allocation
 from hpc_dl.launch.elastic.slots import parse_limits
@@ -227,7 +228,7 @@ def launch(request: Request, out: BinaryIO, err: BinaryIO) -> JobResult:
     dialect = DIALECTS.get(request.allocation.launcher) if request.allocation else None
     is_tolerant = request.servers or request.elastic
     mpirun = None if is_tolerant or dialect else _find_mpirun(request, screen)
-    attempt = Attempt(run_directory({**os.environ, **request.environment}), not request.is_remote)
+    attempt = Attempt({**os.environ, **request.environment}, not request.is_remote)
     with ExitStack() as stack:
         if request.hosts and not is_tolerant:  # Fault-tolerant jobs host their own.
             request = _with_coordinator(request, screen, stack)
@@ -370,11 +371,12 @@ def launch_with_restarts(
         err.write(f"hpc-dl launch: {text}\n".encode(errors="replace"))
         err.flush()
 
-    run = run_directory({**os.environ, **request.environment})
+    environ = {**os.environ, **request.environment}
     pause, unsaved = 1.0, 0
     for start in itertools.count(1):
-        began, evidence = time.time_ns(), supervisor.Evidence(run)
+        began, evidence = time.time_ns(), supervisor.Evidence(run_directory(environ))
         result = launch(request, out, err)
+        run = chosen_run(environ) or run_directory(environ)
         if result.code == 0:
             return result
         is_final = result.interrupted or (result.code in _FINAL_CODES and not result.lacks_ranks)

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from hpc_dl.health.instrumentation import FileEvent, observed, watch_files, watch_steps
+from hpc_dl.health.instrumentation import FileEvent, observed, watch_files, watch_keras, watch_steps
 from hpc_dl.health.settings import run_directory
 from hpc_dl.launch.protocol import ExitWithMessage
 
@@ -37,6 +37,7 @@ def install(environ: Mapping[str, str], is_submitted: bool) -> None:
         with suppress(OSError):
             (run / FILE).unlink()
     watch_steps()
+    watch_keras()
     watch_files(ResumeGuard(run, is_submitted, environ.get(ALLOW_OVERWRITE) != "1"))
 
 
@@ -151,7 +152,7 @@ def _has_trained() -> bool:
     """Return whether training has begun. Files that are saved earlier are caches, not progress."""
     if "torch" not in sys.modules:  # Only torch's steps are counted, and Keras saves only models.
         return True
-    return observed.steps > 0 or observed.has_compiled_step
+    return observed.steps > 0 or observed.has_uncounted_steps
 
 
 def _read_checkpoints(record: Path) -> tuple[dict[str, float], float]:

@@ -45,7 +45,9 @@ class _Guard:
             self._task.release(path)
 
     def _write(self, path: Path, is_checkpoint: bool) -> None:
-        is_trained = observed.steps or observed.has_compiled_step or path.suffix in _MODEL_SUFFIXES
+        is_trained = (
+            observed.steps or observed.has_uncounted_steps or path.suffix in _MODEL_SUFFIXES
+        )
         if path in self._saved_before_training and _has_content(path):
             is_checkpoint = True  # A loop without a torch optimizer replaces what it has saved.
         elif is_checkpoint and not is_trained:

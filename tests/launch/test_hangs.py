@@ -13,7 +13,8 @@ import pytest
 from launches import TIMEOUT, WAIT_FOR_GO, Launch, Start, gone, lend_hosts, pids_of
 from waiting import wait_until
 
-from hpc_dl.health.records import read_hangs
+from hpc_dl.health.records import Hang, append_hang, read_hangs
+from hpc_dl.health.restarts import read_restarts
 from hpc_dl.testing.hosts import Hosts
 
 ENDS = ("--hang-timeout", 10, "--max-restarts", 0)
@@ -189,6 +190,21 @@ def test_a_loader_worker_that_computes_in_place_is_not_a_hang(launch: Launch) ->
     work = "end = time.time() + 16\n    while time.time() < end: pass"
     done = launch(DDP.format(fault=work, in_loader=True), options=ENDS)
     assert (done.code, done.err) == (0, "")
+
+
+@pytest.mark.slow
+def test_a_hang_is_recorded_in_the_run_directory_that_the_script_has_chosen(launch: Launch) -> None:
+    append_hang(Path("own"), Hang("of an earlier launch", state="ended"))
+    text = """
+from pathlib import Path
+from hpc_dl.core.step_clock import clock
+clock.run_folder = Path("own")  # As a bundled job does.
+time.sleep(4 if "HPC_DL_STARTED_BEFORE" in os.environ else 1000)"""
+    done = launch(text, options=("--hang-timeout", 10))
+    assert done.code == 0, done.err
+    assert sorted(os.listdir()) == ["my jobs", "own"]
+    assert [hang.state for hang in read_hangs(Path("own"))] == ["ended", "ended"]
+    assert [(one.cause, one.action) for one in read_restarts(Path("own"))] == [("hang", "restart")]
 
 
 @pytest.mark.slow
