@@ -7,7 +7,10 @@ model.compile(optimizer=hvd.DistributedOptimizer(keras.optimizers.Adam(1e-3 * hv
 model.fit(..., callbacks=[hvd.callbacks.BroadcastGlobalVariablesCallback(0)])
 """
 
+from typing import TYPE_CHECKING, Any
+
 from hpc_dl.core.framework_versions import check_versions
+from hpc_dl.core.keras_api import default_keras
 from hpc_dl.errors import MissingComponentError
 
 try:
@@ -33,7 +36,7 @@ from hpc_dl.keras.collectives import (
 from hpc_dl.keras.model_broadcast import broadcast_global_variables
 from hpc_dl.keras.onebit import OneBitAdam, OneBitLamb
 from hpc_dl.keras.optimizer import DistributedOptimizer, PartialDistributedOptimizer, load_model
-from hpc_dl.keras.sync_batch_norm import SyncBatchNormalization
+from hpc_dl.keras.sync_batch_norm import sync_batch_norm_for
 from hpc_dl.world import (
     Adasum,
     Average,
@@ -70,8 +73,19 @@ from hpc_dl.world import (
 )
 from hpc_dl.world.timeline import start_timeline, stop_timeline
 
+if TYPE_CHECKING:
+    from hpc_dl.keras.sync_batch_norm import SyncBatchNormalization
+
 init = backend.adapter.init
 Compression = backend.adapter.Compression
+
+
+def __getattr__(name: str) -> Any:
+    # The class is chosen on use, because a script may import tf_keras after this module.
+    if name == "SyncBatchNormalization":
+        return sync_batch_norm_for(default_keras())
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 __all__ = [
     "Adasum",

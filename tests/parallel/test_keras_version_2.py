@@ -17,6 +17,8 @@ if os.environ.get("KERAS_BACKEND", "tensorflow") != "tensorflow":
 import tensorflow as tf
 import tf_keras
 
+import hpc_dl.tensorflow.keras
+
 # Keras 2 warns of its own files and of NumPy's changes.
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning")
 
@@ -314,3 +316,21 @@ def test_an_optimizer_is_distributed_only_once():
 def test_an_optimizer_refuses_the_variables_of_keras_3():
     with pytest.raises(UnsupportedError, match="variables belong to a Keras 3 model"):
         hvd.DistributedOptimizer(new.SGD()).apply_gradients([(1.0, keras.Variable(1.0))])
+
+
+@pytest.mark.parametrize(("own", "other", "setting"), [(2, keras, "1"), (3, tf_keras, "0")])
+def test_a_layer_belongs_to_the_chosen_keras_and_refuses_the_other(
+    own, other, setting, monkeypatch
+):
+    monkeypatch.setenv("TF_USE_LEGACY_KERAS", setting)
+    layer = hvd.SyncBatchNormalization()
+    assert keras_version(layer) == own
+    assert type(layer) is hpc_dl.tensorflow.keras.SyncBatchNormalization
+    assert type(layer) is hpc_dl.tensorflow.SyncBatchNormalization
+
+    class Net(other.Model):
+        def call(self, x):
+            return layer(x)
+
+    with pytest.raises(UnsupportedError, match=f"set TF_USE_LEGACY_KERAS={1 - int(setting)}"):
+        Net()(tf.ones((2, 3)))

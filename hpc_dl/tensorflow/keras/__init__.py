@@ -1,3 +1,6 @@
 """Alias of ``hpc_dl.keras``, matching ``horovod.tensorflow.keras``."""
 
 from hpc_dl.keras import *  # noqa: F403
+from hpc_dl.keras import __getattr__ as __getattr__
+
+del globals()["SyncBatchNormalization"]  # `__getattr__` chooses its Keras on each use.
