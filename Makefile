@@ -42,7 +42,7 @@ RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
 .PHONY: help help-bench demo venv horovod simulator doctor lint docs coverage clean distclean \
         test test-quick test-near smoke test-all test-the-tests test-unit test-scale test-jobs \
         test-parallel test-device test-faults test-versions test-cluster test-gpu \
-        bench-allreduce bench-between-nodes bench-adapter bench-ddp bench-overlap \
+        bench-allreduce bench-between-nodes bench-adapter bench-ddp bench-keras bench-overlap \
         bench-scale bench-checkpoint bench-elastic bench-compress bench-throttled \
         bench-convergence bench-strategies bench-parameter-server bench-placement bench-sharding \
         bench-sharded-nodes bench-mesh bench-pipeline bench-memory-limit bench-prediction bench-step-times \
@@ -79,6 +79,7 @@ help-bench:
 	@echo 'make bench-between-nodes     all-reduce between hosts on shaped links (root)'
 	@echo 'make bench-adapter           step time of hpc_dl.torch, horovod.torch and DDP'
 	@echo 'make bench-ddp               step time of DDP over gloo and over the hpc_dl backend'
+	@echo 'make bench-keras             Keras 2 step time, against Horovod and MultiWorkerMirroredStrategy'
 	@echo 'make bench-overlap           gain from overlapping communication with backward in Keras (root)'
 	@echo 'make bench-scale             cost of each phase of a job at 64, 512 and 8,192 simulated ranks'
 	@echo 'make bench-checkpoint        training stall and write time of a checkpoint'
@@ -262,6 +263,9 @@ bench-balance: .venv/stamp-all
 
 bench-elastic: horovod
 	$(PYTHON) benchmarks/elastic.py --picture docs/pictures/elastic.png
+
+bench-keras: horovod
+	$(HPC_DL) launch -n 2 benchmarks/keras_step_time.py
 
 bench-overlap: .venv/stamp-all
 	$(PYTHON) benchmarks/overlap.py
