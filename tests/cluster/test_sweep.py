@@ -48,3 +48,41 @@ def test_a_sweep_trains_with_every_setting_and_compares_them(
     assert reached == sorted(reached, reverse=True)
     assert (tmp_path / "study" / "sweep.png").read_bytes().startswith(b"\x89PNG")
     assert all(row["compression"] in report.stdout for row in rows)
+
+
+#: Every task names the same directory, and is restarted once after its first save.
+SAME_DIRECTORY = """\
+import os, pathlib, sys
+from hpc_dl import world
+from hpc_dl.checkpoint import Checkpointer
+
+class Settings:
+    text = sys.argv[1]
+    def state_dict(self):
+        return {"text": self.text}
+    def load_state_dict(self, state):
+        self.text = state["text"]
+
+world.init_framework()
+settings = Settings()
+with Checkpointer("checkpoints").track(settings=settings) as checkpoint:
+    if checkpoint.restore() is None:
+        checkpoint.save(1)
+        checkpoint.close()
+        sys.exit(75)
+pathlib.Path(os.environ["HPC_DL_RUN_DIR"], f"used-{world.rank()}").write_text(settings.text)
+"""
+
+
+def test_tasks_that_name_one_directory_resume_their_own_checkpoints(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    (tmp_path / "train.py").write_text(SAME_DIRECTORY)
+    done = cluster.hpc_dl(
+        *(tmp_path, "sweep", "train.py", "model.lr=1,2", "--tasks-per-node", 2),
+        *("--set", "preflight=false", "--run-dir", "study", "--wait"),
+    )
+    assert done.returncode == 0, [log.read_text() for log in tmp_path.glob("study/*.log")]
+    for task in range(2):
+        used = [path.read_text() for path in tmp_path.glob(f"study/{task}/used-*")]
+        assert used == [f"model.lr={task + 1}"] * 2
