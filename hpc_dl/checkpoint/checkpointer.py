@@ -766,7 +766,9 @@ class Checkpointer:
         Raises:
             CheckpointError: The last save failed. Raised on every rank.
         """
-        if not self._closed:
+        if self._closed:
+            self._release()  # After an exception, a pending save may have kept the lock.
+        else:
             try:
                 self.keeps_ranks = True  # A rank admitted now would have nothing to do.
                 self._step_deferred()

@@ -118,6 +118,16 @@ def _patch_keras3(package: Any) -> None:
         return original(layer, inputs, mask)
 
     package.layers.BatchNormalization._moments = moments
+    if NAME != "torch":
+        return
+    initialize = package.layers.BatchNormalization.__init__
+
+    @functools.wraps(initialize)
+    def accept_option(layer: Any, *args: Any, synchronized: bool = False, **kwargs: Any) -> None:
+        initialize(layer, *args, **kwargs)  # On torch, Keras refuses the option.
+        layer.synchronized = synchronized
+
+    package.layers.BatchNormalization.__init__ = accept_option
 
 
 def _patch_keras2(package: Any) -> None:

@@ -59,28 +59,28 @@ class _MetricState(NamedTuple):
 class MetricStates(Callback):
     """Base class of callbacks that compute metrics from the combined state of all ranks."""
 
-    _states: Sequence[_MetricState] = ()
+    _metric_states: Sequence[_MetricState] = ()
     """The states of this epoch, if it had a validation, which overwrites those of training."""
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Forget the states of the previous epoch."""
-        self._states = ()
+        self._metric_states = ()
         super().on_epoch_begin(epoch, logs)
 
     def on_test_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Keep the states of the training metrics."""
-        self._states = _read_metrics(self.model, "")
+        self._metric_states = _read_metrics(self.model, "")
 
     def on_test_end(self, logs: dict[str, Any] | None = None) -> None:
         """Keep the states of the validation metrics."""
-        self._states = [*self._states, *_read_metrics(self.model, "val_")]
+        self._metric_states = [*self._metric_states, *_read_metrics(self.model, "val_")]
 
     def _combine(self, logs: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
         """Return the named entries of an epoch's logs, for the data of all ranks. Collective."""
         combined = average(logs, names)
         if self.model is None or global_process_set.is_single():
             return combined
-        states = self._states or _read_metrics(self.model, "")
+        states = self._metric_states or _read_metrics(self.model, "")
         states = [state for state in states if not state.results.keys().isdisjoint(names)]
         # A custom step or an earlier callback may have logged another value under the same name.
         arrays = [x for s in states for x in (_is_logged(s, logs), *s.values)]
@@ -121,8 +121,14 @@ def _results(metric: Any, prefix: str) -> dict[str, Array]:
 
 
 def _is_logged(state: _MetricState, logs: dict[str, Any]) -> Array:
-    logged = [(_as_array(logs[name]), x) for name, x in state.results.items() if name in logs]
-    return np.array(all(np.array_equal(a, b, equal_nan=True) for a, b in logged), np.float64)
+    """Return 1 if the logs have the metric's own results, and otherwise 0."""
+
+    def has(results: dict[str, Array]) -> bool:
+        logged = [(_as_array(logs[name]), x) for name, x in results.items() if name in logs]
+        return all(np.array_equal(a, b, equal_nan=True) for a, b in logged)
+
+    # On torch, a logged count is a view of its variable, which the validation has overwritten.
+    return np.array(has(state.results) or has(_results(state.metric, state.prefix)), np.float64)
 
 
 def _results_of_state(metric: Any, means: Sequence[Array], prefix: str) -> dict[str, Array]:

@@ -1,17 +1,27 @@
 """Callbacks that save checkpoints during ``model.fit``, or the model with the best metric."""
 
+import inspect
 import os
 import sys
+import weakref
+from collections.abc import Callable
 from typing import Any
 
 import keras
+import numpy as np
 
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.core.keras_api import default_keras, is_keras2, keras_of
-from hpc_dl.errors import OptionError
-from hpc_dl.keras.callbacks.coordination import FitCoordinator, add_coordinator
+from hpc_dl.checkpoint.parts.on_keras import fit_progress
+from hpc_dl.core.keras_api import default_keras, is_keras2, keras_of, learning_rate_variable
+from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.keras.backend import to_numpy
+from hpc_dl.keras.callbacks.coordination import add_coordinator, prepare_model
 from hpc_dl.keras.callbacks.divergence import BatchLosses, skip_next_batch
 from hpc_dl.keras.callbacks.metrics import MetricStates
+from hpc_dl.keras.callbacks.patches import calling_callback_list, take_data_source
+from hpc_dl.keras.callbacks.resume import ResumableFit, append_to_logs, skip_broadcasts
+from hpc_dl.keras.callbacks.schedule import LearningRateScheduleCallback
+from hpc_dl.keras.callbacks.state import CallbackStates
 from hpc_dl.keras.keras2 import Callback
 from hpc_dl.keras.optimizer import is_distributed
 from hpc_dl.world import broadcast_object, rank
@@ -44,89 +54,231 @@ class PreserveRandomState(Callback):
 
 
 class CheckpointCallback(PreserveRandomState):
-    """Report each step of ``fit`` to a ``Checkpointer``.
+    """Save checkpoints during ``fit``, and resume from the latest when the script runs again.
 
-    Place it last, so that checkpoints include the effects of the other callbacks. The last step of
-    an epoch is reported only after validation and the other callbacks have run, because a run that
-    resumes there starts with the next epoch.
+    >>> saves = hvd.callbacks.CheckpointCallback("checkpoints")  # doctest: +SKIP
+    >>> model.fit(data, epochs=10, callbacks=[*others, saves])  # doctest: +SKIP
 
-    The checkpointer's ``on_divergence`` applies. For ``"rollback"``, create this callback and call
-    ``fit`` in the function that ``Checkpointer.run`` receives.
+    Training continues with the next batch, and with the state of the model, the optimizer, the
+    metrics and the other callbacks. On a stop signal, or shortly before the job's time limit,
+    ``fit`` saves and exits with code 75. Each further ``fit`` of a script with the same directory
+    gets a subdirectory, ``fit-2`` and so on. A completed one only restores its result.
 
-    >>> checkpoint = Checkpointer("run/checkpoints").track(model=model)  # doctest: +SKIP
-    >>> done = checkpoint.restore() or 0  # doctest: +SKIP
-    >>> model.fit(  # doctest: +SKIP
-    ...     data,
-    ...     initial_epoch=done // steps,
-    ...     epochs=10,
-    ...     callbacks=[hvd.callbacks.CheckpointCallback(checkpoint, done)],
-    ... )
+    Given a ``Checkpointer`` instead of a directory, the callback only reports the steps to it. The
+    script then restores, passes ``initial_epoch``, and places this callback last.
     """
 
-    def __init__(self, checkpoint: Checkpointer, done: int = 0):
+    def __init__(
+        self,
+        checkpoint: Checkpointer | str | os.PathLike[str],
+        done: int = 0,
+        *,
+        replay_batches: bool = True,
+        **options: Any,
+    ):
         """Create the callback.
 
         Args:
-            checkpoint: The checkpointer that tracks the model.
-            done: The number of steps already completed, as returned by ``restore``.
+            checkpoint: The checkpoint directory of this run, visible to all ranks; or a
+                checkpointer that tracks the model.
+            done: With a checkpointer, the number of completed steps, as returned by ``restore``.
+            replay_batches: If the data is a reproducible stream that continues across epochs, as
+                with ``repeat()`` and ``steps_per_epoch``, read the earlier epochs again when
+                resuming. If False, the stream starts over, which is faster.
+            options: With a directory, keyword arguments for `Checkpointer`, such as ``every_steps``
+                and ``on_divergence``.
+
+        Raises:
+            OptionError: An argument is unknown, or belongs to the other form.
         """
         super().__init__()
-        self._checkpoint, self._done = checkpoint, done
-        self._before = done
-        self._ends = False
-        self._coordinator: FitCoordinator | None = None
-        self._members: tuple[int, ...] = ()
-        """In an elastic job, the ranks with which ``fit`` started."""
-        self._epoch, self._continues = 0, False
-        self._losses = BatchLosses()
-        self._loss: float | None = None
+        self._directory: str | os.PathLike[str] = ""
+        self._replay, self._options = replay_batches, options
+        self._fit: ResumableFit | None = None
+        self._reporter: Any = Callback()
+        self.resumes_fit = isinstance(checkpoint, str | os.PathLike)
+        """Whether the callback was given a directory."""
+        if not isinstance(checkpoint, str | os.PathLike):
+            if options:
+                raise OptionError(
+                    f"pass {', '.join(options)} to the Checkpointer, not the callback"
+                )
+            self._reporter = _StepReporter(checkpoint, done)
+            return
+        if done:
+            raise OptionError(f"done={done} needs a Checkpointer; with a directory, omit it")
+        valid = list(inspect.signature(Checkpointer).parameters)[1:]
+        for name in options.keys() - valid:
+            raise OptionError.unknown("option", name, valid)
+        self._directory, self._state = checkpoint, None
+
+    def run_fit(self, model: Any, initial_epoch: int, fit: Callable[[], Any]) -> Any:
+        """Run ``fit`` with a checkpointer. ``model.fit`` calls this if `resumes_fit` is set."""
+        self._fit = ResumableFit(self._directory, self._options, self._replay, model, initial_epoch)
+        try:
+            return self._fit.run(fit)
+        finally:
+            self._fit = None
 
     def set_model(self, model: Any) -> None:
-        """Attach the callback to the model that will be trained."""
+        """Prepare the model that will be trained."""
         super().set_model(model)
-        self._coordinator = add_coordinator(model)
+        prepare_model(model, expects_distributed=False)
+        add_coordinator(model)
+        self._reporter.set_model(model)
+        if self._fit is not None and (source := take_data_source()) is not None:
+            self._fit.attach(calling_callback_list(), source)
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
-        """Stop the checkpointer from admitting new ranks; this callback chooses when to do so."""
+        """Continue from the restored state.
+
+        Raises:
+            UnsupportedError: The callback has a directory, but no control of this ``fit``.
+        """
         super().on_train_begin(logs)
-        self._checkpoint.unfinished, self._continues = "", False
-        # Without a sampler, `fit` can repeat the same batches only from the start of an epoch.
-        self._checkpoint.holds_saves = (
-            self._checkpoint.policy.rolls_back and not self._checkpoint.shares_samples
-        )
-        self._checkpoint.monitor.watch_gradients()
-        if self._checkpoint.elastic is not None:
-            self._checkpoint.keeps_ranks = True
-            self._members = self._checkpoint.elastic.members
+        if self.resumes_fit and self._fit is None:
+            raise UnsupportedError(
+                "CheckpointCallback(directory) needs Keras' own fit(), outside TensorFlow 1 graph "
+                "mode, and a plain list of callbacks; otherwise pass it a Checkpointer"
+            )
+        self._reporter.set_params(self.params or {})
+        self._reporter.on_train_begin(logs)
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
-        """Record the steps completed before this epoch, and admit waiting ranks."""
+        """Admit waiting ranks."""
+        self._reporter.on_epoch_begin(epoch, logs)
+
+    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+        """Skip the batch if a rollback has blamed it."""
+        self._reporter.on_train_batch_begin(batch, logs)
+
+    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+        """Report the step, unless it is the last of its epoch."""
+        self._reporter.on_train_batch_end(batch, logs)
+
+    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+        """Report the last step of the epoch, so that its checkpoint includes the validation."""
+        self._reporter.on_epoch_end(epoch, logs)
+
+    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+        """Save the final checkpoint."""
+        self._reporter.on_train_end(logs)
+
+
+class _StepReporter(Callback):
+    """Reports the steps of ``fit`` to a checkpointer that the script has restored.
+
+    A script that resumes mid-epoch with a sampler runs the rest of that epoch as a *partial* fit.
+    The next fit continues it: the callbacks keep their state, and the weights of its last step.
+    """
+
+    def __init__(self, checkpoint: Checkpointer, done: int):
+        super().__init__()
+        self._checkpoint, self._done, self._before = checkpoint, done, done
+        self._ends = self._continues = self._is_partial = False
+        self._members: tuple[int, ...] = ()
+        """In an elastic job, the ranks with which ``fit`` started."""
+        self._epoch = self._first_batch = 0
+        self._position: list[Any] = [0, 0, None]
+        """The epoch, its completed batches, and its length if that is known."""
+        self._losses = BatchLosses()
+        self._loss: float | None = None
+        self._rate: Any = None
+        """The restored learning rate, until the first epoch begins."""
+        self._weights: list[Any] | None = None
+        """The weights of a partial fit, before Keras or a callback replaces them at its end."""
+
+    def set_model(self, model: Any) -> None:
+        super().set_model(model)
+        self._coordinator = add_coordinator(model)
+        self._others = list(getattr(calling_callback_list(), "callbacks", ()))
+        history = keras_of(model).callbacks.History
+        self._states = CallbackStates([x for x in self._others if type(x) is not history], model)
+        progress = fit_progress(model)
+        saved = progress.state or {}
+        self._saved = saved if progress.is_restored or saved.get("is_partial") else {}
+        self._loggers = append_to_logs(self._others, model) if self._saved else []
+        if progress.is_restored and self._done:
+            skip_broadcasts(self._others)
+        if self._saved.get("has_ended"):  # The callbacks reset what they reset for any new fit.
+            self._states.load(self._saved["callbacks"])
+
+    def state(self) -> dict[str, Any]:
+        """Return the position and the state of the callbacks."""
+        return {"batches": self._position, "callbacks": self._states.read()}
+
+    def rank_state(self) -> None:
+        """Return None: the script positions the data."""
+
+    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
+        checkpoint, saved, progress = self._checkpoint, self._saved, fit_progress(self.model)
+        if saved and not saved.get("has_ended"):
+            self._states.load(saved["callbacks"])
+        if saved.get("weights") is not None:
+            self.model.set_weights(saved["weights"])
+        for logger in self._loggers:
+            logger.append = False
+        self._states.read()  # It warns now of what a restart would lose.
+        self._position = list(saved.get("batches", [0, 0, None]))
+        rate = learning_rate_variable(self.model.optimizer) if saved else None
+        self._rate = None if rate is None else np.array(to_numpy(rate))
+        self._saved, self._weights = {}, None
+        progress.running, progress.is_restored = weakref.ref(self), False
+        checkpoint.unfinished, self._continues, self._is_partial = "", False, False
+        # Without a sampler, `fit` can repeat the same batches only from the start of an epoch.
+        checkpoint.holds_saves = checkpoint.policy.rolls_back and not checkpoint.shares_samples
+        checkpoint.monitor.watch_gradients()
+        if checkpoint.elastic is not None:
+            checkpoint.keeps_ranks = True  # This callback chooses when to admit new ones.
+            self._members = checkpoint.elastic.members
+
+    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         if self._done > self._before and not self._checkpoint.shares_samples:
             if self._checkpoint.holds_saves:
                 self._checkpoint.save(self._done)
             self._checkpoint.change_ranks(self._done)
-        self._before, self._epoch = self._done, epoch
+        steps, (saved_epoch, done, length) = self.params.get("steps"), self._position
+        self._first_batch = 0
+        if done and saved_epoch == epoch:
+            if (
+                steps
+                and length != steps
+                and (self._checkpoint.shares_samples or steps + done == length)
+            ):
+                self._first_batch, self._is_partial = done, True
+            elif length == steps and not self._checkpoint.shares_samples:
+                self._done -= done  # The epoch is repeated, and must not be counted twice.
+            if self._rate is not None:  # `LearningRateScheduler` has seen this epoch begin before.
+                learning_rate_variable(self.model.optimizer).assign(self._rate)
+        for callback in self._others:
+            if isinstance(callback, LearningRateScheduleCallback):
+                callback.first_batch = self._first_batch
+        self._position = [epoch, self._first_batch, steps and steps + self._first_batch]
+        self._before, self._epoch, self._rate = self._done, epoch, None
         self._losses = BatchLosses()
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
-        """Skip the batch if a rollback has blamed it."""
         if self._checkpoint.skips(self._before + batch + 1):
             skip_next_batch(self.model, self._losses.skip())
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
-        """Report the step count. With ``steps_per_execution``, ``batch`` is the last one run."""
-        steps = (self.params or {}).get("steps")
-        self._done = self._before + min(batch + 1, steps or batch + 1)
+        steps = self.params.get("steps")
+        # With `steps_per_execution`, `batch` is the last one run, and may exceed the epoch.
+        done = min(batch + 1, steps or batch + 1)
+        self._done, self._position[1] = self._before + done, self._first_batch + done
         self._loss = self._losses.add(logs or {})
-        self._ends = steps is not None and batch + 1 >= steps
+        self._ends = done == steps
         if not self._ends:
             self._report()
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
-        """Report the last step of the epoch, if ``on_train_batch_end`` deferred it."""
+        if self._ends or not self.model.stop_training:
+            self._position = [epoch + 1, 0, None]
         if self._ends:
             self._ends = False
             self._report()
+        if self._is_partial or self._continues:
+            self._weights = self.model.get_weights()
 
     def _report(self) -> None:
         """Report a step, and end ``fit`` if the dataset is sharded for an outdated set of ranks."""
@@ -140,9 +292,14 @@ class CheckpointCallback(PreserveRandomState):
             self._coordinator.end_fit(lambda: checkpoint.change_ranks(self._done))
 
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
-        """Save the final checkpoint."""
+        progress, weights, self._weights = fit_progress(self.model), self._weights, None
+        is_partial = weights is not None
+        if weights is not None and all(map(np.array_equal, weights, self.model.get_weights())):
+            weights = None
+        ending = {"has_ended": not is_partial, "is_partial": is_partial, "weights": weights}
+        progress.state, progress.running = self.state() | ending, lambda: None
         self._checkpoint.keeps_ranks = self._checkpoint.holds_saves = False
-        if self._continues and self._epoch + 1 < (self.params or {}).get("epochs", 0):
+        if self._continues and self._epoch + 1 < self.params.get("epochs", 0):
             self._checkpoint.unfinished = _UNFINISHED.format(epoch=self._epoch + 1)
             return
         self._checkpoint.save(self._done)

@@ -1,0 +1,227 @@
+"""Return the data of ``model.fit`` to its position at a checkpoint.
+
+Keras' data sources cannot be saved, but most can be replayed. A source that restarts in each epoch
+only needs to see the earlier epochs begin and end, because its order depends on their number. A
+stream, which continues from one epoch to the next, must be read again. A digest of the first batch
+of an epoch then shows whether the source has repeated itself.
+"""
+
+import functools
+import itertools
+import logging
+import time
+import warnings
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import keras
+import numpy as np
+import xxhash
+
+from hpc_dl.checkpoint.parts import generators
+from hpc_dl.core.keras_api import is_keras2, steps_per_execution
+from hpc_dl.keras import backend
+from hpc_dl.world import is_initialized, rank
+
+log = logging.getLogger("hpc_dl")
+
+#: The global RNGs from which data sources draw.
+_DATA_GENERATORS = ("python", "numpy", "torch")
+#: After this many seconds of reading a stream again, the log names the alternative.
+_SLOW_SECONDS = 60.0
+
+
+class DataPosition:
+    """Records the epochs of one ``fit``, and replays those of an earlier start.
+
+    Args:
+        source: Keras 3's ``EpochIterator``, or Keras 2's ``DataHandler``.
+        reads_streams: Whether to read the earlier epochs of a stream again.
+    """
+
+    def __init__(self, model: Any, source: Any, reads_streams: bool):
+        self._model, self._source, self._reads_streams = model, source, reads_streams
+        self._digests: dict[int, str | None] = {}
+        """The digests of the first batches of the first and the latest epoch, by epoch."""
+        self._generators: dict[str, Any] = {}
+        """The RNG states at the start of the latest epoch."""
+        self._before_reading: dict[str, Any] | None = None
+        """The RNG states before a replay began to read the iterator that training continues."""
+        self._warn_at = time.monotonic() + _SLOW_SECONDS
+        self.is_exact = True
+        """Whether the replayed batches are those that were trained on."""
+        self.last_batch: Any = None
+        """The last batch that `skip` has read."""
+        if is_keras2(model):
+            self.is_stream = not source._adapter.should_recreate_iterator()
+        else:
+            self.is_stream = source.steps_per_epoch not in (None, source.data_adapter.num_batches)
+
+    def state(self) -> dict[str, Any]:
+        """Return this rank's record."""
+        return {"digests": list(self._digests.items()), "generators": self._generators}
+
+    def load(self, state: dict[str, Any] | None) -> None:
+        """Load a record. Without one, the data has been sharded anew."""
+        if state is None:
+            self.is_exact = False
+        else:
+            self._digests, self._generators = dict(state["digests"]), state["generators"]
+
+    # --- recording --------------------------------------------------------------------
+
+    def record_generators(self) -> None:
+        """Record the RNG states. Call this just before an epoch is read."""
+        self._generators = _data_generators()
+
+    def record_batch(self, epoch: int) -> None:
+        """Record the next batch, which is the first of ``epoch``."""
+        model, train = self._model, self._model.train_function
+
+        def record_and_train(data: Any) -> Any:
+            model.train_function = train
+            batch, data = self._peek(data)
+            first = dict(itertools.islice(self._digests.items(), 1))
+            self._digests = {**first, epoch: None if batch is None else _digest(batch)}
+            return train(data)
+
+        model.train_function = record_and_train
+
+    def _peek(self, data: Any) -> tuple[Any, Any]:
+        """Return the next batch, and an argument for the training function that still has it."""
+        if backend.NAME == "torch":
+            return data[0], data
+        import tensorflow as tf
+
+        if not isinstance(data, tf.data.Iterator):  # That of a distribution strategy.
+            return None, data
+        batches, variants = self._take(data), tf.data.experimental
+        # With the original element spec, the training function is not traced again.
+        datasets = [
+            variants.from_variant(
+                variants.to_variant(tf.data.Dataset.from_tensors(batch)), data.element_spec
+            )
+            for batch in batches
+        ]
+        return batches[0], iter(functools.reduce(tf.data.Dataset.concatenate, datasets))
+
+    def _take(self, iterator: Iterator[Any]) -> list[Any]:
+        """Read the batches of one execution; like Keras, raise ``StopIteration`` at the end."""
+        more = steps_per_execution(self._model) - 1
+        return [next(iterator), *itertools.islice(iterator, more)]
+
+    # --- replaying --------------------------------------------------------------------
+
+    def replay_epochs(self, first: int, lengths: Sequence[int], stops: bool) -> None:
+        """Pass over the completed epochs, and make ``fit`` start after them.
+
+        Call this after ``on_train_begin``.
+
+        Args:
+            first: The ``initial_epoch`` of ``fit``.
+            lengths: The number of batches of each completed epoch.
+            stops: Make ``fit`` run no further epoch.
+        """
+        if self.is_stream:
+            self._before_reading = _data_generators()
+            self.is_exact &= self._reads_streams or not lengths
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Your input ran out of data")
+            if is_keras2(self._model):
+                rest = self._replay_in_keras2(lengths)
+                self._source.enumerate_epochs = lambda: () if stops else rest
+            else:
+                for epoch, length in enumerate(lengths, first):
+                    self._replay_in_keras3(epoch, length)
+                self._model._initial_epoch = 2**62 if stops else first + len(lengths)
+
+    def _replay_in_keras3(self, epoch: int, length: int) -> None:
+        source = self._source
+        self._begin_epoch(epoch)
+        with source.catch_stop_iteration():
+            for batch, *_, iterator in source._enumerate_iterator():
+                if batch >= length:
+                    raise StopIteration
+                if self._reads(epoch, batch):
+                    self._check(epoch, batch, self._take(iterator)[0])
+                if backend.NAME == "torch" and 0 < (source._num_batches or 0) < source._steps_seen:
+                    with source.catch_stop_iteration():  # As for a short last execution.
+                        raise StopIteration
+
+    def _replay_in_keras2(self, lengths: Sequence[int]) -> Iterable[Any]:
+        """Return the remaining epochs of the ``DataHandler``."""
+        epochs: Iterator[Any] = self._source.enumerate_epochs()
+        # Arrays are one stream of all epochs, so an epoch that was begun must be completed.
+        is_aligned = self.is_stream and self._source._adapter.get_size() is not None
+        for length, (epoch, iterator) in zip(lengths, epochs, strict=False):
+            self._begin_epoch(epoch)
+            for batch in range(length):
+                if not (self._reads(epoch, batch) or (is_aligned and batch)):
+                    break
+                self._check(epoch, batch, next(iterator, None))
+        # This ends the last replayed epoch, which may draw random numbers.
+        return itertools.chain(list(itertools.islice(epochs, 1)), epochs)
+
+    def resume_epoch(self, epoch: int) -> None:
+        """Prepare to `skip` the completed batches of the interrupted epoch."""
+        self._begin_epoch(epoch)
+        self._before_reading = self._before_reading or _data_generators()
+
+    def skip(self, epoch: int, batch: int, data: Any) -> None:
+        """Consume the argument of the training function, without training."""
+        batches = data if backend.NAME == "torch" else self._take(data)
+        self._check(epoch, batch, batches[0])
+        self.last_batch = batches[-1]
+
+    def restore_generators(self, states: dict[str, Any]) -> None:
+        """End the replay by loading the checkpoint's global RNG states."""
+        if backend.NAME == "tensorflow" and self._before_reading is not None:
+            # tf.data reads ahead on a thread, so the saved state of an RNG from which it draws is
+            # ahead of the position. The replay has left that RNG where the thread needs it.
+            before, now = self._before_reading, _data_generators()
+            drawn = [name for name in before if _digest(before[name]) != _digest(now[name])]
+            states = {name: state for name, state in states.items() if name not in drawn}
+        generators().load_rank_states([states], 0, 1)
+
+    def _begin_epoch(self, epoch: int) -> None:
+        is_reading_ahead = self.is_stream and backend.NAME == "tensorflow"
+        if epoch == max(self._digests, default=None) and not is_reading_ahead:
+            generators().load_rank_states([self._generators], 0, 1)
+
+    def _reads(self, epoch: int, batch: int) -> bool:
+        if not self.is_stream:
+            return self.is_exact and batch == 0 and epoch == max(self._digests, default=None)
+        if time.monotonic() > self._warn_at and (not is_initialized() or rank() == 0):
+            self._warn_at = np.inf
+            log.warning(
+                "resuming is slow because the data is one stream, whose earlier epochs are read "
+                "again; CheckpointCallback(..., replay_batches=False) restarts the stream instead"
+            )
+        return self.is_exact
+
+    def _check(self, epoch: int, batch: int, values: Any) -> None:
+        if batch == 0 and epoch in self._digests:
+            self.is_exact &= _digest(values) == self._digests[epoch]
+
+
+def _data_generators() -> dict[str, Any]:
+    states = generators().rank_state()
+    return {name: states[name] for name in _DATA_GENERATORS if name in states}
+
+
+def _digest(values: Any) -> str:
+    """Return a hash of a nested structure of tensors and plain values."""
+    if backend.NAME == "tensorflow":
+        import tensorflow as tf
+
+        leaves = tf.nest.flatten(values, expand_composites=True)
+    else:
+        leaves = [
+            backend.dense(x) if hasattr(x, "is_sparse") else x for x in keras.tree.flatten(values)
+        ]
+    digest = xxhash.xxh3_64()
+    for leaf in leaves:
+        array = np.asarray(backend.to_numpy(leaf) if keras.ops.is_tensor(leaf) else leaf)
+        digest.update(ascii(array.tolist()).encode() if array.dtype.hasobject else array.tobytes())
+    result: str = digest.hexdigest()
+    return result

@@ -1,0 +1,470 @@
+"""Resume ``model.fit`` at the next batch, for ``CheckpointCallback(directory)``.
+
+A resumed ``fit`` goes through these stages:
+
+1. The checkpoint is restored before any callback's ``on_train_begin``.
+2. The callbacks begin the training, and an interrupted epoch, as usual, because they open files and
+   create objects there. What they change of the restored state is undone.
+3. The data returns to its position (``replay``). Keras' own loop runs over the completed batches of
+   the interrupted epoch, without training or callbacks.
+
+The last checkpoint of a ``fit`` precedes its end, where Keras swaps in moving averages and
+``EarlyStopping`` the best weights. A completed ``fit`` thus repeats only that end, and one with
+more ``epochs`` continues as if it had had them from the start.
+"""
+
+import logging
+import os
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import keras
+import numpy as np
+
+from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint.parts import generators
+from hpc_dl.checkpoint.parts.base import is_model_parallel
+from hpc_dl.checkpoint.parts.on_keras import fit_progress, model_variables
+from hpc_dl.checkpoint.rollback import RolledBack
+from hpc_dl.comm import Op
+from hpc_dl.core.keras_api import is_keras2, keras_of, optimizer_variables
+from hpc_dl.errors import CheckpointError, OptionError
+from hpc_dl.keras.backend import to_numpy
+from hpc_dl.keras.callbacks.broadcast import BroadcastGlobalVariablesCallback, is_built
+from hpc_dl.keras.callbacks.divergence import BatchLosses, skip_next_batch
+from hpc_dl.keras.callbacks.metrics import model_metrics
+from hpc_dl.keras.callbacks.replay import DataPosition
+from hpc_dl.keras.callbacks.state import CallbackStates, States
+from hpc_dl.keras.optimizer import is_distributed
+from hpc_dl.world import global_process_set, is_initialized, rank
+from hpc_dl.world.collectives import allreduce_now
+
+log = logging.getLogger("hpc_dl")
+
+Hook = Callable[..., None]
+Logs = dict[str, Any] | None
+
+#: For each directory, the number of fits that this process has completed, and their last step.
+completed_fits: dict[str, tuple[int, int]] = {}
+#: The checkpointer of the last fit by its directory, if that fit raised an exception.
+_abandoned: dict[str, Checkpointer] = {}
+
+
+@dataclass
+class Position:
+    """How far one call of ``fit`` has come."""
+
+    number: int
+    """The number of earlier fits with this directory."""
+    first_step: int
+    """The steps of those fits, whose count this one continues."""
+    first_epoch: int
+    step: int
+    steps: int | None = None
+    """The number of batches per epoch, if Keras knows it."""
+    lengths: list[int] = field(default_factory=list)
+    """The number of batches in each completed epoch."""
+    batch: int = 0
+    """The number of completed batches in the current epoch."""
+    is_stopped: bool = False
+    """Whether a callback has ended the training."""
+    logs: dict[str, Any] = field(default_factory=dict)
+    """The logs of the last batch or epoch."""
+
+    @property
+    def epoch(self) -> int:
+        """The current epoch."""
+        return self.first_epoch + len(self.lengths)
+
+
+class ResumableFit:
+    """Connects one call of ``model.fit`` to a `Checkpointer` of its own.
+
+    It wraps the hooks of the whole ``CallbackList``, so the order of the callbacks does not matter.
+    """
+
+    def __init__(
+        self,
+        directory: str | os.PathLike[str],
+        options: Mapping[str, Any],
+        replay_batches: bool,
+        model: Any,
+        initial_epoch: int,
+    ):
+        self._key, self._model, self._replay = os.path.abspath(directory), model, replay_batches
+        number, step = completed_fits.get(self._key, (0, 0))
+        self._start = partial(Position, number, step, initial_epoch, step)
+        self._position = self._start()
+        self._folder = Path(directory, f"fit-{number + 1}" if number else "")
+        if (abandoned := _abandoned.pop(self._key, None)) is not None and not abandoned.stopping:
+            with suppress(CheckpointError):  # A background save keeps the directory locked.
+                abandoned.wait()
+            abandoned.close()
+        _abandoned.clear()
+        self._checkpoint = Checkpointer(self._folder, **options)
+        self._initial_states: States | None = None
+        """The attributes of the callbacks before the first attempt, if there may be rollbacks."""
+        self._is_tracking = False
+        self._skipped: int | None = None
+        """While the completed batches of an epoch are skipped, their number so far."""
+        self._train: Any = None
+        """The model's own training function during that time."""
+
+    def run(self, fit: Callable[[], Any]) -> Any:
+        """Call ``fit``, again after each rollback, and return its result."""
+        checkpoint = self._checkpoint
+        checkpoint.can_rewind = checkpoint.keeps_ranks = True
+        checkpoint.saves_start = False  # The callbacks have not begun when it restores.
+        with checkpoint:
+            while True:
+                try:
+                    history = fit()
+                    break
+                except RolledBack:
+                    continue
+                except BaseException:
+                    _abandoned[self._key] = checkpoint
+                    raise
+                finally:
+                    self._detach()
+        completed_fits[self._key] = self._position.number + 1, self._position.step
+        return history
+
+    def attach(self, callbacks: Any, source: Any) -> None:
+        """Wrap the hooks of a ``CallbackList``, whose ``fit`` takes its batches from ``source``."""
+        self._callbacks, self._position = callbacks, self._start()
+        self._data = DataPosition(self._model, source, self._replay)
+        self._losses = BatchLosses()
+        self._loss: float | None = None
+        self._saved: dict[str, Any] = {}
+        """The restored state of the fit, until training continues."""
+        self._generators: dict[str, Any] = {}
+        """The restored states of the global RNGs, which are loaded after the replay."""
+        self._has_trained = self._is_step_due = self._is_saved = False
+        for event in ("train", "epoch", "train_batch"):
+            for name in (f"on_{event}_begin", f"on_{event}_end"):
+                hook = partial(getattr(self, f"_{name}"), getattr(callbacks, name))
+                setattr(callbacks, name, hook)
+
+    def _detach(self) -> None:
+        """Leave nothing in the model that would affect another ``fit``."""
+        model, progress = self._model, fit_progress(self._model)
+        progress.running, progress.is_restored = lambda: None, False
+        progress.state = progress.rank_state = None
+        if not is_keras2(model):
+            model._initial_epoch = None
+        if self._skipped is not None:
+            model.train_function, self._skipped = self._train, None
+
+    def state(self) -> dict[str, Any]:
+        """Return the position and the state of the callbacks."""
+        position = {name: x for name, x in vars(self._position).items() if name != "logs"}
+        return {"position": list(position.items()), "callbacks": self._states.read()}
+
+    def rank_state(self) -> dict[str, Any]:
+        """Return this rank's metrics and its record of the data."""
+        logs = {name: _host_value(value) for name, value in self._position.logs.items()}
+        metrics = self._metric_variables() if self._position.batch else []
+        return {"data": self._data.state(), "logs": logs, "metrics": list(map(to_numpy, metrics))}
+
+    # --- hooks ------------------------------------------------------------------------
+
+    def _on_train_begin(self, callbacks: Hook, logs: Logs = None) -> None:
+        checkpoint, model = self._checkpoint, self._model
+        self._prepare()
+        initial_generators = generators().rank_state()
+        step = checkpoint.restore()
+        if fit_progress(model).is_restored:
+            self._generators = generators().rank_state()
+            generators().load_rank_states([initial_generators], 0, 1)
+            self._resume(step or 0, partial(callbacks, logs))
+        else:
+            callbacks(logs)
+        self._states.read()  # It warns now of what a restart would lose.
+        fit_progress(model).running = weakref.ref(self)
+        if checkpoint.policy.rolls_back and not fit_progress(model).is_restored:
+            if not is_built(model):
+                raise OptionError(
+                    "on_divergence='rollback' saves the initial weights, but the model has none "
+                    "yet; give it an Input, or call it on some data before fit()"
+                )
+            checkpoint.save(self._position.step)
+        checkpoint.monitor.watch_gradients()
+
+    def _on_epoch_begin(self, callbacks: Hook, epoch: int, logs: Logs = None) -> None:
+        position, self._losses = self._position, BatchLosses()
+        if position.batch:
+            with _preserved(self._model):
+                callbacks(epoch, logs)
+            self._skip_completed_batches()
+            return
+        if self._has_trained:
+            self._checkpoint.change_ranks(position.step)
+        callbacks(epoch, logs)
+        if not self._has_trained:
+            self._states.read()  # It notes attributes that each epoch sets, and later resets.
+        self._data.record_generators()
+
+    def _on_train_batch_begin(self, callbacks: Hook, batch: int, logs: Logs = None) -> None:
+        if self._skipped is None:
+            callbacks(batch, logs)
+            if self._checkpoint.skips(self._position.step + 1):
+                skip_next_batch(self._model, self._losses.skip())
+            if batch == 0:
+                self._data.record_batch(self._position.epoch)
+
+    def _on_train_batch_end(self, callbacks: Hook, batch: int, logs: Logs = None) -> None:
+        """Count the batches up to ``batch``, which may exceed the length of the epoch."""
+        position = self._position
+        done = min(batch + 1, position.steps or batch + 1)
+        if self._skipped is None:
+            callbacks(batch, logs)
+        self._loss = self._losses.add(logs or {})
+        if self._skipped is not None:
+            self._skipped = done
+            if done >= position.batch:
+                self._continue_epoch()
+            return
+        position.step += done - position.batch
+        position.batch, position.logs = done, logs or {}
+        self._has_trained, self._is_step_due, self._is_saved = True, True, False
+        # The last step of an epoch waits for the validation, which a restart then does not repeat.
+        if done != position.steps and not self._model.stop_training:
+            self._report_step()
+
+    def _on_epoch_end(self, callbacks: Hook, epoch: int, logs: Logs = None) -> None:
+        if self._skipped is not None:  # The data has become shorter.
+            self._data.is_exact = False
+            self._continue_epoch()
+        position = self._position
+        callbacks(epoch, logs)
+        position.lengths.append(position.batch)
+        position.batch, position.logs = 0, dict(logs or {})
+        position.is_stopped = bool(self._model.stop_training)
+        if position.is_stopped or epoch + 1 >= self._callbacks.params["epochs"]:
+            self._save_last()
+        elif self._is_step_due:
+            self._report_step()
+
+    def _on_train_end(self, callbacks: Hook, logs: Logs = None) -> None:
+        if self._has_trained and not self._is_saved:  # Keras 2 has run out of data.
+            self._position.is_stopped = True
+            self._save_last()
+        callbacks(logs or self._position.logs)
+
+    # --- saving -----------------------------------------------------------------------
+
+    def _report_step(self, at_once: bool = False) -> None:
+        self._is_step_due = False
+        self._checkpoint.step(self._position.step, at_once, loss=self._loss)
+
+    def _save_last(self) -> None:
+        checkpoint = self._checkpoint
+        if self._is_step_due:
+            checkpoint.holds_saves = True
+            try:  # A stop signal would be forgotten when the checkpointer closes.
+                self._report_step(at_once=not checkpoint.policy.rolls_back)
+            finally:
+                checkpoint.holds_saves = False
+        checkpoint.save(self._position.step)
+        self._is_saved = True
+
+    def _metric_variables(self) -> list[Any]:
+        return [variable for metric in model_metrics(self._model) for variable in metric.variables]
+
+    # --- resuming ---------------------------------------------------------------------
+
+    def _prepare(self) -> None:
+        """Track the model, and note the initial state of the callbacks."""
+        model, callbacks = self._model, self._callbacks.callbacks
+        if any(isinstance(x, keras_of(model).callbacks.BackupAndRestore) for x in callbacks):
+            raise OptionError(
+                "both CheckpointCallback and BackupAndRestore would restore the model; remove "
+                "BackupAndRestore"
+            )
+        self._position.steps = self._callbacks.params.get("steps")
+        self._states = CallbackStates(callbacks, model)
+        fit_progress(model).is_restored = False
+        if not self._is_tracking:
+            self._is_tracking = True
+            _use_savable_generators(model)
+            self._checkpoint.track(model=model)
+        if self._initial_states is not None:
+            self._states.load(self._initial_states, is_saved=False)
+        elif self._checkpoint.policy.rolls_back:
+            self._initial_states = self._states.copy()
+
+    def _resume(self, step: int, begin_training: Callable[[], None]) -> None:
+        """Begin the training from a restored checkpoint, and replay the completed epochs."""
+        model, progress = self._model, fit_progress(self._model)
+        own = progress.rank_state or {}
+        self._saved = {"callbacks": {}, "metrics": []} | (progress.state or {}) | own
+        self._position = position = self._restored_position(step)
+        skip_broadcasts(self._callbacks.callbacks)
+        loggers = append_to_logs(self._callbacks.callbacks, model)
+        with _preserved(model):
+            begin_training()
+        for logger in loggers:
+            logger.append = False
+        self._states.load(self._saved["callbacks"])
+        self._data.load(own.get("data") if self._data.is_exact else None)
+        stops = position.is_stopped or position.epoch >= self._callbacks.params["epochs"]
+        self._data.replay_epochs(position.first_epoch, position.lengths, stops)
+        model.stop_training = position.is_stopped
+        if stops or not position.batch:
+            self._end_replay(is_training=not stops)
+
+    def _restored_position(self, step: int) -> Position:
+        """Return the saved position, adjusted to the current length of an epoch.
+
+        Raises:
+            OptionError: ``initial_epoch`` has changed.
+            CheckpointError: The position is unknown, or belongs to another fit.
+        """
+        now, steps = self._position, self._position.steps
+        if "position" in self._saved:
+            saved = Position(**dict(self._saved["position"]), logs=self._saved.get("logs", {}))
+        elif steps:  # It was saved with `CheckpointCallback(checkpointer, done)`.
+            epochs, batch = divmod(step - now.first_epoch * steps, steps)
+            saved = Position(0, 0, now.first_epoch, step, steps, [steps] * epochs, batch)
+        else:
+            raise CheckpointError(
+                f"the checkpoint in {self._folder} has only a step count; pass steps_per_epoch to "
+                "fit(), from which its epoch follows"
+            )
+        if saved.number != now.number:
+            raise CheckpointError(
+                f"this is call {now.number + 1} of fit() with {self._key}, but the restored state "
+                f"is that of call {saved.number + 1}. In an elastic job, new ranks can only enter "
+                "the first fit(); use hvd.elastic.run for several"
+            )
+        if saved.first_epoch != now.first_epoch:
+            raise OptionError(
+                f"initial_epoch={now.first_epoch}, but the fit() in {self._folder} began with "
+                f"{saved.first_epoch}; pass that, because CheckpointCallback finds the epoch itself"
+            )
+        if saved.first_step != now.first_step:
+            _warn(
+                f"an earlier fit() has taken more or fewer steps than when {self._folder} was "
+                "saved; if this fit() builds on it, delete that directory and start again"
+            )
+        if saved.steps != steps:
+            self._data.is_exact = False
+            if saved.steps and steps:
+                saved.lengths = [steps] * len(saved.lengths)
+                saved.batch = saved.batch and max(1, saved.batch * steps // saved.steps)
+            saved.steps = steps
+        return saved
+
+    def _skip_completed_batches(self) -> None:
+        """Make ``fit`` read the next batches without training, until `_continue_epoch`."""
+        position, self._train = self._position, self._model.train_function
+
+        def skip(data: Any) -> dict[str, Any]:
+            self._data.skip(position.epoch, self._skipped or 0, data)
+            return dict(position.logs)
+
+        self._skipped, self._model.train_function = 0, skip
+        self._data.resume_epoch(position.epoch)
+
+    def _continue_epoch(self) -> None:
+        self._position.batch, self._skipped = self._skipped or 0, None
+        self._model.train_function = self._train
+        self._states.load(self._saved["callbacks"])
+        self._load_metrics(self._saved["metrics"])
+        self._end_replay(is_training=True)
+
+    def _load_metrics(self, values: list[Any]) -> None:
+        model, batch = self._model, self._data.last_batch
+        if len(self._metric_variables()) < len(values) and batch is not None:
+            # On TensorFlow, the first step creates the compiled metrics.
+            with suppress(Exception), _preserved(model):  # A custom model may have no test step.
+                model.test_step(batch)
+            model.reset_metrics()
+        variables = self._metric_variables()
+        if [tuple(v.shape) for v in variables] == [np.shape(x) for x in values]:
+            for variable, value in zip(variables, values, strict=True):
+                variable.assign(value)
+        else:
+            _warn("the training metrics of this epoch cover only the batches after the restart")
+
+    def _end_replay(self, is_training: bool) -> None:
+        self._data.restore_generators(self._generators)
+        self._data.last_batch, self._saved = None, {}
+        exact = np.array([self._data.is_exact], np.int32)
+        # A new rank of an elastic job resumes alone.
+        if is_initialized() and self._checkpoint.elastic is None:
+            allreduce_now(exact, Op.MIN, 1.0, None, global_process_set)
+        if is_training and not exact[0]:
+            _warn(
+                "the order of the batches is not reproducible, so this run will differ from an "
+                "uninterrupted one"
+                + (", and its stream of batches starts over" if self._data.is_stream else "")
+                + ". An exact resume needs seeded data, the same number of ranks and "
+                "replay_batches=True"
+            )
+
+
+def skip_broadcasts(callbacks: list[Any]) -> None:
+    """Keep broadcast callbacks from overwriting restored per-rank state with that of one rank."""
+    for callback in callbacks:
+        if isinstance(callback, BroadcastGlobalVariablesCallback):
+            callback.broadcast_done = True
+
+
+def append_to_logs(callbacks: list[Any], model: Any) -> list[Any]:
+    """Make each ``CSVLogger`` keep the earlier epochs, and return those that were changed."""
+    kind = keras_of(model).callbacks.CSVLogger
+    loggers = [x for x in callbacks if isinstance(x, kind) and not x.append]
+    for logger in loggers:
+        logger.append = True
+    return loggers
+
+
+@contextmanager
+def _preserved(model: Any) -> Iterator[None]:
+    """Undo all changes to the variables of a model and its optimizer."""
+    optimizer = model.optimizer
+    variables = [] if is_model_parallel() else model_variables(model)
+    if is_distributed(optimizer):
+        variables += optimizer.distribution.replicated_state
+    elif optimizer is not None and not is_model_parallel():
+        variables += optimizer_variables(optimizer)
+    values = [np.array(to_numpy(variable)) for variable in variables]
+    try:
+        yield
+    finally:
+        for variable, value in zip(variables, values, strict=True):
+            variable.assign(value)
+
+
+def _use_savable_generators(model: Any) -> None:
+    """Switch Keras 2 layers such as ``Dropout`` to ``tf.random.Generator``.
+
+    By default their state is inside the operations of a graph, where it cannot be read.
+    """
+    for layer in model._flatten_layers() if is_keras2(model) else ():
+        source = getattr(layer, "_random_generator", None)
+        if source is None:
+            continue
+        if source._rng_type == source.RNG_LEGACY_STATEFUL:
+            source._rng_type, source._built = source.RNG_STATEFUL, False
+            if model.train_function is not None:
+                model.make_train_function(force=True)
+        source._maybe_init()
+
+
+def _host_value(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _host_value(x) for name, x in value.items()}
+    return np.array(to_numpy(value))[()] if keras.ops.is_tensor(value) else value
+
+
+def _warn(message: str) -> None:
+    if not is_initialized() or rank() == 0:
+        log.warning("%s", message)

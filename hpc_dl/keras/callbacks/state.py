@@ -1,0 +1,267 @@
+"""Save and restore the state of Keras callbacks, which have no interface for that.
+
+A callback with ``state_dict`` and ``load_state_dict`` uses them. Of any other, the attributes that
+have changed since its first ``fit`` began are saved. The remaining ones are its options, which a
+restarted script may therefore change.
+"""
+
+import copy
+import io
+import logging
+import sys
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import keras
+import numpy as np
+import xxhash
+
+from hpc_dl.checkpoint.format.tree import flatten
+from hpc_dl.checkpoint.parts.generators import savable_generator
+from hpc_dl.checkpoint.parts.on_keras import model_variables
+from hpc_dl.checkpoint.snapshot import host_array
+from hpc_dl.core.keras_api import is_layer, is_optimizer, optimizer_variables
+from hpc_dl.errors import CheckpointError
+from hpc_dl.world import is_initialized, rank
+
+log = logging.getLogger("hpc_dl")
+
+#: A kind and its content, in types that a checkpoint can hold.
+Encoded = tuple[str, Any]
+#: The attributes of each callback. They are pairs because a restore merges the ranks' dicts.
+States = dict[str, list[tuple[str, Encoded]]]
+
+#: A value that the script creates again, such as a function, a file or the model.
+_REFERENCE: Encoded = ("reference", None)
+_FRAMEWORKS = ("keras", "tf_keras", "tensorflow", "torch", "hpc_dl")
+#: Keras' callbacks that only write output; their attributes describe this process.
+_WRITERS = ("ProgbarLogger", "CSVLogger", "TensorBoard")
+_SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "deque": deque}
+#: The attribute in which a callback keeps its `_Changes`, from one ``fit`` to the next.
+_CHANGES = "_hpc_dl_changes"
+_IGNORED = ("model", "_model", "params", "_metric_states", _CHANGES)
+_STATE_DICT = "state_dict()"
+
+
+class _UnsupportedTypeError(Exception):
+    """A value may have state that cannot be saved. The argument is its type."""
+
+
+class _Changes:
+    """Tells a callback's state from its options."""
+
+    def __init__(self, initial: Mapping[str, Encoded]):
+        self._digests = {name: _digest(value) for name, value in initial.items()}
+        self.names: set[str] = set()
+        """The attributes that have differed from their initial values at some point."""
+
+    def select(self, values: Mapping[str, Encoded]) -> list[tuple[str, Encoded]]:
+        """Return those of the current attributes that are state."""
+        others = values.keys() - self.names
+        self.names |= {name for name in others if _digest(values[name]) != self._digests.get(name)}
+        return [(name, value) for name, value in values.items() if name in self.names]
+
+
+class CallbackStates:
+    """Reads and loads the state of the callbacks of one ``fit``.
+
+    Create it before their ``on_train_begin``.
+    """
+
+    def __init__(self, callbacks: Iterable[Any], model: Any):
+        self._model, self._warned = model, set[tuple[str, str]]()
+        self._callbacks: dict[str, Any] = {}
+        counts = Counter[str]()
+        for callback in filter(_has_state, callbacks):
+            # A best value applies only to its metric, and to the file that holds that model.
+            options = (getattr(callback, name, None) for name in ("monitor", "filepath"))
+            key = " ".join([type(callback).__name__, *(x for x in options if isinstance(x, str))])
+            counts[key] += 1
+            key = key if counts[key] == 1 else f"{key} #{counts[key]}"
+            self._callbacks[key] = callback
+            if not hasattr(callback, _CHANGES):
+                setattr(callback, _CHANGES, _Changes(self._attributes(key)))
+
+    def read(self) -> States:
+        """Return the state, and warn once of each attribute that cannot be saved."""
+        return {
+            key: getattr(callback, _CHANGES).select(self._attributes(key))
+            for key, callback in self._callbacks.items()
+        }
+
+    def copy(self) -> States:
+        """Return a copy of all attributes, to which `load` can return in this process."""
+        return copy.deepcopy({key: list(self._attributes(key).items()) for key in self._callbacks})
+
+    def load(self, states: States, is_saved: bool = True) -> None:
+        """Load a result of `read`, or one of `copy` if ``is_saved`` is false.
+
+        A callback without a saved state is left as it is.
+        """
+        for key, callback in self._callbacks.items():
+            for name, value in states.get(key, ()):
+                if is_saved:
+                    getattr(callback, _CHANGES).names.add(name)
+                if name == _STATE_DICT:
+                    self._decode(value, callback, key)
+                else:
+                    current = getattr(callback, name, None)
+                    loaded = self._decode(value, current, f"{key}.{name}")
+                    if loaded is not current:
+                        setattr(callback, name, loaded)
+
+    def _attributes(self, key: str) -> dict[str, Encoded]:
+        callback, found = self._callbacks[key], {}
+        values = {_STATE_DICT: callback} if _has_state_dict(callback) else vars(callback)
+        for name, value in values.items():
+            try:
+                if name not in _IGNORED and (encoded := self._encode(value)) is not _REFERENCE:
+                    found[name] = encoded
+            except (_UnsupportedTypeError, CheckpointError, RecursionError) as error:
+                self._warn(key, name, error)
+        return found
+
+    def _warn(self, key: str, name: str, error: Exception) -> None:
+        if (key, name) not in self._warned and (not is_initialized() or rank() == 0):
+            log.warning(
+                "the state of callback %s cannot be saved completely: %r will be lost at a restart "
+                "(%s). Give the callback state_dict() and load_state_dict()",
+                key,
+                name,
+                error,
+            )
+        self._warned.add((key, name))
+
+    def _encode(self, x: Any) -> Encoded:
+        if isinstance(x, np.memmap):
+            return _REFERENCE
+        if x is None or type(x) in (bool, int, float, str, bytes):
+            return "value", x
+        if isinstance(x, np.ndarray | np.generic):
+            flatten(x)  # It rejects arrays of objects.
+            return "value", x
+        if isinstance(x, dict):
+            return "dict", [(self._encode(key), self._encode(value)) for key, value in x.items()]
+        for kind, base in _SEQUENCES.items():
+            if isinstance(x, base):
+                return kind, [self._encode(item) for item in x]
+        if (variables := self._variables(x)) is not None:
+            return ("variables", list(map(_to_array, variables))) if variables else _REFERENCE
+        if keras.ops.is_tensor(x):
+            return "tensor", _to_array(x)
+        if (generator := savable_generator(x)) is not None:
+            return "generator", generator.read()
+        if _has_state_dict(x):
+            flatten(state := x.state_dict())
+            return "state_dict", state
+        # Keras chooses this comparison in the first epoch, and then also resets `best`.
+        if callable(x) and getattr(x, "__name__", "") in ("less", "greater"):
+            return "comparison", (x.__name__, isinstance(x, np.ufunc))
+        if _is_reference(x):
+            return _REFERENCE
+        raise _UnsupportedTypeError(f"it holds a {type(x).__name__}")
+
+    def _variables(self, x: Any) -> list[Any] | None:
+        """Return the variables of an object that are not saved with the model, if it has any."""
+        if x is self._model or x is self._model.optimizer:
+            return []
+        if is_layer(x):
+            variables = model_variables(x)
+        elif is_optimizer(x):
+            variables = optimizer_variables(x)
+        elif isinstance(x, keras.metrics.Metric):
+            variables = x.variables
+        elif hasattr(x, "assign_add"):
+            variables = [x]
+        else:
+            return None
+        known = {id(v) for v in model_variables(self._model)}
+        return [v for v in variables if id(v) not in known]
+
+    def _decode(self, encoded: Encoded, current: Any, where: str) -> Any:
+        """Return a saved value. Others may refer to ``current``, so it is updated in place."""
+        kind, saved = encoded
+        if kind == "value":
+            return copy.copy(saved)
+        if kind == "tensor":
+            return keras.ops.convert_to_tensor(np.array(saved))
+        if kind == "comparison":
+            return getattr(
+                np if saved[1] else keras.ops, "less" if saved[0] == "less" else "greater"
+            )
+        if kind == "dict":
+            found = current if isinstance(current, dict) else {}
+            pairs = [(self._decode(key, None, where), value) for key, value in saved]
+            items = {key: self._decode(value, found.get(key), where) for key, value in pairs}
+            found.clear()
+            found.update(items)
+            return found
+        if kind in _SEQUENCES:
+            return self._decode_sequence(_SEQUENCES[kind], saved, current, where)
+        if kind == "variables" and len(variables := self._variables(current) or ()) == len(saved):
+            for variable, value in zip(variables, saved, strict=True):
+                variable.assign(np.array(value))
+        elif kind == "generator" and (generator := savable_generator(current)) is not None:
+            generator.write(saved)
+        elif kind == "state_dict" and _has_state_dict(current):
+            current.load_state_dict(copy.deepcopy(saved))
+        elif kind != "reference":
+            raise CheckpointError(
+                f"the checkpoint has the {kind} of {where}, which does not exist yet or has "
+                "changed; create it as in the run that saved it, in __init__ or on_train_begin"
+            )
+        return current
+
+    def _decode_sequence(
+        self, base: Any, saved: Sequence[Encoded], current: Any, where: str
+    ) -> Any:
+        is_same = isinstance(current, base)
+        old = dict(enumerate(current)) if is_same and base is not set else {}
+        items = [self._decode(item, old.get(number), where) for number, item in enumerate(saved)]
+        if base is tuple or not is_same:
+            return current._make(items) if hasattr(current, "_make") else base(items)
+        current.clear()
+        (current.update if base is set else current.extend)(items)
+        return current
+
+
+def _has_state(callback: Any) -> bool:
+    if _has_state_dict(callback):
+        return True
+    kinds = type(callback).__mro__
+    writes = any(kind.__name__ in _WRITERS and _package(kind) in _FRAMEWORKS for kind in kinds)
+    # Our own callbacks derive everything from the position, except for the best value.
+    return not writes and (_package(kinds[0]) != "hpc_dl" or hasattr(callback, "best"))
+
+
+def _has_state_dict(x: Any) -> bool:
+    return hasattr(x, "state_dict") and hasattr(x, "load_state_dict")
+
+
+def _package(kind: type) -> str:
+    return str(kind.__module__).partition(".")[0]
+
+
+def _is_reference(x: Any) -> bool:
+    """Return whether an object is a resource, such as a function, dataset, path or log writer."""
+    if isinstance(x, Iterator | SimpleNamespace):
+        return isinstance(x, io.IOBase)
+    kinds = type(x).__mro__
+    return _package(kinds[0]) in sys.stdlib_module_names or any(
+        _package(kind) in _FRAMEWORKS for kind in kinds
+    )
+
+
+def _to_array(x: Any) -> Any:
+    return np.array(host_array(x))
+
+
+def _digest(value: Encoded) -> bytes:
+    structure, arrays, _ = flatten(value)
+    digest = xxhash.xxh3_128(ascii(structure).encode())
+    for array in map(host_array, arrays.values()):
+        digest.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+    result: bytes = digest.digest()
+    return result

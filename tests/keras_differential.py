@@ -1,0 +1,267 @@
+"""Compare Keras runs that were interrupted and resumed with uninterrupted ones.
+
+keras_differential.py quick          a selection, and the checks of options and messages
+keras_differential.py all [CASE...]  every case of keras_cases.py for this Keras and backend
+
+Each case is killed after every step in turn, so each start resumes from a resumed run. It must end
+with the weights, optimizer state, histories and files of a run that was never interrupted. A last
+start finds the training complete, and must give the same result again.
+"""
+
+import logging
+import os
+import sys
+import tempfile
+import traceback
+import warnings
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import numpy as np
+import pytest
+from keras_cases import CASES, KIND, Case, arrays, dataset, keras, net, ours, rows, stock, validated
+
+import hpc_dl.keras as hvd
+from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.core.keras_api import optimizer_variables
+from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.keras.backend import to_numpy
+from hpc_dl.keras.callbacks.resume import completed_fits
+
+EVERY_STEP = {"every_steps": 1, "async_save": False}
+QUICK = ("attributes", "fine-tuning") if KIND == "torch" else ("metrics", "repeated dataset")
+
+
+class CrashError(Exception):
+    pass
+
+
+class Crash(stock.Callback):
+    """Ends the run before the batch that follows a number of them, counted over all fits."""
+
+    def __init__(self, batches):
+        super().__init__()
+        left = iter(range(batches))
+        self.is_due = lambda: next(left, None) is None  # A closure is not saved.
+
+    def on_train_batch_begin(self, batch, logs=None):
+        if self.is_due():
+            raise CrashError
+
+
+@contextmanager
+def scratch():
+    """Yield a directory that all ranks share, and a list that receives rank 0's warnings."""
+    messages, handler = [], logging.Handler(logging.WARNING)
+    handler.emit = lambda record: messages.append(record.getMessage())
+    logging.getLogger("hpc_dl").addHandler(handler)
+    with tempfile.TemporaryDirectory() as own:
+        try:
+            yield Path(hvd.broadcast_object(own)), messages
+        finally:
+            logging.getLogger("hpc_dl").removeHandler(handler)
+            hvd.allgather_object(None)
+
+
+def start(case, folder, batches=10**6, seed=0):
+    """Run a case as a new process would; return the result of each fit, or None after a crash."""
+    completed_fits.clear()
+    keras.backend.clear_session(**({} if KIND == "keras2" else {"free_memory": False}))
+    if seed is not None:
+        keras.utils.set_random_seed(seed + hvd.rank())
+    files = folder / "files"
+    files.mkdir(parents=True, exist_ok=True)
+    saves = ours.CheckpointCallback(folder / "checkpoints", **EVERY_STEP | case.options)
+    first = [Crash(batches), ours.BroadcastGlobalVariablesCallback(0), ours.MetricAverageCallback()]
+    results = []
+
+    def fit(model, callbacks, **arguments):
+        history = model.fit(callbacks=[*first, *callbacks, saves], verbose=0, **arguments)
+        variables = [*model.weights, *optimizer_variables(model.optimizer)]
+        results.append([history.epoch, history.history, [np.array(to_numpy(v)) for v in variables]])
+
+    try:
+        case.script(fit, files)
+    except CrashError:
+        return None
+    return {"fits": results, "files": {} if hvd.rank() else contents(files)}
+
+
+def contents(folder):
+    import h5py
+
+    found = {}
+    for path in folder.iterdir():
+        if path.suffix == ".csv":
+            found[path.name] = path.read_text()
+            continue
+        with h5py.File(path) as file:
+            names = []
+            file.visit(names.append)
+            found[path.name] = [file[x][()] for x in names if isinstance(file[x], h5py.Dataset)]
+    return found
+
+
+def finish(case, folder, batches):
+    """Start a case until it completes; return its result and the number of crashes."""
+    for crashes in range(30):
+        if (result := start(case, folder, batches)) is not None:
+            return result, crashes
+    raise AssertionError("the run makes no progress")
+
+
+def resumes_exactly(name):
+    case = CASES[name]
+    # On TensorFlow, Keras begins another batch before it finds the end of such data.
+    batches = 2 if name == "unknown length" else 1
+    with scratch() as (folder, messages):
+        expected = start(case, folder / "straight")
+        found, crashes = finish(case, folder / "resumed", batches)
+        assert crashes > 1, crashes
+        np.testing.assert_equal(found, expected)
+        np.testing.assert_equal(start(case, folder / "resumed", 0), expected)
+        assert not messages, messages
+    return crashes
+
+
+# --- options and messages ---------------------------------------------------------------
+
+
+def said(messages, text):
+    """Return how often rank 0 has logged a text."""
+    return hvd.broadcast_object(sum(text in message for message in messages))
+
+
+def more_epochs_continue_the_training():
+    """The earlier end has swapped in the moving average; the training does not continue from it."""
+    short, long = (Case(optimizer=CASES["moving average"].optimizer, epochs=n) for n in (1, 2))
+    with scratch() as (folder, _):
+        start(short, folder / "extended")
+        np.testing.assert_equal(start(long, folder / "extended", 3), start(long, folder / "long"))
+
+
+def the_callback_does_not_change_the_training():
+    data = arrays if KIND == "torch" else lambda: {"x": dataset()}
+    with scratch() as (folder, _):
+        found = start(Case(data=data), folder)["fits"][0][2]
+        keras.utils.set_random_seed(hvd.rank())
+        model = Case().compile(net())
+        broadcast = ours.BroadcastGlobalVariablesCallback(0)
+        model.fit(epochs=2, verbose=0, callbacks=[broadcast], **data())
+        np.testing.assert_equal(found[:4], model.get_weights())
+
+
+def losses_are_logged():
+    """Unseeded data is logged once per resume, and unsavable state when ``fit`` begins."""
+
+    class Tracker:
+        pass
+
+    class Forgetful(stock.Callback):
+        def on_train_begin(self, logs=None):
+            self.tracker, self.path, self.act = Tracker(), Path("x"), print
+
+    def unseeded():
+        while True:
+            yield rows(2, seed=int.from_bytes(os.urandom(4)))
+
+    case = Case(lambda _: [Forgetful()], lambda: {"x": unseeded(), "steps_per_epoch": 2})
+    with scratch() as (folder, messages):
+        assert start(case, folder, 0) is None
+        assert said(messages, "callback Forgetful") == said(messages, "'tracker'") == 1
+        start(case, folder, 3)
+        assert said(messages, "not reproducible") == 0
+        assert start(case, folder, 1)["fits"][0][0] == [0, 1]
+        assert said(messages, "not reproducible") == 1
+
+
+def a_rollback_skips_the_offending_batch():
+    def data(poisoned):
+        x, y = rows(8)
+        y[4:6] *= np.nan
+        keep = slice(None) if poisoned else [0, 1, 2, 3, 6, 7]
+        return {"x": x[keep], "y": y[keep], "batch_size": 2, "shuffle": False}
+
+    case = Case(data=lambda: data(True), options={"on_divergence": "rollback", "every_steps": 3})
+    with scratch() as (folder, _):
+        found = start(case, folder / "poisoned")["fits"][0]
+        expected = start(Case(data=lambda: data(False)), folder / "clean")["fits"][0]
+        np.testing.assert_equal([found[0], found[2]], [expected[0], expected[2]])
+
+
+def a_script_may_restore_by_itself():
+    """It repeats interrupted epochs, keeps the best value, and can move to the one-line form."""
+
+    def run(folder, batches, epochs=3):
+        keras.utils.set_random_seed(0)
+        model, ended = Case().compile(net()), []
+        stops = stock.EarlyStopping(patience=9)
+        with Checkpointer(folder / "checkpoints", **EVERY_STEP).track(model=model) as checkpoint:
+            done = checkpoint.restore() or 0
+            notes = stock.LambdaCallback(on_epoch_end=lambda epoch, logs: ended.append(epoch))
+            callbacks = [Crash(batches), stops, notes, ours.CheckpointCallback(checkpoint, done)]
+            with suppress(CrashError):
+                options = {"initial_epoch": done // 3, "epochs": epochs, "callbacks": callbacks}
+                model.fit(verbose=0, **options, **validated())
+        return ended, stops.best_epoch, stops.wait
+
+    with scratch() as (folder, _):
+        found = [run(folder, batches) for batches in (2, 4, 4)]
+        assert [ended for ended, *_ in found] == [[], [0], [1]], found
+        if hvd.size() == 1:
+            assert found[-1][1:] == (0, 1), found
+        assert start(Case(epochs=3), folder, 2)["fits"][0][0] == [2]
+
+
+def mistakes_are_named():
+    with pytest.raises(OptionError, match="every_steps"):
+        ours.CheckpointCallback("checkpoints", every_step=1)
+    with pytest.raises(OptionError, match="done=3"):
+        ours.CheckpointCallback("checkpoints", 3)
+    with scratch() as (folder, _):
+        start(Case(), folder, 1)
+        with pytest.raises(OptionError, match="initial_epoch=1"):
+            start(Case(data=lambda: arrays(initial_epoch=1)), folder)
+        with pytest.raises(OptionError, match="BackupAndRestore"):
+            start(Case(lambda files: [stock.BackupAndRestore(str(files))]), folder)
+        if KIND != "keras2" and hvd.size() > 1:
+            swaps = CASES["swapped average"]
+            case = Case(
+                swaps.callbacks, optimizer=swaps.optimizer, distributed={"shard": "optimizer"}
+            )
+            with pytest.raises(UnsupportedError, match="SwapEMAWeights"):
+                start(case, folder / "sharded")
+
+
+CHECKS = (
+    losses_are_logged,
+    mistakes_are_named,
+    more_epochs_continue_the_training,
+    the_callback_does_not_change_the_training,
+    a_rollback_skips_the_offending_batch,
+    a_script_may_restore_by_itself,
+)
+
+
+def main(mode, *names):
+    warnings.simplefilter("ignore")
+    hvd.init()
+    logging.getLogger("hpc_dl.checkpoint").setLevel(logging.WARNING)
+    jobs = {name: lambda x=name: resumes_exactly(x) for name in CASES if KIND in CASES[name].kinds}
+    jobs |= {check.__name__: check for check in CHECKS}
+    if mode == "quick":
+        names = (*QUICK, *(check.__name__ for check in CHECKS[: None if KIND == "torch" else 0]))
+    failed = []
+    for name in [name for name in names or jobs if name in jobs]:
+        try:
+            outcome = f"passed {name}: {jobs[name]() or 0} restarts"
+        except Exception:
+            outcome = f"FAILED {name} on rank {hvd.rank()}: {traceback.format_exc()}"
+            failed.append(name)
+        if hvd.rank() == 0 or name in failed:
+            print(outcome, flush=True)
+    assert not failed, failed
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
