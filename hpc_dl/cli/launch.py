@@ -382,7 +382,7 @@ def command(
     site = require_allocation(mpirun, os.environ) if allocation else None
     per_node = None
     if nproc_per_node is not None:
-        per_node = _count_per_node(nproc_per_node, site, bool(slots or discover))
+        per_node = _count_per_node(nproc_per_node, site, bool(slots))
     if site is not None:
         if ranks is not None and ranks < 1:
             raise OptionError(f"-n {ranks}: the number of ranks must be 1 or more")

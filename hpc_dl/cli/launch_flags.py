@@ -160,6 +160,8 @@ def _translate_options(given: dict[str, Any], options: dict[str, Any]) -> None:
     if given["standalone"] and (options["allocation"] or (options["nnodes"] or 1) > 1):
         raise OptionError("--standalone means one node; remove it to use several")
     _translate_elastic(given, options)
+    if options["discover"] and options["nproc_per_node"]:
+        raise OptionError("--nproc-per-node: make the discovery script print HOST:SLOTS instead")
 
 
 RUN_ONCE = (
@@ -222,6 +224,12 @@ def _translate_program(no_python: bool, options: dict[str, Any]) -> None:
             raise OptionError(f"--no-python: {program!r} is not an executable file, nor on PATH")
         options["module"], options["script"] = True, "hpc_dl.launch.program"
         options["arguments"] = (path, *words)
+    elif program.endswith(".sh") or (not os.path.isfile(program) and shutil.which(program)):
+        command = ["bash", program] if program.endswith(".sh") else [program]
+        raise OptionError(
+            f"{program!r} is not a Python script in this directory; to run it on every rank, pass "
+            f"--no-python {shlex.join(command)}"
+        )
 
 
 def _check_interpreter(program: str) -> None:

@@ -88,10 +88,14 @@ def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dic
         **_jax_variables(place, position, environ),
     }
     # torch and JAX use the first two ports.
-    workers = [f"{name}:{port + 2 + i}" for name, i in _order_ranks(place, nodes, environ)]
+    order = _order_ranks(place, nodes, environ)
+    workers = [f"{name}:{port + 2 + i}" for name, i in order]
     # The rank's own index is not counted, so that either all ranks get the variable or none.
     if place.size > 1 and workers and len(json.dumps(workers)) < _LONGEST:
-        task = {"type": "worker", "index": place.rank}
+        # mpiexec may deal ranks to the nodes in turn. A worker's address must still be its own.
+        own = nodes[position.node].name, position.local_rank
+        index = order.index(own) if _is_by_mpirun(environ) and order.count(own) == 1 else place.rank
+        task = {"type": "worker", "index": index}
         found["TF_CONFIG"] = json.dumps({"cluster": {"worker": workers}, "task": task})
     return found
 

@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
+from hpc_dl.core import shutdown
 from hpc_dl.core.framework_variables import VISIBLE_DEVICES, split_hosts
 from hpc_dl.core.launcher_env import EXPECTED_SIZE
 from hpc_dl.errors import LaunchError, OptionError
@@ -191,6 +192,9 @@ def _complete_reports(output: "_TaggedOutput", code: int, size: int) -> dict[int
 def _run_once(job: Job, screen: Screen, dialect: Dialect) -> JobResult:
     output = _TaggedOutput(screen, dialect)
     timer = _StopTimer(job.timeout, _TERMINATE_TIMEOUT * shutdown_scale(job.size), job.is_hung)
+    if not job.may_lose_ranks:
+        # MPICH's mpiexec lets the peers of a failed rank run on, unless that rank has used MPI.
+        output.on_failure = partial(timer.end_after_failure, shutdown.timeout(job.environment))
     try:
         mpirun = subprocess.Popen(
             list(job.command),
@@ -222,6 +226,8 @@ def _run_once(job: Job, screen: Screen, dialect: Dialect) -> JobResult:
         if mpirun.poll() is None:
             mpirun.kill()
             mpirun.wait()
+        for stream in filter(None, (mpirun.stdout, mpirun.stderr)):
+            stream.close()
     result = determine_result(
         JobObservations(
             job.size,
@@ -286,6 +292,7 @@ class _TaggedOutput:
         self.ranks: set[int] = set()
         self.mpirun_output = b""
         self.first_failure: re.Match[str] | None = None
+        self.on_failure: Callable[[], object] = bool
         self._screen, self.dialect = screen, dialect
         #: For a rank and stream, the start of a line that has not arrived completely.
         self._partial: dict[tuple[int, bool], bytes] = {}
@@ -324,6 +331,8 @@ class _TaggedOutput:
             with suppress(ValueError):
                 report = protocol.decode_exit_report(line[len(protocol.REPORT_PREFIX) :])
                 self.exit_reports.setdefault(rank, report)
+                if report.code:
+                    self.on_failure()
             return
         if error and rank in self._blank:
             self._blank.remove(rank)
@@ -344,14 +353,21 @@ class _StopTimer:
         self, timeout: float | None, kill_delay: float, is_hung: Callable[[], bool] = bool
     ) -> None:
         self._kill_delay, self._is_hung = kill_delay, is_hung
-        self.expired = False
+        self.expired = self._has_failed = False
         self.stop_signal: int | None = None
         self._at = float("inf") if timeout is None else time.monotonic() + timeout
 
     @property
     def has_timed_out(self) -> bool:
-        """Whether the time limit has ended the job, rather than a signal or a hang."""
-        return self.expired and self.stop_signal is None and not self._is_hung()
+        """Whether the time limit has ended the job, rather than a signal, failure or hang."""
+        has_other_cause = self.stop_signal is not None or self._has_failed or self._is_hung()
+        return self.expired and not has_other_cause
+
+    def end_after_failure(self, shutdown_timeout: float) -> None:
+        """End the job once a rank that has just failed has had the time to shut down."""
+        if not self.expired:
+            self._has_failed = True
+            self._at = min(self._at, time.monotonic() + shutdown_timeout)
 
     def translate(self, number: int, grace: float) -> int:
         """Return the signal to send to mpirun for a signal that the launcher received.

@@ -19,6 +19,17 @@ _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, sign
 
 def main(command: Sequence[str]) -> None:
     """Run a program, forward signals to it, and exit with its exit code."""
+    child: subprocess.Popen[bytes] | None = None
+    early: list[int] = []
+
+    def forward(number: int, _frame: object) -> None:
+        if child is None:
+            early.append(number)
+        else:
+            child.send_signal(number)
+
+    for number in (*_FORWARDED, SAVE_SIGNAL):
+        signal.signal(number, forward)
     try:
         child = subprocess.Popen(
             command,
@@ -27,8 +38,8 @@ def main(command: Sequence[str]) -> None:
         )
     except OSError as error:
         raise ExitWithMessage(f"cannot run {command[0]}: {error.strerror}", 126) from None
-    for number in (*_FORWARDED, SAVE_SIGNAL):
-        signal.signal(number, lambda number, _frame: child.send_signal(number))
+    for missed in early:
+        child.send_signal(missed)
     if (code := child.wait()) < 0:
         raise ExitWithMessage(f"{command[0]} was killed by signal {-code}", 128 - code)
     sys.exit(code)

@@ -2,6 +2,7 @@
 
 import os
 import re
+import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -20,6 +21,7 @@ from launches import (
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.hosts import count_ranks
 from hpc_dl.launch.job import START_ATTEMPTS
+from hpc_dl.launch.mpirun import find_mpirun
 from hpc_dl.testing.hosts import Hosts
 
 HELLO = """
@@ -147,3 +149,27 @@ def test_there_is_no_restart_after_an_error_in_the_options(launch: Launch) -> No
 def test_an_invalid_host(hosts: str) -> None:
     with pytest.raises(OptionError, match="write HOST, HOST:SLOTS"):
         count_ranks([hosts])
+
+
+def test_the_hosts_of_a_pbs_job_get_ranks_and_the_environment(
+    two: Hosts, write: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "nodes").write_text("h1\nh2\nh2\n")
+    monkeypatch.setenv("PBS_NODEFILE", str(tmp_path / "nodes"))
+    monkeypatch.setenv("SET_BY_MODULE", "yes")
+    script = write("print('0%', os.uname().nodename, sep='\\r', end=os.environ['SET_BY_MODULE'])")
+    line = command_line(two, script, "--mpirun", find_mpirun().path)
+    line[line.index("--hosts") : line.index("--hosts") + 2] = ["--allocation"]
+    done = subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert done.returncode == 0, done.stderr
+    assert sorted(done.stdout.splitlines()) == ["[0] h1yes", "[1] h2yes", "[2] h2yes"]
+
+
+def test_a_program_runs_on_each_rank_and_gets_signals(tmp_path: Path) -> None:
+    shell = 'trap "exit 4" USR2; echo "$RANK of $WORLD_SIZE"; sleep 1000 & wait'
+    line = command("--nproc_per_node", 2, "--timeout", TIMEOUT, "--no_python", "sh", "-c", shell)
+    with subprocess.Popen(line, stdout=subprocess.PIPE, text=True, cwd=tmp_path) as job:
+        assert job.stdout is not None
+        assert sorted(job.stdout.readline() for _ in range(2)) == ["[0] 0 of 2\n", "[1] 1 of 2\n"]
+        job.send_signal(signal.SIGUSR2)
+        assert job.wait(TIMEOUT) == 4

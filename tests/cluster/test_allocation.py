@@ -1,0 +1,93 @@
+"""``hpc-dl launch --allocation`` starts ranks with srun, from a login node or a batch script."""
+
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from slurm_cluster import Cluster
+
+LAUNCH = (sys.executable, "-m", "hpc_dl.cli", "launch", "--allocation")
+
+POSITION = """
+import os, socket
+names = ("WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR")
+print(socket.gethostname(), *(os.environ[name] for name in names), "x" * 2000)
+"""
+SUM = """
+import numpy as np
+from hpc_dl.comm import make
+
+comm, choice = make()
+print(choice.spec, comm.cross_size, comm.allreduce(np.ones(1))[0])
+comm.close()
+"""
+
+
+def in_salloc(
+    cluster: Cluster, folder: Path, request: str, text: str, *options: str
+) -> "subprocess.CompletedProcess[str]":
+    (folder / "train.py").write_text(text)
+    salloc = ["salloc", "--nodelist=h1,h2", "--nodes=2", *request.split()]
+    return cluster.run([*salloc, *LAUNCH, *options, "train.py"], folder=folder)
+
+
+@pytest.mark.parametrize(
+    ("asked", "options"),
+    [
+        ("--gres=gpu:2", ()),
+        pytest.param("--ntasks-per-node=2 --gres=gpu:4", (), marks=pytest.mark.slow),
+        ("--ntasks-per-node=1 --gpus-per-task=2", ("--nproc_per_node=gpu",)),
+    ],
+)
+def test_ranks_fill_the_allocation(
+    cluster: Cluster, tmp_path: Path, asked: str, options: tuple[str, ...]
+) -> None:
+    done = in_salloc(cluster, tmp_path, asked, POSITION, *options)
+    assert done.returncode == 0, done.stderr
+    assert sorted(done.stdout.splitlines()) == [
+        f"[{rank}] h{rank // 2 + 1} 4 {rank % 2} 2 {rank // 2} h1 {'x' * 2000}" for rank in range(4)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("plugin", "spec"), [("pmix", "mpi"), pytest.param("none", "torch", marks=pytest.mark.slow)]
+)
+def test_ranks_connect_in_a_batch_script(
+    cluster: Cluster, tmp_path: Path, plugin: str, spec: str
+) -> None:
+    (tmp_path / "sum.py").write_text(SUM)
+    line = shlex.join([*LAUNCH, f"--launcher-arg=--mpi={plugin}", "sum.py"])
+    sbatch = ["sbatch", "--wait", "--nodes=2", "--output=out", "--error=err", "--wrap", line]
+    assert cluster.run(sbatch, folder=tmp_path).returncode == 0, (tmp_path / "err").read_text()
+    lines = (tmp_path / "out").read_text().splitlines()
+    assert sorted(lines) == [f"[{rank}] {spec} 2 2.0" for rank in range(2)]
+
+
+@pytest.mark.parametrize(
+    ("action", "code", "cause"),
+    [("os.kill(os.getpid(), 9)", 137, "SIGKILL"), ("raise KeyError('y' * 2000)", 1, "KeyError")],
+)
+def test_the_failed_rank_is_named(
+    cluster: Cluster, tmp_path: Path, action: str, code: int, cause: str
+) -> None:
+    text = f"import os, time\nif os.environ['RANK'] == '1': {action}\ntime.sleep(1000)"
+    done = in_salloc(cluster, tmp_path, "", text)
+    assert done.returncode == code, done.stderr
+    (message,) = (line for line in done.stderr.splitlines() if "launch: rank 1 failed" in line)
+    assert cause in message
+    assert done.stderr.count("Traceback") == (code == 1)
+
+
+def test_the_task_map_of_pals_is_read(cluster: Cluster) -> None:
+    """Slurm's plugin for Cray systems writes the same file as their mpiexec."""
+    if "cray_shasta" not in (listed := cluster.run(["srun", "--mpi=list"])).stdout + listed.stderr:
+        pytest.skip("this Slurm has no cray_shasta plugin")
+    read = (
+        "import os; from hpc_dl.core.task_map import _read_apinfo; "
+        "print(*_read_apinfo(os.environ['PALS_APINFO']))"
+    )
+    step = ["--nodelist=h1,h2", "--ntasks=3", "--distribution=cyclic", "--mpi=cray_shasta"]
+    done = cluster.run(["srun", *step, sys.executable, "-c", read])
+    assert done.stdout.splitlines() == ["['h1', 'h2'] [0, 1, 0]"] * 3, done.stderr
