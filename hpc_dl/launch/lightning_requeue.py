@@ -27,6 +27,20 @@ def install() -> None:
     """Make every ``Trainer.fit`` of this process save on a stop request. Imports no Lightning."""
     for package in ("lightning.pytorch", "pytorch_lightning"):
         when_imported(f"{package}.trainer.connectors.signal_connector", _patch)
+        when_imported(f"{package}.trainer.connectors.checkpoint_connector", _note_ckpt_path)
+
+
+def _note_ckpt_path(module: ModuleType) -> None:
+    """Record ``ckpt_path="last"``, which the trainer forgets if there is no checkpoint yet."""
+    kind: Any = module._CheckpointConnector
+    select = kind._select_ckpt_path
+
+    @functools.wraps(select)
+    def select_ckpt_path(connector: Any, state: Any, ckpt_path: Any, *rest: Any, **kw: Any) -> Any:
+        connector.hpc_dl_loads_last = ckpt_path == "last"
+        return select(connector, state, ckpt_path, *rest, **kw)
+
+    kind._select_ckpt_path = select_ckpt_path
 
 
 def _patch(module: ModuleType) -> None:
@@ -43,6 +57,8 @@ def _patch(module: ModuleType) -> None:
             trainer.state.fn == "fit"
             and isinstance(deferred, stop_requests.DeferredSignal)
             and getattr(cluster, "auto_requeue", True)
+            # "last" ignores a requeue checkpoint, so keep training toward the next regular one.
+            and not getattr(trainer._checkpoint_connector, "hpc_dl_loads_last", False)
             and threading.current_thread() is threading.main_thread()
         ):
             handler = _RequeueSave(trainer)

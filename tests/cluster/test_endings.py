@@ -146,3 +146,22 @@ def test_an_unchanged_lightning_script_loses_no_step(cluster: Cluster, tmp_path:
     (saved,) = re.findall(r"Lightning has saved \S+hpc_ckpt_1.ckpt at step (\d+)", log)
     assert re.findall(r"begins at step (\d+)", log) == ["0", "0", saved, saved]
     assert not list(tmp_path.glob("hpc_ckpt_*"))  # A later `test` or `fit` would load it.
+
+
+@pytest.mark.slow
+def test_lightning_does_not_stop_for_a_checkpoint_that_it_would_ignore(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    source = LIGHTNING.replace("14, 4)))", "14, 4)), ckpt_path='last')").replace(
+        "0 < self.first < self.global_step", "os.path.exists('enough')"
+    )
+    job = train(cluster, tmp_path, source)
+    cluster.slurm("scancel", "--batch", "--signal=USR1", job)
+    saved = set(tmp_path.glob("checkpoints/*"))
+    for _ in range(5):  # Each epoch's checkpoint has a new name.
+        assert wait_until(lambda: set(tmp_path.glob("checkpoints/*")) - saved, TIMEOUT)
+        saved.update(tmp_path.glob("checkpoints/*"))
+    (tmp_path / "enough").touch()
+    wait_for_the_end(tmp_path / "run")
+    assert "Lightning has saved" not in log_of(tmp_path / "run")
+    assert status(cluster, tmp_path)["starts"] == 1
