@@ -50,6 +50,8 @@ def register() -> None:
     import torch.distributed as dist
 
     use_cpus_in_accelerate(os.environ)
+    if "HPC_DL_TASK" in os.environ:  # No worker runs the processes of a shell script or mp.spawn.
+        import_module("hpc_dl.health.sweep_guard").install()
     if not dist.is_available() or NAME in dist.Backend.backend_list:
         return
     dist.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu"])

@@ -46,7 +46,7 @@ from hpc_dl.core.network import check_address, device_towards, own_name_is_local
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.core.task_map import hydra_host
 from hpc_dl.errors import Interrupted, LaunchError
-from hpc_dl.health import accounting
+from hpc_dl.health import accounting, sweep_guard
 from hpc_dl.health.memory import record_killed_worker
 from hpc_dl.health.memory_usage import oom_kills
 from hpc_dl.health.start import start_monitoring
@@ -59,7 +59,6 @@ from hpc_dl.launch import (
     resume_guard,
     script,
     snapshot_reader,
-    sweep_guard,
 )
 from hpc_dl.launch.mpirun import unset_missing_shared_memory
 from hpc_dl.launch.processes import core_sharing_variables, find_ancestor

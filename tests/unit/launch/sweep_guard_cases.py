@@ -2,6 +2,8 @@
 
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,8 +12,7 @@ import pytest
 import torch
 
 from hpc_dl.errors import CheckpointError
-from hpc_dl.health import instrumentation
-from hpc_dl.launch import sweep_guard
+from hpc_dl.health import instrumentation, sweep_guard
 
 #: Makes this process the task with an index.
 Become = Callable[[int], None]
@@ -27,6 +28,7 @@ def become(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Become:
         monkeypatch.setattr(instrumentation, "_file_callbacks", [])
         monkeypatch.setattr(instrumentation.observed, "steps", 0)
         monkeypatch.setenv("HPC_DL_TASK", str(tmp_path / "sweep" / str(index)))
+        sweep_guard.install.cache_clear()
         sweep_guard.install()
 
     return start
@@ -108,6 +110,17 @@ def test_caches_pretrained_files_and_logs_are_common(become: Become) -> None:
         torch.save(3, "scratch.pt")
         os.remove("scratch.pt")
         torch.save(4, f"model-{index}.pt")
+
+
+def test_a_process_without_a_worker_is_guarded(become: Become) -> None:
+    """Such as that of a shell script, of torchrun, or of ``mp.spawn``."""
+    become(0)
+    step()
+    torch.save(1, "last.pt")
+    become(1)
+    command = [sys.executable, "-c", "import torch; torch.load('last.pt')"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300)
+    assert "CheckpointError: task 1 of this sweep would read" in done.stderr
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ it is left to all tasks, as a data cache must be.
 
 import os
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from hpc_dl.core.sweep_task import SweepTask, current_task
@@ -16,6 +17,7 @@ from hpc_dl.health.instrumentation import FileEvent, observed, watch_files, watc
 _MODEL_SUFFIXES = (".keras", ".h5", ".index")
 
 
+@cache
 def install() -> None:
     """Check the script's file operations, if this process belongs to a task of a sweep."""
     if (task := current_task()) is not None:
