@@ -107,14 +107,14 @@ def lend_worlds_to_graphs() -> None:
 
     call = host.call
 
-    def call_in_world(function: Callable[..., Any], *arguments: Any) -> Any:
+    def call_in_world(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         world = worlds.current()
 
         def in_world(*arrays: Any) -> Any:
             worlds._thread_worlds.world = world
             return function(*arrays)
 
-        return call(in_world if keras_backend.is_traced() else function, *arguments)
+        return call(in_world if keras_backend.is_traced() else function, *arguments, **options)
 
     host.call = call_in_world
 

@@ -11,13 +11,16 @@ import xxhash
 
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.small_collectives import differs_across_ranks
-from hpc_dl.errors import MismatchError, OptionError
+from hpc_dl.errors import MismatchError, OptionError, ReplicaDivergenceError
 from hpc_dl.sync.replica_guard import NamedArrays, check_replicas, is_due
 from hpc_dl.world.calls import CallSignature, broadcast_bytes
 from hpc_dl.world.group import Group
 from hpc_dl.world.process_sets import ProcessSet
 
 log = logging.getLogger("hpc_dl")
+#: The most reductions that may precede the initial broadcast. A Wasserstein GAN's critic has 100.
+BROADCAST_STEPS = 100
+_BROADCAST_WARNING_STEP = 10
 _KERAS_NUMBERS_LAYERS = (
     ". Keras numbers layers as they are created, and one of these ranks created others earlier: "
     "name the layers, or let BroadcastGlobalVariablesCallback copy one rank's model to all"
@@ -87,16 +90,25 @@ class DeferredReplicaGuard:
     first batch, as in Horovod's scripts.
     """
 
-    def __init__(self, group: Group, enabled: bool = True):
-        """Start counting steps. All ranks of ``group`` must create guards in the same order."""
+    def __init__(self, group: Group, enabled: bool = True, awaits_broadcast: bool = False):
+        """Start counting steps. All ranks of ``group`` must create guards in the same order.
+
+        Args:
+            awaits_broadcast: Whether the first batch may have several reductions, as in a custom
+                loop. Replicas that differ from the start may then do so for `BROADCAST_STEPS`.
+        """
         self._group, self._enabled = group, enabled
         self._count = group.counter("reductions")
         self._steps = 0
+        self._awaits_broadcast, self._was_equal = awaits_broadcast, False
 
     def due(self) -> bool:
         """Count a reduction, and return whether to compare the parameters before its step."""
         self._steps = self._count() - 1
-        return self._enabled and is_due(self._steps)
+        is_first = self._awaits_broadcast and self._steps == 0
+        if is_first:  # The count restarts when ranks are admitted, whose guards are new.
+            self._was_equal = False
+        return self._enabled and (is_first or is_due(self._steps))
 
     def compare(self, named: NamedArrays) -> None:
         """Compare parameters across ranks, unless any rank has joined.
@@ -104,8 +116,22 @@ class DeferredReplicaGuard:
         Raises:
             ReplicaDivergenceError: On all ranks; names the first parameter that differs.
         """
-        if self._group.none_joined():
+        if not self._group.none_joined():
+            return
+        try:
             check_replicas(self._group.comm, named, self._steps)
+            self._was_equal = True
+        except ReplicaDivergenceError:
+            if not self._awaits_broadcast or self._was_equal or self._steps >= BROADCAST_STEPS:
+                raise
+            if self._steps == _BROADCAST_WARNING_STEP and self._group.comm.rank == 0:
+                log.warning(
+                    "after %d reductions the ranks still have different variables, which is an "
+                    "error after %d. Call broadcast_variables() before or after the first batch; "
+                    "if the ranks are meant to differ, pass guard=False",
+                    self._steps,
+                    BROADCAST_STEPS,
+                )
 
 
 class LocalVariables:

@@ -17,7 +17,7 @@ from hpc_dl.core.framework_versions import check_versions
 from hpc_dl.errors import MissingComponentError, OptionError
 
 try:
-    import tensorflow as _tensorflow  # noqa: F401
+    import tensorflow as _tensorflow
 except ModuleNotFoundError as error:
     raise MissingComponentError(
         f"hpc_dl.tensorflow needs TensorFlow ({error}); run `pip install 'hpc_dl[tensorflow]'`"
@@ -26,6 +26,7 @@ else:
     check_versions("tensorflow")
 
 from hpc_dl.comm import Op
+from hpc_dl.sync.options import gradient_options as _gradient_options
 from hpc_dl.tensorflow import elastic, mpi_ops
 from hpc_dl.tensorflow.collectives import (
     allgather,
@@ -40,6 +41,7 @@ from hpc_dl.tensorflow.collectives import (
     reducescatter,
 )
 from hpc_dl.tensorflow.compression import Compression, Compressor
+from hpc_dl.tensorflow.compression import parse_gradient_compression as _parse_gradient_compression
 from hpc_dl.tensorflow.devices import device, init
 from hpc_dl.tensorflow.functions import (
     BroadcastGlobalVariablesHook,
@@ -58,6 +60,7 @@ from hpc_dl.tensorflow.functions import (
 from hpc_dl.tensorflow.tape import DistributedGradientTape, PartialDistributedGradientTape
 from hpc_dl.tensorflow.util import _executing_eagerly as _executing_eagerly
 from hpc_dl.tensorflow.util import refs_to_vars, vars_to_refs
+from hpc_dl.tensorflow.v1_optimizer import DistributedV1Optimizer as _DistributedV1Optimizer
 from hpc_dl.world import (
     Adasum,
     Average,
@@ -121,21 +124,38 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     scale_local_gradients: bool = True,
     guard: bool = True,
 ) -> Any:
-    """Make a Keras 3 optimizer apply gradients that are reduced over all ranks.
+    """Make an optimizer apply gradients that are reduced over all ranks.
 
-    This is ``hpc_dl.keras.DistributedOptimizer``, which documents the arguments, with the argument
-    order of ``horovod.tensorflow``. ``use_locking`` belongs to TensorFlow 1 optimizers and must be
-    False.
+    For a Keras optimizer, this is ``hpc_dl.keras.DistributedOptimizer``, which documents the
+    arguments, with the argument order of ``horovod.tensorflow``. A ``tf.compat.v1.train.Optimizer``
+    is wrapped in a new one, whose ``compute_gradients`` and ``minimize`` reduce the gradients.
+    ``use_locking`` applies only to the latter.
 
     Raises:
-        OptionError: The optimizer is not a Keras 3 optimizer or is already distributed, or an
-            option is invalid.
+        OptionError: The optimizer is of neither kind or is already distributed, or an option is
+            invalid.
     """
-    if use_locking:
-        raise OptionError(
-            "use_locking=True belongs to TensorFlow 1 optimizers, which are not supported; "
-            "valid: False"
+    if isinstance(optimizer, _tensorflow.compat.v1.train.Optimizer):
+        options = _gradient_options(
+            op,
+            _parse_gradient_compression(compression),
+            gradient_predivide_factor,
+            sparse_as_dense,
+            num_groups if groups is None else groups,
+            process_set,
+            guard,
         )
+        return _DistributedV1Optimizer(
+            optimizer,
+            name,
+            use_locking,
+            options,
+            backward_passes_per_step,
+            average_aggregated_gradients,
+            scale_local_gradients,
+        )
+    if use_locking:
+        raise OptionError("use_locking=True applies only to TensorFlow 1 optimizers; remove it")
     return importlib.import_module("hpc_dl.keras").DistributedOptimizer(
         optimizer,
         name=name,

@@ -5,6 +5,7 @@ All of them work eagerly and in graphs, and are differentiable as in Horovod.
 
 import importlib
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,7 @@ from hpc_dl.errors import UnsupportedError
 from hpc_dl.tensorflow import horovod_ops, host
 from hpc_dl.tensorflow.compression import Compression, find_compressor
 from hpc_dl.tensorflow.devices import warn_of_host_copies
+from hpc_dl.tensorflow.sessions import is_session_graph, name_of
 from hpc_dl.world import ProcessSet, global_process_set
 from hpc_dl.world import collectives as shared
 from hpc_dl.world.collectives import (
@@ -47,7 +49,7 @@ def find_device_operations(
         op: The reduction op, or None if the tensors are only moved.
         scale: A factor applied to the result.
     """
-    if comm.name != "torch" or as_elastic(comm) is not None:
+    if comm.name != "torch" or as_elastic(comm) is not None or is_session_graph():
         return None
     module = importlib.import_module("hpc_dl.tensorflow.device_ops")
     fits = module.moves(comm, tensors) if op is None else module.supports(comm, tensors, op, scale)
@@ -58,6 +60,8 @@ def why_not_on_device(comm: Any) -> str:
     """Explain why `find_device_operations` has returned None for GPU tensors."""
     if as_elastic(comm) is not None:
         return "elastic TensorFlow jobs reduce them there"
+    if is_session_graph():
+        return "TensorFlow 1 graphs reduce them there"
     if comm.name == "horovod":
         return "Horovod's operations do not support this compression or dtype"
     if comm.name == "torch" and gpu_type() is not None:
@@ -68,13 +72,17 @@ def why_not_on_device(comm: Any) -> str:
     )
 
 
-def _choose_call(process_set: ProcessSet, tensors: Sequence[Any]) -> Callable[..., list[Any]]:
+def _choose_call(
+    process_set: ProcessSet, tensors: Sequence[Any], name: str | None = None
+) -> Callable[..., list[Any]]:
     """Return ``host.call``, or its equivalent that passes torch tensors on the GPU.
 
     The called function must accept both arrays and torch tensors.
     """
     on_device = find_device_operations(process_set.group().comm, tensors)
-    call: Callable[..., list[Any]] = host.call if on_device is None else on_device.call
+    if on_device is None:
+        return partial(host.call, process_set=process_set, name=name)
+    call: Callable[..., list[Any]] = on_device.call
     return call
 
 
@@ -145,6 +153,7 @@ def grouped_allreduce(
     """Apply ``allreduce`` to several tensors at once. Their dtypes may differ."""
     op, compressor = resolve_op(op, average), find_compressor(compression)
     factors = ScaleFactors(prescale_factor, postscale_factor)
+    name = name_of(name, tensors)
     results: list[Any] = list(tensors)
     sparse = [i for i, t in enumerate(tensors) if isinstance(t, tf.IndexedSlices)]
     dense = [i for i in range(len(tensors)) if i not in sparse]
@@ -198,7 +207,7 @@ def allreduce_dense(
         if on_device is not None:
             outputs = on_device.allreduce(group, inputs, op, factors.product, name)
         else:
-            outputs = host.call(on_host, inputs, types, shapes)
+            outputs = host.call(on_host, inputs, types, shapes, process_set, name)
 
         def gradient(*upstream: Any) -> list[Any]:
             label = None if name is None else f"{name}.gradient"
@@ -264,7 +273,7 @@ def grouped_allgather(
     process_set: ProcessSet = global_process_set,
 ) -> list[Any]:
     """Apply ``allgather`` to each of several tensors."""
-    count = len(tensors)
+    count, name = len(tensors), name_of(name, tensors)
 
     def gather(*arrays: Array) -> list[Array]:
         group = process_set.group()
@@ -278,7 +287,7 @@ def grouped_allgather(
     def run(*inputs: Any) -> Any:
         types = [t.dtype for t in inputs]
         shapes = [tf.TensorShape([None]).concatenate(t.shape[1:]) for t in inputs]
-        outputs = _choose_call(process_set, inputs)(gather, inputs, types, shapes)
+        outputs = _choose_call(process_set, inputs, name)(gather, inputs, types, shapes)
 
         def gradient(*upstream: Any) -> list[Any]:
             return _gradient_rows(inputs, upstream, process_set)
@@ -323,6 +332,8 @@ def broadcast(
 ) -> Any:
     """Return the tensor of ``root_rank`` on every rank. This is differentiable."""
 
+    name = name_of(name, [tensor])
+
     def send(array: Array) -> list[Array]:
         copy = _copy(array)
         shared.broadcast_start(copy, root_rank, name, process_set).wait()
@@ -335,10 +346,10 @@ def broadcast(
 
     @host.with_gradient
     def run(x: Any) -> Any:
-        call = _choose_call(process_set, [x])
+        call = _choose_call(process_set, [x], name)
 
         def gradient(upstream: Any) -> Any:
-            return call(average, [upstream], [x.dtype], [x.shape])[0]
+            return _choose_call(process_set, [x])(average, [upstream], [x.dtype], [x.shape])[0]
 
         return call(send, [x], [x.dtype], [x.shape])[0], gradient
 
@@ -366,6 +377,7 @@ def alltoall(
         The received rows, ordered by source rank. If ``splits`` is given, also the number of rows
         from each rank as an int32 tensor.
     """
+    name = name_of(name, [tensor])
     wanted = [] if splits is None else [tf.convert_to_tensor(splits)]
     output, received = _alltoall(tf.convert_to_tensor(tensor), wanted, name, process_set)
     return output if splits is None else (output, received)
@@ -383,7 +395,7 @@ def _alltoall(
     def run(x: Any) -> Any:
         ranks = None if process_set.may_grow else process_set.size()
         shapes = [tf.TensorShape([None]).concatenate(x.shape[1:]), [ranks]]
-        call = _choose_call(process_set, [x])
+        call = _choose_call(process_set, [x], name)
         output, received = call(send, [x, *splits], [x.dtype, tf.int32], shapes)
 
         def gradient(upstream: Any, _: Any) -> Any:
@@ -441,7 +453,7 @@ def _reducescatter(
     process_set: ProcessSet,
 ) -> list[Any]:
     op, compressor = resolve_op(op, None), find_compressor(compression)
-    count = len(tensors)
+    count, name = len(tensors), name_of(name, tensors)
 
     def reduce(*arrays: Array) -> list[Array]:
         return [
@@ -455,7 +467,7 @@ def _reducescatter(
     def run(*inputs: Any) -> Any:
         types = [t.dtype for t in inputs]
         shapes = [tf.TensorShape([None]).concatenate(t.shape[1:]) for t in inputs]
-        outputs = _choose_call(process_set, inputs)(reduce, inputs, types, shapes)
+        outputs = _choose_call(process_set, inputs, name)(reduce, inputs, types, shapes)
 
         def gradient(*upstream: Any) -> list[Any]:
             if op not in (Op.SUM, Op.AVERAGE):
@@ -481,14 +493,13 @@ def _reducescatter(
 
 
 @host.without_autograph
-def barrier(process_set: ProcessSet = global_process_set) -> None:
-    """Block until all ranks have called this function."""
+def barrier(process_set: ProcessSet = global_process_set) -> Any:
+    """Block until all ranks have called this function.
 
-    def on_host() -> list[Array]:
-        shared.barrier(process_set)
-        return []
-
-    host.call(on_host, [], [], [])
+    In a TensorFlow 1 graph, this returns the operation to run.
+    """
+    done = host.call_for_effect(lambda: shared.barrier(process_set), [], process_set, "barrier")
+    return done.op if is_session_graph() else None
 
 
 @host.without_autograph
@@ -505,4 +516,4 @@ def join() -> Any:
     def on_host() -> list[Array]:
         return [np.asarray(global_process_set.group().join(), np.int32)]
 
-    return host.call(on_host, [], [tf.int32], [[]])[0]
+    return host.call(on_host, [], [tf.int32], [[]], process_set=None)[0]

@@ -13,17 +13,11 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters, up_to_date, warn_of_constants
 from hpc_dl.tensorflow import host
+from hpc_dl.tensorflow.sessions import is_session_graph
 from hpc_dl.world import ProcessSet, current, global_process_set, local_rank, local_size, rank
 from hpc_dl.world import collectives as shared
 from hpc_dl.world.collectives import broadcast_start, pack, unpack
 from hpc_dl.world.process_sets import registered_process_sets
-
-_NO_GLOBALS = (
-    "{what} needs TensorFlow 1's list of all variables, and TensorFlow 2 has none. Call "
-    "broadcast_variables(model.variables, root_rank=0) and broadcast_variables("
-    "optimizer.variables, root_rank=0) after the first batch, or with Keras add the callback "
-    "BroadcastGlobalVariablesCallback(0)"
-)
 
 
 @host.without_autograph
@@ -32,7 +26,7 @@ def broadcast_variables(
     root_rank: int,
     process_set: ProcessSet = global_process_set,
     inplace: bool = False,
-) -> None:
+) -> Any:
     """Overwrite variables in place with their values on ``root_rank``.
 
     Args:
@@ -41,13 +35,16 @@ def broadcast_variables(
         process_set: The ranks that take part.
         inplace: Ignored; the variables always keep their memory.
 
+    Returns:
+        In a TensorFlow 1 graph, the operation to run; otherwise None.
+
     Raises:
         MismatchError: The names, shapes or dtypes differ between ranks. Raised on every rank.
     """
     targets = list(variables)
     received = _broadcast([up_to_date(v) for v in targets], root_rank, None, process_set)
-    for variable, value in zip(targets, received, strict=True):
-        up_to_date(variable).assign(value)
+    assigned = [up_to_date(v).assign(value) for v, value in zip(targets, received, strict=True)]
+    return tf.group(assigned) if is_session_graph() else None
 
 
 @host.without_autograph
@@ -60,15 +57,19 @@ def broadcast_(
     """Overwrite variables with their values on ``root_rank``, and return the new values."""
     natives = [up_to_date(v) for v in variables]
     received = _broadcast(natives, root_rank, name, process_set)
-    for variable, value in zip(natives, received, strict=True):
-        variable.assign(value)
-    return received
+    assigned = [v.assign(value) for v, value in zip(natives, received, strict=True)]
+    return assigned if is_session_graph() else received
 
 
 def _broadcast(
     variables: Sequence[Any], root_rank: int, name: str | None, process_set: ProcessSet
 ) -> list[Any]:
-    described = [ParameterSpec(v.name, tuple(v.shape), v.dtype.name) for v in variables]
+    if not variables and is_session_graph():
+        return []
+    dtypes, shapes = [v.dtype.base_dtype for v in variables], [v.shape for v in variables]
+    described = [
+        ParameterSpec(v.name, tuple(v.shape.as_list()), v.dtype.base_dtype.name) for v in variables
+    ]
 
     def on_host(*arrays: Array) -> list[Array]:
         check_parameters(process_set.group(), described)
@@ -80,7 +81,7 @@ def _broadcast(
         warn_of_constants([v.name for v in variables], arrays, received)
         return received
 
-    return host.call(on_host, variables, [v.dtype for v in variables], [v.shape for v in variables])
+    return host.call(on_host, variables, dtypes, shapes, process_set, name or "broadcast_variables")
 
 
 def broadcast_object(
@@ -118,28 +119,48 @@ def broadcast_object_fn(
     return send
 
 
-def broadcast_global_variables(root_rank: int) -> None:
-    """Not supported, because TensorFlow 2 has no global list of variables.
+def broadcast_global_variables(root_rank: int) -> Any:
+    """Return an operation that broadcasts all global variables of a TensorFlow 1 graph.
 
     Raises:
-        UnsupportedError: Always. Use ``broadcast_variables`` instead.
+        UnsupportedError: Eager execution is enabled, which has no list of global variables.
     """
-    raise UnsupportedError(_NO_GLOBALS.format(what="broadcast_global_variables()"))
+    if not is_session_graph():
+        raise UnsupportedError(
+            "broadcast_global_variables() needs a TensorFlow 1 graph. With eager execution, call "
+            "broadcast_variables(model.variables, root_rank=0) and broadcast_variables("
+            "optimizer.variables, root_rank=0) after the first batch, or with Keras add the "
+            "callback BroadcastGlobalVariablesCallback(0)"
+        )
+    return broadcast_variables(tf.compat.v1.global_variables(), root_rank)
 
 
-class BroadcastGlobalVariablesHook:
-    """Not supported, because TensorFlow 2 has no sessions.
+class BroadcastGlobalVariablesHook(tf.compat.v1.train.SessionRunHook):
+    """A ``SessionRunHook`` that broadcasts all global variables whenever a session is created.
 
-    Raises:
-        UnsupportedError: Always. Use ``broadcast_variables`` instead.
+    Args:
+        root_rank: The rank that sends its values.
+        device: Ignored; accepted for compatibility with Horovod.
     """
 
     def __init__(self, root_rank: int, device: str = ""):
-        raise UnsupportedError(_NO_GLOBALS.format(what="BroadcastGlobalVariablesHook"))
+        self.root_rank, self.device = root_rank, device
+        self.bcast_op: Any = None
+
+    def begin(self) -> None:
+        """Add the broadcast to the graph, before that is finalized."""
+        if self.bcast_op is None or self.bcast_op.graph is not tf.compat.v1.get_default_graph():
+            self.bcast_op = broadcast_global_variables(self.root_rank)
+
+    def after_create_session(self, session: Any, coord: Any) -> None:
+        """Run the broadcast, after the variables have been initialized or restored."""
+        session.run(self.bcast_op)
 
 
 def _scalar(read: Callable[[], int]) -> Any:
-    return host.call(lambda: [np.asarray(read(), np.int32)], [], [tf.int32], [[]])[0]
+    return host.call(
+        lambda: [np.asarray(read(), np.int32)], [], [tf.int32], [[]], process_set=None
+    )[0]
 
 
 def _process_set(process_set_id: int) -> ProcessSet:

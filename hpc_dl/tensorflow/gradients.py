@@ -5,6 +5,7 @@ gradients, such as those of embeddings, are reduced by gathering the rows that e
 """
 
 import importlib
+import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -38,7 +39,8 @@ from hpc_dl.tensorflow import horovod_ops, host
 from hpc_dl.tensorflow.collectives import allreduce_dense, find_device_operations, why_not_on_device
 from hpc_dl.tensorflow.compression import CASTS, graph_cast
 from hpc_dl.tensorflow.devices import check_own_gpu, warn_of_host_copies
-from hpc_dl.world import CallSignature, Group
+from hpc_dl.tensorflow.sessions import is_session_graph
+from hpc_dl.world import CallSignature, Group, ProcessSet, global_process_set
 from hpc_dl.world.collectives import ScaleFactors
 
 #: Returns the reduced gradients, followed by whether a replica check is due.
@@ -89,6 +91,15 @@ class TensorFlowReduction:
             MismatchError: The ranks reduce different gradients. Raised on every rank.
             ReplicaDivergenceError: The variables differ between ranks. Raised on every rank.
         """
+        # Sessions match collectives by their inputs' names. In a scope, those do not depend on
+        # operations that only some ranks have, such as summaries.
+        with tf.name_scope("HpcDlGradients"):
+            return self._reduce(gradients, guard, step)
+
+    def _reduce(
+        self, gradients: Sequence[Gradient], guard: DeferredReplicaGuard, step: Any
+    ) -> list[Any]:
+        process_set = self._options.process_set
         if self._options.sparse_as_dense:
             gradients = [
                 g if g.value is None else g._replace(value=tf.convert_to_tensor(g.value))
@@ -102,10 +113,15 @@ class TensorFlowReduction:
             why = "their rows are gathered there; pass sparse_as_dense=True to keep them on the GPU"
             warn_of_host_copies(self.group, "sparse gradients", why)
             op, policy = self._options.op, self._policy_of_rows
-            slices = allreduce_rows(sparse, op, policy, self.reducers, self._count_rows)
+            slices = allreduce_rows(
+                sparse, op, policy, self.reducers, self._count_rows, process_set
+            )
             results.update(zip([g.name for g in sparse], slices, strict=True))
         if self._options.guard:
-            _compare_replicas(due, gradients, guard)
+            compared = _compare_replicas(due, gradients, guard, process_set)
+            if is_session_graph():  # It runs only what the results depend on.
+                with tf.control_dependencies([compared]):
+                    results = {name: _identity(value) for name, value in results.items()}
         return [results.get(g.name) for g in gradients]
 
     def watching(self, variables: Sequence[Gradient]) -> AbstractContextManager[None]:
@@ -166,7 +182,7 @@ class TensorFlowReduction:
             *combined, due = self._reduce_rows(variables, guard, self._find_rows)
         elif self._policy is DENSE:
             *combined, due = _reduce_as(self._in_graph, by_operations, variables)
-        elif self._policy.rules or not self.group.comm.negotiates:
+        elif self._policy.rules or not self.group.comm.negotiates or is_session_graph():
             *combined, due = in_buckets(variables)
         else:
             casts = [partial(_reduce_as, kind, by_operations, variables) for kind in CASTS.values()]
@@ -218,18 +234,19 @@ class TensorFlowReduction:
         groups = group_names(self._options.groups, names, [g.source for g in sent])
         on_device = self._device_path(sent)
 
-        def set_step(number: Array) -> list[Array]:
+        def set_step(number: Array) -> None:
             self.reducers.set_step(int(number))
-            return []
 
         def begin(parameters: Sequence[Parameter], chunks: Chunks) -> ChunkedReduction:
             self._bytes_dense += allreduce_bytes(own_bytes, self.group.comm.size)
             where = {"copy": _copy} if on_device is None else on_device.bucket_options()
             return BucketedAllReduce(self.reducers, parameters, chunks, groups=groups, **where)
 
-        if step is not None:
-            host.call(set_step, [tf.convert_to_tensor(step)], [], [])
-        return self._by_chunks(sent, guard, begin, on_device=on_device)
+        if step is None:
+            return self._by_chunks(sent, guard, begin, on_device=on_device)
+        is_set = host.call_for_effect(set_step, [tf.convert_to_tensor(step)], process_set=None)
+        with tf.control_dependencies([is_set]) if is_session_graph() else nullcontext():
+            return self._by_chunks(sent, guard, begin, on_device=on_device)
 
     def _device_path(self, sent: Sequence[Gradient]) -> Any:
         """Return the module ``device_gradients``, or None if the gradients go through the host."""
@@ -300,9 +317,11 @@ class TensorFlowReduction:
         def at_once(*arrays: Array) -> list[Array]:
             return outputs(begin().reduce(arrays))
 
-        # In an elastic job, a rank failure may interrupt a graph anywhere.
-        if on_device is None and (len(chunks) == 1 or self.group.is_elastic):
-            return host.call(at_once, [g.value for g in sent], types, results)
+        # In an elastic job, a rank failure may interrupt a graph anywhere. A session may
+        # interleave the chunks of two reductions.
+        if on_device is None and (len(chunks) == 1 or self.group.is_elastic or is_session_graph()):
+            values = [g.value for g in sent]
+            return host.call(at_once, values, types, results, self._options.process_set)
 
         def add(number: int, arrays: Sequence[Array]) -> None:
             if number == 0:
@@ -367,7 +386,7 @@ def _parameters_of(gradients: Sequence[Gradient]) -> tuple[Parameter, ...]:
     return tuple(
         Parameter(
             g.name,
-            tuple((g.value if g.value.shape.is_fully_defined() else g.source).shape),
+            tuple(map(int, (g.value if g.value.shape.is_fully_defined() else g.source).shape)),
             np.dtype(g.value.dtype.as_numpy_dtype),
         )
         for g in gradients
@@ -380,28 +399,36 @@ def _copy(place: Array, gradient: Array) -> None:
 
 def _nbytes(variable: Any) -> int:
     size: int = tf.as_dtype(variable.dtype).size
-    return int(np.prod(variable.shape)) * size
+    return math.prod(map(int, variable.shape)) * size
 
 
-def _compare_replicas(due: Any, gradients: Sequence[Gradient], guard: DeferredReplicaGuard) -> None:
+def _identity(gradient: Any) -> Any:
+    """Apply ``tf.identity``, which would make a sparse gradient dense."""
+    if isinstance(gradient, tf.IndexedSlices):
+        values = tf.identity(gradient.values)
+        return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
+    return tf.identity(gradient)
+
+
+def _compare_replicas(
+    due: Any, gradients: Sequence[Gradient], guard: DeferredReplicaGuard, process_set: ProcessSet
+) -> Any:
     """Compare the variables across the ranks before this step's update, if a check is due."""
     watched = [g for g in gradients if hasattr(g.source, "assign")]
     if not watched:
-        return
+        return due
 
-    def compare_on_host(*arrays: Array) -> list[Array]:
+    def compare_on_host(*arrays: Array) -> None:
         guard.compare(zip((g.name for g in watched), arrays, strict=True))
-        return []
 
     def compare() -> Any:
         # Calls run in program order, so the values are read before the optimizer changes them.
-        host.call(compare_on_host, [tf.convert_to_tensor(g.source) for g in watched], [], [])
-        return tf.constant(True)
+        values = [tf.convert_to_tensor(g.source) for g in watched]
+        return host.call_for_effect(compare_on_host, values, process_set, "replica guard")
 
-    if not tf.executing_eagerly():
-        tf.cond(due, compare, lambda: tf.constant(False))
-    elif bool(due):
-        compare()
+    if tf.executing_eagerly():
+        return compare() if due else due
+    return tf.cond(due, compare, lambda: tf.constant(False))
 
 
 def allreduce_rows(
@@ -410,6 +437,7 @@ def allreduce_rows(
     policy: Callable[[], Policy],
     reducers: ReducerCache,
     count: Callable[[Traffic], None],
+    process_set: ProcessSet = global_process_set,
 ) -> list[Any]:
     """All-reduce ``tf.IndexedSlices`` by gathering their rows.
 
@@ -459,6 +487,7 @@ def allreduce_rows(
         inputs,
         [part.dtype for part in outputs],
         [tf.TensorShape([None]).concatenate(part.shape[1:]) for part in outputs],
+        process_set,
     )
     return [
         tf.IndexedSlices(values, indices, s.dense_shape)

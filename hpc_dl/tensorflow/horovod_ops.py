@@ -16,6 +16,7 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.errors import MismatchError
 from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.host import as_tensorflow
+from hpc_dl.tensorflow.sessions import is_session_graph
 from hpc_dl.world import Group
 
 #: Operations of a graph whose results are unknown when it is traced.
@@ -32,6 +33,7 @@ def supports(comm: Any, tensors: Sequence[Any], op: Op, scale: float) -> bool:
     """Return whether Horovod's operations can reduce these tensors."""
     return (
         comm.name == "horovod"
+        and not is_session_graph()
         and (op is not Op.ADASUM or comm.process_set.process_set_id == 0)
         and (scale == 1.0 or op in (Op.SUM, Op.AVERAGE))
         and all(t.dtype in _TYPES for t in tensors)
@@ -84,7 +86,7 @@ def detect_mismatch(group: Group, tensors: Sequence[Any], name: str | None) -> N
     Raises:
         MismatchError: See ``allreduce``.
     """
-    if group.comm.name != "horovod" or group.comm.size == 1:
+    if group.comm.name != "horovod" or group.comm.size == 1 or is_session_graph():
         return
     markers = [tf.zeros([1 + tf.as_dtype(t.dtype).as_datatype_enum], _MARKER_TYPE) for t in tensors]
     if tf.executing_eagerly():

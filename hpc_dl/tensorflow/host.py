@@ -2,7 +2,8 @@
 
 TensorFlow runs the operations of a graph in any order that their inputs allow, but collectives must
 run in the same order on all ranks. Each call therefore reads and writes one counter: operations on
-one resource run in program order, even in conditionals, loops and nested functions.
+one resource run in program order, even in conditionals, loops and nested functions. TensorFlow
+1 graphs have no such order; see ``hpc_dl.tensorflow.sessions``.
 
 In eager mode, some of this package's errors also derive from ``tf.errors``, which Horovod scripts
 catch.
@@ -23,7 +24,8 @@ from hpc_dl import errors
 from hpc_dl.comm.abort import keep_original_error, original_error
 from hpc_dl.comm.protocol import Array
 from hpc_dl.errors import HpcDlError, UnsupportedError
-from hpc_dl.world import ProcessSet, current
+from hpc_dl.tensorflow.sessions import add_collective, is_session_graph
+from hpc_dl.world import ProcessSet, current, global_process_set
 
 F = TypeVar("F", bound=Callable[..., Any])
 #: Takes arrays, which it must not change, and returns arrays.
@@ -50,6 +52,8 @@ def call(
     tensors: Sequence[Any],
     dtypes: Sequence[Any],
     shapes: Sequence[Any],
+    process_set: ProcessSet | None = global_process_set,
+    name: str | None = None,
 ) -> list[Any]:
     """Call ``function`` on the NumPy values of ``tensors``.
 
@@ -57,10 +61,13 @@ def call(
         tensors: Dense tensors or variables.
         dtypes: The dtypes of the results.
         shapes: The shapes of the results, as far as they are known during tracing.
+        process_set: The ranks that make this call together, or None if it needs no other rank.
+        name: Matches the call across ranks in a TensorFlow 1 graph. The default is the names of
+            ``tensors``. Such a graph makes the call only if a result is used.
 
     Raises:
-        UnsupportedError: The call is inside an XLA function, a TensorFlow 1 graph, or a
-            ``tf.distribute`` strategy that uses several devices in this rank.
+        UnsupportedError: The call is inside an XLA function, or a ``tf.distribute`` strategy that
+            uses several devices in this rank.
     """
     check_context()
     if tf.executing_eagerly():
@@ -73,20 +80,44 @@ def call(
             for result, dtype in zip(results, dtypes, strict=True)
         ]
 
-    def run(count: Array, *arrays: Any) -> list[Any]:
+    def run(*arrays: Any) -> list[Any]:
         try:
             results = function(*(np.asarray(array) for array in arrays))
         except Exception as error:
             keep_original_error(error)
             raise
-        return [np.int64(count + 1), *(np.asarray(result, order="C") for result in results)]
+        return [np.asarray(result, order="C") for result in results]
 
-    counter = _call_counter()
-    outputs = tf.numpy_function(run, [counter.read_value(), *tensors], [tf.int64, *dtypes])
-    counter.assign(tf.ensure_shape(outputs[0], ()))
-    for output, shape in zip(outputs[1:], shapes, strict=True):
+    def run_and_count(count: Array, *arrays: Any) -> list[Any]:
+        return [np.int64(count + 1), *run(*arrays)]
+
+    if not is_session_graph():
+        counter = _call_counter()
+        inputs = [counter.read_value(), *tensors]
+        count, *outputs = tf.numpy_function(run_and_count, inputs, [tf.int64, *dtypes])
+        counter.assign(tf.ensure_shape(count, ()))
+    elif process_set is None:
+        outputs = tf.numpy_function(run, list(tensors), list(dtypes))
+    else:
+        outputs = add_collective(run, tensors, dtypes, process_set, name)
+    for output, shape in zip(outputs, shapes, strict=True):
         output.set_shape(shape)
-    return list(outputs[1:])
+    return list(outputs)
+
+
+def call_for_effect(
+    function: Callable[..., object],
+    tensors: Sequence[Any],
+    process_set: ProcessSet | None = global_process_set,
+    name: str | None = None,
+) -> Any:
+    """Like ``call``, for a function without results. Returns a tensor to depend on."""
+
+    def run(*arrays: Array) -> list[Array]:
+        function(*arrays)
+        return [np.asarray(True)]
+
+    return call(run, tensors, [tf.bool], [[]], process_set, name)[0]
 
 
 def call_by_chunks(
@@ -136,7 +167,7 @@ def count_ranks(process_set: ProcessSet, like: Any) -> Any:
     if tf.executing_eagerly() or not process_set.may_grow:
         return process_set.size()
     comm = process_set.group().comm
-    size = call(lambda: [np.asarray(comm.size, np.int32)], [], [tf.int32], [[]])[0]
+    size = call(lambda: [np.asarray(comm.size, np.int32)], [], [tf.int32], [[]], None)[0]
     return tf.cast(size, like.dtype)
 
 
@@ -228,11 +259,6 @@ def check_graph() -> None:
             "XLA cannot compile a collective: it is a call that leaves the graph. Pass "
             "jit_compile=False to model.compile() or tf.function(), or compile only the "
             "functions that compute the loss"
-        )
-    if not tf.compat.v1.executing_eagerly_outside_functions():
-        raise UnsupportedError(
-            "collectives run eagerly or in a tf.function, not in a TensorFlow 1 graph; remove "
-            "tf.compat.v1.disable_eager_execution() and sessions"
         )
     if current().comm.name == "mpi":
         from mpi4py import MPI

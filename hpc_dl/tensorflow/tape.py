@@ -124,47 +124,15 @@ class DistributedGradientTape(tf.GradientTape):
             MismatchError: The ranks reduce different gradients. Raised on every rank.
         """
         gradients = super().gradient(target, sources, output_gradients, unconnected_gradients)
-        flat_sources = tf.nest.flatten(sources)
-        names = unique_names([_name(i, s, use_generic_names) for i, s in enumerate(flat_sources)])
         # Flattening keeps tf.IndexedSlices intact.
-        flat = [
-            Gradient(name, value, source)
-            for name, value, source in zip(
-                names, tf.nest.flatten(gradients), flat_sources, strict=True
-            )
-        ]
-        results = self._combine(flat)
-        return tf.nest.pack_sequence_as(sources, [results[name] for name in names])
-
-    def _combine(self, gradients: Sequence[Gradient]) -> dict[str, Any]:
-        local = self._hpc_dl_local
-        results = {
-            g.name: local.scaled(g.value, host.count_ranks) if g.source in local else g.value
-            for g in gradients
-            if g.value is not None
-        }
-        values = [
-            g for g in gradients if g.source not in local and is_overwritten_by_gradient(g.source)
-        ]
-        shared = [
-            g
-            for g in gradients
-            if g.source not in local and not is_overwritten_by_gradient(g.source)
-        ]
-        if shared and self._hpc_dl_options.combines:
-            options = self._hpc_dl_options
-            group = options.process_set.group()
-            state = _TapeState.of(group)
-            guard = state.guard(group, [g.source for g in shared], options.guard)
-            reduced = state.reduction(group, options)(shared, guard)
-            results.update(zip([g.name for g in shared], reduced, strict=True))
-            given = {g.name: g.value for g in values if g.value is not None}
-            process_set = options.process_set
-            maxima = allreduce_dense(
-                list(given.values()), Op.MAX, ScaleFactors(), None, process_set
-            )
-            results.update(zip(given, maxima, strict=True))
-        return {g.name: results.get(g.name) for g in gradients}
+        reduced = reduce_gradients(
+            tf.nest.flatten(gradients),
+            tf.nest.flatten(sources),
+            self._hpc_dl_options,
+            self._hpc_dl_local,
+            use_generic_names,
+        )
+        return tf.nest.pack_sequence_as(sources, reduced)
 
     def compression_state(self) -> Saved:
         """Return this rank's compression state, such as residuals, by variable.
@@ -243,6 +211,40 @@ def PartialDistributedGradientTape(  # noqa: N802  (Horovod's name)
     return tape
 
 
+def reduce_gradients(
+    values: Sequence[Any],
+    sources: Sequence[Any],
+    options: GradientOptions,
+    local: LocalVariables,
+    use_generic_names: bool = False,
+) -> list[Any]:
+    """Return the gradients of ``sources``, reduced over the ranks except for the ``local`` ones."""
+    names = unique_names([_name(i, s, use_generic_names) for i, s in enumerate(sources)])
+    gradients = [Gradient(*parts) for parts in zip(names, values, sources, strict=True)]
+    results = {
+        g.name: local.scaled(g.value, host.count_ranks) if g.source in local else g.value
+        for g in gradients
+        if g.value is not None
+    }
+    common = [g for g in gradients if g.source not in local]
+    shared = [g for g in common if not is_overwritten_by_gradient(g.source)]
+    if shared and options.combines:
+        process_set = options.process_set
+        group = process_set.group()
+        state = _TapeState.of(group)
+        guard = state.guard(group, [g.source for g in shared], options.guard)
+        reduced = state.reduction(group, options)(shared, guard)
+        results.update(zip([g.name for g in shared], reduced, strict=True))
+        given = {
+            g.name: g.value
+            for g in common
+            if is_overwritten_by_gradient(g.source) and g.value is not None
+        }
+        maxima = allreduce_dense(list(given.values()), Op.MAX, ScaleFactors(), None, process_set)
+        results.update(zip(given, maxima, strict=True))
+    return [results.get(name) for name in names]
+
+
 def _name(number: int, source: Any, generic: bool) -> str:
     if generic or not hasattr(source, "assign"):
         return f"gradient_{number}"
@@ -295,7 +297,10 @@ class _TapeState:
         if known is None or known[0]() is not variable:
             for freed in [k for k, (reference, _) in self._guards.items() if reference() is None]:
                 del self._guards[freed]
-            known = weakref.ref(variable), DeferredReplicaGuard(group, enabled)
+            known = (
+                weakref.ref(variable),
+                DeferredReplicaGuard(group, enabled, awaits_broadcast=True),
+            )
             self._guards[key] = known
         return known[1]
 

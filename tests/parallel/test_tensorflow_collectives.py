@@ -305,9 +305,8 @@ def test_errors_of_unsupported_calls_name_the_remedy():
         hvd.allreduce(slices, op=hvd.Max)
     with pytest.raises(UnsupportedError, match="scale"):
         hvd.allreduce(slices, prescale_factor=2.0)
-    for old in (hvd.broadcast_global_variables, hvd.BroadcastGlobalVariablesHook):
-        with pytest.raises(UnsupportedError, match="broadcast_variables"):
-            old(0)
+    with pytest.raises(UnsupportedError, match="broadcast_variables"):
+        hvd.broadcast_global_variables(0)
     with pytest.raises(OptionError, match="not both"):
         hvd.allreduce(mine(), average=True, op=hvd.Sum)
     with pytest.raises(OptionError, match="bf16"):

@@ -128,7 +128,7 @@ def test_sources_may_be_nested_missing_sparse_and_tensors(mode):
 def test_a_tensor_in_front_of_the_variables_does_not_switch_the_guard_off():
     if hvd.size() == 1:
         pytest.skip("one replica cannot diverge")
-    w = tf.Variable(1.0 + hvd.rank())
+    w = tf.Variable(1.0)
 
     def step(number):
         x = tf.constant(float(number))
@@ -138,6 +138,7 @@ def test_a_tensor_in_front_of_the_variables_does_not_switch_the_guard_off():
         return hvd.DistributedGradientTape(tape).gradient(loss, [x, w])
 
     step(1)
+    w.assign_add(hvd.rank())
     with pytest.raises(ReplicaDivergenceError, match="1 parameters"):
         step(2)
 
@@ -310,13 +311,32 @@ def test_uneven_batches_join(mode):
     step(*map(tf.constant, batch(0, 4)))
 
 
+@pytest.mark.parametrize("broadcasts", [True, False])
+def test_the_guard_waits_for_the_broadcast_after_the_first_batch(broadcasts, caplog):
+    if hvd.size() == 1:
+        pytest.skip("one replica cannot diverge")
+    w = variables()
+    w[0].assign_add(tf.ones_like(w[0]) * float(hvd.rank()))
+    step = tf.function(step_of(w, hvd.DistributedGradientTape))
+    x, y = (tf.constant(part) for part in batch(0, 4))
+    for number in range(100):
+        step(x, y)
+        if broadcasts and number == 4:  # The first batch has five reductions.
+            hvd.broadcast_variables(w, 0)
+    assert ("broadcast_variables" in caplog.text) == (hvd.rank() == 0 and not broadcasts)
+    if broadcasts:
+        step(x, y)
+        return
+    with pytest.raises(tf.errors.OpError, match="after step 100 the replicas differ"):
+        step(x, y)
+
+
 def test_the_guard_compares_the_variables():
     w = variables()
     step = step_of(w, hvd.DistributedGradientTape)
     x, y = (tf.constant(part) for part in batch(0, 4))
-    # Before the first step they may differ: scripts broadcast after the first batch.
-    w[0].assign_add(tf.ones_like(w[0]) * float(hvd.rank()))
     step(x, y)
+    w[0].assign_add(tf.ones_like(w[0]) * float(hvd.rank()))
     if hvd.size() == 1:
         step(x, y)
         return
