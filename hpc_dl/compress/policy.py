@@ -6,6 +6,7 @@ compressing them does most of the harm, so they stay uncompressed unless a rule 
 """
 
 import fnmatch
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, NamedTuple
@@ -89,8 +90,9 @@ class Rule(NamedTuple):
     def matches(self, name: str, shape: Sequence[int], dtype: Any) -> bool:
         """Return whether the rule applies to a parameter."""
         nbytes = int(np.prod(shape, dtype=np.int64)) * np.dtype(dtype).itemsize
+        plain = re.sub(r"#\d+$", "", name)  # Variables of the same name are numbered.
         return (
-            fnmatch.fnmatchcase(name, self.pattern)
+            any(fnmatch.fnmatchcase(text, self.pattern) for text in {name, plain})
             and nbytes >= self.min_bytes
             and len(shape) >= self.min_ndim
         )

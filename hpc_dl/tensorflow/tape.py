@@ -1,7 +1,8 @@
 """``DistributedGradientTape``: a gradient tape that reduces its gradients over the ranks."""
 
+import itertools
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -9,15 +10,23 @@ import tensorflow as tf
 from hpc_dl.comm import Op
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Saved, Traffic
+from hpc_dl.sync.bucket_compression import state_of_rank
 from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import (
     Gradient,
     GradientOptions,
     gradient_options,
+    host_policy,
     is_overwritten_by_gradient,
     unique_names,
 )
-from hpc_dl.sync.parameters import DeferredReplicaGuard, LocalVariables, local_weights
+from hpc_dl.sync.parameters import (
+    DeferredReplicaGuard,
+    LocalVariables,
+    local_weights,
+    unwrap_variable,
+)
+from hpc_dl.sync.reducer import DENSE
 from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.collectives import allreduce_dense
 from hpc_dl.tensorflow.compression import Compression, parse_gradient_compression
@@ -42,6 +51,8 @@ class DistributedGradientTape(tf.GradientTape):
 
     # Kept outside the state shared with the wrapped tape, which may be wrapped twice.
     __slots__ = ("_hpc_dl_local", "_hpc_dl_options")
+    #: Lets a large job average the residuals while it reads a checkpoint.
+    averages_residuals = True
 
     def __init__(
         self,
@@ -152,6 +163,35 @@ class DistributedGradientTape(tf.GradientTape):
             return
         group = options.process_set.group()
         _TapeState.of(group).reduction(group, options).reducers.compression.load_state_dict(saved)
+        _state_names(options).release()
+
+    def rank_state(self) -> Saved:
+        """Return ``compression_state``, for a ``Checkpointer`` that tracks this tape."""
+        return self.compression_state()
+
+    def load_rank_states(self, states: Sequence[Saved], rank: int, size: int) -> None:
+        """Load the states of a checkpoint, which may come from another number of ranks."""
+        options = self._hpc_dl_options
+        saved = state_of_rank(states, rank, size, options.op)
+        if not options.combines:
+            warn_of_unused_state(saved)
+            return
+        group = options.process_set.group()
+        compression = _TapeState.of(group).reduction(group, options).reducers.compression
+        compression.load_state_dict(_state_names(options).renamed(saved))
+
+    def state_names(self, variables: Mapping[str, Any]) -> dict[str, str]:
+        """Return the names in ``compression_state`` of those ``variables`` that have one."""
+        if not self._hpc_dl_options.combines:
+            return {}
+        names = _state_names(self._hpc_dl_options)
+        return {key: name for key, v in variables.items() if (name := names.find(v)) is not None}
+
+    def adopt_state_names(self, variables: Mapping[str, Any], saved: Mapping[str, str]) -> None:
+        """Make ``load_rank_states`` give ``variables`` the states that ``state_names`` named."""
+        if self._hpc_dl_options.combines:
+            owners = {name: variables[key] for key, name in saved.items() if key in variables}
+            _state_names(self._hpc_dl_options).adopt(owners)
 
     def report_loss(self, loss: float) -> None:
         """Report this rank's loss to the guard that suspends compression after a loss spike."""
@@ -219,7 +259,10 @@ def reduce_gradients(
     use_generic_names: bool = False,
 ) -> list[Any]:
     """Return the gradients of ``sources``, reduced over the ranks except for the ``local`` ones."""
-    names = unique_names([_name(i, s, use_generic_names) for i, s in enumerate(sources)])
+    names = [_name(i, s, use_generic_names) for i, s in enumerate(sources)]
+    if options.combines and host_policy(options.compression) is not DENSE:
+        names = _state_names(options).of(sources, names, local)
+    names = unique_names(names)
     gradients = [Gradient(*parts) for parts in zip(names, values, sources, strict=True)]
     results = {
         g.name: local.scaled(g.value, host.count_ranks) if g.source in local else g.value
@@ -251,11 +294,69 @@ def _name(number: int, source: Any, generic: bool) -> str:
     return str(getattr(source, "path", source.name))
 
 
+class _StateNames:
+    """Gives each variable a name of its own, under which its compression state is kept.
+
+    Clones of a Keras model and unnamed variables share their names, so later ones get a number. The
+    name of a freed variable is not reused, because ranks free variables at different times.
+    """
+
+    def __init__(self) -> None:
+        self._owners: dict[str, weakref.ref[Any]] = {}
+        self._names: dict[int, str] = {}
+        self._released: set[str] = set()
+        """Names that a new variable may take, because their owners were not used since a load."""
+        self._renames: dict[str, str] = {}
+
+    def of(self, sources: Sequence[Any], names: Sequence[str], local: LocalVariables) -> list[str]:
+        """Return the sources' names for a reduction. Only shared variables have a state."""
+        variables = {i: s for i, s in enumerate(sources) if hasattr(s, "assign") and s not in local}
+        self._released.difference_update(map(self.find, variables.values()))
+        return [self._claim(variables[i], n) if i in variables else n for i, n in enumerate(names)]
+
+    def find(self, variable: Any) -> str | None:
+        """Return the name of a variable, if it has one."""
+        variable = unwrap_variable(variable)
+        name = self._names.get(id(variable))
+        return name if name is not None and self._owners[name]() is variable else None
+
+    def _claim(self, variable: Any, wanted: str) -> str:
+        name = self.find(variable)
+        if name is None:
+            numbered = itertools.chain([wanted], (f"{wanted}#{n}" for n in itertools.count(2)))
+            name = next(n for n in numbered if n not in self._owners or n in self._released)
+            variable = unwrap_variable(variable)
+            self._owners[name], self._names[id(variable)] = weakref.ref(variable), name
+        self._released.discard(name)
+        return name
+
+    def release(self) -> None:
+        """Let a model that was created for a loaded state take the names of an earlier one."""
+        self._released = set(self._owners)
+
+    def adopt(self, owners: Mapping[str, Any]) -> None:
+        """Give variables their saved names. One that has a name keeps it, as its graphs do."""
+        self.release()
+        self._released.difference_update(map(self.find, owners.values()))
+        self._renames = {name: self._claim(variable, name) for name, variable in owners.items()}
+
+    def renamed(self, saved: Saved) -> Saved:
+        """Return a saved state under the names that its variables have had since ``adopt``."""
+        others = {name: state for name, state in saved.items() if name not in self._renames}
+        return others | {new: saved[old] for old, new in self._renames.items() if old in saved}
+
+
+def _state_names(options: GradientOptions) -> _StateNames:
+    names = _TapeState.of(options.process_set.group()).names
+    return names.setdefault(_options_key(options), _StateNames())
+
+
 class _TapeState:
     """The state shared by all tapes of a process group; scripts create a tape in each step."""
 
     def __init__(self) -> None:
         self.reductions: dict[Any, TensorFlowReduction] = {}
+        self.names: dict[Any, _StateNames] = {}
         self._guards: dict[tuple[int, bool], tuple[weakref.ref[Any], DeferredReplicaGuard]] = {}
         self._no_guard: DeferredReplicaGuard | None = None
         self._losses: dict[Any, float] = {}

@@ -130,7 +130,7 @@ def train(wrap, batches, seed=0, resource=True, hooks=()):
     with tf.Graph().as_default():
         random = np.random.default_rng(seed)
         table = v1.Variable(random.normal(size=(8, 64)), name="table", use_resource=resource)
-        kernel = v1.Variable(random.normal(size=(64, 64)), name="kernel", use_resource=resource)
+        kernel = v1.Variable(random.normal(size=(64, 512)), name="kernel", use_resource=resource)
         v1.Variable(0.0, name="unused")
         ids = v1.placeholder(tf.int32, [None])
         loss = tf.reduce_mean(tf.square(tf.gather(table, ids) @ kernel - 1))

@@ -7,6 +7,8 @@
 | torch LR scheduler | its values, but not its functions | |
 | Keras model | variables, also of its optimizers; vocabularies | seeds of layers such as Dropout |
 | Keras optimizer | slots, steps, learning rate | residuals of compression |
+| TensorFlow variable, module or other trackable | its variables and tables | iterators, RNGs |
+| ``DistributedGradientTape`` | | residuals of compression |
 | ``random.Random``, generators of NumPy, torch, TensorFlow, Keras | | their state |
 | object with ``state_dict`` and ``load_state_dict`` | what these return and take | |
 | dict, list or tuple of such objects | that of each | that of each |
@@ -65,10 +67,16 @@ def part_of(name: str, thing: object) -> Part:
         return GeneratorPart(generator)
     if hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict"):
         return StateDictPart(name, thing)
+    if "tensorflow" in sys.modules:
+        from hpc_dl.checkpoint.parts import on_tensorflow
+
+        if (found := on_tensorflow.part_of(name, thing)) is not None:
+            return found
     raise CheckpointError(
         f"{name}={thing!r} of type {type(thing).__name__} cannot be saved; pass a torch module, "
-        "optimizer or LR scheduler, a Keras 3 model or optimizer, a random number generator, an "
-        "object with state_dict() and load_state_dict(), or a dict or list of these"
+        "optimizer or LR scheduler, a Keras model or optimizer, anything that tf.train.Checkpoint "
+        "takes, a DistributedGradientTape, a random number generator, an object with state_dict() "
+        "and load_state_dict(), or a dict or list of these"
     )
 
 
@@ -83,7 +91,11 @@ def _combined(name: str, things: Mapping[str, object]) -> Part:
         from hpc_dl.checkpoint.parts import on_torch
 
         on_torch.link_parts(parts.values())
-    return NamedParts(name, parts)
+    combined = NamedParts(name, parts)
+    # It is loaded only if some object has needed it.
+    if (on_tensorflow := sys.modules.get(f"{__name__}.on_tensorflow")) is not None:
+        on_tensorflow.link_parts(combined)
+    return combined
 
 
 def generators() -> Part:
