@@ -19,11 +19,12 @@ import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Generator
 from enum import StrEnum
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_dl.compress.plugin_checks import check_class, check_results
 from hpc_dl.former_names import renamed_keywords
 
 Array = NDArray[Any]
@@ -153,6 +154,14 @@ class Compressor(ABC):
             method = vars(cls).get(name)
             if inspect.isfunction(method) and "residual" in inspect.signature(method).parameters:
                 setattr(cls, name, renamed_keywords(left="residual")(method))
+        if not cls.__module__.startswith("hpc_dl.compress."):
+            check_results(cls)
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
+        """Create a compressor; raise ``OptionError`` if its class is incomplete."""
+        if not cls.__module__.startswith("hpc_dl.compress."):
+            check_class(cls)
+        return super().__new__(cls)
 
     @property
     def row_dtype(self) -> np.dtype[Any] | None:
@@ -182,6 +191,8 @@ class Compressor(ABC):
 
 class AllReduced(Compressor):
     """Base class for compressors whose encodings are combined by all-reduce."""
+
+    reduction: ClassVar[Reduction] = Reduction.MULTI_ROUND
 
     @abstractmethod
     def rounds(

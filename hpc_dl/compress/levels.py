@@ -322,7 +322,8 @@ def _range(values: Floats, kind: int, half: np.float32) -> tuple[np.float32, ...
     if kind == L2 and step > TINY:
         ratio = np.sqrt(ordered_sum(np.square(values * (_ONE / largest)))) / half
         step = LIMIT if ratio > _ONE and largest > LIMIT / ratio else largest * ratio
-        reach = min(half, np.floor(FLOAT32_MAX / step))
+        if step > _ONE:  # Otherwise all levels are finite, and the quotient would overflow.
+            reach = min(half, np.floor(FLOAT32_MAX / step))
     return _NOTHING, step, reach
 
 

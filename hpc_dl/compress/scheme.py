@@ -5,7 +5,7 @@ Each decorator returns a new scheme, so nested calls read from the inside out:
     warmup(error_feedback(TopK(ratio=0.01), residual="bf16"), steps=100)
 """
 
-from dataclasses import fields
+from dataclasses import fields, is_dataclass
 from typing import NamedTuple, Union
 
 from hpc_dl.compress.base import Compressor, Sparsifier
@@ -40,7 +40,7 @@ class Scheme(NamedTuple):
     def describe(self) -> str:
         """Return the scheme as a spec string with all options."""
         options = {
-            **{f.name: getattr(self.compressor, f.name) for f in fields(self.compressor)},  # type: ignore[arg-type]
+            **{name: getattr(self.compressor, name) for name in _option_names(self.compressor)},
             "error_feedback": self.residual,
             "momentum": self.momentum,
             "warmup": self.warmup,
@@ -51,6 +51,10 @@ class Scheme(NamedTuple):
 
 
 Compressible = Union[Compressor, "Scheme"]
+
+
+def _option_names(compressor: object) -> list[str]:
+    return [field.name for field in fields(compressor)] if is_dataclass(compressor) else []
 
 
 def scheme_of(inner: Compressible) -> Scheme:
@@ -90,8 +94,7 @@ def momentum_correction(inner: Compressible, momentum: float = 0.9) -> Scheme:
     scheme = scheme_of(inner)
     if not 0 <= momentum < 1:
         raise OptionError(f"momentum={momentum}; give a number from 0 to below 1")
-    own = {field.name for field in fields(scheme.compressor)}  # type: ignore[arg-type]
-    has_own = scheme.compressor.owns_momentum or "momentum" in own
+    has_own = scheme.compressor.owns_momentum or "momentum" in _option_names(scheme.compressor)
     if has_own and momentum != scheme.compressor.default_momentum:
         raise OptionError(
             f"{scheme.name} has momentum of its own; set its option instead of momentum_correction"
