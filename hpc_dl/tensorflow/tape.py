@@ -8,6 +8,7 @@ from typing import Any
 import tensorflow as tf
 
 from hpc_dl.comm import Op
+from hpc_dl.comm.base import warn_once
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Saved, Traffic
 from hpc_dl.sync.bucket_compression import state_of_rank
@@ -31,6 +32,7 @@ from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.collectives import allreduce_dense
 from hpc_dl.tensorflow.compression import Compression, parse_gradient_compression
 from hpc_dl.tensorflow.gradients import TensorFlowReduction
+from hpc_dl.tensorflow.sessions import is_session_graph
 from hpc_dl.world import Group, ProcessSet, global_process_set
 from hpc_dl.world.collectives import ScaleFactors
 
@@ -262,6 +264,13 @@ def reduce_gradients(
     names = [_name(i, s, use_generic_names) for i, s in enumerate(sources)]
     if options.combines and host_policy(options.compression) is not DENSE:
         names = _state_names(options).of(sources, names, local)
+        if not is_session_graph() and any(map(_is_argument, sources)):
+            warn_once(
+                options.process_set.rank(),
+                "variables that are arguments of a tf.function share their compression state with "
+                "all others passed in their place. If it trains several models, pass the model or "
+                "tf.Module instead of its variables",
+            )
     names = unique_names(names)
     gradients = [Gradient(*parts) for parts in zip(names, values, sources, strict=True)]
     results = {
@@ -286,6 +295,13 @@ def reduce_gradients(
         maxima = allreduce_dense(list(given.values()), Op.MAX, ScaleFactors(), None, process_set)
         results.update(zip(given, maxima, strict=True))
     return [results.get(name) for name in names]
+
+
+def _is_argument(source: Any) -> bool:
+    """Return whether a source stands for any variable that is passed to the function traced."""
+    return isinstance(source, tf.Variable) and tf.is_symbolic_tensor(
+        getattr(source, "handle", None)
+    )
 
 
 def _name(number: int, source: Any, generic: bool) -> str:
@@ -412,4 +428,12 @@ def _options_key(options: GradientOptions) -> Any:
     groups = options.groups
     if not isinstance(groups, int):
         groups = tuple(tuple(map(id, members)) for members in groups)
-    return options._replace(groups=groups)
+    key = options._replace(groups=groups)
+    try:
+        hash(key)
+    except TypeError as error:
+        raise OptionError(
+            f"tapes find their state by their compression ({error}); declare the compressor with "
+            "@dataclass(frozen=True), and give it hashable fields"
+        ) from None
+    return key

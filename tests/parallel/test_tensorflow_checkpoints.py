@@ -43,12 +43,20 @@ def noise(seed):
 @pytest.mark.parametrize("mode", [tf.function, lambda function: function])
 def test_variables_of_one_name_keep_their_own_residuals(folder, mode):
     policy = new_policy([("*:0", "topk:ratio=0.01")])
-    first, second = (tf.Variable(tf.zeros([128, 128])) for _ in range(2))
-    reduce = mode(lambda variable, target: gradient(variable, target, policy))
+    pair = [tf.Variable(tf.zeros([128, 128])) for _ in range(2)]
+    reduce = mode(lambda number, target: gradient(pair[number], target, policy))
     for step in range(2):
-        assert np.any(reduce(first, noise(step)))
-        assert not np.any(reduce(second, 0 * noise(step)))
-    assert hvd.size() == 1 or np.count_nonzero(reduce(second, noise(0))) < 128 * 8
+        assert np.any(reduce(0, noise(step)))
+        assert not np.any(reduce(1, 0 * noise(step)))
+    assert hvd.size() == 1 or np.count_nonzero(reduce(1, noise(0))) < 128 * 8
+
+
+def test_variables_that_share_a_trace_are_reported(folder, caplog):
+    policy, w = new_policy(), tf.Variable(tf.zeros([128, 128]))
+    tf.function(lambda: gradient(w, 1.0, policy))()
+    assert "arguments of a tf.function" not in caplog.text
+    tf.function(lambda variable: gradient(variable, 1.0, policy))(w)
+    assert ("arguments of a tf.function" in caplog.text) == (hvd.size() > 1 and hvd.rank() == 0)
 
 
 @pytest.mark.parametrize("warms_up", [False, True])

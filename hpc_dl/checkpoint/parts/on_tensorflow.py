@@ -207,10 +207,11 @@ class TrackablePart(LibraryPart):
                 found[path] = IteratorPart(f"{self.name}/{path}", x)
             elif isinstance(x, tf.random.Generator) and (generator := savable_generator(x)):
                 found[path] = GeneratorPart(generator)
-            elif hasattr(x, "assign") and getattr(x, "name", "") == "seed_generator_state":
-                found[path] = GeneratorPart(KerasSeedGenerator(x))
             elif hasattr(x, "load_rank_states"):
                 found[path] = x
+            # TensorFlow does not see the seeds of Keras 3 layers such as Dropout.
+            for number, seeds in enumerate(getattr(x, "_seed_generators", ())):
+                found[f"{path}/seeds{number}"] = GeneratorPart(KerasSeedGenerator(seeds.state))
         return found
 
     def rank_state(self) -> dict[str, Any] | None:
