@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import NoReturn
 
-from hpc_dl.core.launcher_env import rank_label
+from hpc_dl.core.launcher_env import SAVE_SIGNAL, rank_label
 from hpc_dl.errors import OptionError
 
 #: Seconds for a rank to shut down after a failure. The default is what torchrun allows.
@@ -77,7 +77,8 @@ def begin_after_failure(code: int, abort_mpi: bool = True) -> None:
     with suppress(OptionError):  # This may be the error that is being reported.
         seconds = timeout(os.environ)
     with suppress(RuntimeError):  # The limit on threads has been reached.
-        _thread.start_new_thread(_end_job_later, (seconds, code))
+        _thread.start_new_thread(_end_job_later, (seconds, code, abort_mpi))
+    signal.signal(SAVE_SIGNAL, signal.SIG_IGN)  # A keeper kills ranks that handle it sooner.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.alarm(math.ceil(seconds) + _ALARM_DELAY)
     _notify_others()
@@ -133,11 +134,13 @@ def _is_mpi_running() -> bool:
     return mpi is not None and mpi.Is_initialized() and not mpi.Is_finalized()
 
 
-def _end_job_later(seconds: float, code: int) -> None:
+def _end_job_later(seconds: float, code: int, abort_mpi: bool) -> None:
     time.sleep(seconds)
     with suppress(OSError):
         os.write(2, f"hpc-dl: {overdue_message(rank_label(), seconds)}\n".encode())
-    end_job(code)
+    if abort_mpi:
+        end_job(code)
+    os._exit(code)
 
 
 def overdue_message(ranks: str, seconds: float) -> str:

@@ -51,7 +51,9 @@ class RankConnections:
     def __init__(self, screen: Screen) -> None:
         self.exit_reports: dict[int, ExitReport] = {}
         self.pids: dict[int, int] = {}
-        #: Ranks whose connection was closed without an `ExitReport`.
+        #: The exit statuses that the ranks' keepers have reported.
+        self.statuses: dict[int, int] = {}
+        #: Ranks whose connection was closed without an `ExitReport` or exit status.
         self.lost: list[int] = []
         self._screen = screen
         self._connections: dict[socket.socket, _Connection] = {}
@@ -81,7 +83,22 @@ class RankConnections:
     @property
     def connected_pids(self) -> list[int]:
         """The PIDs of the connected ranks, including those that have finished the script."""
-        return [c.handshake.pid for c in self._connections.values() if c.handshake is not None]
+        return [handshake.pid for handshake in self._running()]
+
+    @property
+    def keeper_pids(self) -> list[int]:
+        """The PIDs of those ranks' keepers."""
+        return [handshake.keeper for handshake in self._running() if handshake.keeper]
+
+    def release_keepers(self) -> None:
+        """Let the keepers of failed ranks exit, upon which mpirun ends the job."""
+        for link, connection in list(self._connections.items()):
+            if connection.handshake is not None and connection.handshake.rank in self.statuses:
+                self._close_connection(link)
+
+    def _running(self) -> list[Handshake]:
+        handshakes = (connection.handshake for connection in self._connections.values())
+        return [each for each in handshakes if each is not None and each.rank not in self.statuses]
 
     def watch(self, descriptor: int, read: Callable[[], object], *, output: bool = False) -> None:
         """Call ``read`` whenever ``descriptor`` is readable.
@@ -192,8 +209,10 @@ class RankConnections:
         *messages, connection.incomplete = (connection.incomplete + data).split(b"\n")
         for message in messages:
             if connection.handshake is not None:
-                report = protocol.decode_exit_report(message)
-                self.exit_reports.setdefault(connection.handshake.rank, report)
+                rank = connection.handshake.rank
+                if not protocol.record_status(message, rank, self.statuses, self.exit_reports):
+                    with contextlib.suppress(ValueError):  # The rank was killed within the line.
+                        self.exit_reports.setdefault(rank, protocol.decode_exit_report(message))
             elif not self._complete_handshake(connection, message):
                 self._close_connection(link)  # The peer is not a rank.
                 return False
@@ -242,7 +261,10 @@ class RankConnections:
         self._selector.unregister(link)
         link.close()
         _close_all(connection.pipes)
-        if (handshake := connection.handshake) and handshake.rank not in self.exit_reports:
+        handshake = connection.handshake
+        if handshake and not (
+            handshake.rank in self.exit_reports or handshake.rank in self.statuses
+        ):
             self.lost.append(handshake.rank)
 
 

@@ -16,11 +16,13 @@ from dataclasses import dataclass
 from functools import partial
 from types import FrameType
 
+from hpc_dl.core import shutdown
 from hpc_dl.core.launcher_env import EXPECTED_SIZE
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.errors import LaunchError
-from hpc_dl.launch import processes, protocol
+from hpc_dl.launch import keeper, processes, protocol
 from hpc_dl.launch.connections import RankConnections
+from hpc_dl.launch.failure_shutdown import FailureShutdown, Phase
 from hpc_dl.launch.job_result import JobObservations, JobResult, determine_result
 from hpc_dl.launch.mpirun import own_shared_memory
 from hpc_dl.launch.protocol import ExitReport
@@ -37,7 +39,7 @@ START_ATTEMPTS = 3
 
 #: Seconds for ranks to exit after a stop signal, unless they handle SIGTERM.
 STOP_TIMEOUT = 10.0
-#: Seconds for mpirun to abort the job after a rank fails, before the launcher does it.
+#: Seconds for mpirun to abort the job once it can see a failure, before the launcher does it.
 FAILURE_TIMEOUT = 2.0
 #: Seconds for ranks to print their stacks at the time limit, and then to exit.
 TRACEBACK_TIMEOUT = 1.0
@@ -81,6 +83,20 @@ class Job:
     """Whether ``command`` also decides which failures are fatal, and may start new ranks."""
     is_hung: Callable[[], bool] = bool
     """Returns whether the monitor has killed the ranks. Those in blocked I/O do not exit then."""
+    has_keepers: bool = False
+    """Whether each rank runs under `hpc_dl.launch.keeper`, which hides failures from mpirun."""
+
+    def failure_shutdown(self, screen: Screen) -> FailureShutdown:
+        """Return the timer of the job's end after a failure.
+
+        Raises:
+            OptionError: ``HPC_DL_SHUTDOWN_TIMEOUT`` has an invalid value.
+        """
+
+        def say(text: str) -> None:
+            screen.write_line(protocol.MESSAGE_PREFIX + text.encode(), error=True)
+
+        return FailureShutdown(self.size, shutdown.timeout(self.environment), say)
 
 
 def shutdown_scale(size: int) -> float:
@@ -174,6 +190,8 @@ class _JobRun:
         self._scheduled: deque[tuple[float, int]] = deque()
         #: The time at which all ranks had exited successfully.
         self._finished_at = math.inf
+        self._failure = job.failure_shutdown(screen)
+        self._are_keepers_released = False
 
     def run(self) -> JobResult:
         environment = {
@@ -204,6 +222,7 @@ class _JobRun:
                 self._job.timeout if self._timed_out else None,
                 self._job.may_lose_ranks,
                 self._job.is_elastic,
+                crash=self._failure.crash,
             )
         )
 
@@ -250,6 +269,8 @@ class _JobRun:
                 self._timed_out = True
                 delay = TRACEBACK_TIMEOUT * self._scale
                 self._schedule(now, (0, signal.SIGQUIT), (delay, signal.SIGTERM))
+            if self._job.has_keepers:
+                self._shut_down_after_failure(now)
             if self._has_failed_rank() or self._job.is_hung():
                 timeout = FAILURE_TIMEOUT if self._stop_signal is None else STOP_TIMEOUT
                 timeout *= self._scale
@@ -326,10 +347,27 @@ class _JobRun:
             self._mpirun_output_closed = True
         return bool(data)
 
+    def _shut_down_after_failure(self, now: float) -> None:
+        """Terminate the ranks once one has failed, and then let mpirun see the failure."""
+        connections = self._connections
+        phase = self._failure.update(now, connections.exit_reports, connections.statuses)
+        if phase is Phase.WAIT:
+            return
+        if phase is Phase.KILL:
+            processes.send_signal(connections.connected_pids, signal.SIGKILL)
+        elif self._stop_signal is None and not self._timed_out:  # Otherwise they have had a signal.
+            processes.send_signal(connections.keeper_pids, keeper.PEER_FAILED)
+        if phase is Phase.KILL or not connections.connected_pids:
+            connections.release_keepers()
+            self._are_keepers_released = True
+
     def _has_failed_rank(self) -> bool:
+        """Return whether a rank has failed, so that mpirun is expected to end the job."""
         if self._job.is_elastic:
             return False
         lost = bool(self._connections.lost) and not self._job.may_lose_ranks
+        if self._job.has_keepers:
+            return lost or self._are_keepers_released
         return lost or any(report.code for report in self._connections.exit_reports.values())
 
     def _handle_signal(self, number: int, mpirun: "subprocess.Popen[bytes]", now: float) -> None:

@@ -63,6 +63,7 @@ class JobObservations:
         is_elastic: Whether it also decides if failed ranks are. The last line of its output then
             explains any failure that no rank reported.
         launcher: The name of the program that started the ranks.
+        crash: The first rank to fail and its exit status, if only its keeper has reported that.
     """
 
     size: int
@@ -77,6 +78,7 @@ class JobObservations:
     may_lose_ranks: bool = False
     is_elastic: bool = False
     launcher: str = "mpirun"
+    crash: tuple[int, int] | None = None
 
 
 @dataclass(frozen=True)
@@ -156,6 +158,10 @@ def _root_cause(job: JobObservations) -> JobResult:
             return JobResult(os.EX_TEMPFAIL, message, interrupted=True)
         message = f"interrupted by {name}; all {job.size} ranks were terminated"
         return _interrupted_result(128 + job.stop_signal, message, failed)
+    if job.crash is not None:
+        return replace(
+            _crash_result(job, *job.crash), mpirun_output=relevant_output(job.mpirun_output)
+        )
     if failed:
         return _failed_ranks_result(job, failed)
     if job.is_elastic and job.mpirun_code != 0:
@@ -204,6 +210,15 @@ def _failed_ranks_result(job: JobObservations, failed: Mapping[int, ExitReport])
         )
     error = report.traceback or report.summary or f"exit code {report.code}"
     return JobResult(report.code, message, first, report.traceback, error=error)
+
+
+def _crash_result(job: JobObservations, rank: int, status: int) -> JobResult:
+    if status < 0:
+        return _signal_result(job, -status, rank)
+    how = "without an exception (os._exit, MPI_Abort)"
+    if rank in job.exit_reports:
+        how = "during Python's shutdown"
+    return JobResult(status, f"rank {rank} ended the job with exit code {status}, {how}", rank)
 
 
 def _result_without_reports(job: JobObservations, done: bool) -> JobResult:

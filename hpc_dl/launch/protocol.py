@@ -2,13 +2,17 @@
 
 Each rank opens one connection and first sends a `Handshake`, which carries the read ends of the
 pipes that replace its stdout and stderr. It later sends at most one `ExitReport`, and keeps the
-connection open until its process exits. MPI's own messages go to mpirun's streams, so they never
+connection open until its process exits. If the rank has a keeper, that process shares the
+connection, and adds the exit status. MPI's own messages go to mpirun's streams, so they never
 interleave with the ranks' output.
 """
 
 import json
+import re
 from dataclasses import asdict, dataclass, replace
 from typing import Literal, get_args
+
+from hpc_dl.launch.keeper import STATUS_PREFIX
 
 Stream = Literal["stdout", "stderr"]
 
@@ -34,11 +38,12 @@ PIPE_LIMIT = 4000
 
 @dataclass(frozen=True)
 class Handshake:
-    """A rank's first message: its rank, its PID, and the streams that it hands over."""
+    """A rank's first message: its rank, its PID, the streams that it hands over, and its keeper."""
 
     rank: int
     pid: int
     streams: tuple[Stream, ...] = ()
+    keeper: int = 0
 
 
 @dataclass(frozen=True)
@@ -90,7 +95,8 @@ def decode_handshake(line: bytes) -> Handshake:
     """
     try:
         fields = json.loads(line)
-        message = Handshake(int(fields["rank"]), int(fields["pid"]), tuple(fields["streams"]))
+        streams, keeper = tuple(fields["streams"]), int(fields.get("keeper", 0))
+        message = Handshake(int(fields["rank"]), int(fields["pid"]), streams, keeper)
     except (ValueError, KeyError, TypeError):
         message = None
     if message is None or not set(message.streams) <= set(get_args(Stream)):
@@ -114,3 +120,15 @@ def decode_exit_report(line: bytes) -> ExitReport:
         )
     except (ValueError, KeyError, TypeError):
         raise ValueError(f"not the exit report of a rank: {line[:80]!r}") from None
+
+
+def record_status(
+    line: bytes, rank: int, statuses: dict[int, int], reports: dict[int, ExitReport]
+) -> bool:
+    """Record a rank's exit status if the line is its keeper's, and return whether it is."""
+    found = re.fullmatch(re.escape(STATUS_PREFIX) + rb"(-?\d+)", line)
+    if found is not None:
+        statuses[rank] = int(found[1])
+        if not statuses[rank]:  # The script may have ended with os._exit(0) or os.exec*().
+            reports.setdefault(rank, ExitReport(0))
+    return found is not None

@@ -16,7 +16,7 @@ from hpc_dl.core.framework_variables import LAUNCH_HOSTS, LAUNCH_PORT, NETWORK_V
 from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, EXPECTED_SIZE, HANG_TIMEOUT
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.health.settings import chosen_run
-from hpc_dl.launch import protocol
+from hpc_dl.launch import keeper, protocol
 from hpc_dl.launch.allocation import DIALECTS, Allocation
 from hpc_dl.launch.elastic.slots import parse_limits
 from hpc_dl.launch.hostfile import assign_ranks, read_hosts
@@ -320,6 +320,10 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
         limits = request.timeout, request.grace
         return Job(command, environment, size, *limits, True, is_elastic=bool(request.elastic))
     command = [sys.executable, *worker]
+    # Keepers on other hosts are reached by a signal that only Open MPI forwards.
+    has_keepers = not request.is_remote or (mpirun is not None and mpirun.family == "openmpi")
+    if has_keepers:
+        command = [sys.executable, "-S", "-P", keeper.__file__, *worker[2:]]
     if request.allocation and request.allocation.launcher in DIALECTS:
         site_launcher = request.allocation.command(request.hosts, environment)
         command = [*site_launcher, *request.mpirun_options, *command]
@@ -335,7 +339,9 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
         environment |= allocation_overrides(mpirun, given, environment)
         environment |= variables
         command = [os.fspath(mpirun.path), *options, *given, *command]
-    return Job(command, environment, request.ranks, request.timeout, request.grace)
+    return Job(
+        command, environment, request.ranks, request.timeout, request.grace, has_keepers=has_keepers
+    )
 
 
 def _show_failure(result: JobResult, screen: Screen) -> None:

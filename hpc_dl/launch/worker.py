@@ -52,6 +52,7 @@ from hpc_dl.health.memory_usage import oom_kills
 from hpc_dl.health.start import start_monitoring
 from hpc_dl.launch import (
     as_horovod,
+    keeper,
     lightning_guard,
     lightning_requeue,
     outcome,
@@ -61,7 +62,7 @@ from hpc_dl.launch import (
     snapshot_reader,
 )
 from hpc_dl.launch.mpirun import unset_missing_shared_memory
-from hpc_dl.launch.processes import core_sharing_variables, find_ancestor
+from hpc_dl.launch.processes import core_sharing_variables, die_with_parent, find_ancestor
 from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Stream
 from hpc_dl.launch.script import exit_code
 
@@ -93,9 +94,12 @@ def main(arguments: Sequence[str]) -> None:
     record = None if batch is None else outcome.RankRecord(batch, os.environ)
     speaks_for_job = False
     assign_rank(os.environ)
+    keeper_link = os.environ.pop(keeper.VARIABLE, None)
+    if keeper_link is not None:
+        die_with_parent(number=signal.SIGKILL)
     try:
         place = find_place()
-        control = _connect_to_launcher(place.rank, os.environ)
+        control = _connect_to_launcher(place.rank, os.environ, keeper_link)
         expected = int(os.environ.get(EXPECTED_SIZE, 0))
         _prepare(place, expected)
         if record is not None:
@@ -130,7 +134,7 @@ def main(arguments: Sequence[str]) -> None:
     _send_report(control, report)
 
     if report.code:
-        shutdown.begin_after_failure(report.code)
+        shutdown.begin_after_failure(report.code, abort_mpi=keeper_link is None)
         if error is not None and control is None:
             with contextlib.suppress(OSError):  # the script may have closed it
                 os.write(2, f"hpc_dl: {rank_label()} failed; ending the job\n".encode())
@@ -292,15 +296,22 @@ def has_left_early() -> bool:
     return member.number not in member.view.workers
 
 
-def _connect_to_launcher(rank: int, environ: Mapping[str, str]) -> socket.socket | None:
+def _connect_to_launcher(
+    rank: int, environ: Mapping[str, str], keeper_link: str | None
+) -> socket.socket | None:
+    """Hand this rank's output to the launcher, over the keeper's connection if there is one."""
     path = environ.get(protocol.SOCKET)
     if path is None:
         return None
-    control = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
-        control.connect(path)
-    except OSError as error:
-        raise _unreachable_launcher(path, error) from None
+    if keeper_link:
+        control = socket.socket(fileno=int(keeper_link))
+        control.set_inheritable(False)
+    else:
+        control = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            control.connect(path)
+        except OSError as error:
+            raise _unreachable_launcher(path, error) from None
     # A forked child must not hold the connection open after the rank has ended.
     os.register_at_fork(after_in_child=control.close)
     terminal = environ.get(protocol.TERMINAL) if rank == 0 else None
@@ -311,7 +322,7 @@ def _connect_to_launcher(rank: int, environ: Mapping[str, str]) -> socket.socket
         redirected["stderr"] = 2
     # Use pipes, because /dev/stdout cannot be opened if it is a socket.
     pipes = [os.pipe() for _ in redirected]
-    handshake = Handshake(rank, os.getpid(), tuple(redirected))
+    handshake = Handshake(rank, os.getpid(), tuple(redirected), os.getppid() if keeper_link else 0)
     # Send this before any output, so that signals reach every rank that the user has seen print.
     socket.send_fds(control, [protocol.encode(handshake)], [reading for reading, _ in pipes])
     for descriptor, (reading, writing) in zip(redirected.values(), pipes, strict=True):

@@ -130,20 +130,26 @@ def test_a_crash_in_c_shows_where_python_was(launch: Launch) -> None:
     assert "in crash" in done.err
 
 
-def test_a_rank_that_exits_early_without_a_report_has_failed(launch: Launch) -> None:
-    done = launch("if RANK == 1: os._exit(0)\ntime.sleep(1)")
+def test_a_rank_that_exits_without_finalizing_mpi_has_failed(launch: Launch) -> None:
+    done = launch(
+        "from mpi4py import MPI\nif RANK == 1: os._exit(0)\nMPI.COMM_WORLD.barrier()",
+    )
     assert done.code == 1
-    assert "rank 1 exited without finishing the script" in done.err
+    assert "without an exception (os._exit" in done.err
 
 
 def test_a_rank_that_ignores_sigterm_is_killed(launch: Launch) -> None:
     done = launch(
         "import signal\n"
         "signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
+        "ready()\n"
+        "while not os.path.exists(os.path.dirname(__file__) + '/ready.0'): time.sleep(0.05)\n"
         "if RANK == 1: raise RuntimeError('done for')\n"
-        f"{WAIT_FOR_EVER}"
+        f"{WAIT_FOR_EVER}",
+        change="import os; os.environ['HPC_DL_SHUTDOWN_TIMEOUT'] = '0.5'",
     )
     assert done.code == 1
+    assert "raise HPC_DL_SHUTDOWN_TIMEOUT" in done.err
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,99 @@
+"""The parent process of a rank under ``hpc-dl launch``: ``python keeper.py [-m] SCRIPT ARGS...``.
+
+mpirun kills all ranks within a second once one of its children fails, which cuts their saves short.
+So its child is this program, which starts the worker, reports its exit status to the launcher, and
+after a failure stays until the launcher has shut the other ranks down.
+
+It delays every start, so it imports nothing from the package, and repeats a few of its constants.
+"""
+
+import os
+import signal
+import socket
+import sys
+from contextlib import suppress
+
+#: Tells the worker that it has a keeper, and the descriptor of their connection to the launcher.
+VARIABLE = "HPC_DL_LAUNCH_KEEPER"
+#: Precedes the worker's exit status, which is negative for a signal, as in `subprocess`.
+STATUS_PREFIX = b"\x1ehpc-dl exit "
+#: Tells a keeper that another rank has failed. Open MPI's mpirun forwards this signal.
+PEER_FAILED = signal.SIGALRM
+
+_SOCKET, _SAVE_SIGNAL = "HPC_DL_LAUNCH_SOCKET", signal.SIGURG
+_ENDING = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}
+_FORWARDED = _ENDING | {signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGABRT}
+_AWAITED = _FORWARDED | {signal.SIGCHLD, PEER_FAILED}
+#: Seconds for a rank with a Checkpointer to notice a failed peer, and to begin its own shutdown.
+_CHECKPOINTER_TIMEOUT = 2.0
+#: Unlike ``python -m``, this imports nothing while the working directory is on the path.
+_WORKER = (
+    "import sys; del sys.path[:not sys.flags.safe_path]; "
+    "from hpc_dl.launch.worker import main; main(sys.argv[1:])"
+)
+
+
+def main(arguments: list[str]) -> None:
+    """Run the worker, and exit as it did."""
+    link = None
+    if _SOCKET in os.environ:
+        link = socket.socket(socket.AF_UNIX)
+        if link.connect_ex(os.environ[_SOCKET]):  # The worker explains this error.
+            os.execv(sys.executable, [sys.executable, "-c", _WORKER, *arguments])
+        link.set_inheritable(True)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
+    worker = os.posix_spawn(
+        sys.executable,
+        # torchrun passes -u, too. On other hosts, mpirun would mix the ranks' partial lines.
+        [sys.executable, *(["-u"] if link else []), "-c", _WORKER, *arguments],
+        {**os.environ, VARIABLE: str(link.fileno() if link else "")},
+        setsigmask=mask,
+        setpgroup=0,  # A signal for this process's group then reaches the worker only once.
+    )
+    status, is_aborted = _wait(worker)
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.signal(PEER_FAILED, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _ENDING)
+    if not is_aborted:
+        with suppress(OSError):  # The launcher has ended.
+            os.write(link.fileno() if link else 2, b"\n%s%d\n" % (STATUS_PREFIX, status))
+            if status and link:
+                link.recv(1)  # until the launcher closes the connection
+            elif status:
+                signal.pause()  # until the launcher terminates mpirun
+    os._exit(status if status >= 0 else 128 - status)
+
+
+def _wait(worker: int) -> tuple[int, bool]:
+    """Forward signals to the worker. Return its exit status, and whether mpirun has ended it."""
+    is_aborted = is_terminated = False
+    while True:
+        if is_terminated:
+            received = signal.sigtimedwait(_AWAITED, _CHECKPOINTER_TIMEOUT)
+        else:
+            received = signal.sigwaitinfo(_AWAITED)
+        pid, status = os.waitpid(worker, os.WNOHANG)
+        if pid:
+            return os.waitstatus_to_exitcode(status), is_aborted
+        if received is None:
+            # A Checkpointer handles SIGTERM, but cannot save without the failed rank.
+            if _handles(worker, _SAVE_SIGNAL):
+                os.kill(worker, signal.SIGKILL)
+        elif received.si_signo == PEER_FAILED and not is_terminated:
+            is_terminated = True
+            os.kill(worker, signal.SIGTERM)
+        elif received.si_signo in _FORWARDED:
+            is_aborted |= received.si_signo in _ENDING
+            with suppress(ProcessLookupError):  # The script has moved to another process group.
+                os.killpg(worker, received.si_signo)
+
+
+def _handles(process: int, number: int) -> bool:
+    with open(f"/proc/{process}/status", "rb") as status:
+        caught = next(line for line in status if line.startswith(b"SigCgt:"))
+    return bool(int(caught.split()[1], 16) >> (number - 1) & 1)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
