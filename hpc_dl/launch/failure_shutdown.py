@@ -66,7 +66,7 @@ class FailureShutdown:
             self._phase = Phase.KILL
             if running := self._size - len(statuses):
                 self._say(shutdown.overdue_message(f"{running} rank(s)", self._timeout))
-        if len(statuses) == self._size:
+        if len(statuses) == self._size and self._phase is not Phase.WAIT:
             self._phase = Phase.KILL  # Only the keepers are left.
         elif not self._has_told and now > self._failed_at + _NOTICE_DELAY:
             self._has_told = True

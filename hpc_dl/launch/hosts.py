@@ -21,7 +21,8 @@ from hpc_dl.core import shutdown
 from hpc_dl.core.framework_variables import VISIBLE_DEVICES, split_hosts
 from hpc_dl.core.launcher_env import EXPECTED_SIZE
 from hpc_dl.errors import LaunchError, OptionError
-from hpc_dl.launch import processes, protocol
+from hpc_dl.launch import keeper, processes, protocol
+from hpc_dl.launch.failure_shutdown import FailureShutdown, Phase
 from hpc_dl.launch.hostfile import assign_ranks, read_host_list
 from hpc_dl.launch.job import Job, show_message, shutdown_scale, until_started
 from hpc_dl.launch.job_result import JobObservations, JobResult, determine_result
@@ -192,7 +193,8 @@ def _complete_reports(output: "_TaggedOutput", code: int, size: int) -> dict[int
 def _run_once(job: Job, screen: Screen, dialect: Dialect) -> JobResult:
     output = _TaggedOutput(screen, dialect)
     timer = _StopTimer(job.timeout, _TERMINATE_TIMEOUT * shutdown_scale(job.size), job.is_hung)
-    if not job.may_lose_ranks:
+    failure = job.failure_shutdown(screen) if job.has_keepers else None
+    if failure is None and not job.may_lose_ranks:
         # MPICH's mpiexec lets the peers of a failed rank run on, unless that rank has used MPI.
         output.on_failure = partial(timer.end_after_failure, shutdown.timeout(job.environment))
     try:
@@ -218,7 +220,7 @@ def _run_once(job: Job, screen: Screen, dialect: Dialect) -> JobResult:
     forwarded = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
     before = {number: signal.signal(number, forward) for number in forwarded}
     try:
-        _forward_output(mpirun, output, timer, screen)
+        _forward_output(mpirun, output, timer, screen, failure)
         code = mpirun.wait()
     finally:
         for number, handler in before.items():
@@ -239,6 +241,7 @@ def _run_once(job: Job, screen: Screen, dialect: Dialect) -> JobResult:
             timeout=job.timeout if timer.has_timed_out else None,
             may_lose_ranks=job.may_lose_ranks,
             is_elastic=job.is_elastic,
+            crash=None if failure is None else failure.crash,
             launcher=dialect.name,
         )
     )
@@ -255,14 +258,26 @@ def _send(mpirun: "subprocess.Popen[bytes]", number: int, dialect: Dialect) -> N
 
 
 def _forward_output(
-    mpirun: "subprocess.Popen[bytes]", output: "_TaggedOutput", timer: "_StopTimer", screen: Screen
+    mpirun: "subprocess.Popen[bytes]",
+    output: "_TaggedOutput",
+    timer: "_StopTimer",
+    screen: Screen,
+    failure: FailureShutdown | None,
 ) -> None:
     """Forward mpirun's output until it closes its streams, and signal it when the timer expires."""
+    has_terminated = False
     with selectors.DefaultSelector() as selector:
         for stream in (mpirun.stdout, mpirun.stderr):
             assert stream is not None
             selector.register(stream, selectors.EVENT_READ, bytearray())
         while selector.get_map():
+            if failure is not None:
+                phase = failure.update(time.monotonic(), output.exit_reports, output.statuses)
+                if phase is Phase.KILL:
+                    timer.end_after_failure(0)
+                elif phase is Phase.TERMINATE and not (has_terminated or timer.stop_signal):
+                    has_terminated = True
+                    mpirun.send_signal(keeper.PEER_FAILED)
             if due := timer.due_signal():
                 _send(mpirun, due, output.dialect)
                 if due == signal.SIGKILL:  # Its ssh processes may hold the streams open.
@@ -289,6 +304,7 @@ class _TaggedOutput:
 
     def __init__(self, screen: Screen, dialect: Dialect) -> None:
         self.exit_reports: dict[int, ExitReport] = {}
+        self.statuses: dict[int, int] = {}
         self.ranks: set[int] = set()
         self.mpirun_output = b""
         self.first_failure: re.Match[str] | None = None
@@ -325,6 +341,9 @@ class _TaggedOutput:
             self._add_rank_line(rank, visible_part(line), error)
 
     def _add_rank_line(self, rank: int, line: bytes, error: bool) -> None:
+        if protocol.record_status(line, rank, self.statuses, self.exit_reports):
+            self._blank.discard(rank)
+            return
         if line.startswith(protocol.REPORT_PREFIX):
             self._blank.discard(rank)
             # If the line is garbled, fall back to mpirun's exit code.

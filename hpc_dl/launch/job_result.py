@@ -299,7 +299,8 @@ _SPAWN = re.compile(r'torch/multiprocessing/spawn\.py", line \d+, in spawn\b')
 _SIGNAL = re.compile(r"(?:on\s+signal|\(signal)\s+(\d+)")
 _SIGNALLED_RANK = re.compile(r"process rank (\d+)")
 _ABORTING_RANK = re.compile(
-    r"(?:MPI_ABORT was invoked on rank |Process name: \[[^\]]*,|process rank (?=\d+ .* calling))"
+    r"(?:MPI_ABORT was invoked on rank |Process name: \[[^\]]*,"
+    r"|process rank (?=\d+ .* (?:calling|exiting)))"
     r"(\d+)"
 )
 #: Open MPI 5 prints this if files with its PID in their names already exist in TMPDIR.

@@ -51,7 +51,8 @@ def main(arguments: list[str]) -> None:
         setsigmask=mask,
         setpgroup=0,  # A signal for this process's group then reaches the worker only once.
     )
-    status, is_aborted = _wait(worker)
+    # This module passes every signal on to a program, so its handlers say nothing.
+    status, is_aborted = _wait(worker, arguments[:2] != ["-m", "hpc_dl.launch.program"])
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     signal.signal(PEER_FAILED, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _ENDING)
@@ -65,7 +66,7 @@ def main(arguments: list[str]) -> None:
     os._exit(status if status >= 0 else 128 - status)
 
 
-def _wait(worker: int) -> tuple[int, bool]:
+def _wait(worker: int, is_script: bool) -> tuple[int, bool]:
     """Forward signals to the worker. Return its exit status, and whether mpirun has ended it."""
     is_aborted = is_terminated = False
     while True:
@@ -78,7 +79,7 @@ def _wait(worker: int) -> tuple[int, bool]:
             return os.waitstatus_to_exitcode(status), is_aborted
         if received is None:
             # A Checkpointer handles SIGTERM, but cannot save without the failed rank.
-            if _handles(worker, _SAVE_SIGNAL):
+            if is_script and _handles(worker, _SAVE_SIGNAL):
                 os.kill(worker, signal.SIGKILL)
         elif received.si_signo == PEER_FAILED and not is_terminated:
             is_terminated = True

@@ -88,6 +88,7 @@ def main(arguments: Sequence[str]) -> None:
     # The launcher sends SIGQUIT before it ends a job at its time limit: print all stacks.
     faulthandler.register(signal.SIGQUIT, all_threads=True)
     control: socket.socket | None = None
+    launcher_stderr = None
     error: BaseException | None = None
     process, earlier_kills = os.getpid(), oom_kills()
     batch = outcome.take_path(os.environ)
@@ -100,6 +101,7 @@ def main(arguments: Sequence[str]) -> None:
     try:
         place = find_place()
         control = _connect_to_launcher(place.rank, os.environ, keeper_link)
+        launcher_stderr = None if control is None else _identify_stderr()
         expected = int(os.environ.get(EXPECTED_SIZE, 0))
         _prepare(place, expected)
         if record is not None:
@@ -138,7 +140,9 @@ def main(arguments: Sequence[str]) -> None:
         if error is not None and control is None:
             with contextlib.suppress(OSError):  # the script may have closed it
                 os.write(2, f"hpc_dl: {rank_label()} failed; ending the job\n".encode())
-        _show_failure(report, error, quiet=control is not None)
+        # A script that has redirected stderr expects the traceback in its own log.
+        quiet = launcher_stderr is not None and launcher_stderr == _identify_stderr()
+        _show_failure(report, error, quiet)
         raise SystemExit(report.code)
     if report.resumable and control is None and batch is None:
         raise SystemExit(os.EX_TEMPFAIL)
@@ -389,6 +393,15 @@ def _describe_error(error: BaseException) -> ExitReport:
         return ExitReport(128 + signal.SIGINT, summarize(error))
     text = script.format_traceback(error)
     return ExitReport(1, summarize(error), text[-protocol.TRACEBACK_LIMIT :])
+
+
+def _identify_stderr() -> tuple[int, int, int] | None:
+    """Return a value that changes when ``sys.stderr`` is replaced or redirected."""
+    try:
+        file = os.fstat(2)
+    except OSError:
+        return None
+    return id(getattr(sys, "stderr", None)), file.st_dev, file.st_ino
 
 
 def _show_failure(report: ExitReport, error: BaseException | None, quiet: bool) -> None:

@@ -21,6 +21,7 @@ class Case:
         setup: Python code that runs in the directory beforehand.
         ranks: The number of ranks.
         slow: Whether it is left out of the default test run.
+        repeats: Whether the launcher also prints the error that the script has sent elsewhere.
         difference: The start of the row in the docs that lists a known difference.
     """
 
@@ -32,6 +33,7 @@ class Case:
     setup: str = ""
     ranks: int = 1
     slow: bool = False
+    repeats: bool = False
     difference: str = ""
 
 
@@ -144,8 +146,9 @@ START = {
         setup=r"open('train.py', 'wb').write(b'# coding: latin-1\r\nprint(ascii(\'\xe9\'))')",
     ),
     "no inherited future imports": Case("def f(x: int): pass\nprint(f.__annotations__)", slow=True),
-    "file after chdir": Case("os.chdir('/'); print(os.path.exists(__file__)); import helper",
-        files={"helper.py": OWN}),
+    "file after chdir": Case(
+        "os.chdir('/'); print(os.path.exists(__file__)); import helper", files={"helper.py": OWN}
+    ),
     "source of a function": Case("import inspect; print(inspect.getsource(write))", slow=True),
     "interpreter state": Case(
         "import gc, warnings\n"
@@ -213,9 +216,15 @@ EXIT = {
     "exit handler sets the code": Case("atexit.register(os._exit, 6)", 6),
     "all descriptors closed": Case("os.closerange(3, 1024); print('done')"),
     "stdout closed": Case("print('a'); sys.stdout.close(); 1 / 0", 1),
-    "streams replaced": Case("sys.stdout = sys.stderr = open('log', 'w'); print('a'); 1 / 0", 1),
-    "message to a replaced stderr": Case("sys.stderr = open('log', 'w'); sys.exit('no data')", 1),
-    "stderr redirected": Case("os.dup2(os.open('log', os.O_WRONLY | os.O_CREAT), 2); 1 / 0", 1),
+    "streams replaced": Case(
+        "sys.stdout = sys.stderr = open('log', 'w'); print('a'); 1 / 0", 1, repeats=True
+    ),
+    "message to a replaced stderr": Case(
+        "sys.stderr = open('log', 'w'); sys.exit('no data')", 1, repeats=True
+    ),
+    "stderr redirected": Case(
+        "os.dup2(os.open('log', os.O_WRONLY | os.O_CREAT), 2); 1 / 0", 1, repeats=True
+    ),
 }
 
 ERRORS = {
@@ -239,8 +248,9 @@ ERRORS = {
         "    sys.__excepthook__(kind, error, trace)\n"
         "sys.excepthook = hook\n1 / 0",
         1,
+        repeats=True,
     ),
-    "exception hook that raises": Case("sys.excepthook = lambda *_: [][0]\n1 / 0", 1),
+    "exception hook that raises": Case("sys.excepthook = lambda *_: [][0]\n1 / 0", 1, repeats=True),
     "last exception": Case("atexit.register(lambda: print(repr(sys.last_value))); 1 / 0", 1),
     "exception in a thread": Case("after_main(lambda: 1 / 0)"),
     "exception in an exit handler": Case(PENDING + "atexit.register(int, 'x')"),
@@ -324,7 +334,7 @@ PEERS = {
     ),
     "peers outlive a failed rank's save": Case(
         "if RANK == 0:\n    wait_for('asked'); write('answered'); time.sleep(1000)\n"
-        "after_main(lambda: (time.sleep(3), write('asked'), wait_for('answered'), write('saved')))\n"
+        "after_main(lambda: (time.sleep(3), write('asked'), wait_for('answered'), write('ok')))\n"
         "1 / 0",
         1,
         ranks=2,
@@ -335,9 +345,7 @@ PEERS = {
         ranks=2,
         slow=True,
     ),
-    "DDP": Case(
-        DDP + PENDING + "dist.barrier(); dist.destroy_process_group()", ranks=2, slow=True
-    ),
+    "DDP": Case(DDP + PENDING + "dist.barrier(); dist.destroy_process_group()", ranks=2, slow=True),
     "DDP fails": Case(
         DDP + "if RANK == 0: time.sleep(1000)\n" + PENDING + "1 / 0", 1, ranks=2, slow=True
     ),

@@ -101,5 +101,9 @@ def test_a_script_behaves_as_under_torchrun(case: Case, run: Run, tmp_path: Path
         assert found != expected
         assert found.files == expected.files
         assert f"\n| {case.difference}" in DOCS.read_text()
+    elif case.repeats:
+        assert set(found.err) >= set(expected.err)
+        assert found.err[-1] in ("no data", "ZeroDivisionError: division by zero")
+        assert vars(found) | {"err": expected.err} == vars(expected)
     else:
         assert vars(found) == vars(expected)

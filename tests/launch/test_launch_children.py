@@ -110,7 +110,7 @@ def test_a_forked_child_may_run_to_the_end_of_the_script(launch: Launch) -> None
 
 def test_a_rank_is_lost_even_if_its_child_still_runs(launch: Launch) -> None:
     done = launch(
-        f"if RANK == 1:\n    if os.fork() == 0: time.sleep(1000)\n    os._exit(0)\n{WAIT_FOR_EVER}"
+        f"if RANK == 1:\n    if os.fork() == 0: time.sleep(1000)\n    os._exit(5)\n{WAIT_FOR_EVER}"
     )
-    assert done.code == 1
-    assert "rank 1 exited without finishing the script" in done.err
+    assert done.code == 5
+    assert "rank 1 ended the job with exit code 5" in done.err

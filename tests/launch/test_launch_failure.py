@@ -28,12 +28,12 @@ from hpc_dl.cli import main
 from hpc_dl.launch import job
 
 
-def test_a_failed_job_is_ended_within_the_guaranteed_time(
+def test_a_lost_rank_ends_the_job_without_mpirun(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The launcher itself waits for less than the 5 seconds of docs/reference/guarantees.md.
+    """If mpirun can see a failure and does nothing, the launcher waits for less than 5 seconds.
 
-    The rest of that time depends on how busy the machine is. So this test replaces the clock, and
+    The time until the job's end depends on how busy the machine is. So this test replaces the clock, and
     the tests below do not measure time: their other ranks would run for ever.
     """
     clock, failed_at, mpirun, rank = [0.0], 7.0, 10, 11

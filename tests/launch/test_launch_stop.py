@@ -93,7 +93,8 @@ def test_a_save_that_fails_on_one_rank_ends_all(start: Start) -> None:
         "print(os.getpid(), flush=True)\n"
         "while not stop: time.sleep(0.05)\n"
         "if RANK == 1: raise OSError('disk full')\n"
-        f"{WAIT_FOR_EVER}"
+        f"{WAIT_FOR_EVER}",
+        change="import os; os.environ['HPC_DL_SHUTDOWN_TIMEOUT'] = '1'",
     )
     pids_of(job)
     job.send_signal(signal.SIGTERM)

@@ -1,6 +1,7 @@
 """Terminate all ranks when one fails, since ``torch.distributed`` has no ``MPI_Abort``."""
 
 import os
+import signal
 import sys
 import threading
 import time
@@ -14,7 +15,8 @@ from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import ANY
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.torch.tree import Bytes, parents_of
-from hpc_dl.core.launcher_env import rank_label
+from hpc_dl.core import shutdown
+from hpc_dl.core.launcher_env import SAVE_SIGNAL, rank_label
 
 #: Seconds that the launcher has to terminate the other ranks before they exit by themselves.
 LAUNCHER_GRACE = 5.0
@@ -59,6 +61,12 @@ class FailureNotices:
         self._sent.set()
         if status.source != self._rank:
             time.sleep(LAUNCHER_GRACE)
+            # A handler may be saving, unless it is a Checkpointer's, which needs all ranks.
+            handler = signal.getsignal(signal.SIGTERM)
+            if callable(handler) and handler != signal.getsignal(SAVE_SIGNAL):
+                time.sleep(shutdown.timeout(os.environ))
+            if shutdown.has_failed():  # Its shutdown has a time limit of its own.
+                return
             failed = notice.tobytes().decode()
             sys.stderr.write(f"hpc_dl: {rank_label()} is exiting because {failed} has failed\n")
             abort.end_job(1)
