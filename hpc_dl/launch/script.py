@@ -152,6 +152,6 @@ def call_excepthook(error: BaseException, quiet: bool) -> None:
             print("Error in sys.excepthook:", file=sys.stderr)
             below = failure.__traceback__.tb_next if failure.__traceback__ else None
             traceback.print_exception(type(failure), failure, below, chain=False)
+            print("\nOriginal exception was:", file=sys.stderr)
             if not quiet:
-                print("\nOriginal exception was:", file=sys.stderr)
                 sys.__excepthook__(*details)

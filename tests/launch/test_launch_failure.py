@@ -33,7 +33,7 @@ def test_a_lost_rank_ends_the_job_without_mpirun(
 ) -> None:
     """If mpirun can see a failure and does nothing, the launcher waits for less than 5 seconds.
 
-    The time until the job's end depends on how busy the machine is. So this test replaces the clock, and
+    The rest depends on how busy the machine is. So this test replaces the clock, and
     the tests below do not measure time: their other ranks would run for ever.
     """
     clock, failed_at, mpirun, rank = [0.0], 7.0, 10, 11
