@@ -20,6 +20,7 @@ nav:
       - torch.md
       - keras.md
       - launch.md
+      - submit.md
       - recovery.md
       - checkpoints.md
       - data.md
