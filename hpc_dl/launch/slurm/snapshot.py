@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
-import hpc_dl
 from hpc_dl.core.programs import git
 from hpc_dl.launch import snapshot_reader
 from hpc_dl.launch.slurm import record
@@ -61,7 +60,7 @@ def select(command: Sequence[str], with_configuration: bool) -> Selection:
     if script is not None:
         sizes[script.parent.resolve() / script.name] = script.stat().st_size
     # The worker has imported parts of hpc_dl before it reads the snapshot.
-    done, warnings = {Path(hpc_dl.__file__).parent.resolve()}, list[str]()
+    done, warnings = {Path(__file__).resolve().parents[2]}, list[str]()
     for number, root in enumerate(_roots(script)):
         visited, found, total = set(done), dict(sizes), sum(sizes.values())
         try:
