@@ -80,6 +80,22 @@ def test_the_failed_rank_is_named(
     assert done.stderr.count("Traceback") == (code == 1)
 
 
+@pytest.mark.slow
+def test_nodes_are_checked_with_srun_after_a_device_error(cluster: Cluster, tmp_path: Path) -> None:
+    text = """
+import os, time
+if "HPC_DL_STARTED_BEFORE" not in os.environ:
+    if os.environ["RANK"] == "1":
+        raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
+    time.sleep(1000)
+print("step", os.environ["SLURM_STEP_ID"])
+"""
+    done = in_salloc(cluster, tmp_path, "", text)
+    assert done.returncode == 0, done.stderr
+    # Steps 1 and 2 have checked the two nodes.
+    assert sorted(done.stdout.splitlines()) == ["[0] step 3", "[1] step 3"]
+
+
 def test_the_task_map_of_pals_is_read(cluster: Cluster) -> None:
     """Slurm's plugin for Cray systems writes the same file as their mpiexec."""
     if "cray_shasta" not in (listed := cluster.run(["srun", "--mpi=list"])).stdout + listed.stderr:
