@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import tensorflow as tf
+from tensorflow.python.ops.resource_variable_ops import VariableSpec
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.base import warn_once
@@ -32,7 +33,6 @@ from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.collectives import allreduce_dense
 from hpc_dl.tensorflow.compression import Compression, parse_gradient_compression
 from hpc_dl.tensorflow.gradients import TensorFlowReduction
-from hpc_dl.tensorflow.sessions import is_session_graph
 from hpc_dl.world import Group, ProcessSet, global_process_set
 from hpc_dl.world.collectives import ScaleFactors
 
@@ -264,7 +264,7 @@ def reduce_gradients(
     names = [_name(i, s, use_generic_names) for i, s in enumerate(sources)]
     if options.combines and host_policy(options.compression) is not DENSE:
         names = _state_names(options).of(sources, names, local)
-        if not is_session_graph() and any(map(_is_argument, sources)):
+        if not tf.executing_eagerly() and _has_arguments(sources):
             warn_once(
                 options.process_set.rank(),
                 "variables that are arguments of a tf.function share their compression state with "
@@ -297,11 +297,15 @@ def reduce_gradients(
     return [results.get(name) for name in names]
 
 
-def _is_argument(source: Any) -> bool:
-    """Return whether a source stands for any variable that is passed to the function traced."""
-    return isinstance(source, tf.Variable) and tf.is_symbolic_tensor(
-        getattr(source, "handle", None)
-    )
+def _has_arguments(sources: Sequence[Any]) -> bool:
+    """Return whether a tf.function takes a source as an argument: its trace serves any variable."""
+    graph = tf.compat.v1.get_default_graph()
+    while graph.building_function:
+        for spec in tf.nest.flatten(graph.structured_input_signature):
+            if isinstance(spec, VariableSpec) and any(spec.shape == s.shape for s in sources):
+                return True
+        graph = graph.outer_graph
+    return False
 
 
 def _name(number: int, source: Any, generic: bool) -> str:
