@@ -28,7 +28,7 @@ import tf_keras as keras
 import hpc_dl.keras as hvd
 
 #: The width, the number of layers, and the steps of a turn.
-MODELS = {"17 M parameters": (2048, 4, 8), "100 small layers": (64, 100, 40)}
+MODELS = {"17 M parameters": (2048, 4, 5), "100 small layers": (64, 100, 20)}
 BATCH = 32
 WARM_UP_STEPS = 2
 
@@ -104,14 +104,17 @@ def measure(variants: dict[str, Variant], strategy: Any, size: str, rounds: int)
     width, layers, steps = MODELS[size]
     models = {name: build(variant, width, layers) for name, variant in variants.items()}
     callbacks = {name: variant.callbacks() for name, variant in variants.items()}
+    data = {
+        name: batches(width, strategy if model.distribute_strategy is strategy else None)
+        for name, model in models.items()
+    }
     times: dict[str, list[float]] = {name: [] for name in variants}
     for _ in range(1 + rounds):  # The first round traces the graphs.
         for name, model in models.items():
-            data = batches(width, strategy if model.distribute_strategy is strategy else None)
             timer = StepTimer()
             with variants[name].running():
                 model.fit(
-                    data,
+                    data[name],
                     steps_per_epoch=WARM_UP_STEPS + steps,
                     callbacks=[*callbacks[name], timer],
                     verbose=0,
@@ -127,7 +130,7 @@ def measure(variants: dict[str, Variant], strategy: Any, size: str, rounds: int)
 def main() -> None:
     """Print a table of step times."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--rounds", type=int, default=5, help="timed turns of each variant")
+    parser.add_argument("--rounds", type=int, default=3, help="timed turns of each variant")
     parser.add_argument("--model", choices=MODELS, action="append", help="default: both")
     options = parser.parse_args()
     if horovod.DistributedOptimizer is hvd.DistributedOptimizer:
@@ -139,11 +142,8 @@ def main() -> None:
         "hpc_dl": Variant(
             hvd.DistributedOptimizer, lambda: [hvd.callbacks.BroadcastGlobalVariablesCallback(0)]
         ),
-        "Horovod": Variant(
-            horovod.DistributedOptimizer,
-            lambda: [horovod.callbacks.BroadcastGlobalVariablesCallback(0)],
-            running=horovod_running,
-        ),
+        # Horovod's broadcast callback takes long to trace, and does nothing after the first step.
+        "Horovod": Variant(horovod.DistributedOptimizer, running=horovod_running),
         "MultiWorkerMirroredStrategy": Variant(scope=strategy.scope),
     }
     if hvd.rank() == 0:
