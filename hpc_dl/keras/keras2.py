@@ -28,6 +28,12 @@ class Callback(keras.callbacks.Callback):
     # Keras 2 would otherwise copy the logs to the host after each batch, and so wait for the GPU.
     _supports_tf_logs = True
 
+    def set_model(self, model: Any) -> None:
+        """Attach the callback to a model of either Keras."""
+        if keras_version(model) == 2:
+            _refuse_sessions()
+        super().set_model(model)
+
     def _implements_train_batch_hooks(self) -> bool:
         return self._overrides("batch") or self._overrides("train_batch")
 
@@ -81,6 +87,7 @@ class OptimizerHooks:
                 "for this process; set KERAS_BACKEND=tensorflow"
             )
         check_versions("tf_keras")  # A script may import it after this package.
+        _refuse_sessions()
         self.wrapper, self._optimizer, self._passes = wrapper, optimizer, passes
         self._is_applying = False
         self._reduced_in: dict[int, Any] = {}
@@ -123,7 +130,7 @@ class OptimizerHooks:
         return self.compute_gradients(loss, var_list, tape, **weights)
 
     def get_gradients(self, loss: Any, params: Any) -> list[Any]:
-        """Return the reduced gradients of a loss in a TensorFlow 1 graph."""
+        """Return the reduced gradients of a loss, without their variables."""
         return self.reduce(self._own_get(loss, params), keras.tree.flatten(params))
 
     def reduce(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
@@ -221,6 +228,16 @@ def _written_by(filepath: Any) -> str:
             return str(file.attrs["keras_version"])
     except (OSError, KeyError, TypeError, ValueError, AttributeError, zipfile.BadZipFile):
         return ""  # Keras loads other formats and locations, or explains what is wrong.
+
+
+def _refuse_sessions() -> None:
+    import tensorflow as tf
+
+    if not tf.compat.v1.executing_eagerly_outside_functions():
+        raise UnsupportedError(
+            "Keras optimizers and callbacks are not supported in a TensorFlow 1 graph; remove "
+            "disable_eager_execution(), or train in a session with a tf.compat.v1.train.Optimizer"
+        )
 
 
 def _unzip(pairs: Iterable[tuple[Any, Any]]) -> tuple[list[Any], list[Any]]:

@@ -336,3 +336,12 @@ def test_a_layer_belongs_to_the_chosen_keras_and_refuses_the_other(
 
     with pytest.raises(UnsupportedError, match=f"set TF_USE_LEGACY_KERAS={1 - int(setting)}"):
         Net()(tf.ones((2, 3)))
+
+
+def test_a_tensorflow_1_graph_is_refused():
+    net = model("sgd")
+    with tf.Graph().as_default():
+        with pytest.raises(UnsupportedError, match="remove disable_eager_execution"):
+            hvd.DistributedOptimizer(legacy.SGD())
+        with pytest.raises(UnsupportedError, match="remove disable_eager_execution"):
+            hvd.callbacks.BroadcastGlobalVariablesCallback(0).set_model(net)
