@@ -2,6 +2,7 @@
 
 keras_differential.py quick          a selection, and the checks of options and messages
 keras_differential.py all [CASE...]  every case of keras_cases.py for this Keras and backend
+keras_differential.py signal FOLDER  two fits, each of which gets SIGTERM in its second step
 
 Each case is killed after every step in turn, so each start resumes from a resumed run. It must end
 with the weights, optimizer state, histories and files of a run that was never interrupted. A last
@@ -10,6 +11,7 @@ start finds the training complete, and must give the same result again.
 
 import logging
 import os
+import signal
 import sys
 import tempfile
 import traceback
@@ -19,7 +21,20 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from keras_cases import CASES, KIND, Case, arrays, dataset, keras, net, ours, rows, stock, validated
+from keras_cases import (
+    CASES,
+    KIND,
+    Case,
+    CrossValidation,
+    arrays,
+    dataset,
+    keras,
+    net,
+    ours,
+    rows,
+    stock,
+    validated,
+)
 
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer
@@ -243,9 +258,22 @@ CHECKS = (
 )
 
 
+def train_until_signal(folder):
+    def before_batch(batch, logs):
+        if batch == 1:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    stops = stock.LambdaCallback(on_batch_begin=before_batch)
+    case = CrossValidation(lambda _: [stops], optimizer=CASES["moving average"].optimizer)
+    print("epochs", [epochs for epochs, *_ in start(case, Path(folder))["fits"]])
+
+
 def main(mode, *names):
     warnings.simplefilter("ignore")
     hvd.init()
+    if mode == "signal":
+        train_until_signal(*names)
+        return
     logging.getLogger("hpc_dl.checkpoint").setLevel(logging.WARNING)
     jobs = {name: lambda x=name: resumes_exactly(x) for name in CASES if KIND in CASES[name].kinds}
     jobs |= {check.__name__: check for check in CHECKS}

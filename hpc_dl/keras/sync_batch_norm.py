@@ -5,6 +5,7 @@ ranks. Keras itself does that only under its own distribution strategies.
 """
 
 import functools
+import inspect
 from collections.abc import Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -123,10 +124,12 @@ def _patch_keras3(package: Any) -> None:
     initialize = package.layers.BatchNormalization.__init__
 
     @functools.wraps(initialize)
-    def accept_option(layer: Any, *args: Any, synchronized: bool = False, **kwargs: Any) -> None:
-        initialize(layer, *args, **kwargs)  # On torch, Keras refuses the option.
-        layer.synchronized = synchronized
+    def accept_option(self: Any, *args: Any, synchronized: bool = False, **kwargs: Any) -> None:
+        initialize(self, *args, **kwargs)  # On torch, Keras refuses the option.
+        self.synchronized = synchronized
 
+    # Keras reads the arguments with `getfullargspec`, which ignores `__wrapped__`.
+    accept_option.__signature__ = inspect.signature(initialize)  # type: ignore[attr-defined]
     package.layers.BatchNormalization.__init__ = accept_option
 
 

@@ -11,7 +11,8 @@ import itertools
 import logging
 import time
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import closing
 from typing import Any
 
 import keras
@@ -128,8 +129,7 @@ class DataPosition:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Your input ran out of data")
             if is_keras2(self._model):
-                rest = self._replay_in_keras2(lengths)
-                self._source.enumerate_epochs = lambda: () if stops else rest
+                self._replay_in_keras2(lengths, stops)
             else:
                 for epoch, length in enumerate(lengths, first):
                     self._replay_in_keras3(epoch, length)
@@ -148,9 +148,8 @@ class DataPosition:
                     with source.catch_stop_iteration():  # As for a short last execution.
                         raise StopIteration
 
-    def _replay_in_keras2(self, lengths: Sequence[int]) -> Iterable[Any]:
-        """Return the remaining epochs of the ``DataHandler``."""
-        epochs: Iterator[Any] = self._source.enumerate_epochs()
+    def _replay_in_keras2(self, lengths: Sequence[int], stops: bool) -> None:
+        epochs = self._source.enumerate_epochs()
         # Arrays are one stream of all epochs, so an epoch that was begun must be completed.
         is_aligned = self.is_stream and self._source._adapter.get_size() is not None
         for length, (epoch, iterator) in zip(lengths, epochs, strict=False):
@@ -159,8 +158,15 @@ class DataPosition:
                 if not (self._reads(epoch, batch) or (is_aligned and batch)):
                     break
                 self._check(epoch, batch, next(iterator, None))
-        # This ends the last replayed epoch, which may draw random numbers.
-        return itertools.chain(list(itertools.islice(epochs, 1)), epochs)
+        if lengths and self._source._inferred_steps is None:
+            self._source._inferred_steps = lengths[0]  # Keras has learned it in the first epoch.
+
+        def remaining_epochs() -> Iterator[Any]:
+            # As after a checkpoint, the source has yet to end the last completed epoch.
+            with closing(epochs):
+                yield from () if stops else epochs
+
+        self._source.enumerate_epochs = remaining_epochs
 
     def resume_epoch(self, epoch: int) -> None:
         """Prepare to `skip` the completed batches of the interrupted epoch."""

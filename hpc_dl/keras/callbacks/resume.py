@@ -314,7 +314,7 @@ class ResumableFit:
         self._states.load(self._saved["callbacks"])
         self._data.load(own.get("data") if self._data.is_exact else None)
         stops = position.is_stopped or position.epoch >= self._callbacks.params["epochs"]
-        self._data.replay_epochs(position.first_epoch, position.lengths, stops)
+        self._data.replay_epochs(position.first_epoch, position.lengths, position.is_stopped)
         model.stop_training = position.is_stopped
         if stops or not position.batch:
             self._end_replay(is_training=not stops)

@@ -192,6 +192,24 @@ def test_each_sample_once_in_an_epoch(tmp_path: Path) -> None:
     assert counts[0].sum() > epochs * samples - 3, counts[0]  # fewer than there are ranks are left
 
 
+def test_a_directory_admits_ranks_between_epochs(tmp_path: Path) -> None:
+    samples, steps, epochs = 12, 6, 5
+    events = Events(lost_at=4, joins_at=14)
+
+    def work(comm: ElasticCommunicator, member: Member) -> Any:
+        model, x = make_counter(samples), np.eye(samples, dtype="f4")
+        callbacks = [Kills(member, events), hvd.callbacks.CheckpointCallback(tmp_path)]
+        history = model.fit(x, x[:, 0], samples // steps, epochs, 0, callbacks)
+        return history.epoch, model.get_weights()[0].ravel()
+
+    results = run_ranks(3, work, events.joins)
+    assert set(results) == {0, 2, 3}
+    assert all(seen == list(range(epochs)) for seen, _ in results.values())
+    assert all((weights == results[0][1]).all() for _, weights in results.values())
+    trained = 4 * 3 + (3 * steps - 4) * 2 + 2 * steps * 3
+    assert results[0][1].sum() == trained * samples // steps
+
+
 def test_ranks_join_between_epochs(tmp_path: Path) -> None:
     """Without a sampler ``fit`` goes on after a loss, and a new rank begins with an epoch."""
     samples, steps, epochs = 12, 6, 5
