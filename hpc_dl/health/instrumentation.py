@@ -297,13 +297,13 @@ def _hook_loaders(module: Any) -> None:
                 sampler = getattr(iterator, "_index_sampler", None)
                 clock.samples += _batch_size(sampler, module.BatchSampler)
 
-    def hook(kind: type) -> None:
+    def hook(kind: Any) -> None:
         if "_next_data" in vars(kind):
             _wrap(kind, "_next_data", partial(fetching, kind))
         for subclass in kind.__subclasses__():
             hook(subclass)
 
-    def init_subclass(kind: Any, **options: object) -> None:
+    def init_subclass(kind: Any, /, **options: object) -> None:
         super(base, kind).__init_subclass__(**options)
         hook(kind)
 
