@@ -53,7 +53,7 @@ def command(
     Examples:
       hpc-dl resume runs/digits-20261218-150000
       hpc-dl resume runs/digits-20261218-150000 --nodes 4 --time 08:00:00 --mem 128G
-      hpc-dl resume runs/digits-20261218-150000 -- --epochs 40
+      hpc-dl resume runs/train-20261218-150000 -- --epochs 40
       hpc-dl resume runs/digits-20261218-150000 --code current
     """
     folder = find_run(run)

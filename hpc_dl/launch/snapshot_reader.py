@@ -17,7 +17,7 @@ from importlib import machinery
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Dict, List, Optional, Tuple
+    from typing import Any, Dict, List, Optional, Set, Tuple
 
 #: Names the snapshot's directory in a job.
 VARIABLE = "HPC_DL_SNAPSHOT"
@@ -40,7 +40,7 @@ class Snapshot:
         self.folder = folder
         with _open(os.path.join(folder, INDEX), "rb") as file:
             self.files = set(os.fsdecode(file.read()).split("\0")) - {""}
-        self.directories = set()
+        self.directories: Set[str] = set()
         for path in self.files:
             while os.path.dirname(path) not in self.directories:
                 path = os.path.dirname(path)
