@@ -14,6 +14,7 @@ from hpc_dl.checkpoint.parts.keras_layers import (
     LayerState,
     read_layers,
     vocabulary_of,
+    without_layer_state,
     write_layers,
 )
 from hpc_dl.checkpoint.parts.on_keras import build_optimizer, model_optimizers, trained_variables
@@ -163,7 +164,7 @@ def _check_sharded(optimizers: Sequence[Any]) -> None:
 
 def global_variables(model: Any, optimizers: Sequence[Any]) -> list[Any]:
     """Return the variables of a model and its optimizers, and any others that they train."""
-    variables = [*model.weights]
+    variables = without_layer_state(model, model.weights)
     for optimizer in optimizers:
         trained = optimized_variables(optimizer)
         distribution = getattr(optimizer, "distribution", None)

@@ -244,7 +244,7 @@ def test_adam_updates_repeated_rows_as_it_does_a_dense_gradient():
 
     if hvd.size() == 1:
         pytest.skip("one rank reduces nothing")
-    slices = tf.IndexedSlices(tf.constant([[1.0], [2.0], [4.0]]), [0, 0, 1], tf.constant([3, 1]))
+    slices = tf.IndexedSlices(*map(tf.constant, ([[1.0], [2.0], [4.0]], [0, 0, 1], [3, 1])))
 
     def updated(optimizer, gradient):
         table = keras.Variable(np.ones((3, 1)), dtype="float32", name="table")

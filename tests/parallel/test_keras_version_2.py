@@ -288,7 +288,7 @@ def test_elastic_state_synchronizes_and_rolls_back(kind):
     assert_trained_like(net, alone(KINDS[kind].Adam(0.05)))
 
 
-def test_adapted_layers_are_broadcast():
+def test_adapted_layers_are_broadcast_and_restored(folder):
     layers = tf_keras.layers
     words, bins = layers.IntegerLookup(), layers.Discretization(num_bins=2)
     scale = layers.Normalization(axis=None)
@@ -299,6 +299,13 @@ def test_adapted_layers_are_broadcast():
     probe = np.array([1, 4, 11])
     expected = hvd.broadcast_object([y.numpy() for y in net(probe)])
     hvd.broadcast_global_variables(0, net)
+    assert_equal(net(probe), expected)
+    with Checkpointer(folder) as checkpointer:
+        checkpointer.track(model=net)
+        checkpointer.save(1)
+        for layer in (words, bins, scale):
+            layer.adapt(np.array([20, 30, 40]))
+        checkpointer.restore()
     assert_equal(net(probe), expected)
 
 

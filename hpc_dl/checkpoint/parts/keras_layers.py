@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 import keras
 import numpy as np
 
-from hpc_dl.core.keras_api import keras_of
+from hpc_dl.core.keras_api import is_keras2, keras_of
 
 #: Arrays by name, or None if the layer has not been adapted yet.
 LayerState = dict[str, Any] | None
@@ -44,7 +44,11 @@ def refresh_layers(thing: Any) -> None:
     Compiled functions have captured the old values, so they are recompiled.
     """
     layers = thing._flatten_layers()
-    readers = [layer for layer in layers if hasattr(layer, "finalize_state") and layer.weights]
+    readers = [
+        layer
+        for layer in layers
+        if hasattr(layer, "finalize_state") and layer.weights and not _weights_are_state(layer)
+    ]
     for layer in readers:
         layer.finalize_state()
     if not readers and next(_stateful_layers(thing), None) is None:
@@ -53,6 +57,21 @@ def refresh_layers(thing: Any) -> None:
         for use in ("train", "test", "predict"):
             if getattr(layer, f"{use}_function", None) is not None:
                 getattr(layer, f"make_{use}_function")(force=True)
+
+
+def without_layer_state(thing: Any, variables: Sequence[Any]) -> list[Any]:
+    """Return the variables of a model or layer, except those that `read_layers` covers."""
+    layers = filter(_weights_are_state, thing._flatten_layers())
+    covered = {id(weight) for layer in layers for weight in layer.weights}
+    return [variable for variable in variables if id(variable) not in covered]
+
+
+def _weights_are_state(layer: Any) -> bool:
+    """Return whether Keras 2 lists a layer's tables as weights, which have no fixed shape."""
+    if not is_keras2(layer):
+        return False
+    layers = keras_of(layer).layers
+    return isinstance(layer, layers.StringLookup | layers.IntegerLookup | layers.Discretization)
 
 
 def vocabulary_of(state: LayerState) -> list[Any]:

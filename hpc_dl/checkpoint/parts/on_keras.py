@@ -28,7 +28,7 @@ from hpc_dl.checkpoint.parts.generators import (
     TensorFlowGenerator,
     state_for_rank,
 )
-from hpc_dl.checkpoint.parts.keras_layers import read_layers, write_layers
+from hpc_dl.checkpoint.parts.keras_layers import read_layers, without_layer_state, write_layers
 from hpc_dl.core import keras_api
 from hpc_dl.core.arrays import StoredTensor
 from hpc_dl.errors import CheckpointError
@@ -380,7 +380,9 @@ class ModelPart(LibraryPart):
             sources = (getattr(x, "_random_generator", None) for x in self.thing._flatten_layers())
             generators = (getattr(source, "_generator", None) for source in sources)
             return [TensorFlowGenerator(x) for x in generators if x is not None]
-        return [KerasSeedGenerator(v) for v in self.thing.variables if v.name == SEED_VARIABLE]
+        return [
+            KerasSeedGenerator(v) for v in model_variables(self.thing) if v.name == SEED_VARIABLE
+        ]
 
     def _optimizer(self) -> Optimizer | None:
         optimizer = getattr(self.thing, "optimizer", None)
@@ -418,7 +420,7 @@ def _plain(config: Any) -> Any:
 
 def model_variables(model: Any) -> list[Any]:
     """Return the variables that a model has created so far."""
-    return list(model.variables) if _has_variables(model) else []
+    return without_layer_state(model, model.variables) if _has_variables(model) else []
 
 
 def trainable_variables(model: Any) -> list[Any]:
@@ -439,15 +441,15 @@ def trained_variables(optimizer: Any, model: Any) -> list[int] | None:
 
     Returns None if the optimizer also trains variables outside the model.
     """
-    places = {id(v): place for place, v in enumerate(model.variables)}
-    trained = keras_api.optimized_variables(optimizer, model.variables)
+    places = {id(v): place for place, v in enumerate(model_variables(model))}
+    trained = keras_api.optimized_variables(optimizer, model_variables(model))
     numbers = [places[id(v)] for v in trained if id(v) in places]
     return numbers if len(numbers) == len(trained) else None
 
 
 def build_optimizer(optimizer: Any, model: Any, numbers: Sequence[int]) -> None:
     """Build an optimizer for the indices from `trained_variables`, unless it is already built."""
-    variables = model.variables
+    variables = model_variables(model)
     keras_api.build_optimizer(optimizer, [variables[number] for number in numbers])
 
 

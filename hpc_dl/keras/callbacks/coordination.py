@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from hpc_dl.checkpoint.parts.keras_layers import without_layer_state
 from hpc_dl.checkpoint.parts.on_keras import model_optimizers
 from hpc_dl.checkpoint.save_scheduler import steps_to_next_exchange
 from hpc_dl.comm.elastic.communicator import stays_alone
@@ -239,7 +240,8 @@ class FitCoordinator(Callback):
                 f"ranks have restored different weights; all ranks use those of rank {first}"
             )
             local = [d.is_local for d in self._distributions]
-            shared = [v for v in self.model.weights if not any(is_local(v) for is_local in local)]
+            weights = without_layer_state(self.model, self.model.weights)
+            shared = [v for v in weights if not any(is_local(v) for is_local in local)]
             broadcast_variables(shared, first, self._process_set)
 
     # --- collectives ------------------------------------------------------------------
