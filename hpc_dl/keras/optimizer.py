@@ -313,7 +313,7 @@ class OptimizerWrapper:
         self._sharded = sharded
         steps = None
         if strategy != AllReduce():
-            steps = StrategySteps(optimizer, strategy, options, self._own_apply)
+            steps = StrategySteps(optimizer, strategy, options, optimizer.apply)
         self.strategy_steps = steps
         """Takes the steps of a strategy; None if gradients are all-reduced."""
         # With a strategy, the compression state is part of rank_state.
