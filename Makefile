@@ -46,7 +46,7 @@ RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
         bench-scale bench-checkpoint bench-elastic bench-compress bench-throttled \
         bench-convergence bench-strategies bench-parameter-server bench-placement bench-sharding \
         bench-sharded-nodes bench-mesh bench-pipeline bench-memory-limit bench-prediction bench-step-times \
-        bench-slow-ranks bench-balance bench-data bench-staging bench-health
+        bench-slow-ranks bench-balance bench-data bench-staging bench-health bench-startup
 
 help:
 	@echo 'make demo             install, and train on two ranks; needs no compiler'
@@ -78,6 +78,7 @@ help-bench:
 	@echo 'make bench-allreduce         all-reduce within a node, against Horovod, mpi4py and gloo'
 	@echo 'make bench-between-nodes     all-reduce between hosts on shaped links (root)'
 	@echo 'make bench-adapter           step time of hpc_dl.torch, horovod.torch and DDP'
+	@echo 'make bench-startup           time from command to exit of a three-step script, against torchrun'
 	@echo 'make bench-ddp               step time of DDP over gloo and over the hpc_dl backend'
 	@echo 'make bench-keras             Keras 2 step time, against Horovod and MultiWorkerMirroredStrategy'
 	@echo 'make bench-overlap           gain from overlapping communication with backward in Keras (root)'
@@ -226,6 +227,9 @@ docs: horovod
 
 bench-allreduce: horovod
 	$(PYTHON) benchmarks/allreduce.py
+
+bench-startup: .venv/stamp-all
+	$(PYTHON) benchmarks/startup.py
 
 bench-between-nodes: .venv/stamp-all
 	$(PYTHON) benchmarks/between_nodes.py

@@ -7,8 +7,8 @@ import contextlib
 import math
 import os
 import signal
+import stat
 import subprocess
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -232,8 +232,7 @@ class _JobRun:
             mpirun = subprocess.Popen(
                 list(self._job.command),
                 env=dict(environment),
-                # A background job that reads from a terminal would be stopped.
-                stdin=subprocess.DEVNULL if sys.stdin is None or sys.stdin.isatty() else None,
+                stdin=None if _has_input() else subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 # Ctrl-C then reaches only the launcher, which forwards it to the ranks.
@@ -242,6 +241,8 @@ class _JobRun:
             )
         except OSError as error:
             raise LaunchError(f"could not start `{self._job.command[0]}`: {error}") from error
+        if mpirun.stdin is not None:
+            mpirun.stdin.close()
         try:
             yield mpirun
         finally:
@@ -416,6 +417,18 @@ class _JobRun:
             processes.send_signal(self._connections.connected_pids, number)
             if number != signal.SIGQUIT:
                 processes.send_signal([mpirun.pid], number)
+
+
+def _has_input() -> bool:
+    """Return whether stdin is to be forwarded, rather than replaced with an empty pipe.
+
+    A background job that reads from a terminal would be stopped, and Open MPI 5 does not forward
+    the end of /dev/null.
+    """
+    try:
+        return not stat.S_ISCHR(os.fstat(0).st_mode)
+    except OSError:
+        return False
 
 
 @contextlib.contextmanager

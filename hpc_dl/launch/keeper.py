@@ -33,6 +33,15 @@ _WORKER = (
 )
 
 
+def command(arguments: list[str]) -> list[str]:
+    """Return the command that runs a script under a keeper.
+
+    Words that mpirun could take for its own, such as ``:``, are escaped with a plus sign.
+    """
+    escaped = ["+" + word if word[:1] in ("", ":", "-", "+") else word for word in arguments]
+    return [sys.executable, "-S", "-P", __file__, *escaped]
+
+
 def main(arguments: list[str]) -> None:
     """Run the worker, and exit as it did."""
     link = None
@@ -97,4 +106,4 @@ def _handles(process: int, number: int) -> bool:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main([word.removeprefix("+") for word in sys.argv[1:]])

@@ -132,7 +132,8 @@ class Request:
             )
         if not self.grace > 0:
             raise OptionError(f"--grace {self.grace:g}: expected a number of seconds above 0")
-        if not self.module and not Path(self.script).is_file():
+        path = Path(self.script)
+        if not (self.module or path.is_file() or (path / "__main__.py").is_file()):
             raise OptionError(
                 f"there is no script {self.script!r} in {os.getcwd()}; pass a file, or a module "
                 "with -m"
@@ -323,7 +324,7 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
     # Keepers on other hosts are reached by a signal that only Open MPI forwards.
     has_keepers = not request.is_remote or (mpirun is not None and mpirun.family == "openmpi")
     if has_keepers:
-        command = [sys.executable, "-S", "-P", keeper.__file__, *worker[2:]]
+        command = keeper.command(worker[2:])
     if request.allocation and request.allocation.launcher in DIALECTS:
         site_launcher = request.allocation.command(request.hosts, environment)
         command = [*site_launcher, *request.mpirun_options, *command]

@@ -161,7 +161,7 @@ START = {
         "import logging; print(logging.root.handlers, logging.root.level)"
     ),
     "no children": Case("os.wait()", 1),
-    "empty stdin": Case("print(repr(sys.stdin.read()))", slow=True),
+    "empty stdin": Case("print(repr(sys.stdin.read()))"),
     "warnings in main": Case("import warnings; warnings.warn('old', DeprecationWarning)"),
     "working directory is not searched": Case(
         "import json; print(json.dumps(1)); import helper",

@@ -115,6 +115,23 @@ def test_a_failure_on_another_host_is_shown(two: Hosts, write: Callable[[str], P
     assert "[2] Traceback" in done.err
 
 
+def test_a_rank_saves_after_a_crash_on_another_host(
+    two: Hosts, write: Callable[[str], Path]
+) -> None:
+    script = write(
+        "import signal\n"
+        "def save(*_): time.sleep(2); print('saved'); sys.exit(0)\n"
+        "if RANK == 0: signal.signal(signal.SIGTERM, save)\n"
+        "ready()\n"
+        "while len(os.listdir(os.path.dirname(__file__))) < 4: time.sleep(0.05)\n"
+        "if RANK == 2: os.kill(os.getpid(), signal.SIGKILL)\n"
+        "time.sleep(1000)"
+    )
+    done = on_hosts(two, script)
+    assert (done.code, done.out) == (137, "[0] saved\n"), done.err
+    assert "rank 2 was killed by signal 9" in done.err
+
+
 @pytest.mark.parametrize("taken", [1, pytest.param(100, marks=pytest.mark.slow)])
 def test_mpirun_is_started_again_if_files_of_its_process_id_are_left(
     two: Hosts, write: Callable[[str], Path], tmp_path: Path, taken: int

@@ -138,6 +138,16 @@ def test_a_rank_that_exits_without_finalizing_mpi_has_failed(launch: Launch) -> 
     assert "without an exception (os._exit" in done.err
 
 
+def test_a_shutdown_that_never_ends_is_cut_short(launch: Launch) -> None:
+    done = launch(
+        "import threading; threading.Thread(target=time.sleep, args=[1000]).start(); sys.exit(3)",
+        ranks=1,
+        change="import os; os.environ['HPC_DL_SHUTDOWN_TIMEOUT'] = '0.5'",
+    )
+    assert done.code == 3
+    assert "raise HPC_DL_SHUTDOWN_TIMEOUT" in done.err
+
+
 def test_a_rank_that_ignores_sigterm_is_killed(launch: Launch) -> None:
     done = launch(
         "import signal\n"
