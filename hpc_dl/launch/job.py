@@ -201,6 +201,8 @@ class _JobRun:
         }
         if self._terminal is not None:
             environment[protocol.TERMINAL] = self._terminal.path
+        if (path := _find_stdin()) is not None:
+            environment[protocol.STDIN] = path
         if self._screen.merged:
             environment[protocol.MERGED] = "1"
         with (
@@ -232,7 +234,7 @@ class _JobRun:
             mpirun = subprocess.Popen(
                 list(self._job.command),
                 env=dict(environment),
-                stdin=None if _has_input() else subprocess.PIPE,
+                stdin=subprocess.DEVNULL if protocol.STDIN in environment else None,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 # Ctrl-C then reaches only the launcher, which forwards it to the ranks.
@@ -241,8 +243,6 @@ class _JobRun:
             )
         except OSError as error:
             raise LaunchError(f"could not start `{self._job.command[0]}`: {error}") from error
-        if mpirun.stdin is not None:
-            mpirun.stdin.close()
         try:
             yield mpirun
         finally:
@@ -419,16 +419,20 @@ class _JobRun:
                 processes.send_signal([mpirun.pid], number)
 
 
-def _has_input() -> bool:
-    """Return whether stdin is to be forwarded, rather than replaced with an empty pipe.
+def _find_stdin() -> str | None:
+    """Return the path from which rank 0 reads its input, or None if mpirun has to forward it.
 
-    A background job that reads from a terminal would be stopped, and Open MPI 5 does not forward
-    the end of /dev/null.
+    Open MPI 5 can lose the end of the input, for which the script would then wait forever.
     """
+    path = f"/proc/{os.getpid()}/fd/0"
     try:
-        return not stat.S_ISCHR(os.fstat(0).st_mode)
+        mode = os.fstat(0).st_mode
     except OSError:
-        return False
+        return os.devnull
+    if stat.S_ISCHR(mode):  # A background job that reads from a terminal would be stopped.
+        return os.devnull
+    is_at_start = stat.S_ISFIFO(mode) or (stat.S_ISREG(mode) and not os.lseek(0, 0, os.SEEK_CUR))
+    return path if is_at_start and os.access(path, os.R_OK) else None
 
 
 @contextlib.contextmanager

@@ -349,7 +349,7 @@ def _show_failure(result: JobResult, screen: Screen) -> None:
     screen.restore_terminal()
     for text, rank in ((result.mpirun_output, None), (result.traceback, result.failed_rank)):
         for line in text.strip("\n").splitlines():
-            screen.write_line(line.encode(errors="replace"), rank, error=True)
+            screen.write_line(line.encode(errors="backslashreplace"), rank, error=True)
     for line in result.message.splitlines():
         screen.write_line(f"hpc-dl launch: {line}".encode(errors="replace"), error=True)
 

@@ -339,6 +339,12 @@ def _connect_to_launcher(
         os.close(screen)
     if environ.get(protocol.MERGED):
         os.dup2(1, 2)
+    if rank == 0 and protocol.STDIN in environ:
+        with contextlib.suppress(OSError):  # A container may hide the launcher's /proc.
+            source = os.open(environ[protocol.STDIN], os.O_RDONLY | os.O_NONBLOCK)
+            os.set_blocking(source, True)
+            os.dup2(source, 0)
+            os.close(source)
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(AttributeError):
             stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]

@@ -345,7 +345,9 @@ PEERS = {
         ranks=2,
         slow=True,
     ),
-    "DDP": Case(DDP + PENDING + "dist.barrier(); dist.destroy_process_group()", ranks=2, slow=True),
+    "DDP": Case(
+        DDP + "atexit.register(write, f'closed{RANK}'); dist.barrier()", ranks=2, slow=True
+    ),
     "DDP fails": Case(
         DDP + "if RANK == 0: time.sleep(1000)\n" + PENDING + "1 / 0", 1, ranks=2, slow=True
     ),

@@ -148,6 +148,18 @@ def test_a_shutdown_that_never_ends_is_cut_short(launch: Launch) -> None:
     assert "raise HPC_DL_SHUTDOWN_TIMEOUT" in done.err
 
 
+def test_piped_input_ends(write: Callable[[str], Path]) -> None:
+    done = subprocess.run(
+        command("-n", 1, write("print(repr(sys.stdin.read()))")),
+        input="a\n",
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+        check=False,
+    )
+    assert done.stdout == "'a\\n'\n", done.stderr
+
+
 def test_a_rank_that_ignores_sigterm_is_killed(launch: Launch) -> None:
     done = launch(
         "import signal\n"

@@ -74,7 +74,9 @@ def actions() -> list[tuple[str, str]]:
 def test_a_device_error_triggers_a_check_and_a_restart(
     launch: Launch, checked: Path, fault: str
 ) -> None:
-    done = launch(ONCE + fault, options=("--run-dir", RUN))
+    # If rank 0 ran to its end meanwhile, the job would not be restarted.
+    waits = ONCE.replace("RANK == 1", "RANK == 0") + "time.sleep(1000)\n"
+    done = launch(waits + ONCE + fault, options=("--run-dir", RUN))
     assert done.code == 0, done.err
     assert "restarting (1 of 3)" in done.err
     assert len(checked.read_text().split()) == 1
