@@ -102,8 +102,10 @@ class ResumableFit:
         self._position = self._start()
         self._folder = Path(directory, f"fit-{number + 1}" if number else "")
         if (abandoned := _abandoned.pop(self._key, None)) is not None and not abandoned.stopping:
-            with suppress(CheckpointError):  # A background save keeps the directory locked.
-                abandoned.wait()
+            # A background save keeps the directory locked. New elastic ranks cannot join this wait.
+            if abandoned.elastic is None:
+                with suppress(CheckpointError):
+                    abandoned.wait()
             abandoned.close()
         _abandoned.clear()
         self._checkpoint = Checkpointer(self._folder, **options)
