@@ -30,6 +30,8 @@ log = logging.getLogger("hpc_dl")
 _DATA_GENERATORS = ("python", "numpy", "torch")
 #: After this many seconds of reading a stream again, the log names the alternative.
 _SLOW_SECONDS = 60.0
+#: Keras reads up to this many batches of a generator before training begins.
+_PEEKED = 2
 
 
 class DataPosition:
@@ -49,6 +51,7 @@ class DataPosition:
         self._before_reading: dict[str, Any] | None = None
         """The RNG states before a replay began to read the iterator that training continues."""
         self._warn_at = time.monotonic() + _SLOW_SECONDS
+        self._reads_done = 0
         self.is_exact = True
         """Whether the replayed batches are those that were trained on."""
         self.last_batch: Any = None
@@ -186,6 +189,8 @@ class DataPosition:
             # ahead of the position. The replay has left that RNG where the thread needs it.
             before, now = self._before_reading, _data_generators()
             drawn = [name for name in before if _digest(before[name]) != _digest(now[name])]
+            if self.is_stream and 0 < self._reads_done <= _PEEKED:  # They were drawn before.
+                drawn = list(before)
             states = {name: state for name, state in states.items() if name not in drawn}
         generators().load_rank_states([states], 0, 1)
 
@@ -206,6 +211,7 @@ class DataPosition:
         return self.is_exact
 
     def _check(self, epoch: int, batch: int, values: Any) -> None:
+        self._reads_done += 1
         if batch == 0 and epoch in self._digests:
             self.is_exact &= _digest(values) == self._digests[epoch]
 
