@@ -116,6 +116,7 @@ def _job_status(run: Path, array: bool, job: SlurmJob) -> JobStatus:
     ending, ended = record.ending(folder), job.ended or not job.state
     # Slurm names the states into which it has forced a job, such as "cancelled".
     is_judged = job.state in ("", "COMPLETED", "FAILED")
+    code: int | None
     if ending is not None and ended and (is_judged or ending.state == FINISHED):
         state, code = ending.state, ending.code
     else:

@@ -21,7 +21,7 @@ class _Accumulator(NamedTuple):
     passes: Any
 
 
-class DistributedV1Optimizer(v1.train.Optimizer):
+class DistributedV1Optimizer(tf.compat.v1.train.Optimizer):
     """Wraps a TensorFlow 1 optimizer, so that ``compute_gradients`` reduces over the ranks."""
 
     def __init__(

@@ -143,7 +143,7 @@ def _split(
             options.append(option)
         elif key == "dependency" and values.get(key):
             found = {key: f"{values[key]},{option.value}"}
-        elif not is_profile and key in layer and found != {key: layer[key]}:
+        elif key is not None and not is_profile and key in layer and found != {key: layer[key]}:
             raise _contradiction(f"{key}={layer[key]}", option.text)
         values |= found
     if not is_profile:

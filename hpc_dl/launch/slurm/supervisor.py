@@ -28,6 +28,8 @@ from typing import Any, Dict, List, Mapping, MutableMapping, NamedTuple, Optiona
 
 #: The actions of `decide`: end the job, requeue it, or rerun its script in the same allocation.
 END, REQUEUE, RESTART = "end", "requeue", "restart"
+#: No longer an action; earlier releases have this name.
+CHECK_NODES = "check nodes"
 #: A job that starts this many times in a row without saving makes no progress, and is ended.
 MAX_UNSAVED_STARTS = 5
 #: After a hang or a device error for which no node is at fault, the script may be. The job then
