@@ -1,5 +1,6 @@
 """Signals to the launcher reach the ranks, and those that end the job leave no process."""
 
+import os
 import signal
 from pathlib import Path
 
@@ -43,7 +44,7 @@ def test_ranks_may_finish_on_sigterm(start: Start) -> None:
     pids_of(job)
     job.send_signal(signal.SIGTERM)
     out, err = job.communicate(timeout=TIMEOUT)
-    assert job.returncode == 0, err
+    assert job.returncode == os.EX_TEMPFAIL, err  # It was stopped, and has not finished.
     assert out.count("saved") == 2
 
 
