@@ -85,7 +85,7 @@ def test_an_installation_that_failed_is_tried_again(folder: Path) -> None:
 def test_after_the_tests_the_demo_has_all_it_needs(folder: Path) -> None:
     prepared(folder)
     assert make(folder, "horovod").returncode == 0
-    assert log(folder) == ["pip", "hpc-dl"]
+    assert log(folder) == ["pip", "pip", "hpc-dl"]
     assert make(folder, "demo").returncode == 0
     assert log(folder) == ["hpc-dl"]
 
