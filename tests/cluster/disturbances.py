@@ -86,6 +86,15 @@ def lose_nodes(cluster: Cluster, folder: Path) -> Mapping[str, list[str]]:
         cut(name, number)
     # The elastic one has gone on in the same job, which now loses the node that leads it.
     assert wait_until(lambda: len(first_steps(folder / "elastic")) > 1, TIMEOUT)
+    (job,) = json.loads((folder / "elastic" / "submit.json").read_text())["jobs"]
+
+    def has_watchdog() -> bool:
+        steps = cluster.run(["squeue", "--noheader", "--steps", f"--jobs={job}", "--format=%j %N"])
+        nodes = re.findall(r"^bash (\S+)", steps.stdout, re.MULTILINE)
+        return bool(set(nodes) - set(lost["elastic"]))
+
+    # The watchdog may have run on the lost node, and the next one starts only after a pause.
+    wait_until(has_watchdog, TIMEOUT / 2)
     cut("elastic", 0)
     for name in LOSING:
         (folder / name / "hold").unlink()
