@@ -318,6 +318,8 @@ def test_a_world_of_another_size_than_was_started(
     setup(Machine(environment))
     alone = SimpleNamespace(name=comm, size=1)
     monkeypatch.setitem(factory._MAKERS, comm, lambda framework: alone)
+    # The script is blamed only if it has made a process group itself.
+    monkeypatch.setattr(factory, "process_group_size", lambda: int(comm == "torch"))
     with pytest.raises(LaunchError, match=message):
         make(comm)
 
