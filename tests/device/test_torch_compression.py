@@ -18,11 +18,12 @@ from torch_training import equal_on_all_ranks, furthest
 import hpc_dl.torch as hvd
 from hpc_dl.comm.base import warn_once
 from hpc_dl.comm.torch.devices import DeviceCollectives
-from hpc_dl.compress import Auto, Limits, policy_of, unchecked
+from hpc_dl.compress import Auto, Limits, Unit, make, policy_of, unchecked
 from hpc_dl.compress.device import _warn_once
 from hpc_dl.sync import step_end as step_meter
 from hpc_dl.sync.auto import choose, measure
 from hpc_dl.sync.auto.links import measure_links
+from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.sync.step_monitor import StepMonitor, time_links
 from hpc_dl.torch.ddp import reducer as ddp
 from hpc_dl.world import current
@@ -134,6 +135,18 @@ def test_only_a_data_dependent_size_is_read(spec, syncs, device, counted):
     assert c.syncs <= syncs, c
     assert c.to_host <= 4 * syncs, c
     assert equal_on_all_ranks(training.net)
+
+
+@pytest.mark.parametrize(("measured", "buckets"), [(False, 2.2), (True, 3.2)])
+def test_top_k_needs_its_residual_and_one_working_copy(measured, buckets, device):
+    bucket = torch.randn(1 << 18).to(device)
+    torch.dot(bucket, bucket)  # cuBLAS allocates its workspace once.
+    gc.collect()
+    before = torch.accelerator.memory_allocated()
+    torch.accelerator.reset_peak_memory_stats()
+    unit = Unit.single("w", tuple(bucket.shape))
+    make_exchange(current().comm, unit, make("topk"), 0, bucket.device).run(bucket, 0, measured)
+    assert torch.accelerator.max_memory_allocated() - before <= buckets * bucket.nbytes
 
 
 def test_powersgd_takes_three_kernels_for_each_further_matrix(device, counted):

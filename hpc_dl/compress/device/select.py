@@ -76,16 +76,22 @@ def select_largest(
     return _to_host((indices, values))
 
 
-def indices_of_largest(x: torch.Tensor, count: int) -> torch.Tensor:
+def indices_of_largest(
+    x: torch.Tensor, count: int, scratch: torch.Tensor | None = None
+) -> torch.Tensor:
     """Return the indices of the ``count`` largest magnitudes, unordered, without synchronizing.
 
     Among equal magnitudes the first are taken, as on the host; ``topk`` leaves that open.
+
+    Args:
+        scratch: A tensor like ``x`` to overwrite, instead of allocating one.
     """
-    magnitudes = x.abs()
+    magnitudes = torch.abs(x, out=scratch)
     largest, indices = magnitudes.topk(count, sorted=False)
     least = largest.amin()
     tied = largest == least
-    ties_so_far = (magnitudes == least).cumsum(0, dtype=torch.int32)
+    # Equal magnitudes have equal bits, so the ties can be counted in the same memory.
+    ties_so_far = magnitudes.view(torch.int32).eq_(least.view(torch.int32)).cumsum_(0)
     first_ties = torch.searchsorted(ties_so_far, tied.cumsum(0, dtype=torch.int32))
     return torch.where(tied, first_ties, indices)
 

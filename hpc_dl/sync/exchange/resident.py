@@ -18,7 +18,7 @@ from torch.nn.functional import pad
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.base import BaseCommunicator
-from hpc_dl.compress import Array, Codec, Round, Segment, Sparsifier, Step
+from hpc_dl.compress import Array, Codec, Round, Segment, Step
 from hpc_dl.compress.device import DeviceCodec, Shard, kernels_of
 from hpc_dl.compress.device.powersgd import DevicePowerSgd
 from hpc_dl.compress.device.select import indices_of_largest
@@ -111,14 +111,22 @@ class ResidentExchange(Exchange):
         if residual is not None:
             _zero_at(residual, self._gap_places)
         if measure:
-            decoded = self._decoded(corrected, step) if residual is None else corrected - residual
-            _zero_at(decoded, self._gap_places)
-            pairs = [(corrected, corrected), (corrected, decoded), (decoded, decoded)]
-            rest = gradient.new_zeros(()) if residual is None else torch.dot(residual, residual)
-            sums = torch.stack([gradient, *(torch.dot(a, b) for a, b in pairs), rest])
+            sums = torch.stack([gradient, *self._error_sums(corrected, residual, step)])
             flags = torch.stack([~finite, ~counts])
             self.statistics = torch.cat([sums.masked_fill_(~finite, 0).double(), flags.double()])
         return sent, counts
+
+    def _error_sums(
+        self, corrected: torch.Tensor, residual: torch.Tensor | None, step: Step
+    ) -> list[torch.Tensor]:
+        """Return the fields ``corrected`` to ``residual`` of ``Health``; overwrites the first."""
+        whole = torch.dot(corrected, corrected)
+        decoded = self._decoded(corrected, step) if residual is None else corrected.sub_(residual)
+        _zero_at(decoded, self._gap_places)
+        sent = torch.dot(decoded, decoded)
+        if residual is None:
+            return [whole, torch.dot(corrected, decoded), sent, whole.new_zeros(())]
+        return [whole, sent + torch.dot(residual, decoded), sent, torch.dot(residual, residual)]
 
     @abstractmethod
     def _average(self, bucket: Any, new: StepState, step: Step, finite: Any) -> tuple[int, Any]:
@@ -395,8 +403,14 @@ class ResidentGatherExchange(ResidentShardedExchange):
 
     def __init__(self, *args: Any):
         super().__init__(*args)
-        self._make_shards()
+        # A ramp only lowers the density, so no step sums shards unless the first one does.
+        first = Step(0, self.comm.rank, self.comm.size, self.seed)
+        self._make_shards(summed=self._sums_shards(first))
         self._has_server_residual = False
+
+    def _sums_shards(self, step: Step) -> bool:
+        """Return whether a step runs in two phases, and so needs a server residual."""
+        return False
 
     def _corrected_input(self, bucket: Tensor, new: StepState, finite: Tensor) -> Tensor:
         """Return the gradient plus the residual; its unsent remainder becomes the new residual."""
@@ -438,12 +452,16 @@ class ResidentTopKExchange(ResidentGatherExchange):
         self._longest = max(b - a for a, b in self._shards)
         self._bounds = self.memory.from_host(np.array(self._shards, np.int64))
 
+    def _sums_shards(self, step: Step) -> bool:
+        density = cast(Largest, self.scheme.compressor).density(self.unit, step)
+        return step.size * density > DENSE_ABOVE
+
     def _average(self, bucket: Any, new: StepState, step: Step, finite: Any) -> tuple[int, Any]:
         x = self._corrected_input(bucket, new, finite)
-        density = cast(Sparsifier, self._compressor).density(self.unit, step)
-        if step.size * density > DENSE_ABOVE:
-            return self._sum_shards(bucket, x, new, count_of(self._longest, density), finite)
-        indices = indices_of_largest(x, self._compressor.count(len(x), step))
+        if self._sums_shards(step):
+            count = count_of(self._longest, self._compressor.density(self.unit, step))
+            return self._sum_shards(bucket, x, new, count, finite)
+        indices = indices_of_largest(x, self._compressor.count(len(x), step), scratch=bucket)
         values = x.index_select(0, indices)
         _clear_sent(x, new, indices, values)
         return self._gather(bucket, new, indices, values, finite)

@@ -45,10 +45,16 @@ class ShardedExchange(Exchange):
     _shards: list[tuple[int, int]]
     _server: Residual | None
 
-    def _make_shards(self, align: int = 1) -> None:
+    def _make_shards(self, align: int = 1, summed: bool = True) -> None:
+        """Split the bucket between the ranks.
+
+        Args:
+            summed: Whether any step sums shards. If not, the server residual is empty, and a
+                loaded one becomes an ordinary residual.
+        """
         size = self.comm.size
         self._shards = [share_bounds(self.unit.size, rank, size, align) for rank in range(size)]
-        self._lo, self._hi = self._shards[self.comm.rank]
+        self._lo, self._hi = self._shards[self.comm.rank] if summed else (0, 0)
         self._server = self.memory.residual(self.scheme.residual, self._hi - self._lo)
         here = (self._lo <= self._gaps) & (self._gaps < self._hi)
         self._gaps_here = self.memory.from_host(self._gaps[here] - self._lo)
@@ -121,7 +127,8 @@ class ShardedExchange(Exchange):
     def own_part(self, offset: int, values: Array) -> Array:
         """Return the server residuals at ``offset``, zeroed outside this rank's shard."""
         places = np.arange(offset, offset + len(values))
-        return np.where((self._lo <= places) & (places < self._hi), values, 0)
+        lo, hi = self._shards[self.comm.rank]
+        return np.where((lo <= places) & (places < hi), values, 0)
 
 
 class TwoPhaseExchange(ShardedExchange):

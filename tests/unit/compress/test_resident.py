@@ -14,7 +14,7 @@ from hpc_dl.comm import Communicator, Op
 from hpc_dl.compress import Limits, Scheme, Unit, make
 from hpc_dl.compress.device.powersgd import orthonormalize
 from hpc_dl.compress.scheme import warmup
-from hpc_dl.sync.bucket_compression import BucketCompression
+from hpc_dl.sync.bucket_compression import BucketCompression, reshard
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.compression.suite import UNIT, noise, unit_for
@@ -287,3 +287,25 @@ def test_the_guard_suspends_in_the_same_step_as_on_the_host() -> None:
     host = run_threads(2, lambda comm: main(comm, False))
     assert host[0][0] == [False, False, True, True, True, False, True, True, True]
     assert run_threads(2, lambda comm: main(comm, True)) == host
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_job_that_sums_no_shards_keeps_a_loaded_server_residual(size: int) -> None:
+    def save(comm: Any) -> Any:
+        compression = compression_of(comm, "topk:ratio=0.4", True)
+        take(compression, True, comm.rank)
+        return compression.state_dict()
+
+    def load(comm: Any) -> Any:
+        compression = compression_of(comm, "topk:ratio=0.01", True)
+        compression.load_state_dict(saved[comm.rank] if size == 3 else reshard(saved))
+        return compression.state_dict()
+
+    def unsent(states: list[Any], name: str) -> Any:
+        return sum(s[name]["residual"] / len(states) + s[name]["server"] for s in states)
+
+    saved = run_threads(3, save)
+    loaded = run_threads(size, load)
+    for name in "ab":
+        assert any(state[name]["server"].any() for state in saved)
+        np.testing.assert_allclose(unsent(loaded, name), unsent(saved, name), atol=1e-6)
