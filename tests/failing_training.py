@@ -16,12 +16,14 @@ from types import SimpleNamespace
 STEPS, FAULT_STEP = 60, 35
 ECC = "CUDA error: uncorrectable ECC error encountered"
 WATCHDOG = "  what():  [Rank 1] Process group watchdog thread terminated with exception: " + ECC
-#: An nvidia-smi that reports memory errors on the host that a file beside it names.
+#: An nvidia-smi that demands a reset on the host that a file beside it names.
 NVIDIA_SMI = """#!/bin/sh
-errors=0
-[ "$(cat "$0.broken")" != "$(hostname)" ] || errors=3
-hostname >>"$0.calls"
-echo "GPU-1, NVIDIA H200, $errors"
+action=None
+[ "$(cat "$0.broken")" != "$(hostname)" ] || action=Reset
+case $1 in
+    *name*) hostname >>"$0.calls"; echo "GPU-1, NVIDIA H200, 0" ;;
+    *action) echo "GPU-1, $action" ;;
+esac
 """
 
 

@@ -36,7 +36,8 @@ def script(template: str, site: str, folder: Path = Path("/home/me/my project"))
         supervisor=run / SUPERVISOR,
     )
     asked = {"nodes": 2, **NEEDED.get(template, {})}
-    return render(template, merge(load(site).settings, asked), work, asked)
+    profile = load(site).for_job(asked, in_container=template == "container")
+    return render(template, merge(profile, asked), work, asked)
 
 
 def kept(template: str, site: str) -> Path:

@@ -51,10 +51,10 @@ def files(contents: dict[str, str]) -> str:
     return "; ".join(commands)
 
 
-def amd(errors: int) -> str:
+def amd(flag: str) -> str:
     node = "kfd/kfd/topology/nodes/1"
-    counts = {"drm/renderD128/device/ras/umc_err_count": f"ue: {errors}\nce: 7"}
-    return files({f"{node}/gpu_id": "1917", f"{node}/properties": "drm_render_minor 128"} | counts)
+    pages = {"drm/renderD128/device/ras/gpu_vram_bad_pages": f"0x01 : 0x1000 : {flag}"}
+    return files({f"{node}/gpu_id": "1917", f"{node}/properties": "drm_render_minor 128"} | pages)
 
 
 def tool(name: str, body: str) -> str:
@@ -110,14 +110,14 @@ FAULTS = [
          faulty="export OMP_NUM_THREADS=$((2 * $(nproc --all)))", hosts=2),
     Case("small /dev/shm", "HOST: only 6. MB free in /dev/shm.*--shm-size", 0,
          faulty="mount -t tmpfs -o size=64m tmpfs /dev/shm", hosts=2),
-    Case("NVIDIA ECC errors", "HOST is unhealthy: NVIDIA H200 GPU-1 has 3 uncorr.*replace", 69,
-         NVIDIA, tool("nvidia-smi", "echo 'GPU-1, NVIDIA H200, 3'"), GPU),
-    Case("missing GPU", "HOST is unhealthy: nvidia-smi: No devices were found; ask", 69,
+    Case("NVIDIA ECC errors", "HOST is unhealthy: NVIDIA H200 GPU-1 reports.*replace", 69,
+         NVIDIA, tool("nvidia-smi", "echo 'GPU-1, NVIDIA H200, [GPU requires reset]'"), GPU),
+    Case("missing GPU", "HOST is unhealthy: found 0 GPUs.*ask", 69,
          NVIDIA, tool("nvidia-smi", "echo No devices were found; exit 6"), GPU),
     Case("hung GPU driver", "HOST: the GPU driver has not answered.*replace", 69,
          NVIDIA, tool("nvidia-smi", "exec sleep 600"), "--gpus=1 --comm=torch", hosts=2),
-    Case("AMD ECC errors", "HOST is unhealthy: AMD GPU 1917 has 2 uncorr.*replace", 69,
-         amd(0), amd(2), GPU),
+    Case("AMD ECC errors", "HOST is unhealthy: AMD GPU 1917 has a bad mem.*replace", 69,
+         amd("R"), amd("F"), GPU),
     Case("Intel memory errors", "HOST is unhealthy: Intel GPU 0 has memory errors.*replace", 69,
          intel("OK"), intel("Critical"), GPU),
 ]  # fmt: skip
@@ -131,7 +131,7 @@ HEALTHY = [
     *[Case("gloo", options="--script ddp.py", hosts=hosts) for hosts in (2, 3)],
     Case("Horovod", options="--script hvd.py"),
     *[Case("GPUs", "", 0, gpus, "", f"{GPU} --script tf.py")  # which spares the import of torch
-      for gpus in (NVIDIA, amd(0), intel("OK"))],
+      for gpus in (NVIDIA, amd("R"), intel("OK"))],
 ]  # fmt: skip
 
 

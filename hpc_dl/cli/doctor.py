@@ -19,6 +19,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from hpc_dl import __version__
+from hpc_dl.cli.checks.site import check_profile
 from hpc_dl.cli.horovod_build import installed, toolchain, wheel_cache
 from hpc_dl.core.launcher_env import AS_HOROVOD, find_place
 from hpc_dl.core.programs import program_output
@@ -39,7 +40,12 @@ MIN_SHARED_MEMORY = 128
 
 @click.command("doctor")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def command(as_json: bool) -> None:
+@click.option(
+    "--site",
+    metavar="NAME|FILE",
+    help="Instead, check on a login node that the cluster has what this site profile asks for.",
+)
+def command(as_json: bool, site: str | None = None) -> None:
     """Check the installation and suggest fixes.
 
     Reports the frameworks, MPI, Horovod and GPUs, shows which communicator a job would use and why,
@@ -49,11 +55,12 @@ def command(as_json: bool) -> None:
     Examples:
       hpc-dl doctor
       hpc-dl doctor --json
+      hpc-dl doctor --site lumi-like
     """
     console = Console(stderr=True)
     found: list[Finding] = []
     with console.status("checking the installation") as status:
-        for finding in run_checks():
+        for finding in run_checks() if site is None else _check_site(site):
             found.append(finding)
             status.update(f"checked {finding.name}")
     broken = [finding for finding in found if finding.state == "broken"]
@@ -119,6 +126,12 @@ def run_checks() -> Iterator[Finding]:
     if isinstance(mpirun, Mpirun) and library.state == "ok":
         yield from _check_same_mpi(mpirun, library.value)
     yield from _check_horovod_and_allreduce(frameworks, isinstance(mpirun, Mpirun))
+
+
+def _check_site(name: str) -> Iterator[Finding]:
+    for setting, value, problem, is_certain in check_profile(name):
+        state: State = "broken" if is_certain else "absent"
+        yield Finding(setting, value, state if problem else "ok", problem)
 
 
 def _check_shared_memory() -> Finding:

@@ -41,8 +41,10 @@ from hpc_dl.cli.checks.nodes import (
     check_clocks,
     check_reports,
     check_shared_memory,
+    find_warnings,
     inspect_node,
 )
+from hpc_dl.cli.checks.sums import check_sums
 from hpc_dl.comm.choice import choose
 from hpc_dl.comm.factory import make, start_mpi
 from hpc_dl.comm.protocol import Array, Communicator, Op
@@ -124,9 +126,9 @@ def command(
     """Check the nodes of an allocation before training. Launch it like the training script.
 
     Checks the GPUs, CPU binding, thread counts, /dev/shm, scratch disk, clocks and package
-    versions, and times an all-reduce over the training's backend. Each fault is printed with its
-    remedy. The exit code is 69 if a few nodes are at fault, which a job from `hpc-dl submit` then
-    excludes, and 1 if the whole job is.
+    versions, and times and verifies an all-reduce over the training's backend. Each fault is
+    printed with its remedy. The exit code is 69 if a few nodes are at fault, which a job from
+    `hpc-dl submit` then excludes, and 1 if the whole job is.
 
     \b
     Examples:
@@ -171,6 +173,10 @@ def _run(
     # Slurm sets this however the GPUs were requested.
     granted = os.environ.get("SLURM_GPUS_ON_NODE", "")
     gpus = options.gpus or (int(granted) if granted.isdecimal() else 0)
+    if "imports" in options.ignored:
+        imports = ()
+    if "backend" in options.ignored:
+        return _check_alone(_inspect(place, imports, gpus, options.ignored), options, path), False
     size = place.size
     if ranks > 1:
         try:
@@ -188,7 +194,7 @@ def _run(
             return _report_import_error(error, place, path), False
     if size not in (None, ranks):
         return _refuse_size(size or 1, ranks, place), False
-    report = _inspect(place, imports, options.gpus)
+    report = _inspect(place, imports, gpus, options.ignored)
     if ranks > 1 and not backend.spec:
         return _check_alone(report, options, path), False
     world = _connect(backend, place) if ranks > 1 else SerialCommunicator()
@@ -196,7 +202,11 @@ def _run(
         return _refuse_size(world.size, ranks, place), False
     findings, nodes = check_nodes(world, report, binding, options)
     is_blocked = False
-    if ranks > 1 and not _broadcast(world, findings.has_failed):
+    if (
+        ranks > 1
+        and "allreduce" not in options.ignored
+        and not _broadcast(world, findings.has_failed)
+    ):
         shares_gpus = np.count_nonzero(nodes == nodes[world.rank]) > gpus
         # NCCL needs a GPU for each rank, so a job with fewer must reduce on the host.
         fits = world.allreduce(np.array([not shares_gpus], np.int64), Op.MIN)[0]
@@ -243,7 +253,9 @@ def _report_import_error(error: Exception, place: RankPlacement, path: Path | No
     return findings.conclude(path)
 
 
-def _inspect(place: RankPlacement, imports: Sequence[str], gpus: int) -> RankReport:
+def _inspect(
+    place: RankPlacement, imports: Sequence[str], gpus: int, ignored: Sequence[str]
+) -> RankReport:
     """Inspect this rank's node, and say so if a hung GPU driver may be holding the job up."""
     is_leader = not place.local_rank
     notice = (
@@ -260,6 +272,10 @@ def _inspect(place: RankPlacement, imports: Sequence[str], gpus: int) -> RankRep
     timer.start()
     try:
         scratch = os.environ.get("HPC_DL_SCRATCH") or tempfile.gettempdir()
+        if "scratch" in ignored:
+            scratch = ""
+        if "gpus" in ignored:
+            gpus = 0
         return inspect_node(place.rank, place.node, scratch, imports, is_leader, gpus)
     finally:
         timer.cancel()
@@ -304,7 +320,7 @@ def _refuse_size(size: int, ranks: int, place: RankPlacement) -> int:
 
 def _check_alone(report: RankReport, options: Options, path: Path | None) -> int:
     """Check one rank's node in a job whose ranks cannot be connected."""
-    if report.rank == 0:
+    if report.rank == 0 and "backend" not in options.ignored:
         click.echo(
             "preflight warning: the network is not tested and the nodes are not compared, because "
             "neither torch, mpi4py nor Horovod is installed; run `pip install 'hpc_dl[mpi]'`"
@@ -312,6 +328,8 @@ def _check_alone(report: RankReport, options: Options, path: Path | None) -> int
     findings = Findings([report.node], options.ignored)
     # This rank may see only its own GPU, and cannot know whether other nodes have the same fault.
     findings.errors = check_reports([report], 0)
+    for check, node, message in find_warnings({report.node: [report]}):
+        findings.add(check, [node], message, severe=False)
     findings.add("shm", [report.node], check_shared_memory([report])[0], severe=False)
     return findings.conclude(path)
 
@@ -332,7 +350,10 @@ def check_nodes(
     findings.broken = {report.node for report in reports if report.broken}
     findings.add_problems(check_reports(reports, options.gpus))
     clocks = {report.node: row[2] for report, row in zip(reports, rows, strict=True)}
-    findings.add_problems(check_clocks(clocks))
+    for node, (message,) in check_clocks(clocks).items():
+        findings.add("clock", [node], message, severe=False)
+    for check, node, message in find_warnings(nodes):
+        findings.add(check, [node], message, severe=False)
     bindings: dict[str, list[Binding]] = {node: [] for node in nodes}
     for one, row in zip(reports, rows, strict=True):
         bindings[one.node].append(Binding(*row[1]))
@@ -379,8 +400,10 @@ def check_network(
     """
     names, timeout = list(findings.nodes), start_timeout(ALLREDUCE_TIMEOUT)
     speeds, is_first = np.zeros(int(nodes.max()) + 1), True
+    wrong: list[tuple[int, str]] = []
     while True:
         result = bandwidth.measure(world, nodes, on_device, timeout, thorough=not is_first)
+        wrong += result.wrong
         has_failed = bool(
             world.allreduce(np.array([bool(result.error) or result.blocked], np.int64), Op.MAX)[0]
         )
@@ -392,6 +415,7 @@ def check_network(
         if has_failed or not (is_low and is_first):
             break
         is_first = False  # Measure again, since another job may have caused a moment of congestion.
+    result = result._replace(wrong=wrong)
     logged = nccl.parse_log(log.read_text(errors="replace"))
     rows = _gather(world, [result, logged, nccl.find_fabric() if logged.network else ""])
     if world.rank:
@@ -404,10 +428,14 @@ def check_network(
     on_sockets = list(dict.fromkeys(name for name, _, one in results if one.network == "Socket"))
     if fabric and len(names) > 1:
         findings.add("sockets", on_sockets, *nccl.describe_fallback(fabric, os.environ))
+        if fabric == "Slingshot" and logged.network not in ("Socket", "NVLink"):
+            findings.add("slingshot", names, nccl.check_slingshot(os.environ), severe=False)
     if has_failed:
         if not findings.has_failed:  # A node on sockets also breaks its neighbors' all-reduce.
-            findings.add_problems(_failures(results, timeout))
+            findings.add_problems(_failures(results, timeout), "allreduce")
         return True
+    peers = {name: {names[peer]: text for peer, text in one.wrong} for name, one, _ in results}
+    findings.add_problems(check_sums(peers), "sums")
     network = f" ({logged.network})" if logged.network and len(names) > 1 else ""
     where = "between two nodes" if len(names) > 1 else "within the node"
     click.echo(
@@ -429,7 +457,7 @@ def _failures(
 ) -> dict[str, list[str]]:
     """Return the nodes on which the all-reduce raised an error, or else those on which it hangs."""
     remedy = "check that --set interface names a network that all nodes share"
-    if required := os.environ.get("NCCL_NET"):
+    if required := nccl.find_setting("NCCL_NET", os.environ)[0]:
         remedy += (
             f", and that the plugin for NCCL_NET={required} is loaded, also inside a container "
             "(--set environment.NCCL_NET=Socket accepts slow TCP instead)"

@@ -10,11 +10,12 @@ from typing import Any, NamedTuple
 
 import click
 
+from hpc_dl.cli.checks.site import check_job
 from hpc_dl.cli.options import as_horovod_option
 from hpc_dl.cli.run_status import jobs_of, wait_for
 from hpc_dl.core.launcher_env import AS_HOROVOD, EXCLUDE_SLOW
 from hpc_dl.errors import MissingComponentError, OptionError
-from hpc_dl.launch.slurm import jobs, programs, record
+from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.jobs import ids
 from hpc_dl.launch.slurm.render import unset_settings, warn_short_time
 from hpc_dl.launch.slurm.settings import Settings, describe_settings, merge, read
@@ -170,7 +171,8 @@ def setting_options(names: Collection[str]) -> list[Callable[[Any], Any]]:
             "pairs",
             multiple=True,
             metavar="KEY=VALUE",
-            help="Override a setting (repeatable); see `hpc-dl submit --list-settings`.",
+            help="Override a setting, or add to a list with KEY+=VALUE (repeatable); see `hpc-dl "
+            "submit --list-settings`.",
         ),
     ]
 
@@ -337,16 +339,19 @@ def submit_job(
         return
     with _run_directory(job) as folder:
         submission = make(run=folder)
+        merged = merge(submission.record.settings)
+        # These are only warnings, because compute nodes may have what this machine lacks.
+        for result in check_job(merged, in_container=template == "container"):
+            if result.problem:
+                warn(result.problem)
         submitted = submit(submission)
     run = submission.work.run
     shown = run.relative_to(Path.cwd()) if run.is_relative_to(Path.cwd()) else run
     click.echo(f"submitted job {ids(submitted.jobs)}; its run directory is {shown}")
     named = shlex.quote(str(shown))
     click.echo(f"  hpc-dl status {named}\n  hpc-dl logs -f {named}", err=True)
-    merged = merge(submitted.settings)
-    hints = (warn_short_time(merged), programs.missing_mpi_plugin(merged))
     unnamed = warn_unnamed_data(merged, submission.work)
-    for hint in filter(None, (*submission.warnings, *hints, unnamed)):
+    for hint in filter(None, (*submission.warnings, warn_short_time(merged), unnamed)):
         warn(hint)
     if job.wait:
         sys.exit(wait_for(run))

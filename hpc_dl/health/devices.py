@@ -1,7 +1,10 @@
-"""Check the GPUs of this node for memory errors, without a framework or a device context.
+"""Check the GPUs of this node for faults, without a framework or a device context.
 
 NVIDIA GPUs are queried with ``nvidia-smi`` and Intel GPUs with ``xpu-smi``. AMD GPUs are read from
 the driver's files in sysfs, as ``amd-smi`` does, so they need no tool in a container.
+
+A *problem* is a certain fault of a GPU that this process may use. Everything else is a warning,
+such as a tool that fails, or a memory error from which the GPU has recovered.
 
 ``python -m hpc_dl.health.devices`` prints this node's problems, and exits with 69 if it has any.
 """
@@ -14,14 +17,16 @@ import re
 import subprocess
 import sys
 import threading
-from collections.abc import Iterable
-from contextlib import suppress
+import time
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from hpc_dl.core.framework_variables import VISIBLE_DEVICES
 from hpc_dl.core.launcher_env import find_place
 from hpc_dl.core.programs import run_program
+from hpc_dl.health import nvidia
 
 #: The sysfs directory that lists AMD GPUs, along with the CPUs.
 _AMD_GPUS = Path("/sys/class/kfd/kfd/topology/nodes")
@@ -30,6 +35,7 @@ _DEVICE_FILES, _DRIVER = Path("/dev"), "libcuda.so.1"
 #: A line of ``nvidia-smi -L``: a GPU, or a MIG slice of the preceding GPU.
 _LISTED = re.compile(r"^(?:GPU \d+:.*|\s+MIG (\S+) .*)\(UUID: ([^)]+)\)", re.MULTILINE)
 _QUERY = "uuid,name,ecc.errors.uncorrected.volatile.total"
+_LOST = re.compile(r".*(GPU is lost|requires reset|device handle.*Unknown Error).*")
 #: Seconds for a query. A failed GPU can block it forever, and an idle driver takes many to start.
 TIMEOUT = 60.0
 _THREAD = "hpc_dl.devices"
@@ -38,15 +44,22 @@ REMEDY = "ask the administrators to reset or replace the GPU"
 
 @dataclass(frozen=True)
 class Gpu:
-    """A GPU with its UUID, name, and number of uncorrectable ECC errors."""
+    """A GPU with its UUID, name, number of uncorrectable ECC errors, and its fault, if any."""
 
     uuid: str
     name: str
     errors: int
+    fault: str = ""
 
 
 #: The GPUs, or None if some exist but cannot be listed, and the problems in querying them.
 Found = tuple[list[Gpu] | None, list[str]]
+Warn = Callable[[str], object]
+
+
+def _print_warning(text: str) -> None:
+    # The supervisor takes every line on stdout for a fault.
+    print(f"hpc-dl: warning: {find_place().node}: {text}", file=sys.stderr)
 
 
 def device_problems(timeout: float = TIMEOUT, expected: int = 0) -> list[str]:
@@ -56,25 +69,24 @@ def device_problems(timeout: float = TIMEOUT, expected: int = 0) -> list[str]:
         timeout: Seconds after which the driver counts as hung.
         expected: The number of GPUs that this process should see.
     """
-    gpus, problems = find_gpus(wanted=expected, timeout=timeout)
+    gpus, problems = find_gpus(wanted=expected, timeout=timeout, warn=_print_warning)
     return problems or ([] if gpus is None else check_gpus(gpus, expected))
 
 
 def check_gpus(gpus: Iterable[Gpu], expected: int) -> list[str]:
-    """Return a message if GPUs are missing, and one for each GPU with memory errors."""
+    """Return a message if GPUs are missing, and one for each GPU with a fault."""
     seen = {gpu.uuid: gpu for gpu in gpus}
     problems = []
     if len(seen) < expected:
         remedy = (
             "ask the administrators whether a GPU has fallen off the bus"
             if seen
-            else "in a container, pass --set container_args=--nv or --set container_args=--rocm"
+            else "in a container, pass --set container_args+=--nv or --rocm; otherwise ask the "
+            "administrators to check the GPUs"
         )
         problems.append(f"found {len(seen)} GPUs, but {expected} were requested; {remedy}")
     return problems + [
-        f"{gpu.name} {gpu.uuid} has {gpu.errors} uncorrectable memory errors; {REMEDY}"
-        for gpu in seen.values()
-        if gpu.errors
+        f"{gpu.name} {gpu.uuid} {gpu.fault}; {REMEDY}" for gpu in seen.values() if gpu.fault
     ]
 
 
@@ -84,6 +96,7 @@ def find_gpus(
     devices: Path = _DEVICE_FILES,
     wanted: int = 0,
     timeout: float = TIMEOUT,
+    warn: Warn = lambda text: None,
 ) -> Found:
     """Return the GPUs that this process sees, and any problems in querying them.
 
@@ -93,6 +106,7 @@ def find_gpus(
         devices: The directory of device files.
         wanted: The number of GPUs that the job requests. Slurm counts each MIG slice as one.
         timeout: Seconds after which the driver counts as hung.
+        warn: Receives each finding that is not a certain fault.
 
     Returns:
         The GPUs and the problems. The GPUs are None if some exist but cannot be queried.
@@ -100,13 +114,24 @@ def find_gpus(
     results: list[Found] = []
 
     def query() -> None:
-        with suppress(subprocess.TimeoutExpired):
-            results.append(
-                _find_nvidia_gpus(program, wanted, timeout)
-                or _find_amd_gpus(kernel)
-                or _find_intel_gpus(wanted, timeout)
-                or (None if _has_other_gpus(devices) else [], [])
+        failures: list[str] = []  # They are irrelevant if the GPUs are another vendor's.
+        try:
+            found = (
+                _find_nvidia_gpus(program, wanted, timeout, warn, failures)
+                or _find_amd_gpus(kernel, warn)
+                or _find_intel_gpus(wanted, timeout, warn, failures)
+                or (None if failures or _has_other_gpus(devices) else [], [])
             )
+        except subprocess.TimeoutExpired:
+            return
+        except Exception as error:  # Output in an unknown format must not look like a hang.
+            found, failures = (None, []), [f"the driver's answer is not understood ({error!r})"]
+        if found[0] is None and failures == [f"{program}: No devices were found"]:
+            found = [], []  # The driver works, and has no GPU.
+        if found[0] is None:
+            reason = "; ".join(failures) or f"neither {program} nor xpu-smi lists them"
+            warn(f"the GPUs are not checked: {reason}")
+        results.append(found)
 
     # A process that is blocked in a driver cannot be killed, so waiting for it needs a timeout too.
     thread = threading.Thread(target=query, name=_THREAD, daemon=True)
@@ -122,25 +147,77 @@ def is_querying() -> bool:
     return any(thread.name == _THREAD for thread in threading.enumerate())
 
 
-def _find_nvidia_gpus(program: str, wanted: int, timeout: float) -> Found | None:
+def _find_nvidia_gpus(
+    program: str, wanted: int, timeout: float, warn: Warn, failures: list[str]
+) -> Found | None:
+    deadline = time.monotonic() + timeout
     try:
         shown = run_program([program, f"--query-gpu={_QUERY}", "--format=csv,noheader"], timeout)
     except OSError:
         return None
-    if shown.returncode:
-        return [], [_failure(program, shown.stdout + shown.stderr)]
-    gpus = []
-    for line in shown.stdout.splitlines():
+    output, listed = shown.stdout + shown.stderr, {}
+    lost = ""
+    for line in output.splitlines():
         # Warnings, such as the one about a corrupted infoROM, also go to stdout.
-        if row := re.fullmatch(r"([^,\s]+), *(.*), *(\d+|\[.*\]|N/A) *", line):
-            gpus.append(Gpu(row[1], row[2], int(row[3]) if row[3].isdigit() else 0))
-    if lost := re.search(r".*(GPU is lost|requires reset|device handle).*", shown.stdout):
-        return gpus, [_failure(program, lost[0])]
-    return (_slices(program, gpus, timeout) if len(gpus) < wanted else gpus), []
+        if row := re.fullmatch(r"(GPU-[^,\s]+), *(.*), *([^,]*?) *", line):
+            fault = f"reports {row[3]}" if _LOST.match(line) else ""
+            listed[row[1]] = Gpu(row[1], row[2], int(row[3]) if row[3].isdecimal() else 0, fault)
+        elif _LOST.match(line):
+            lost = f"{_quote(program, line)}; {REMEDY}"
+    if not lost and (not listed or (shown.returncode and len(listed) < wanted)):
+        failures.append(_quote(program, output))
+        return None
+    for uuid, text, is_certain in nvidia.find_faults(program, deadline, warn):
+        if uuid in listed and is_certain:
+            listed[uuid] = replace(listed[uuid], fault=text)
+        elif uuid in listed:
+            warn(f"{listed[uuid].name} {uuid} {text}")
+    gpus, visible = list(listed.values()), os.environ.get("CUDA_VISIBLE_DEVICES")
+    if len(gpus) < wanted or "MIG-" in (visible or ""):
+        gpus = _slices(program, gpus, timeout)
+    used = _select(gpus, visible)
+    if lost:
+        needed = wanted if visible is None else len(list(filter(None, visible.split(","))))
+        if len(used) < needed or (visible is None and not wanted):
+            return gpus, [lost]
+        warn(lost)  # The job has all its GPUs, so it may be that of another.
+    # CUDA numbers different models by speed, whereas nvidia-smi numbers them by bus.
+    is_mixed = len({gpu.name for gpu in gpus}) > 1
+    by_speed = is_mixed and os.environ.get("CUDA_DEVICE_ORDER") != "PCI_BUS_ID"
+    if by_speed and len(used) < len(gpus) and (visible or "")[:1].isdecimal():
+        used = []
+    return _judge(gpus, used, warn), []
 
 
-def _failure(program: str, output: str) -> str:
-    return f"{program}: {' '.join(output.split())[:200]}; ask the administrators to check the GPUs"
+def _quote(program: str, output: str) -> str:
+    return f"{program}: {' '.join(output.split())[:200] or 'no output'}"
+
+
+def _select(gpus: list[Gpu], visible: str | None) -> list[Gpu]:
+    """Return the GPUs that a variable such as ``CUDA_VISIBLE_DEVICES`` names by index or UUID."""
+    if visible is None:
+        return gpus
+    selected = []
+    for entry in filter(None, map(str.strip, visible.split(","))):
+        if entry.isdecimal():
+            selected += gpus[int(entry) : int(entry) + 1]
+        else:
+            selected += [gpu for gpu in gpus if gpu.uuid.startswith(entry)]
+    return selected
+
+
+def _judge(gpus: list[Gpu], used: list[Gpu], warn: Warn) -> list[Gpu]:
+    """Return the GPUs with only the faults of those in ``used``, and warn about the rest."""
+    for gpu in gpus:
+        if gpu.fault and gpu not in used:
+            warn(f"{gpu.name} {gpu.uuid} {gpu.fault}, but this rank is not known to use it")
+        elif gpu.errors and not gpu.fault and gpu in used:
+            # The count stays until the driver is reloaded, long after the page has been retired.
+            warn(
+                f"{gpu.name} {gpu.uuid} has had {gpu.errors} uncorrectable memory errors, but its "
+                "driver reports no lasting fault"
+            )
+    return [gpu if gpu in used else replace(gpu, fault="") for gpu in gpus]
 
 
 def _slices(program: str, gpus: list[Gpu], timeout: float) -> list[Gpu]:
@@ -153,25 +230,31 @@ def _slices(program: str, gpus: list[Gpu], timeout: float) -> list[Gpu]:
             above = uuid
         elif above in whole:
             gpu = whole[above]
-            found[above].append(Gpu(uuid, f"{gpu.name} {kind}", gpu.errors))
+            found[above].append(replace(gpu, uuid=uuid, name=f"{gpu.name} {kind}"))
     return [one for uuid, parts in found.items() for one in parts or [whole[uuid]]]
 
 
-def _find_amd_gpus(kernel: Path) -> Found | None:
+def _find_amd_gpus(kernel: Path, warn: Warn) -> Found | None:
     """Return the AMD GPUs that this process may use, with the errors of their memory controller."""
     gpus = []
-    for path in sorted(kernel.glob("*/gpu_id")):
+    for path in sorted(kernel.glob("*/gpu_id"), key=lambda path: int(path.parent.name)):
         number = _read(path)  # It is unreadable if the GPU belongs to another job.
         if number in ("", "0"):
             continue
-        errors = 0
+        errors, fault = 0, ""
         properties = _read(path.with_name("properties"))
         if minor := re.search(r"^drm_render_minor (\d+)", properties, re.MULTILINE):
             ras = Path(os.path.normpath(kernel / f"../../../../drm/renderD{minor[1]}/device/ras"))
             counts = _read(ras / "umc_err_count") or _read(ras / "aca_umc")
             errors = sum(map(int, re.findall(r"^ue: (\d+)", counts, re.MULTILINE)))
-        gpus.append(Gpu(number, "AMD GPU", errors))
-    return (gpus, []) if gpus else None
+            # The driver flags each bad page as reserved (R), pending (P) or not reservable (F).
+            if re.search(r": F$", _read(ras / "gpu_vram_bad_pages"), re.MULTILINE):
+                fault = "has a bad memory page that cannot be retired"
+        gpus.append(Gpu(number, "AMD GPU", errors, fault))
+    # HIP chooses among the GPUs that the ROCr runtime shows it.
+    used = _select(gpus, os.environ.get("ROCR_VISIBLE_DEVICES"))
+    visible = os.environ.get("HIP_VISIBLE_DEVICES", os.environ.get("CUDA_VISIBLE_DEVICES"))
+    return (_judge(gpus, _select(used, visible), warn), []) if gpus else None
 
 
 def _read(path: Path) -> str:
@@ -181,37 +264,46 @@ def _read(path: Path) -> str:
         return ""
 
 
-def _find_intel_gpus(wanted: int, timeout: float) -> Found | None:
+def _find_intel_gpus(wanted: int, timeout: float, warn: Warn, failures: list[str]) -> Found | None:
     """Return the Intel GPUs. Their driver reports the health of the memory, but no count."""
     health = _ask_xpu_smi(timeout, "health", "-l")
-    if "Initialization Error" in str(health.get("error")):
-        return [], [_failure("xpu-smi", health["error"])]
     listed = health.get("device_list")
     if not isinstance(listed, list):  # Some queries need privileges, which is no fault of a GPU.
+        if health:
+            failures.append(_quote("xpu-smi", str(health.get("error", health))))
         return None
-    gpus, problems = [], []
+    gpus = []
     for number, device in enumerate(listed):
-        gpus.append(Gpu(str(number), "Intel GPU", 0))
         # The key is `memory` in version 1, and `memory_health` in version 2.
         memory = device.get("memory") or device.get("memory_health") or {}
-        if memory.get("status") == "Critical":
-            description = str(memory.get("description")).rstrip(".")
-            problems.append(f"Intel GPU {number} has memory errors ({description}); {REMEDY}")
-    if 0 < len(gpus) < wanted:  # Some sites count each tile as a GPU.
-        tiles = str(_ask_xpu_smi(timeout, "discovery", "-d", "0").get("number_of_tiles"))
-        if tiles.isdigit() and int(tiles) * len(gpus) == wanted:
-            gpus = [replace(g, uuid=f"{g.uuid}.{t}") for g in gpus for t in range(int(tiles))]
-    return gpus, problems
+        text = f"has memory errors ({str(memory.get('description')).rstrip('.')})"
+        if memory.get("status") == "Warning":
+            warn(f"Intel GPU {number} {text}")
+        fault = text if memory.get("status") == "Critical" else ""
+        gpus.append(Gpu(str(number), "Intel GPU", 0, fault))
+    tiles, mask = 1, os.environ.get("ZE_AFFINITY_MASK") or None
+    if gpus and (mask or len(gpus) < wanted):
+        tiles = int(_ask_xpu_smi(timeout, "discovery", "-d", "0")["number_of_tiles"]) or 1
+    # The mask counts tiles, except in the composite hierarchy, where it has the form CARD.TILE.
+    is_composite = os.environ.get("ZE_FLAT_DEVICE_HIERARCHY") == "COMPOSITE" or "." in (mask or "")
+    numbered = gpus if is_composite else [gpu for gpu in gpus for _ in range(tiles)]
+    gpus = _judge(gpus, _select(numbered, mask and re.sub(r"\.\d+", "", mask)), warn)
+    if len(gpus) < wanted:  # Some sites count each tile as a GPU.
+        if tiles > 1 and tiles * len(gpus) > wanted:
+            warn(f"found {len(gpus)} GPUs of {tiles} tiles each, and {wanted} were requested")
+        gpus = [replace(g, uuid=f"{g.uuid}.{t}") for g in gpus for t in range(tiles)]
+    return (gpus, []) if gpus else None
 
 
 def _ask_xpu_smi(timeout: float, *arguments: str) -> dict[str, Any]:
     try:
-        output = run_program(["xpu-smi", *arguments, "-j"], timeout).stdout
-        # Log lines may surround the JSON object.
-        answer: dict[str, Any] = json.JSONDecoder().raw_decode(output, output.index("{"))[0]
-    except (OSError, ValueError):
+        done = run_program(["xpu-smi", *arguments, "-j"], timeout)
+    except OSError:
         return {}
-    return answer
+    try:  # Log lines may surround the JSON object.
+        return dict(json.JSONDecoder().raw_decode(done.stdout, done.stdout.index("{"))[0])
+    except ValueError:
+        return {"error": done.stdout + done.stderr}
 
 
 def _has_other_gpus(devices: Path) -> bool:
@@ -222,7 +314,7 @@ def _has_other_gpus(devices: Path) -> bool:
         except OSError:  # A container may expose the devices without their driver.
             return False
         return True
-    return any(devices.glob("dri/renderD*"))
+    return any(any(devices.glob(name)) for name in ("dri/renderD*", "accel*", "dxg"))
 
 
 def main() -> int:
@@ -231,6 +323,10 @@ def main() -> int:
     parser.add_argument("--gpus", type=int, default=0, help="expected number of GPUs")
     parser.add_argument("--timeout", type=float, default=TIMEOUT, help="seconds for the query")
     options = parser.parse_args()
+    # Slurm sets some of these in a job with GPUs, however they were requested.
+    given = [os.environ.get(name) for name in ("SLURM_GPUS_ON_NODE", *VISIBLE_DEVICES)]
+    if "HPC_DL_CHECK_DEVICES" in os.environ and not (options.gpus or any(given)):
+        return 0
     problems = device_problems(options.timeout, options.gpus)
     for problem in problems:
         print(f"{find_place().node}: {problem}", flush=True)

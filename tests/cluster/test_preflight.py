@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from failing_training import add_nvidia_smi
 from slurm_cluster import Cluster
 
 HELLO = "from mpi4py import MPI\nprint('trained on', MPI.Get_processor_name(), flush=True)\n"
@@ -23,15 +24,12 @@ def test_a_slow_network_ends_the_job_and_excludes_no_node(cluster: Cluster, tmp_
 @pytest.mark.slow
 def test_a_node_with_a_failed_gpu_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "hello.py").write_text(HELLO)
-    program = tmp_path / "bin" / "nvidia-smi"
-    program.parent.mkdir()
-    program.write_text('#!/bin/sh\n[ "$(hostname)" = h2 ]; echo "GPU-1, H200, $((1 - $?))"\n')
-    program.chmod(0o755)
-    options = ("--nodes=2", "--gpus-per-node=1", f"--set=environment.PATH={program.parent}:$PATH")
+    add_nvidia_smi(tmp_path, "h2")
+    options = ("--nodes=2", "--gpus-per-node=1", f"--set=environment.PATH={tmp_path}:$PATH")
     done = cluster.hpc_dl(tmp_path, "submit", "hello.py", *options, "--run-dir=run", "--wait")
     log = (tmp_path / "run" / "job.log").read_text()
     assert done.returncode == 0, log
-    assert "h2 is unhealthy: H200 GPU-1 has 1 uncorrectable memory errors" in log
+    assert "h2 is unhealthy: NVIDIA H200 GPU-1 has the recovery action 'Reset'" in log
     assert (log.count("trained on"), log.count("trained on h2")) == (2, 0), log
 
 

@@ -32,7 +32,7 @@ def test_a_job_on_healthy_nodes_restarts_in_its_allocation(
     cluster: Cluster, tmp_path: Path, fault: str, cause: str
 ) -> None:
     checked = add_nvidia_smi(tmp_path)
-    code, log = submit(cluster, tmp_path, fault, "--hang-timeout=10")
+    code, log = submit(cluster, tmp_path, fault, "--hang-timeout=10", "--gpus-per-node=1")
     assert code == 0, log
     assert re.findall(r"h1 begins at step (\d+)", log) == ["0", "30"]
     assert actions(tmp_path) == [(cause, "restart", [])]
@@ -41,7 +41,7 @@ def test_a_job_on_healthy_nodes_restarts_in_its_allocation(
 
 def test_a_job_is_requeued_without_a_node_with_ecc_errors(cluster: Cluster, tmp_path: Path) -> None:
     add_nvidia_smi(tmp_path, "h2")
-    code, log = submit(cluster, tmp_path, "ecc")
+    code, log = submit(cluster, tmp_path, "ecc", "--gpus-per-node=1")
     assert code == 0, log
     assert "hpc-dl: device error on rank 1 (h2)" in log
     assert "h3 begins at step 30" in log

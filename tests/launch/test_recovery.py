@@ -88,7 +88,7 @@ def test_a_device_error_triggers_a_check_and_a_restart(
     ("error", "options", "is_broken", "expected", "said"),
     [
         (ECC, (), False, ["restart", "end"], "giving up after 2 starts in a row without a check"),
-        (ECC, (), True, ["end"], "has 3 uncorrectable memory errors"),
+        (ECC, (), True, ["end"], "has the recovery action 'Reset'"),
         pytest.param(ECC, ("--max-restarts", 0), False, ["end"], ECC, marks=pytest.mark.slow),
         ("CUDA error: device-side assert triggered", (), False, ["end"], "device-side assert"),
     ],

@@ -1,4 +1,4 @@
-"""Time an all-reduce between neighboring nodes, and compare the bandwidths.
+"""Time and verify an all-reduce between neighboring nodes, and compare the bandwidths.
 
 The nodes form a ring, and all ranks of two neighbors reduce together, so that every GPU and network
 adapter takes part. Disjoint pairs run at once, which takes at most three rounds in a job of any
@@ -8,12 +8,14 @@ size. A node's bandwidth is that with its faster neighbor, so a slow node does n
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from statistics import median
 from typing import Any, NamedTuple
 
+import ml_dtypes
 import numpy as np
 
+from hpc_dl.cli.checks.sums import make_pattern
 from hpc_dl.comm.choice import default_backend
 from hpc_dl.comm.protocol import Array, Communicator, Op
 from hpc_dl.core.arrays import gpu_module, gpu_type
@@ -26,6 +28,10 @@ MAX_SLOWDOWN = 3.0
 LOW_FRACTION, MIN_FRACTION = 0.5, 0.1
 #: The message sizes in bytes. Those above ``_HOST_BYTES`` are only needed to saturate GPU networks.
 _SIZES, _HOST_BYTES = (1 << 20, 4 << 20, 16 << 20, 64 << 20, 256 << 20), 16 << 20
+_DTYPES: Mapping[str, np.dtype[Any]] = {
+    "float32": np.dtype(np.float32),
+    "bfloat16": np.dtype(ml_dtypes.bfloat16),
+}
 #: Each size is repeated, and the fastest time counts. A size that takes this long is the last one.
 #: A thorough measurement goes on to larger sizes, where the latency of a busy node matters less.
 _REPEATS, _LONG_SECONDS, _THOROUGH_SECONDS = 5, 0.05, 0.15
@@ -46,6 +52,16 @@ class Measurement(NamedTuple):
     """The error that the backend raised."""
     blocked: bool = False
     """Whether the rank is still inside the all-reduce."""
+    wrong: Sequence[tuple[int, str]] = ()
+    """The index of each node with which a sum was wrong, and which sum."""
+
+
+class _WrongSumError(LaunchError):
+    """A wrong sum. All ranks of the group raise it together, so the backend remains usable."""
+
+    def __init__(self, message: str, bandwidth: float):
+        super().__init__(message)
+        self.bandwidth = bandwidth
 
 
 def measure(
@@ -66,20 +82,24 @@ def measure(
     local_rank = int(np.count_nonzero(nodes[: world.rank] == own))
     device = local_rank if on_device else None
     seconds = _THOROUGH_SECONDS if thorough else _LONG_SECONDS
+    wrong: list[tuple[int, str]] = []
     for pairs in list(neighbour_pairs(count)) or [[(0, 0)]]:
         group = world.split(next((n for n, pair in enumerate(pairs) if own in pair), None))
-        result, has_failed = _run_watched(world, group, device, seconds, timeout)
+        peer = next((sum(pair) - own for pair in pairs if own in pair), own)
+        result, has_failed = _run_watched(world, group, peer, device, seconds, timeout)
         if has_failed:
             return result
         best = max(best, result.bandwidth)
+        wrong += result.wrong
         if group is not None:
             group.close()
-    return Measurement(best)
+    return Measurement(best, wrong=wrong)
 
 
 def _run_watched(
     world: Communicator,
     group: Communicator | None,
+    peer: int,
     device: int | None,
     seconds: float,
     timeout: float,
@@ -96,6 +116,8 @@ def _run_watched(
             results.append(
                 Measurement(0.0 if group is None else bus_bandwidth(group, device, seconds))
             )
+        except _WrongSumError as error:
+            results.append(Measurement(error.bandwidth, wrong=[(peer, str(error))]))
         except Exception as error:  # Each backend has its own exceptions.
             results.append(Measurement(error=" ".join(str(error).split())[:400] or repr(error)))
 
@@ -116,43 +138,76 @@ def _run_watched(
 def bus_bandwidth(
     group: Communicator, local_rank: int | None, seconds: float = _LONG_SECONDS
 ) -> float:
-    """Return the bus bandwidth of an all-reduce in bytes/s, and verify its result. Collective.
+    """Return the bus bandwidth of an all-reduce in bytes/s, and verify every sum. Collective.
 
     Args:
         group: The ranks that reduce.
         local_rank: Selects the GPU; None reduces in host memory.
         seconds: The message grows until its all-reduce takes this long.
+
+    Raises:
+        LaunchError: A sum was wrong on some rank.
     """
-    ones, allreduce = _host_calls(group) if local_rank is None else _device_calls(group, local_rank)
-    probe = ones(1 << 16)
-    allreduce(probe)  # This also connects the ranks.
-    if not bool((probe == group.size).all()):
-        raise LaunchError(f"the sum of {group.size} ones is wrong: the data was corrupted")
+    fill, allreduce = _host_calls(group) if local_rank is None else _device_calls(group, local_rank)
+    patterns = {dtype: make_pattern(group.rank, group.size, dtype) for dtype in _DTYPES}
+    wrong = []
+
+    def reduce(size: int, dtype: str) -> float:
+        # Shift the data, so that a stale buffer does not hold the right answer.
+        own, total = patterns[dtype] = np.roll(patterns[dtype], 1, axis=1)
+        count = size // _DTYPES[dtype].itemsize
+        values, expected = fill(own, count, dtype), fill(total, count, dtype)
+        group.barrier()
+        start = time.perf_counter()
+        allreduce(values)
+        took = time.perf_counter() - start
+        # The slowest rank's time counts, so that all ranks take the same decisions.
+        took = group.allreduce(np.array([took]), Op.MAX)[0]
+        if group.allreduce(np.array([not (values == expected).all()], np.int64), Op.MAX)[0]:
+            wrong.append(f"{size / 2**20:g} MB of {dtype}")
+        return float(took)
+
+    reduce(1 << 18, "float32")  # This connects the ranks.
     best = 0.0
     for size in _SIZES:
-        values, taken = ones(size // 4), list[float]()
+        taken: list[float] = []
         # The first call of a size may compile a kernel or open connections, so a second follows.
         while len(taken) < _REPEATS and sum(taken[1:]) < ENOUGH_SECONDS:
-            start = time.perf_counter()
-            allreduce(values)
-            # The slowest rank's time counts, so that all ranks take the same decisions.
-            taken.append(group.allreduce(np.array([time.perf_counter() - start]), Op.MAX)[0])
-        best = max(best, size / float(min(taken)))
+            taken.append(reduce(size, "float32"))
+        for _ in taken:
+            if reduce(size, "bfloat16") > seconds or local_rank is None:
+                break  # CPUs are slow in bfloat16, and MPI reduces it on them.
+        best = max(best, size / min(taken))
         if min(taken) > seconds or (local_rank is None and size >= _HOST_BYTES):
             break
-    return best * 2 * (group.size - 1) / group.size
+    best *= 2 * (group.size - 1) / group.size
+    if wrong:
+        message = f"the all-reduce of {wrong[0]} gave a wrong sum: the data was corrupted"
+        raise _WrongSumError(message, best)
+    return best
 
 
-#: A function that allocates a number of ones, and one that sums them over the ranks and waits.
-_Calls = tuple[Callable[[int], Any], Callable[[Any], object]]
+#: A function that repeats a pattern up to a length in a dtype, and one that sums the result over
+#: the ranks. Both wait for the device.
+_Calls = tuple[Callable[[Array, int, str], Any], Callable[[Any], object]]
+
+
+def _fill_array(pattern: Array, count: int, dtype: str) -> Array:
+    return np.resize(pattern.astype(_DTYPES[dtype]), count)
+
+
+def _fill_tensor(pattern: Array, count: int, dtype: str, device: object = "cpu") -> Any:
+    torch = sys.modules["torch"]
+    period = torch.from_numpy(pattern).to(getattr(torch, dtype)).to(device)
+    return period.repeat(count // len(pattern) + 1)[:count]
 
 
 def _host_calls(group: Any) -> _Calls:
     if group.name != "torch":
-        return lambda count: np.ones(count, np.float32), group.allreduce
+        return _fill_array, group.allreduce
     # DDP calls Gloo's own all-reduce, which the communicator replaces with shared memory in a node.
-    torch, gloo = sys.modules["torch"], group._connect("preflight", "gloo")
-    return lambda count: torch.ones(count, device="cpu"), lambda x: gloo.allreduce([x]).wait()
+    gloo = group._connect("preflight", "gloo")
+    return _fill_tensor, lambda x: gloo.allreduce([x]).wait()
 
 
 def _device_calls(group: Communicator, local_rank: int) -> _Calls:
@@ -165,11 +220,16 @@ def _device_calls(group: Communicator, local_rank: int) -> _Calls:
     device = torch.device(gpu_type(), local_rank % module.device_count())
     module.set_device(device)
 
+    def fill(pattern: Array, count: int, dtype: str) -> Any:
+        values = _fill_tensor(pattern, count, dtype, device)
+        module.synchronize(device)
+        return values
+
     def allreduce(x: Any) -> None:
         group.allreduce(x)
         module.synchronize(device)
 
-    return lambda count: torch.ones(count, device=device), allreduce
+    return fill, allreduce
 
 
 def describe_backend(world: Communicator, on_device: bool) -> str:

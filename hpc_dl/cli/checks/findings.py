@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from hpc_dl.cli.checks.nodes import Problems
+from hpc_dl.cli.checks.nodes import Problems, skippable
 from hpc_dl.launch import outcome
 
 #: The maximum number of nodes, or of distinct findings, to list in the log.
@@ -40,7 +40,8 @@ class Findings:
         """Add faults of individual nodes."""
         if check not in self._ignored:
             for node, messages in problems.items():
-                self.problems.setdefault(node, []).extend(messages)
+                texts = [skippable(check, text) if check else text for text in messages]
+                self.problems.setdefault(node, []).extend(texts)
 
     def add(
         self, check: str, nodes: Iterable[str], message: str, severe: bool, of_job: bool = False
@@ -57,7 +58,7 @@ class Findings:
         if not message or check in self._ignored:
             return
         if severe:
-            message += f" (--set preflight_ignore={check} skips this check)"
+            message = skippable(check, message)
         found = self.warnings if not severe else self.errors if of_job else self.problems
         for node in nodes:
             found.setdefault(node, []).append(message)

@@ -1,5 +1,7 @@
-"""Detect that NCCL or RCCL has fallen back to TCP sockets, from its log and from sysfs."""
+"""Detect that NCCL or RCCL has fallen back to TCP sockets, or lacks its fabric's settings."""
 
+import os
+import pwd
 import re
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
@@ -13,6 +15,15 @@ _PLUGIN = "load the site's libfabric plugin (aws-ofi-nccl or aws-ofi-rccl) with 
 _VERBS = "NCCL needs libibverbs (rdma-core), /dev/infiniband and a matching NCCL_IB_HCA"
 #: What NCCL needs for each fabric.
 REMEDIES = {"Slingshot": _PLUGIN, "EFA": _PLUGIN, "InfiniBand": _VERBS, "RoCE": _VERBS}
+#: The values without which HPE reports deadlocks (the first two) and corrupted messages.
+_SLINGSHOT = {
+    "FI_MR_CACHE_MONITOR": ("userfaultfd", "kdreg2"),
+    "FI_CXI_DISABLE_HOST_REGISTER": ("1",),
+    "FI_CXI_RDZV_THRESHOLD": ("0",),
+    "FI_CXI_RDZV_GET_MIN": ("0",),
+    "FI_CXI_RDZV_EAGER_SIZE": ("0",),
+}
+_SITE_CONFIG = "/etc/nccl.conf"
 
 
 class NcclLog(NamedTuple):
@@ -61,15 +72,47 @@ def find_fabric(classes: Path = _CLASSES) -> str:
     return next((name for name in REMEDIES if name in found), "")
 
 
+def find_setting(name: str, environ: Mapping[str, str]) -> tuple[str, str]:
+    """Return the value that NCCL uses for a variable, and the file that sets it, if one does."""
+    if name in environ:
+        return environ[name], ""
+    own = environ.get("NCCL_CONF_FILE", "")
+    with suppress(KeyError):  # NCCL ignores $HOME.
+        own = own or f"{pwd.getpwuid(os.getuid()).pw_dir}/.nccl.conf"
+    for path in (own, _SITE_CONFIG):
+        with suppress(OSError):
+            text = Path(path).read_text(errors="replace")
+            if found := re.search(f"^{name}=(.*)", text, re.MULTILINE):
+                return found[1].strip(), path
+    return "", ""
+
+
+def check_slingshot(environ: Mapping[str, str]) -> str:
+    """Return a message if libfabric lacks HPE's settings. A short test misses rare corruption."""
+    missing = [
+        f"{name}={values[0]}"
+        for name, values in _SLINGSHOT.items()
+        if find_setting(name, environ)[0] not in values
+    ]
+    if not missing:
+        return ""
+    return (
+        f"NCCL can deadlock or silently corrupt sums on Slingshot without {' '.join(missing)}; "
+        "pass --set fabric=slingshot, or export them"
+    )
+
+
 def describe_fallback(fabric: str, environ: Mapping[str, str]) -> tuple[str, bool]:
     """Return the message for NCCL on sockets beside a fabric, and whether it is severe.
 
-    It is not severe if the user has asked for sockets. Nor is it with RoCE, because many Ethernet
-    adapters offer RDMA on networks that are not configured for it.
+    It is not severe if the user or the site has asked for sockets. Nor is it with RoCE, because
+    many Ethernet adapters offer RDMA on networks that are not configured for it.
     """
     message = f"NCCL uses TCP sockets, although the job's nodes have {fabric}"
     for name, value in (("NCCL_NET", "socket"), ("NCCL_IB_DISABLE", "1")):
         applies = name == "NCCL_NET" or REMEDIES[fabric] == _VERBS
-        if applies and environ.get(name, "").lower() == value:
-            return f"{message}; unset {name}={environ[name]}", False
+        given, path = find_setting(name, environ)
+        if applies and given.lower() == value:
+            cause = f"{path} sets" if path else "unset"
+            return f"{message}; {cause} {name}={given}", False
     return f"{message}; {REMEDIES[fabric]}, also inside a container", fabric != "RoCE"

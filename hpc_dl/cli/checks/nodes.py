@@ -5,7 +5,7 @@ import os
 import shutil
 import tempfile
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
@@ -13,9 +13,9 @@ from hpc_dl.comm.shm.memory import SHARED_MEMORY
 from hpc_dl.core import resources
 from hpc_dl.health.devices import Gpu, check_gpus, find_gpus
 
-#: Packages whose versions must be the same on all nodes.
+#: Packages whose versions should be the same on all nodes.
 PACKAGES = ("hpc_dl", "horovod", "keras", "mpi4py", "numpy", "tensorflow", "torch")
-#: Bytes that the scratch disk must have free.
+#: Bytes that the scratch disk should have free.
 MIN_FREE_BYTES = 1e9
 #: Free bytes in /dev/shm below which data loaders are at risk, and below which ranks fail.
 LOW_SHARED_BYTES, MIN_SHARED_BYTES = 1e9, 16e6
@@ -40,6 +40,7 @@ class RankReport:
         broken: Whether a GPU has failed. The node is then excluded even if most nodes have
             problems.
         shared_bytes: The free space in ``/dev/shm``.
+        gpu_warnings: Findings about the GPUs that are not certain faults.
     """
 
     rank: int
@@ -51,6 +52,12 @@ class RankReport:
     problems: Sequence[str] = ()
     broken: bool = False
     shared_bytes: float = float("inf")
+    gpu_warnings: Sequence[str] = ()
+
+
+def skippable(check: str, message: str) -> str:
+    """Return the message of a failed check, with the setting that skips the check."""
+    return f"{message} (--set preflight_ignore+={check} skips this check)"
 
 
 def inspect_node(
@@ -61,40 +68,45 @@ def inspect_node(
     Args:
         rank: The rank of this process.
         node: The name of its node.
-        scratch: A node-local directory.
+        scratch: A node-local directory, or an empty string to check none.
         imports: Modules that must be importable.
         leader: Whether to also run the checks that are needed only once per node.
-        gpus: The number of GPUs per node that the job uses. If 0, GPU problems are ignored.
+        gpus: The number of GPUs per node that the job uses. If 0, no GPU is queried.
     """
-    seen, problems = find_gpus(wanted=gpus)
-    if not gpus:
-        problems = []
-    broken = bool(problems) or any(gpu.errors for gpu in seen or ())
+    warnings: list[str] = []
+    seen, problems = find_gpus(wanted=gpus, warn=warnings.append) if gpus else (None, [])
+    problems = [skippable("gpus", problem) for problem in problems]
+    broken = bool(problems) or any(gpu.fault for gpu in seen or ())
     if problems and not seen:
         seen = None  # The query failed, so it is unknown whether GPUs are missing.
     cores = resources.cores()
     if not leader:
-        return RankReport(rank, node, cores, seen, problems=problems, broken=broken)
+        return RankReport(
+            rank, node, cores, seen, problems=problems, broken=broken, gpu_warnings=warnings
+        )
     for name in imports:
         try:
             importlib.import_module(name)
         except Exception as error:  # An import can raise anything.
-            problems.append(
-                f"cannot import {name}: {error}; install it, or check the profile's modules"
-            )
+            message = f"cannot import {name}: {error}; install it, or check the profile's modules"
+            problems.append(skippable("imports", message))
     free = float("inf")
-    if "HPC_DL_STAGING" not in os.environ:  # Staging has checked the disk, and can do without it.
+    # Staging has checked the disk, and can do without it.
+    if scratch and "HPC_DL_STAGING" not in os.environ:
         try:
             with tempfile.TemporaryFile(dir=scratch) as file:
                 file.write(bytes(1 << 20))
             free = shutil.disk_usage(scratch).free
         except OSError as error:
-            problems.append(
+            message = (
                 f"cannot write to {scratch}: {error.strerror}; name a node-local directory with "
                 "--set scratch=DIR"
             )
+            problems.append(skippable("scratch", message))
     shared = shutil.disk_usage(SHARED_MEMORY).free if os.path.isdir(SHARED_MEMORY) else 0
-    return RankReport(rank, node, cores, seen, _versions(), free, problems, broken, shared)
+    return RankReport(
+        rank, node, cores, seen, _versions(), free, problems, broken, shared, warnings
+    )
 
 
 def _versions() -> dict[str, str]:
@@ -122,33 +134,39 @@ def check_reports(reports: Iterable[RankReport], gpus: int) -> dict[str, list[st
         reports: The reports of all ranks.
         gpus: The expected number of GPUs per node.
     """
-    nodes = by_node(reports)
+    found = {}
+    for node, ranks in by_node(reports).items():
+        problems = [problem for report in ranks for problem in report.problems]
+        # A rank that could not list its GPUs may have those that the others do not see.
+        expected = 0 if any(report.gpus is None for report in ranks) else gpus
+        # Only the ranks that use a GPU report its fault, and the last entry counts.
+        seen = sorted((gpu for one in ranks for gpu in one.gpus or ()), key=lambda gpu: gpu.fault)
+        problems += [skippable("gpus", problem) for problem in check_gpus(seen, expected)]
+        if problems:
+            found[node] = list(dict.fromkeys(problems))
+    return found
+
+
+def find_warnings(nodes: Mapping[str, Sequence[RankReport]]) -> Iterator[tuple[str, str, str]]:
+    """Yield the check, node and message of each finding with which a job may still work."""
     usual = {
         name: Counter(
             report.versions[name] for ranks in nodes.values() for report in ranks if report.versions
         ).most_common(1)[0][0]
         for name in next((f.versions for ranks in nodes.values() for f in ranks if f.versions), ())
     }
-    found = {}
     for node, ranks in nodes.items():
-        problems = [problem for report in ranks for problem in report.problems]
-        problems += [
-            f"{name} {version}, elsewhere {usual[name]}; use one Python environment on all nodes"
-            for report in ranks
-            for name, version in report.versions.items()
-            if version != usual[name]
-        ]
+        for report in ranks:
+            for message in report.gpu_warnings:
+                yield "gpus", node, message
+            for name, version in report.versions.items():
+                if version != usual[name]:
+                    remedy = "use one Python environment on all nodes"
+                    yield "versions", node, f"{name} {version}, elsewhere {usual[name]}; {remedy}"
         free = min(report.free_bytes for report in ranks)
         if free < MIN_FREE_BYTES:
-            problems.append(
-                f"only {free / 1e9:.1f} GB free on its scratch disk; delete files there, or name "
-                "another directory with --set scratch=DIR"
-            )
-        if any(report.gpus is not None for report in ranks):
-            problems += check_gpus((gpu for report in ranks for gpu in report.gpus or ()), gpus)
-        if problems:
-            found[node] = list(dict.fromkeys(problems))
-    return found
+            remedy = "delete files there, or name another directory with --set scratch=DIR"
+            yield "scratch", node, f"only {free / 1e9:.1f} GB free on its scratch disk; {remedy}"
 
 
 def check_shared_memory(ranks: Sequence[RankReport]) -> tuple[str, bool]:

@@ -1,6 +1,7 @@
 """The ``cuda`` option of the ``mpi`` communicator, and detection of a GPU-aware MPI."""
 
 import ctypes
+import os
 import sys
 from enum import StrEnum
 from typing import Any
@@ -22,6 +23,8 @@ _QUERIES = {
     "cuda": ("MPIX_Query_cuda_support",),
     "hip": ("MPIX_Query_rocm_support", "MPIX_Query_hip_support"),
 }
+#: The value of MPIX_GPU_SUPPORT_CUDA.
+_MPICH_CUDA = 0
 
 
 def choose_cuda_mode(text: str) -> CudaMode:
@@ -41,7 +44,16 @@ def choose_cuda_mode(text: str) -> CudaMode:
 def mpi_is_cuda_aware() -> bool:
     """Return whether the loaded MPI library reports GPU support; False if it cannot be queried."""
     torch, library = sys.modules.get("torch"), mpi_library()
+    mpi = sys.modules.get("mpi4py.MPI")
+    # Cray MPICH takes device memory only with this variable, and exits if it then cannot.
+    if mpi is not None and "CRAY MPICH" in mpi.Get_library_version():
+        return os.environ.get("MPICH_GPU_SUPPORT_ENABLED") == "1"
     kind = "hip" if torch is not None and torch.version.hip else "cuda"
+    if kind == "cuda" and hasattr(library, "MPIX_GPU_query_support"):
+        # In MPICH 3.4, MPIX_Query_cuda_support aborts on an inverted assertion.
+        supported = ctypes.c_int()
+        library.MPIX_GPU_query_support(_MPICH_CUDA, ctypes.pointer(supported))
+        return bool(supported.value)
     return any(getattr(library, name)() for name in _QUERIES[kind] if hasattr(library, name))
 
 

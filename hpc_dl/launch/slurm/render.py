@@ -3,7 +3,7 @@
 import os
 import re
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from importlib.resources import files
 from pathlib import Path
@@ -185,6 +185,7 @@ def _environment(template: str) -> Environment:
         "activates": activates,
         "activation": activation,
         "expanded": expanded,
+        "exports": exports,
         "option": option,
         "prepared": prepared,
         "words": words,
@@ -250,6 +251,21 @@ def expanded(value: str) -> str:
     "$TMPDIR/\`x\` \$(y)"
     """
     return '"' + _SPECIAL.sub(lambda found: "\\" + found[0], str(value)) + '"'
+
+
+def exports(variables: Mapping[str, str]) -> list[str]:
+    """Return the commands that export variables. Libfabric's many constants share lines."""
+    lines: list[str] = []
+    may_join = False
+    for name, value in variables.items():
+        word = f"{name}={expanded(value)}"
+        is_constant = name.startswith(("FI_", "CXI_")) and "$" not in word
+        if may_join and is_constant and len(lines[-1] + word) < 130:
+            lines[-1] += f" {word}"
+        else:
+            lines.append(f"export {word}")
+        may_join = is_constant
+    return lines
 
 
 def words(value: object) -> str:

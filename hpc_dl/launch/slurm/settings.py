@@ -11,11 +11,16 @@ from hpc_dl.errors import OptionError
 
 Launcher = Literal["srun", "mpirun"]
 Runtime = Literal["apptainer", "podman-hpc", "pyxis", "shifter", "singularity"]
+Fabric = Literal["infiniband", "slingshot", ""]
+GpuVendor = Literal["amd", "nvidia", ""]
 ShellPer = Literal["rank", "node", "job", ""]
 #: Minimum values. The minimum of every other integer setting is 0.
 _MINIMUM = {"nodes": 1, "tasks_per_node": 1, "cpus_per_task": 1, "links": 1, "server_nodes": 1}
 #: The preflight checks that can be skipped one by one.
-PREFLIGHT_CHECKS = ("bandwidth", "binding", "shm", "sockets", "threads")
+PREFLIGHT_CHECKS = (
+    *("allreduce", "backend", "bandwidth", "binding", "clock", "gpus", "imports", "scratch"),
+    *("shm", "slingshot", "sockets", "sums", "threads", "versions"),
+)
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
@@ -81,9 +86,12 @@ class Settings:
             ``IB`` or ``AWS Libfabric``.
         preflight_comm: Communicator that the preflight tests, such as ``torch`` or ``mpi``. By
             default it is inferred from the script.
-        preflight_ignore: Preflight checks to skip: bandwidth, binding, shm, sockets or threads.
+        preflight_ignore: Preflight checks to skip, such as ``gpus`` or ``bandwidth``; ``hpc-dl
+            preflight --help`` lists them.
         snapshot: Run the code and configuration files as they are at submission.
         shell_per: How often a shell script runs: once per ``rank``, ``node`` or ``job``.
+        fabric: Network whose recommended settings apply: ``infiniband`` or ``slingshot``.
+        gpu_vendor: Vendor whose recommended settings apply: ``nvidia``, or ``amd`` for ROCm.
     """
 
     nodes: int = 1
@@ -139,6 +147,12 @@ class Settings:
     preflight_ignore: tuple[str, ...] = ()
     snapshot: bool = True
     shell_per: ShellPer = ""
+    fabric: Fabric = ""
+    gpu_vendor: GpuVendor = ""
+
+
+class Appended(tuple[str, ...]):
+    """The entries of ``KEY+=VALUE``, which extend a list instead of replacing it."""
 
 
 _TYPES: Mapping[str, Any] = {item.name: item.type for item in fields(Settings)}
@@ -185,6 +199,8 @@ def setting_name(written: str) -> str:
 def read(pairs: Sequence[str], source: str = "--set") -> dict[str, Any]:
     """Parse ``KEY=VALUE`` settings, including comma-separated lists and ``environment.NAME=VALUE``.
 
+    ``KEY+=VALUE`` appends to a list.
+
     Raises:
         OptionError: A pair is malformed, or has an unknown key or an invalid value.
 
@@ -199,6 +215,12 @@ def read(pairs: Sequence[str], source: str = "--set") -> dict[str, Any]:
         name, dot, variable = written.partition(".")
         if dot and name == "environment":
             found[name] = {**found.get(name, {}), **_checked(name, {variable: text}, source)}
+        elif written.endswith("+"):
+            key = setting_name(written[:-1])
+            if key in _TYPES and get_origin(_TYPES[key]) is not tuple:
+                raise OptionError(f"{source} {pair!r}: {key} is not a list; write {key}={text}")
+            earlier = found.get(key, Appended())
+            found[key] = type(earlier)((*earlier, *_checked(key, split_list(text), source)))
         else:
             key = setting_name(written)
             several = get_origin(_TYPES.get(key)) is tuple
@@ -229,12 +251,35 @@ def _checked(key: str, value: object, source: str) -> Any:
 
 def merge(*layers: Mapping[str, Any]) -> Settings:
     """Merge settings. Later values win, per variable too, and sbatch options accumulate."""
+    return Settings(**combine(*layers))
+
+
+def combine(*layers: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge settings like `merge`, without adding the defaults."""
     merged: dict[str, Any] = {}
     for layer in layers:
-        variables = {**merged.get("environment", {}), **layer.get("environment", {})}
-        more = (*merged.get("sbatch_args", ()), *layer.get("sbatch_args", ()))
-        merged = {**merged, **layer, "environment": variables, "sbatch_args": more}
-    return Settings(**merged)
+        for key, value in layer.items():
+            if key == "environment":
+                merged[key] = {**merged.get(key, {}), **value}
+            elif key == "sbatch_args" or isinstance(value, Appended):
+                merged[key] = (*merged.get(key, ()), *value)
+            else:
+                merged[key] = value
+    return merged
+
+
+def describe_dropped(earlier: Mapping[str, Any], given: Mapping[str, Any]) -> list[str]:
+    """Return a warning for each list of which ``given`` removes entries, unless it empties it."""
+    warnings = []
+    for key, value in combine(earlier, given).items():
+        if get_origin(_TYPES[key]) is not tuple or not value:
+            continue
+        if dropped := [entry for entry in earlier.get(key, ()) if entry not in value]:
+            warnings.append(
+                f"--set {key}=... replaces the list, and so drops "
+                f"{', '.join(map(repr, dropped))}; to add to it, write --set {key}+=..."
+            )
+    return warnings
 
 
 def convert(value: object, kind: Any, where: str) -> Any:

@@ -24,9 +24,9 @@ from hpc_dl.launch.slurm.render import JobSpec, home, log_name, render, used_set
 from hpc_dl.launch.slurm.resources import SHORT_OPTIONS, parse_option, resolve
 from hpc_dl.launch.slurm.resources import apply_sbatch_arguments as apply_sbatch_arguments
 from hpc_dl.launch.slurm.run_changes import RunChanges
-from hpc_dl.launch.slurm.settings import Settings, merge
+from hpc_dl.launch.slurm.settings import Settings, describe_dropped, merge
 from hpc_dl.launch.slurm.shell_scripts import is_shell_script, shell_command, shell_settings
-from hpc_dl.launch.slurm.site import Site
+from hpc_dl.launch.slurm.site import PRESETS, Site
 from hpc_dl.launch.slurm.stage_options import check_staging
 
 #: The copy of ``supervisor.py`` in a run directory.
@@ -46,6 +46,8 @@ _VARIABLES = {
     "requeue": "NO_REQUEUE",
     "time": "TIMELIMIT",
 }
+#: The options with which podman-hpc stays between Slurm and the rank, and dies of any signal.
+_SHARED_RUN = ("--mpi", "--cuda-mpi", "--openmpi-pmi2")
 _MAYBE_QUEUED = "the job may be queued anyway; check `squeue --me` before you retry"
 #: Variables that must be kept, because Slurm commands need them to find the cluster.
 _KEPT_VARIABLES = ("SLURM_CONF", "SLURM_CLUSTERS")
@@ -132,7 +134,7 @@ def prepare(
         supervisor=run / SUPERVISOR if submitted else None,
         snapshot_folder=run / snapshot.FOLDER if files or has_snapshot else None,
     )
-    text = render(template, settings, work, set(given) - {"snapshot", "shell_per"})
+    text = render(template, settings, work, set(given) - {"snapshot", "shell_per", *PRESETS})
     check_staging(settings, given, run, submitted)
     new = Record((), tuple(command), site.name, template, asdict(settings), tuple(tasks))
     new = replace(new, folder=str(work.folder), python=str(work.python))
@@ -145,13 +147,35 @@ def _settings(
 ) -> tuple[Settings, list[str]]:
     """Return the settings of a job, and warnings about them."""
     used = used_settings(template)
+    profile = site.settings if resumed else site.for_job(given, "container" in used)
+    warnings = describe_dropped(profile, given)
     if resumed:
-        return resolve(site.settings, given, used=used), []
-    if command[0] != "-m" and is_shell_script(command[0]):
-        return shell_settings(command[0], site.settings, given, used)
-    if given.get("shell_per"):
+        for key in PRESETS:
+            if key in given and given[key] != profile.get(key, ""):
+                raise OptionError(
+                    f"the {key} of a run cannot change; pass its variables with --set "
+                    "environment.NAME=VALUE, or submit a new run"
+                )
+        settings = resolve(profile, given, used=used)
+    elif command[0] != "-m" and is_shell_script(command[0]):
+        settings, more = shell_settings(command[0], profile, given, used)
+        warnings += more
+    elif given.get("shell_per"):
         raise OptionError(f"--shell-per is for shell scripts, and {label(command)} is Python")
-    return replace(resolve(site.settings, given, used=used), shell_per=""), []
+    else:
+        settings = replace(resolve(profile, given, used=used), shell_per="")
+    for option in map(parse_option, profile.get("sbatch_args", ())):
+        if option.name == "network" and not any(option.value in x for x in settings.sbatch_args):
+            warnings.append(f"your --network replaces {option.text}; list both, with a comma")
+    shared = [option for option in settings.container_args if option in _SHARED_RUN]
+    if "container" in used and settings.container == "podman-hpc" and shared:
+        settings = replace(settings, warn_seconds=0)
+        warnings.append(
+            f"podman-hpc {shared[0]} passes no signal to the ranks, so the job gets none before "
+            "its time limit, and cannot save when it is preempted. A Checkpointer still saves by "
+            f"the clock. If the script needs no MPI, remove {shared[0]} from container_args"
+        )
+    return settings, warnings
 
 
 def _check_code(

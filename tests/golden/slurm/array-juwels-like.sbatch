@@ -54,8 +54,10 @@ export NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-ib0}
 HPC_DL_LAUNCH_ADDRESS=$(PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev ib0 | awk '{sub("/.*", "", $4); print $4; exit}')
 export HPC_DL_LAUNCH_ADDRESS
 export NCCL_NET=IB  # fail instead of falling back to TCP
+export NCCL_IB_TIMEOUT="${NCCL_IB_TIMEOUT:-22}"
+export NCCL_IB_RETRY_CNT="${NCCL_IB_RETRY_CNT:-7}"
+export UCX_RC_TIMEOUT="${UCX_RC_TIMEOUT:-4s}"
 export CUDA_VISIBLE_DEVICES="0,1,2,3"
-export UCX_RC_TIMEOUT="4s"
 export PATH='/home/me/my project/.venv/bin':$PATH
 
 launch=(srun --mpi=pspmix --kill-on-bad-exit=1 --cpus-per-task=12)

@@ -47,7 +47,8 @@ run_step() {  # run a command unless the job is stopping; a signal interrupts on
     wait "$step"
 }
 
-module load PrgEnv-gnu rocm rccl-net-plugin craype-accel-amd-gfx90a || { echo "end cannot load the modules" >"$HPC_DL_OUTCOME"; exit 1; }
+module is-loaded rocm || module load rocm/7.1.1
+module load PrgEnv-gnu rccl-net-plugin craype-accel-amd-gfx90a || { echo "end cannot load the modules" >"$HPC_DL_OUTCOME"; exit 1; }
 export OMP_NUM_THREADS=7
 export PYTHONUNBUFFERED=1
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
@@ -57,11 +58,12 @@ export NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-hsn0}
 HPC_DL_LAUNCH_ADDRESS=$(PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev hsn0 | awk '{sub("/.*", "", $4); print $4; exit}')
 export HPC_DL_LAUNCH_ADDRESS
 export NCCL_NET=OFI  # fail instead of falling back to TCP
-export FI_CXI_DEFAULT_CQ_SIZE="131072"
-export FI_MR_CACHE_MONITOR="kdreg2"
-export MIOPEN_USER_DB_PATH="/tmp/miopen-$SLURM_JOB_ID"
+export FI_MR_CACHE_MONITOR="kdreg2" FI_CXI_DISABLE_HOST_REGISTER="1" FI_CXI_DEFAULT_CQ_SIZE="131072" FI_CXI_RX_MATCH_MODE="hybrid"
+export FI_CXI_RDZV_THRESHOLD="0" FI_CXI_RDZV_GET_MIN="0" FI_CXI_RDZV_EAGER_SIZE="0"
 export MPICH_GPU_SUPPORT_ENABLED="0"
-export NCCL_NET_GDR_LEVEL="3"
+export NCCL_NET_GDR_LEVEL="PHB"
+export MIOPEN_USER_DB_PATH="/tmp/miopen-$SLURM_JOB_ID"
+export MIOPEN_CUSTOM_CACHE_DIR="${MIOPEN_CUSTOM_CACHE_DIR:-$MIOPEN_USER_DB_PATH}"
 export HPC_DL_SCRATCH="/mnt/bb/$USER"
 export PATH='/home/me/my project/.venv/bin':$PATH
 

@@ -41,7 +41,8 @@ run_step() {  # run a command unless the job is stopping; a signal interrupts on
 }
 
 module purge
-module load LUMI partition/G rocm aws-ofi-rccl || { echo "end cannot load the modules" >"$HPC_DL_OUTCOME"; exit 1; }
+module use /appl/local/laifs/modules
+module load lumi-aif-singularity-bindings || { echo "end cannot load the modules" >"$HPC_DL_OUTCOME"; exit 1; }
 export OMP_NUM_THREADS=7
 export PYTHONUNBUFFERED=1
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
@@ -51,16 +52,19 @@ export NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-hsn0}
 HPC_DL_LAUNCH_ADDRESS=$(PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev hsn0 | awk '{sub("/.*", "", $4); print $4; exit}')
 export HPC_DL_LAUNCH_ADDRESS
 export NCCL_NET='AWS Libfabric'  # fail instead of falling back to TCP
-export FI_CXI_DEFAULT_CQ_SIZE="131072"
-export MIOPEN_USER_DB_PATH="/tmp/miopen-$SLURM_JOB_ID"
+export FI_MR_CACHE_MONITOR="userfaultfd" FI_CXI_DISABLE_HOST_REGISTER="1" FI_CXI_DEFAULT_CQ_SIZE="131072"
+export FI_CXI_RX_MATCH_MODE="hybrid" FI_CXI_RDZV_THRESHOLD="0" FI_CXI_RDZV_GET_MIN="0" FI_CXI_RDZV_EAGER_SIZE="0"
 export MPICH_GPU_SUPPORT_ENABLED="0"
-export NCCL_NET_GDR_LEVEL="3"
+export NCCL_NET_GDR_LEVEL="PHB"
+export MIOPEN_USER_DB_PATH="/tmp/miopen-$SLURM_JOB_ID"
+export MIOPEN_CUSTOM_CACHE_DIR="${MIOPEN_CUSTOM_CACHE_DIR:-$MIOPEN_USER_DB_PATH}"
 export NCCL_SOCKET_IFNAME="hsn0,hsn1,hsn2,hsn3"
+export CXI_FORK_SAFE="1" CXI_FORK_SAFE_HP="1" FI_CXI_DISABLE_CQ_HUGETLB="1"
 export HPC_DL_SCRATCH="/tmp"
 launch=(srun --mpi=cray_shasta --kill-on-bad-exit=1 --cpus-per-task=7 '--cpu-bind=mask_cpu:fe000000000000,fe00000000000000,fe0000,fe000000,fe,fe00,fe00000000,fe0000000000')
 # Mount each node's TMPDIR, without which Open MPI crashes.
 # shellcheck disable=SC2016
-launch+=(bash -c '[[ -d $TMPDIR && $TMPDIR != /tmp ]] || unset TMPDIR; exec "$0" exec ${TMPDIR:+--bind="$TMPDIR:$TMPDIR"} "$@"' apptainer --rocm --bind='/home/me/my project' --bind='/home/me/my project/runs/digits' --bind="$HPC_DL_SCRATCH" --pwd='/home/me/my project' /images/train.sif)
+launch+=(bash -c '[[ -d $TMPDIR && $TMPDIR != /tmp ]] || unset TMPDIR; exec "$0" exec ${TMPDIR:+--bind="$TMPDIR:$TMPDIR"} "$@"' singularity --bind='/home/me/my project' --bind='/home/me/my project/runs/digits' --bind="$HPC_DL_SCRATCH" --pwd='/home/me/my project' /images/train.sif)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.
 [[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" python3 -m hpc_dl.health.devices

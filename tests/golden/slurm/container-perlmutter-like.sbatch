@@ -50,15 +50,16 @@ export NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-hsn0}
 HPC_DL_LAUNCH_ADDRESS=$(PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev hsn0 | awk '{sub("/.*", "", $4); print $4; exit}')
 export HPC_DL_LAUNCH_ADDRESS
 export NCCL_NET='AWS Libfabric'  # fail instead of falling back to TCP
-export FI_CXI_DISABLE_HOST_REGISTER="1"
-export FI_MR_CACHE_MONITOR="userfaultfd"
+export FI_MR_CACHE_MONITOR="userfaultfd" FI_CXI_DISABLE_HOST_REGISTER="1" FI_CXI_DEFAULT_CQ_SIZE="131072"
+export FI_CXI_RX_MATCH_MODE="hybrid" FI_CXI_RDZV_THRESHOLD="0" FI_CXI_RDZV_GET_MIN="0" FI_CXI_RDZV_EAGER_SIZE="0"
 export MPICH_GPU_SUPPORT_ENABLED="0"
+export NCCL_NET_GDR_LEVEL="PHB"
 export NCCL_SOCKET_IFNAME="hsn"
 export HPC_DL_SCRATCH="/tmp"
 launch=(srun --mpi=cray_shasta --kill-on-bad-exit=1 --cpus-per-task=32 --gpu-bind=none)
 # Mount each node's TMPDIR, without which Open MPI crashes.
 # shellcheck disable=SC2016
-launch+=(bash -c '[[ -d $TMPDIR && $TMPDIR != /tmp ]] || unset TMPDIR; exec "$0" run ${TMPDIR:+--volume="$TMPDIR:$TMPDIR"} "$@"' podman-hpc --rm --env-host --volume='/home/me/my project:/home/me/my project' --volume='/home/me/my project/runs/digits:/home/me/my project/runs/digits' --volume="$HPC_DL_SCRATCH:$HPC_DL_SCRATCH" --workdir='/home/me/my project' --gpu --mpi --nccl /images/train.sif)
+launch+=(bash -c '[[ -d $TMPDIR && $TMPDIR != /tmp ]] || unset TMPDIR; exec "$0" run $(compgen -e -P --env= | grep -Ev "=(PATH|LD_LIBRARY_PATH|LD_PRELOAD|PYTHONHOME|VIRTUAL_ENV|CONDA_PREFIX|CUDA_HOME)$") ${TMPDIR:+--volume="$TMPDIR:$TMPDIR"} "$@"' podman-hpc --rm --network=host --ipc=host --pid=host --volume='/home/me/my project:/home/me/my project' --volume='/home/me/my project/runs/digits:/home/me/my project/runs/digits' --volume="$HPC_DL_SCRATCH:$HPC_DL_SCRATCH" --workdir='/home/me/my project' --gpu --nccl --privileged /images/train.sif)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.
 [[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" python3 -m hpc_dl.health.devices

@@ -51,11 +51,14 @@ export NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-hsn0}
 HPC_DL_LAUNCH_ADDRESS=$(PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev hsn0 | awk '{sub("/.*", "", $4); print $4; exit}')
 export HPC_DL_LAUNCH_ADDRESS
 export NCCL_NET='AWS Libfabric'  # fail instead of falling back to TCP
-export FI_CXI_DEFAULT_CQ_SIZE="131072"
-export MIOPEN_USER_DB_PATH="/tmp/miopen-$SLURM_JOB_ID"
+export FI_MR_CACHE_MONITOR="userfaultfd" FI_CXI_DISABLE_HOST_REGISTER="1" FI_CXI_DEFAULT_CQ_SIZE="131072"
+export FI_CXI_RX_MATCH_MODE="hybrid" FI_CXI_RDZV_THRESHOLD="0" FI_CXI_RDZV_GET_MIN="0" FI_CXI_RDZV_EAGER_SIZE="0"
 export MPICH_GPU_SUPPORT_ENABLED="0"
-export NCCL_NET_GDR_LEVEL="3"
+export NCCL_NET_GDR_LEVEL="PHB"
+export MIOPEN_USER_DB_PATH="/tmp/miopen-$SLURM_JOB_ID"
+export MIOPEN_CUSTOM_CACHE_DIR="${MIOPEN_CUSTOM_CACHE_DIR:-$MIOPEN_USER_DB_PATH}"
 export NCCL_SOCKET_IFNAME="hsn0,hsn1,hsn2,hsn3"
+export CXI_FORK_SAFE="1" CXI_FORK_SAFE_HP="1" FI_CXI_DISABLE_CQ_HUGETLB="1"
 export HPC_DL_SCRATCH="/tmp"
 export SLURM_OVERLAP=1  # restart the ranks without waiting for Slurm to end the failed step
 export PATH='/home/me/my project/.venv/bin':$PATH

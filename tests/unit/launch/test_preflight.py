@@ -12,7 +12,14 @@ from click.testing import CliRunner
 from hpc_dl.cli import preflight
 from hpc_dl.cli.checks.bandwidth import check_links, time_links
 from hpc_dl.cli.checks.findings import Findings
-from hpc_dl.cli.checks.nodes import RankReport, check_clocks, check_reports, inspect_node
+from hpc_dl.cli.checks.nodes import (
+    RankReport,
+    by_node,
+    check_clocks,
+    check_reports,
+    find_warnings,
+    inspect_node,
+)
 from hpc_dl.core.network import neighbour_pairs
 from hpc_dl.health.devices import Gpu, device_problems, find_gpus
 
@@ -28,11 +35,9 @@ def report_of(node: str, **other: object) -> RankReport:
 @pytest.mark.parametrize(
     ("other", "message"),
     [
-        ({"versions": {"numpy": "1.9"}}, "numpy 1.9, elsewhere 2.0"),
-        ({"free_bytes": 1e8}, "only 0.1 GB free"),
         ({"problems": ["cannot import torch: x"]}, "cannot import torch: x"),
         ({"gpus": []}, "found 0 GPUs, but 1 were requested"),
-        ({"gpus": [Gpu("GPU-2", "H200", 3)]}, "3 uncorrectable memory errors"),
+        ({"gpus": [Gpu("GPU-2", "H200", 3, "needs a reset")]}, "GPU-2 needs a reset; ask"),
     ],
 )
 def test_the_node_that_differs_is_named(other: dict[str, object], message: str) -> None:
@@ -43,6 +48,30 @@ def test_the_node_that_differs_is_named(other: dict[str, object], message: str) 
     ).items()
     assert node == "bad"
     assert message in problems[0]
+
+
+def test_a_node_that_may_still_work_gets_a_warning() -> None:
+    odd = report_of("c", versions={"numpy": "1.9"}, free_bytes=1e8, gpu_warnings=["no tool"])
+    reports = [report_of("a"), report_of("b"), odd]
+    assert check_reports(reports, 0) == {}
+    found = [(check, node) for check, node, _ in find_warnings(by_node(reports))]
+    assert found == [("gpus", "c"), ("versions", "c"), ("scratch", "c")]
+
+
+@pytest.mark.parametrize(
+    ("check", "option"), [("gpus", "--gpus=1"), ("imports", "--import=no_such"), ("scratch", "")]
+)
+def test_a_check_is_skipped_by_the_name_in_its_message(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check: str, option: str
+) -> None:
+    install(tmp_path, "nvidia-smi", "echo 'GPU-1, H200, [GPU requires reset]'", monkeypatch)
+    monkeypatch.setattr("faulthandler.dump_traceback_later", lambda *_, **__: None)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    with mock.patch.dict(os.environ, HPC_DL_SCRATCH=str(tmp_path / ("" if option else "none"))):
+        failed = CliRunner().invoke(preflight.command, f"--ranks=1 {option}")
+        skipped = CliRunner().invoke(preflight.command, f"--ranks=1 {option} --ignore={check}")
+    assert (bool(failed.exit_code), skipped.exit_code) == (True, 0)
+    assert f"preflight_ignore+={check} skips" in failed.output
 
 
 def test_gpus_that_cannot_be_listed_do_not_count_as_missing() -> None:
@@ -174,9 +203,7 @@ def test_the_output_of_nvidia_smi_is_parsed(tmp_path: Path) -> None:
         [],
     )
     program.write_text("#!/bin/sh\necho 'No devices were found'; exit 6\n")
-    gpus, (message,) = find_gpus(str(program))
-    assert gpus == []
-    assert "No devices were found" in message
+    assert find_gpus(str(program)) == ([], [])
 
 
 def test_slices_of_gpus_are_counted_as_slurm_does(tmp_path: Path) -> None:
@@ -242,18 +269,22 @@ echo '{json.dumps({"device_list": listed}, indent=4)}'"""
 
     answer("OK", "Unknown", "Warning")
     assert device_problems(expected=3) == device_problems(expected=6) == []  # or by tiles
-    assert device_problems(expected=4)[0].startswith("found 3 GPUs, but 4 were requested; ask")
+    assert device_problems(expected=8)[0].startswith("found 6 GPUs, but 8 were requested; ask")
     answer("OK", "Critical")
     (message,) = device_problems()
     assert message.startswith("Intel GPU 1 has memory errors (Replace it); ask the administrators")
-    install(tmp_path, "xpu-smi", "echo permission denied; exit 1", monkeypatch)
-    assert device_problems() == []
+    for mask, count in (("0,1", 0), ("2", 1), ("0.1", 0), ("1.0", 1)):  # Each card has two tiles.
+        monkeypatch.setenv("ZE_AFFINITY_MASK", mask)
+        assert len(device_problems()) == count
+    for text in ("denied", '{"error": "Level Zero Initialization Error"}', '{"device_list": [1]}'):
+        install(tmp_path, "xpu-smi", f"echo '{text}'; exit 1", monkeypatch)
+        assert device_problems(expected=1) == []
 
 
 @pytest.mark.parametrize(
     ("body", "timeout", "message"),
     [
-        ("echo 'GPU-1, H200, 3'", 60, "H200 GPU-1 has 3 uncorrectable memory errors; ask"),
+        ("echo 'GPU-1, H200, 3'", 60, ""),
         ("echo 'GPU-1, H200, [GPU requires reset]'", 60, "[GPU requires reset]; ask"),
         ("exec sleep 600", 0.1, "the GPU driver hangs"),
         ("echo 'GPU-1, H200, 0'; echo 'WARNING: infoROM is corrupted at gpu 0000:3B:00.0'", 60, ""),

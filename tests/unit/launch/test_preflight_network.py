@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from hpc_dl.cli import preflight
-from hpc_dl.cli.checks import backend, bandwidth, nccl
+from hpc_dl.cli.checks import backend, bandwidth, nccl, sums
 from hpc_dl.cli.checks.backend import Backend, backend_of_script, backend_of_source, resolve
 from hpc_dl.cli.checks.binding import Binding, check_binding, check_threads, inspect_binding
 from hpc_dl.cli.checks.findings import Findings
@@ -159,10 +159,19 @@ def job(tmp_path, monkeypatch):
     monkeypatch.setattr(nccl, "find_fabric", lambda: "InfiniBand")
     monkeypatch.setattr(bandwidth, "_POLL_SECONDS", 0.02)
 
-    def run(link=lambda node: 50e9, log=lambda node: IB_LOG, shared=8e9, **given):
+    def run(
+        link=lambda node: 50e9,
+        log=lambda node: IB_LOG,
+        shared=8e9,
+        corrupts=lambda a, b: False,
+        **given,
+    ):
         node_of = {}
 
         def bus_bandwidth(group, local_rank, seconds):
+            pair = {int(x[0]) for x in group.allgather(np.array([int(node_of[group][1:])]))}
+            if corrupts(*sorted(pair)):
+                raise bandwidth._WrongSumError("a wrong sum", 50e9)
             return group.allreduce(np.array([link(node_of[group])]), "min")[0]
 
         def rank_main(world):
@@ -260,9 +269,71 @@ def test_the_all_reduce_is_timed_and_verified(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(bandwidth, "_SIZES", (1024,))
     first, second = run_threads(2, lambda world: bandwidth.bus_bandwidth(world, None))
     assert first == second > 0
-    monkeypatch.setattr(bandwidth, "_host_calls", lambda group: (np.ones, lambda x: None))
-    with pytest.raises(LaunchError, match="the data was corrupted"):
-        run_threads(2, lambda world: bandwidth.bus_bandwidth(world, None))
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize("fault", ["one value", "swapped halves", "stale"])
+def test_a_wrong_sum_on_one_rank_is_noticed_by_all(monkeypatch, dtype: str, fault: str) -> None:
+    monkeypatch.setattr(bandwidth, "_SIZES", (1 << 17, 1 << 19))
+
+    def host_calls(group):
+        last = {}
+
+        def allreduce(x):
+            right = group.allreduce(x).copy()
+            if (group.rank, x.nbytes, x.dtype.name) == (1, 1 << 19, dtype):
+                if fault == "one value":
+                    x[-1] += 1
+                elif fault == "stale":
+                    x[:32] = last[dtype][:32]
+                else:
+                    x[:] = np.roll(x, len(x) // 2)
+            last[x.dtype.name] = right
+
+        return bandwidth._fill_array, allreduce
+
+    def rank_main(world):
+        with pytest.raises(LaunchError, match=f"0.5 MB of {dtype} gave a wrong sum"):
+            bandwidth.bus_bandwidth(world, None, seconds=240)
+
+    monkeypatch.setattr(bandwidth, "_host_calls", host_calls)
+    run_threads(2, rank_main)
+
+
+@pytest.mark.parametrize("size", [2, 3, 8, 9, 20])
+def test_no_partial_sum_of_the_test_data_is_rounded(monkeypatch, size: int) -> None:
+    monkeypatch.setitem(sums._EXACT, "tiny", 8)
+    monkeypatch.setattr(sums, "PERIOD", 1009)
+    own, totals = np.stack([sums.make_pattern(rank, size, "tiny") for rank in range(size)], 1)
+    assert (own.sum(0) == totals).all()
+    assert abs(own).sum(0).max() <= 8
+    assert len(np.unique(own, axis=0)) == size
+
+
+def test_the_node_that_gives_wrong_sums_is_named(job) -> None:
+    assert summary(job(corrupts=lambda *pair: 3 in pair)) == (0, ["n3"], False)
+    assert summary(job(corrupts=lambda *pair: pair == (1, 2))) == (0, ["n1", "n2"], False)
+    assert summary(job(corrupts=lambda *pair: True)) == (0, [], True)
+    assert summary(job(corrupts=lambda *pair: True, ignored=["sums"])) == (0, [], False)
+
+
+def test_slingshot_without_its_settings_is_a_warning(job, monkeypatch) -> None:
+    monkeypatch.setattr(nccl, "find_fabric", lambda: "Slingshot")
+    assert summary(job()) == (5, [], False)
+    for name in ("alps-like", "frontier-like", "lumi-like", "perlmutter-like"):
+        assert not nccl.check_slingshot(load(name).settings["environment"])
+
+
+def test_the_configuration_files_of_nccl_are_read(tmp_path: Path, monkeypatch) -> None:
+    site, own = tmp_path / "site.conf", tmp_path / "own.conf"
+    monkeypatch.setattr(nccl, "_SITE_CONFIG", str(site))
+    environ = {"NCCL_CONF_FILE": str(own)}
+    site.write_text("#NCCL_IB_DISABLE=0\nNCCL_IB_DISABLE=1\n")
+    message, is_severe = nccl.describe_fallback("InfiniBand", environ)
+    assert (f"{site} sets NCCL_IB_DISABLE=1" in message, is_severe) == (True, False)
+    assert nccl.describe_fallback("InfiniBand", environ | {"NCCL_IB_DISABLE": "0"})[1]
+    own.write_text("NCCL_IB_DISABLE=0")
+    assert nccl.describe_fallback("InfiniBand", environ)[1]
 
 
 def script(site: str, template: str = "train", **given: object) -> str:
@@ -276,7 +347,7 @@ def test_the_profiles_of_centres_refuse_the_fallback(site: str) -> None:
     text = script(site, nodes=2)
     assert "export NCCL_NET=" in text
     assert "NCCL_NET=Socket" not in text
-    assert " --script=pkg.train --bandwidth=60 " in text
+    assert " --script=pkg.train --bandwidth=" in text
     assert "export NCCL_NET=Socket" in script(site, nodes=1)
     assert (
         load(site).settings["hang_timeout"] == load("generic-gpu").settings["hang_timeout"] == 1800
@@ -291,7 +362,7 @@ def test_the_settings_of_the_preflight() -> None:
     for pair, message in (
         ("allreduce_bandwidth=fast", "expected a number"),
         ("allreduce_bandwidth=-1", "0 or more"),
-        ("preflight_ignore=gpu", "valid: bandwidth, binding"),
+        ("preflight_ignore=gpu", "valid: allreduce, backend"),
     ):
         with pytest.raises(OptionError, match=message):
             read([pair])

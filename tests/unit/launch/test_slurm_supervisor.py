@@ -142,7 +142,7 @@ def test_a_conda_environment_is_the_one_that_trains(job: Job, given: dict[str, o
     [
         ("apptainer", "exec --bind=/spool/1:/spool/1 --nv --bind="),
         ("singularity", "exec --bind=/spool/1:/spool/1 --nv --bind="),
-        ("podman-hpc", "run --volume=/spool/1:/spool/1 --rm --env-host --gpu --volume="),
+        ("podman-hpc", "run --env="),
         ("shifter", "--image=train.sif --module=gpu python3"),
     ],
 )

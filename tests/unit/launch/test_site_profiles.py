@@ -1,0 +1,148 @@
+"""Presets, lists and container sections of site profiles, and the check on a login node."""
+
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from hpc_dl.cli import main
+from hpc_dl.errors import OptionError
+from hpc_dl.launch.slurm import site
+from hpc_dl.launch.slurm.render import exports
+from hpc_dl.launch.slurm.settings import read
+from hpc_dl.launch.slurm.submission import Submission, prepare
+
+PROGRAMS = {
+    "sbatch": "echo 7",
+    "sinfo": "echo gpu",
+    "srun": r"printf 'MPI plugin types are...\n\tpmix\n'",
+    "module": '[ "$2" = gcc ]',
+    "podman-hpc": 'printf "%s\\n" "$@"',
+}
+
+
+@pytest.fixture(autouse=True)
+def login_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, text in PROGRAMS.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "train.py").touch()
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.defpath}")
+    for name in ("BASH_FUNC_module%%", "BASH_ENV"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.chdir(tmp_path)
+
+
+def job(name: str, *pairs: str) -> Submission:
+    given = read(["nodes=2", *pairs])
+    template = "container" if "image" in given else "train"
+    return prepare(["train.py"], site.load(name), given, template, submitted=False)
+
+
+def run_launch(submission: Submission, command: str, **variables: str) -> list[str]:
+    """Run a command after the lines that add the container to ``launch``."""
+    lines = re.findall(r"^(?:launch\+=|\[\[ -d \$TMPDIR).*", submission.script, re.MULTILINE)
+    script, environ = "\n".join([*lines, command]), os.environ | variables
+    return subprocess.check_output(
+        ["bash", "-c", script], env=environ, text=True, timeout=60
+    ).split()
+
+
+def test_each_center_names_its_source() -> None:
+    for name, path in site.sites().items():
+        if name.endswith("-like"):
+            assert re.match(
+                r"(?s)# Follows .*20\d\d-\d\d-\d\d.*has not run there", path.read_text()
+            )
+
+
+def test_the_generic_profile_selects_presets() -> None:
+    pairs = ("fabric=slingshot", "gpu_vendor=amd", "environment.FI_MR_CACHE_MONITOR=kdreg2")
+    settings = job("generic-gpu", *pairs).record.settings
+    assert (settings["container_args"], settings["nccl_net"]) == (("--rocm",), "AWS Libfabric")
+    assert settings["environment"]["FI_MR_CACHE_MONITOR"] == "kdreg2"
+    assert {"FI_CXI_RDZV_THRESHOLD", "MIOPEN_CUSTOM_CACHE_DIR"} < set(settings["environment"])
+    assert "FI_CXI" not in job("perlmutter-like", "fabric=").script
+    with pytest.raises(OptionError, match="the fabric of a run cannot change"):
+        prepare(["train.py"], site.Site("", "", settings), {"fabric": ""}, resumed=True)
+
+
+def test_a_list_loses_no_entry_silently() -> None:
+    added = job("juwels-like", "modules+=a", "modules+=b")
+    assert added.record.settings["modules"] == ("GCC", "OpenMPI", "CUDA", "NCCL", "a", "b")
+    assert not added.warnings
+    replaced = job("juwels-like", "modules=GCC,CUDA", "modules+=a")
+    assert replaced.record.settings["modules"] == ("GCC", "CUDA", "a")
+    assert "drops 'OpenMPI', 'NCCL'; to add to it, write --set modules+=" in replaced.warnings[0]
+    assert "disable_rdzv_get" in job("frontier-like", "sbatch_args=--network=job_vni").warnings[0]
+    with pytest.raises(OptionError, match="nodes is not a list"):
+        read(["nodes+=1"])
+
+
+def test_a_variable_may_refer_to_the_one_before() -> None:
+    lines = exports({"FI_A": "1", "FI_B": "2", "FI_C": "$FI_B"})
+    assert lines == ['export FI_A="1" FI_B="2"', 'export FI_C="$FI_B"']
+
+
+def test_each_runtime_gets_its_own_settings() -> None:
+    shifter = job("perlmutter-like", "image=a", "container=shifter")
+    assert "(shifter --image=a '--module=gpu,nccl-plugin')" in shifter.script
+    assert "singularity-bindings" in job("lumi-like", "image=a").script
+    assert "singularity-bindings" not in job("lumi-like").script
+    for text in ("[containers.docker]", "containers = 'apptainer'", "[containers.pyxis]\nx = 1"):
+        Path("own.toml").write_text(text)
+        with pytest.raises(OptionError, match=r"own\.toml.*containers"):
+            site.load("own.toml")
+
+
+def test_podman_gets_the_variables_of_the_rank_but_not_the_paths_of_the_host() -> None:
+    submission = job("perlmutter-like", "image=a", "mpi=pmix", "container_args+=--net=host")
+    words = run_launch(submission, '"${launch[@]}"', PMIX_SERVER_TMPDIR="/s", LD_LIBRARY_PATH="/x")
+    assert {"--env=PMIX_SERVER_TMPDIR", "--volume=/s:/s", "--ipc=host", "--gpu"} < set(words)
+    assert not {"--env=PATH", "--env=LD_LIBRARY_PATH", "--env-host", "--network=host"} & set(words)
+
+
+def test_podman_is_not_sent_a_signal_that_would_kill_it() -> None:
+    assert "--signal=" in job("perlmutter-like", "image=a").script
+    shared = job("perlmutter-like", "image=a", "container_args+=--mpi")
+    assert "--signal=" not in shared.script
+    assert "passes no signal" in shared.warnings[0]
+
+
+def test_pyxis_mounts_the_temporary_directory() -> None:
+    submission = job("alps-like", "image=./a.toml")
+    words = run_launch(submission, 'echo "${launch[@]}"', TMPDIR="/usr")
+    assert words[0] == "--environment=./a.toml"
+    assert words[-1].endswith(",/usr:/usr:nofail")
+    assert "nofail" not in run_launch(submission, 'echo "${launch[@]}"', TMPDIR="/none")[-1]
+
+
+@pytest.mark.parametrize(
+    ("profile", "setting"),
+    [
+        ("partition = 'gpu'\nmodules = ['gcc']\ncontainer = 'podman-hpc'", ""),
+        ("partition = 'booster'", "partition"),
+        ("setup = ['module --force purge']\nmodules = ['gcc', 'rocm']", "modules"),
+        ("setup = ['module purge; touch ran']\nmodules = ['rocm']", ""),
+        ("mpi = 'cray_shasta'", "mpi"),
+        ("container = 'shifter'", "container"),
+        ("container = 'pyxis'", "container"),
+        ("activate = '/no/such/env'", "activate"),
+    ],
+)
+def test_the_doctor_names_the_setting_that_the_site_lacks(profile: str, setting: str) -> None:
+    Path("own.toml").write_text(profile)
+    done = CliRunner().invoke(main, "doctor --site own.toml --json")
+    broken = [one for one in json.loads(done.stdout)["findings"] if one["state"] == "broken"]
+    assert done.exit_code == len(broken) == bool(setting)
+    assert all(f"--set {setting}=" in one["remedy"] for one in broken)
+    assert not Path("ran").exists()
+
+
+def test_submit_warns_before_it_queues() -> None:
+    output = CliRunner().invoke(main, "submit train.py --set modules=gcc,rocm").output
+    assert output.index("`module load` fails for rocm ") < output.index("submitted job 7")
