@@ -87,6 +87,8 @@ PartitionName=high Nodes={main} State=UP PriorityTier=10 PreemptMode=OFF
 # Those of the site profiles.
 PartitionName=batch Nodes={main} State=UP
 PartitionName=booster Nodes={main} State=UP
+PartitionName=boost_usr_prod Nodes={main} State=UP
+PartitionName=normal Nodes={main} State=UP
 PartitionName=standard-g Nodes={main} State=UP
 """
 

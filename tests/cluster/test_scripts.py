@@ -19,6 +19,7 @@ def test_shellcheck_finds_nothing() -> None:
 def test_slurm_accepts_them(cluster: Cluster, tmp_path: Path) -> None:
     for template, site in names():
         path = tmp_path / f"{template}-{site}"
-        path.write_text(script(template, site, tmp_path))
+        # A node of Alps has more cores than those of this cluster.
+        path.write_text(script(template, site, tmp_path).replace("per-task=72", "per-task=32"))
         done = cluster.run(["sbatch", "--test-only", str(path)])
         assert done.returncode == 0, f"{path.name}: {done.stderr}"

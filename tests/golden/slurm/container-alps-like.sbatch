@@ -60,6 +60,7 @@ export NCCL_PROTO="^LL128"
 launch=(srun --mpi=pmix --kill-on-bad-exit=1 --cpus-per-task=72 --gpu-bind=none)
 [[ -d $TMPDIR && $TMPDIR != /tmp ]] || unset TMPDIR
 launch+=(--container-image=/images/train.sif --container-workdir='/home/me/my project')
+# shellcheck disable=SC2054
 launch+=(--container-mounts='/home/me/my project:/home/me/my project','/home/me/my project/runs/digits:/home/me/my project/runs/digits'"${TMPDIR:+,$TMPDIR:$TMPDIR:nofail}")
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.

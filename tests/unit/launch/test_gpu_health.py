@@ -36,7 +36,7 @@ def tools(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-def verdict(folder: Path, wanted: int) -> str:
+def result(folder: Path, wanted: int) -> str:
     warnings: list[str] = []
     kernel = folder / "kfd/kfd/topology/nodes"
     gpus, problems = devices.find_gpus("nvidia-smi", kernel, folder, wanted, warn=warnings.append)
@@ -73,7 +73,7 @@ def verdict(folder: Path, wanted: int) -> str:
 def test_nvidia_gpus(tmp_path: Path, monkeypatch, state: dict[str, str], expected: str) -> None:
     for name, value in state.items():
         monkeypatch.setenv(name, value)
-    assert verdict(tmp_path, 2) == expected
+    assert result(tmp_path, 2) == expected
 
 
 @pytest.mark.parametrize("fault", [("ACTION", "Reset"), ("SECOND", LOST)])
@@ -82,7 +82,7 @@ def test_the_gpu_of_another_job_does_not_count(tmp_path: Path, monkeypatch, faul
     cases = {"0": "warning", "GPU-a": "warning", "1": "fault", "GPU-b": "fault"}
     for visible, expected in cases.items():
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-        assert verdict(tmp_path, 1) == expected
+        assert result(tmp_path, 1) == expected
 
 
 def test_amd_gpus_beside_an_nvidia_smi_without_a_driver(tmp_path: Path, monkeypatch) -> None:
@@ -92,14 +92,14 @@ def test_amd_gpus_beside_an_nvidia_smi_without_a_driver(tmp_path: Path, monkeypa
         node.mkdir(parents=True)
         (node / "gpu_id").write_text(f"{number}\n")
         (node / "properties").write_text(f"drm_render_minor {number}\n")
-    assert verdict(tmp_path, 2) == "healthy"
+    assert result(tmp_path, 2) == "healthy"
     ras = tmp_path / "drm/renderD10/device/ras"
     ras.mkdir(parents=True)
     (ras / "umc_err_count").write_text("ue: 1\nce: 0\n")
     for flag, visible, expected in (("R", 1, "warning"), ("F", 1, "fault"), ("F", 0, "warning")):
         (ras / "gpu_vram_bad_pages").write_text(f"0x00000001 : 0x00001000 : {flag}\n")
         monkeypatch.setenv("ROCR_VISIBLE_DEVICES", str(visible))
-        assert verdict(tmp_path, 1) == expected
+        assert result(tmp_path, 1) == expected
 
 
 def test_the_check_after_a_hang_reports_only_faults_of_gpu_jobs(monkeypatch, capsys) -> None:
