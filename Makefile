@@ -34,6 +34,10 @@ PIP := $(PYTHON) -m pip --disable-pip-version-check install -q --no-compile \
 # are for other versions of Python, and fail.
 COMPILE := $(PYTHON) -W ignore -m compileall -qq -j 0 -x '/tests/|/transformers/models/' .venv/lib || true
 HPC_DL := $(PYTHON) -m hpc_dl.cli
+CUDA_PYTHON := .venv-cuda/bin/python
+CUDA_PIP := $(CUDA_PYTHON) -m pip --disable-pip-version-check install -q --no-compile \
+            -c .venv-cuda/constraints.txt $(PIP_ARGS)
+ON_MOCK_GPUS := tests/mock_gpus/run.sh $(CUDA_PYTHON)
 RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
 
 .DEFAULT_GOAL := help
@@ -42,6 +46,7 @@ RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
 .PHONY: help help-bench demo venv horovod simulator doctor lint docs coverage clean distclean \
         test test-quick test-near smoke test-all test-the-tests test-unit test-scale test-jobs \
         test-parallel test-device test-faults test-versions test-cluster test-gpu \
+        mock-gpus test-cuda test-cuda-quick \
         bench-allreduce bench-between-nodes bench-adapter bench-ddp bench-keras bench-overlap \
         bench-scale bench-checkpoint bench-elastic bench-compress bench-throttled \
         bench-convergence bench-strategies bench-parameter-server bench-placement bench-sharding \
@@ -66,6 +71,9 @@ help:
 	@echo 'make simulator        build the simulated accelerator, unless it is cached'
 	@echo 'make test-faults      inject disk errors and kills into saves and jobs (long)'
 	@echo 'make test-cluster     tests on a Slurm cluster of their own (root on Debian installs it)'
+	@echo 'make test-cuda        the GPU tests with the CUDA build of torch, on mock GPUs (PYTEST_ARGS)'
+	@echo 'make test-cuda-quick  the part of test-cuda that CI runs'
+	@echo 'make mock-gpus        install the CUDA build of torch in .venv-cuda (6 GB), and build the mock'
 	@echo 'make test-gpu         the device tests on real GPUs, and step times beside DDP (GPU_PYTHON)'
 	@echo 'make coverage         line coverage of the unit tests'
 	@echo 'make docs             run the examples in the docstrings, and build the manual in build/site'
@@ -138,6 +146,17 @@ horovod: .venv/stamp-all
 
 simulator: .venv/stamp-all
 	$(PYTHON) tests/simulator/build.py
+
+# The mock is written for this version of torch.
+.venv-cuda/stamp: $(RECIPE)
+	"$(PYTHON3)" -m venv .venv-cuda
+	sed 's/^torch==.*/torch==2.14.1/' tests/constraints.txt > .venv-cuda/constraints.txt
+	$(CUDA_PIP) -e '.[torch,mpi,jobs,kernels,lightning,transformers]' \
+	    hypothesis keras peft pytest pytest-timeout pytest-xdist
+	@touch $@
+
+mock-gpus: .venv-cuda/stamp
+	PYTHON=$(CUDA_PYTHON) tests/mock_gpus/build.sh
 
 # --- commands ----------------------------------------------------------------------------------
 
@@ -214,6 +233,18 @@ test-cluster: .venv/stamp-all
 # With GPU_PYTHON nothing is installed: a GPU node may have no access to a package index.
 test-gpu: $(if $(GPU_PYTHON),,.venv/stamp-all)
 	$(if $(GPU_PYTHON),"$(GPU_PYTHON)",$(PYTHON)) tests/gpu/run.py $(if $(ALL),--all) $(PYTEST_ARGS)
+
+test-cuda test-cuda-quick: export MOCK_GPU_EXCLUSIVE = 1
+
+test-cuda: mock-gpus
+	WITHOUT_SLURM="$$(tests/cluster/packages.sh)" \
+	    $(ON_MOCK_GPUS) -m pytest tests/cuda_jobs $(PYTEST_ARGS) $(OR_NOTHING)
+	$(ON_MOCK_GPUS) tests/gpu/run.py $(if $(ALL),--all) $(PYTEST_ARGS)
+
+test-cuda-quick: mock-gpus
+	$(ON_MOCK_GPUS) -m pytest tests/cuda_jobs -m 'not slow'
+	$(ON_MOCK_GPUS) tests/run_parallel.py --device gpu \
+	    $(patsubst %,tests/device/test_torch_%.py,collectives optimizer sharding)
 
 coverage: horovod .venv/stamp-coverage
 	$(PYTHON) -m coverage erase
@@ -323,7 +354,7 @@ bench-staging: .venv/stamp-all
 
 clean:
 	rm -rf build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
-	find . -path ./.venv -prune -o -name __pycache__ -type d -exec rm -rf {} +
+	find . -path './.venv*' -prune -o -name __pycache__ -type d -exec rm -rf {} +
 
 distclean: clean
-	rm -rf .venv
+	rm -rf .venv .venv-cuda tests/mock_gpus/build

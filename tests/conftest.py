@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
+import mock_gpus
 import pytest
 import simulator
 import simulator.build
@@ -117,11 +118,11 @@ def on_accelerator() -> dict[str, str]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call() -> Iterator[None]:
-    """Fail a test during which the simulator reported a race or an NCCL hazard."""
+    """Fail a test during which the simulator reported a hazard, or a rank used two mock GPUs."""
     try:
         result = yield
     finally:
-        faults = simulator.take_faults()
+        faults = simulator.take_faults() + mock_gpus.take_stray_contexts()
     if faults:
         pytest.fail("\n  ".join(["the simulated accelerator reported:", *faults]), pytrace=False)
     return result

@@ -21,6 +21,7 @@ from rich.table import Table
 from hpc_dl import __version__
 from hpc_dl.cli.checks.site import check_profile
 from hpc_dl.cli.horovod_build import installed, toolchain, wheel_cache
+from hpc_dl.core.gpu_errors import explain_gpu_error
 from hpc_dl.core.launcher_env import AS_HOROVOD, find_place
 from hpc_dl.core.programs import program_output
 from hpc_dl.core.resources import cores
@@ -36,6 +37,17 @@ CHECK_TIMEOUT = 90.0
 JOB_PACKAGES = ("matplotlib", "pillow", "scikit-learn")
 #: Minimum free space in /dev/shm, in MB, for the ranks of a node to share memory.
 MIN_SHARED_MEMORY = 128
+#: Seconds for importing a CUDA build of torch from a slow file system.
+_IMPORT_TIMEOUT = 300.0
+#: Before ``init``, which creates no context, torch counts with NVML, whatever the driver's version.
+_ASK_CUDA = """
+import torch, torch.distributed as dist
+try:
+    torch.cuda.init()
+    print(torch.cuda.device_count(), dist.is_nccl_available())
+except Exception as error:
+    print(0, *str(error).split())
+"""
 
 
 @click.command("doctor")
@@ -190,23 +202,29 @@ def _check_gpus(frameworks: list[toolchain.Framework]) -> Iterator[Finding]:
     for number, line in enumerate(listed.splitlines()):
         yield Finding(f"GPU {number}", line.strip())
     if any(framework.name == "torch" and framework.cuda for framework in frameworks):
-        ask = (
-            "import torch, torch.distributed as dist; "
-            "print(torch.cuda.device_count(), dist.is_nccl_available())"
-        )
-        count, _, has_nccl = program_output([sys.executable, "-c", ask]).strip().partition(" ")
-        if count in ("", "0"):
-            yield Finding(
-                "GPUs in PyTorch",
-                "none",
-                "broken",
-                "the driver is older than PyTorch's CUDA, or CUDA_VISIBLE_DEVICES hides them",
-            )
-        else:
-            yield Finding("GPUs in PyTorch", count + (" with NCCL" if has_nccl == "True" else ""))
+        yield _check_cuda_in_torch()
     elif frameworks and not any(framework.cuda for framework in frameworks):
         remedy = "this machine has GPUs: install the CUDA build of your framework to use them"
         yield Finding("GPUs in frameworks", "none: CPU builds", "absent", remedy)
+
+
+def _check_cuda_in_torch() -> Finding:
+    name = "GPUs in PyTorch"
+    answer = program_output([sys.executable, "-c", _ASK_CUDA], _IMPORT_TIMEOUT).strip()
+    count, _, detail = answer.rpartition("\n")[2].partition(" ")
+    if not count.isdecimal():
+        remedy = "for the error, run python -c 'import torch; torch.cuda.init()'"
+        return Finding(name, "torch has crashed or hung", "broken", remedy)
+    if count == "0":
+        usual = "check that CUDA_VISIBLE_DEVICES lists GPUs, and that the job has requested some"
+        cause, _, remedy = explain_gpu_error(detail).partition("; ")
+        return Finding(name, f"none: {cause or detail}", "broken", remedy or usual)
+    ranks = find_place().local_size or 1
+    # Under a mask, each rank may have been given different GPUs.
+    if ranks > int(count) and "CUDA_VISIBLE_DEVICES" not in os.environ:
+        remedy = "start at most one rank per GPU, or request more GPUs"
+        return Finding(name, f"{count} for the {ranks} ranks of this node", "broken", remedy)
+    return Finding(name, count + (" with NCCL" if detail == "True" else ""))
 
 
 def _has_other_accelerator(torch: toolchain.Framework) -> bool:

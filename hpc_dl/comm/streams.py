@@ -14,7 +14,7 @@ from typing import Any
 from hpc_dl.comm.protocol import Communicator, Work
 from hpc_dl.comm.queue import CommQueue
 from hpc_dl.core.arrays import gpu_module, is_device_tensor
-from hpc_dl.core.arrays.gpus import has_streams
+from hpc_dl.core.arrays.gpus import has_streams, used_device
 
 _gpus = functools.cache(gpu_module)
 
@@ -72,7 +72,7 @@ def _as_caller(call: Callable[[], Any], module: Any, device: Any) -> Callable[[]
 
 def _index(module: Any, device: Any) -> int:
     index: int | None = None if device is None else device.index
-    return int(module.current_device()) if index is None else index
+    return used_device(module) if index is None else index
 
 
 class StreamQueue(CommQueue):

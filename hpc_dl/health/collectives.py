@@ -6,10 +6,12 @@ versions, and for Gloo in recent ones; without them, only the stacks show who is
 
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 _DUMPS = ("_dump_nccl_trace_json", "_dump_fr_trace_json")
+#: A diagnosis names this many messages of a batch, and its last.
+_MAX_MESSAGES = 7
 
 
 class Call(NamedTuple):
@@ -21,7 +23,7 @@ class Call(NamedTuple):
     """What must be equal on all ranks, such as the number of elements."""
 
 
-def _dumps(entries: bool) -> Iterator[tuple[Any, dict[str, Any]]]:
+def _dumps() -> Iterator[tuple[Any, dict[str, Any]]]:
     # The first dump fixes the recorder's size, which a script may set until it creates a group.
     world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
     if not (getattr(world, "pg_map", None) or _own_count()):
@@ -29,22 +31,31 @@ def _dumps(entries: bool) -> Iterator[tuple[Any, dict[str, Any]]]:
     module = sys.modules.get("torch._C._distributed_c10d")
     for name in _DUMPS:
         if (dump := getattr(module, name, None)) is not None:
-            yield dump, json.loads(dump(entries, entries))
+            yield dump, json.loads(dump(False, False))
 
 
 def count() -> int:
     """Return a number that changes when a collective starts or completes. Touches no device."""
     total = sum(
         int(group["last_enqueued_collective"]) + int(group["last_completed_collective"])
-        for _, trace in _dumps(entries=False)
+        for _, trace in _dumps()
         for group in trace.get("pg_status", {}).values()
     )
     return total + _own_count()
 
 
-def is_in_flight() -> bool:
-    """Return whether one of torch's collectives has not completed. Touches no device."""
-    return any(_is_behind(trace) for _, trace in _dumps(entries=False))
+def is_in_flight(is_blocked: bool) -> bool:
+    """Return whether one of torch's collectives has not completed.
+
+    Args:
+        is_blocked: Whether the script stands still, so that there is time to read the entries. The
+            counters alone can miss a call: messages and collectives are numbered separately, so
+            all-reduce #7 looks complete after send #7.
+    """
+    return any(
+        _is_behind(trace) or (is_blocked and _oldest_pending(dump, trace) is not None)
+        for dump, trace in _dumps()
+    )
 
 
 def _is_behind(trace: dict[str, Any]) -> bool:
@@ -68,13 +79,32 @@ def pending_call() -> Call | None:
 
     This takes tens of milliseconds and queries CUDA events, so it is only used for a diagnosis.
     """
-    for dump, trace in _dumps(entries=False):
-        if not _is_behind(trace):
-            continue
-        for entry in json.loads(dump(True, True)).get("entries", ()):
-            if not entry.get("retired") and entry.get("state") != "completed":
-                return _describe(entry)
-    return own_call()
+    calls = (_oldest_pending(dump, trace) for dump, trace in _dumps())
+    return next(filter(None, calls), None) or own_call()
+
+
+def _oldest_pending(dump: Callable[[bool, bool], bytes], trace: dict[str, Any]) -> Call | None:
+    def is_pending(entry: dict[str, Any]) -> bool:
+        return not entry.get("retired") and entry.get("state") != "completed"
+
+    if dump.__name__ != _DUMPS[0] and not _is_behind(trace):  # Only NCCL's counters are ambiguous.
+        return None
+    if not any(map(is_pending, json.loads(dump(True, True)).get("entries", ()))):
+        return None  # This is the usual case, and listing only the active entries is cheap.
+    # torch never retires the parts of a batch, such as its sends, but only an entry that follows
+    # them with the same sequence numbers.
+    batches: dict[tuple[int, ...], list[dict[str, Any]]] = {}
+    for entry in json.loads(dump(True, False)).get("entries", ()):
+        key = tuple(entry.get(name) for name in ("pg_id", "collective_seq_id", "p2p_seq_id"))
+        batches.setdefault(key, []).append(entry)
+    for batch in batches.values():
+        if is_pending(batch[-1]):
+            messages = [_describe(entry).name for entry in batch if entry.get("is_p2p")]
+            if not messages:
+                return _describe(batch[-1])
+            earlier = [name.partition(" #")[0] for name in messages[:-1]]
+            return Call(", ".join([*earlier[:_MAX_MESSAGES], messages[-1]]))
+    return None
 
 
 def _describe(entry: dict[str, Any]) -> Call:

@@ -1,5 +1,6 @@
 """Compare the reports of all nodes, and name the odd rank, node or link."""
 
+import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Literal, NamedTuple, get_args
@@ -152,7 +153,23 @@ def _suspicion(group: Sequence[RankReport]) -> tuple[bool, int, bool]:
     return activity in ("running", "gil"), len(group), activity == "running"
 
 
+def _messages_match(ranks: Sequence[RankReport]) -> bool:
+    """Return whether all ranks wait for messages, and each send has its receive."""
+    if not all(rank.call.startswith(("send ", "recv ")) for rank in ranks):
+        return False
+    calls = " ".join(rank.call for rank in ranks)
+    sent = Counter(re.findall(r"send (\d+)->(\d+)", calls))
+    received = Counter((source, to) for to, source in re.findall(r"recv (\d+)<-(\d+)", calls))
+    return bool(sent) and sent == received
+
+
 def _compare_collectives(ranks: Sequence[RankReport], duration: str) -> Hang:
+    if _messages_match(ranks):
+        return Hang(
+            f"{_named(ranks, hosts=True)} have been in point-to-point calls {duration}, rank "
+            f"{ranks[0].rank} in {ranks[0].call}{_at(ranks[0])}; every send has its receive, so "
+            "suspect the network, a device, or messages of different sizes"
+        )
     # Sequence numbers are left out, because they differ between process groups and new ranks.
     groups = _grouped(ranks, lambda r: (r.call.partition(" #")[0], r.arguments, r.place))
     if len(groups) == 1:

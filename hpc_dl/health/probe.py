@@ -181,7 +181,7 @@ class Probe:
             "moved": moved,
             "waiting": waiting,
             "called_again": called_again,
-            "in_flight": in_flight or (accelerator and collectives.is_in_flight()),
+            "in_flight": in_flight or (accelerator and collectives.is_in_flight(not moved)),
             "threads_spin": "horovod.common.basics" in sys.modules,
             "allocations": allocations,
             "usage": processes.usage(f"self/task/{self._process}")[0],

@@ -47,12 +47,13 @@ def hang_timeout(environ: Mapping[str, str]) -> float:
 
 
 def collective_timeout(environ: Mapping[str, str]) -> timedelta | None:
-    """Return a timeout for collectives that outlasts the hang timeout; None if there is none.
+    """Return the default timeout for a script's process groups, or None to keep torch's.
 
-    With NCCL's default of 10 minutes, the waiting ranks would fail before the culprit is ended.
+    NCCL's watchdog cannot tell a hang from ranks that wait for a long validation. The hang timeout
+    can, so it replaces the watchdog. Without it, nothing else would end a hung job.
     """
-    seconds = hang_timeout(environ)
-    return timedelta(seconds=min(max(seconds + 120, 600), 1e6)) if seconds else None
+    # Some backends keep the milliseconds in 32 bits.
+    return timedelta(days=24) if hang_timeout(environ) else None
 
 
 def run_directory(environ: Mapping[str, str]) -> Path | None:

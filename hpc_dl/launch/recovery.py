@@ -109,7 +109,7 @@ class Attempt:
             return result
         if failure.cause == OUT_OF_MEMORY:
             return replace(result, code=_KILLED, message=f"{oom_kill}\n{REMEDY}", failure=failure)
-        if not result.error:  # The message would name only the signal.
+        if not result.error or failure.cause == HANG:  # The message would lack the cause.
             result = replace(result, message=f"{failure.message}\n{result.message}")
         return replace(result, failure=failure)
 

@@ -30,6 +30,7 @@ from hpc_dl.core.framework_variables import (
     framework_variables,
     is_too_large_for_tf_config,
 )
+from hpc_dl.core.gpu_errors import explain_gpu_error
 from hpc_dl.core.launcher_env import (
     ELASTIC,
     EXPECTED_SIZE,
@@ -398,7 +399,10 @@ def _describe_error(error: BaseException) -> ExitReport:
     if isinstance(error, KeyboardInterrupt):
         return ExitReport(128 + signal.SIGINT, summarize(error))
     text = script.format_traceback(error)
-    return ExitReport(1, summarize(error), text[-protocol.TRACEBACK_LIMIT :])
+    summary = summarize(error)
+    if explanation := explain_gpu_error("".join(traceback.format_exception_only(error))):
+        summary = f"{type(error).__name__}: {explanation}"
+    return ExitReport(1, summary, text[-protocol.TRACEBACK_LIMIT :])
 
 
 def _identify_stderr() -> tuple[int, int, int] | None:

@@ -5,6 +5,7 @@ from typing import Any
 
 import torch
 
+from hpc_dl.core.environment import temporary_variables
 from hpc_dl.world import ProcessSet, current, init_framework, is_initialized
 from hpc_dl.world.devices import select_torch_device, torch_device
 
@@ -27,9 +28,12 @@ def init(
         framework: the framework for which Horovod must have been built to be chosen.
     """
     first = not is_initialized()
-    init_framework(comm, process_sets, framework)
-    if first:
-        select_torch_device(current().comm.local_rank)
+    # Counting the GPUs with NVML leaves CUDA unstarted, as Horovod does: the script can still set
+    # CUDA_VISIBLE_DEVICES, or fork.
+    with temporary_variables({"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}):
+        init_framework(comm, process_sets, framework)
+        if first:
+            select_torch_device(current().comm.local_rank)
 
 
 def device() -> torch.device:

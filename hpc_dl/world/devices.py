@@ -1,13 +1,16 @@
 """Per-rank device selection, and unpickling of tensors onto the rank's own device."""
 
+import functools
 import io
 import pickle
 import sys
 import threading
+import traceback
 from dataclasses import dataclass
 from typing import Any
 
 from hpc_dl.core.arrays import gpu_module, gpu_type
+from hpc_dl.core.arrays.gpus import has_context, used_device
 
 
 @dataclass
@@ -35,27 +38,64 @@ def select_torch_device(local_rank: int) -> None:
     # With one visible device, as under Slurm's --gpus-per-task, it is current already.
     if module is None or (count := module.device_count()) < 2:
         _selection = None
-    elif _has_chosen(module):
-        _selection = _Selection(thread, module.current_device(), is_applied=True)
+    elif (chosen := _chosen_device(module)) is not None:
+        module.set_device(chosen)
+        _selection = _Selection(thread, chosen, is_applied=True)
     else:
         selection = _selection = _Selection(thread, local_rank % count, is_applied=False)
 
         def select() -> None:
-            # Unlike set_device, this creates no context: the script may only be asking for a
-            # device's name, or be about to choose another device.
-            getattr(module, "_maybe_exchange_device", module.set_device)(selection.index)
+            selection.index %= module.device_count()  # The script may have masked GPUs since.
+            if _is_choosing(module):
+                # This only notes the device, for the seeds that torch has deferred, too. CUDA
+                # itself stays on GPU 0, so it would not do for anything else.
+                getattr(module, "_maybe_exchange_device", int)(selection.index)
+            else:
+                module.set_device(selection.index)
             selection.is_applied = threading.current_thread() is thread
 
         getattr(module, "_lazy_call", lambda call: call())(select)
+        torch = sys.modules["torch"]
+        if module is torch.cuda and not module.is_initialized():
+            _initialize_before(torch.Tensor, "pin_memory")
+            _initialize_before(module.Stream, "__new__")
 
 
-def _has_chosen(module: Any) -> bool:
-    """Return whether the script has set a device, or put tensors on the default one."""
+@functools.cache
+def _initialize_before(owner: type, name: str) -> None:
+    """Make a method run the deferred calls of ``torch.cuda``, as other uses of the GPU do.
+
+    It would create a context on GPU 0 otherwise. The method is restored at the first use of a GPU.
+    """
+    cuda, method, own = sys.modules["torch"].cuda, getattr(owner, name), vars(owner).get(name)
+
+    @functools.wraps(method)
+    def initializing(*arguments: Any, **options: Any) -> Any:
+        cuda.init()
+        return method(*arguments, **options)
+
+    setattr(owner, name, initializing)
+    cuda._lazy_call(lambda: delattr(owner, name) if own is None else setattr(owner, name, own))
+
+
+def _is_choosing(module: Any) -> bool:
+    """Return whether torch is initializing the accelerator for the script's own ``set_device``.
+
+    The local rank's GPU may then be another rank's. torch passes nothing to its deferred calls, so
+    only the stack can tell.
+    """
+    setters = (module.set_device, sys.modules["torch"].accelerator.set_device_index)
+    codes = [getattr(setter, "__code__", None) for setter in setters]
+    return any(frame.f_code in codes for frame, _ in traceback.walk_stack(sys._getframe()))
+
+
+def _chosen_device(module: Any) -> int | None:
+    """Return the device that the script has set or put tensors on, if there is one."""
     if not module.is_initialized():
-        return False
+        return None
     # Querying a device's name or properties also initializes torch's module, but makes no context.
-    has_context = getattr(sys.modules["torch"]._C, f"_{gpu_type()}_hasPrimaryContext", None)
-    return module.current_device() != 0 or has_context is None or bool(has_context(0))
+    index = used_device(module)
+    return index if index != 0 or has_context(0) else None
 
 
 def torch_device() -> Any:
@@ -72,7 +112,7 @@ def torch_device() -> Any:
         if not selection.is_applied and index == 0:
             module.set_device(index := selection.index)
         selection.index, selection.is_applied = index, True
-    return torch.device(kind, selection.index)
+    return torch.device(kind, selection.index % module.device_count())
 
 
 def load_object(data: bytes) -> Any:

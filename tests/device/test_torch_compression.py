@@ -114,6 +114,8 @@ def host_collectives(monkeypatch):
 )
 def test_a_step_neither_waits_nor_uses_the_host(spec, hook, device, counted, host_collectives):
     training = Training(unchecked(spec), device, hook).take(range(WARMUP))
+    if hook and device.type == "cuda":  # DDP waits for its own timers in its first ten steps.
+        training.take(range(10))
     host_collectives.clear()
     with counted() as c:
         training.take(range(WARMUP, STEPS))

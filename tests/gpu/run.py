@@ -53,6 +53,11 @@ def parts(gpus: int, tensorflow_has_gpus: bool, options: list[str]) -> list[Part
     slow, options = "--all" in options, [word for word in options if word != "--all"]
     launches = ["-m", "pytest", "tests/jobs", "tests/examples", "tests/launch", *options]
     no_tensorflow = "TensorFlow sees no GPU; use an environment with hpc_dl[tensorflow-cuda]"
+    # Times on mock GPUs mean nothing, and their kernels run on the CPU.
+    benchmark = [
+        "tests/gpu/benchmark.py",
+        *(["--tiny"] if "MOCK_GPU_SOCKETS" in os.environ else []),
+    ]
     return [
         Part("torch and Keras on torch", [*on_ranks, "--backend=torch"]),
         Part(
@@ -67,7 +72,7 @@ def parts(gpus: int, tensorflow_has_gpus: bool, options: list[str]) -> list[Part
         ),
         Part(
             "step times beside DDP",
-            ["-m", "hpc_dl.cli", "launch", "-n", str(gpus), "tests/gpu/benchmark.py"],
+            ["-m", "hpc_dl.cli", "launch", "-n", str(gpus), *benchmark],
         ),
     ]
 

@@ -131,7 +131,8 @@ hvd.shutdown()
 hvd.init("torch:backend=gloo")
 train(hvd.device(), "shared")
 """
-    output, _ = launch(tmp_path, on_accelerator, 2, body, "os.environ['CUDA_VISIBLE_DEVICES']='0'")
+    shared = on_accelerator | {"MOCK_GPU_EXCLUSIVE": "0"}
+    output, _ = launch(tmp_path, shared, 2, body, "os.environ['CUDA_VISIBLE_DEVICES']='0'")
     assert output.count("ranks 0 and 1 use the same GPU") == 2
     assert "Start no more ranks on a node than it has GPUs" in output
     assert "torch:backend=gloo" in output

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import mock_gpus
 import pytest
 
 from hpc_dl.launch.slurm.supervisor import free_port
@@ -20,7 +21,7 @@ main(["preflight", "--ranks=3", "--gpus=1", "--ignore=bandwidth", "--script=trai
 def test_three_nodes_reduce_in_device_memory(
     tmp_path: Path, on_accelerator: dict[str, str]
 ) -> None:
-    if "gpu" in on_accelerator.values():
+    if "gpu" in on_accelerator.values() and not mock_gpus.IS_ACTIVE:
         pytest.skip("the nodes of this test would share a real GPU")
     (tmp_path / "train.py").write_text("import hpc_dl.torch as hvd; hvd.init()")
     (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho 'GPU-1, H200, 0'\n")
@@ -53,5 +54,6 @@ def test_three_nodes_reduce_in_device_memory(
             rank.kill()
     # A rank exits with 70 if the simulator has seen a race or a call that would hang NCCL.
     assert [rank.returncode for rank in ranks] == [0, 0, 0], output
-    assert "all-reduce over SIMCCL in device memory" in output, output
+    backend = "NCCL" if mock_gpus.IS_ACTIVE else "SIMCCL"
+    assert f"all-reduce over {backend} in device memory" in output, output
     assert "GB/s between two nodes" in output

@@ -105,9 +105,12 @@ def _prepare_generators() -> None:
     """Let scripts make a ``torch.Generator``, which this module prepares in newer versions."""
     core = sys.modules["torch._C"]
     if hasattr(core, "_set_generator_metaclass"):
-        from torch._opaque_base import OpaqueBaseMeta
+        try:
+            from torch._custom_class_base import CustomClassBaseMeta as Metaclass
+        except ImportError:  # before torch 2.14
+            from torch._opaque_base import OpaqueBaseMeta as Metaclass
 
-        core._set_generator_metaclass(OpaqueBaseMeta)
+        core._set_generator_metaclass(Metaclass)
 
 
 def _importer() -> str:

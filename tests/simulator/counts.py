@@ -126,9 +126,11 @@ def _stop(counts: Counts) -> None:
 def counted() -> AbstractContextManager[Counts]:
     """Count what all threads do on the accelerator inside a block; read the counts after it."""
     if os.environ.get(simulator.DEVICE) == "gpu":
+        import mock_gpus.counts
+
         from simulator import profiled
 
-        return profiled.counted()
+        return (mock_gpus.counts if mock_gpus.IS_ACTIVE else profiled).counted()
     return _counted_on_simulator()
 
 

@@ -39,7 +39,6 @@ from hpc_dl.core.launcher_env import find_place
 from hpc_dl.core.network import address_towards
 from hpc_dl.core.shutdown import has_failed
 from hpc_dl.errors import HpcDlError, MissingComponentError
-from hpc_dl.health.settings import collective_timeout
 
 log = logging.getLogger("hpc_dl.comm")
 #: Host collectives use the tree up to this many bytes in total, or this many per rank.
@@ -146,7 +145,8 @@ def make_process_group(store: Any, rank: int, size: int, backend: str, host: str
         host: This rank's address, which gloo uses unless ``GLOO_SOCKET_IFNAME`` is set.
     """
     if backend != "gloo":
-        return make_backend(backend, store, rank, size, collective_timeout(os.environ))
+        # As in Horovod, ranks may wait for one that validates, however long that takes.
+        return make_backend(backend, store, rank, size, FOREVER)
     create = dist.ProcessGroupGloo.create_device
     given = os.environ.get("GLOO_SOCKET_IFNAME", "")
     named = [create(interface=name) for name in given.split(",") if name]

@@ -24,6 +24,8 @@ from hpc_dl.comm.streams import device_module
 from hpc_dl.comm.through_host import ThroughHost
 from hpc_dl.comm.torch.store import broadcast_options, dist
 from hpc_dl.core.arrays import gpu_module, gpu_type, host_view, is_device_tensor, torch_view
+from hpc_dl.core.arrays.gpus import used_device
+from hpc_dl.core.gpu_errors import late_mask
 from hpc_dl.core.launcher_env import node_name
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
@@ -95,7 +97,7 @@ class DeviceCollectives:
     def close(self) -> None:
         """Wait for pending collectives, and shut down the process group."""
         if (gpus := device_module()) is not None:
-            gpus.synchronize()
+            gpus.synchronize(used_device(gpus))
         if hasattr(self._group, "shutdown"):  # not before torch 2.4
             self._group.shutdown()
 
@@ -278,6 +280,8 @@ class DeviceTensors(ThroughHost):
             self._users = {gpu: rank for rank, gpu in enumerate(gpus) if gpu.endswith(here)}
             return
         ranks = [rank for rank, gpu in enumerate(gpus) if gpu == shared]
+        if late := late_mask():
+            raise LaunchError(f"ranks {' and '.join(map(str, ranks))} use the same GPU: {late}")
         raise LaunchError(
             f"ranks {' and '.join(map(str, ranks))} use the same GPU ({shared}; they see "
             f"{visible[ranks[0]]} GPU(s)), but {backend} needs one for each rank. Start no more "

@@ -4,10 +4,9 @@ Host arrays use the ``tcp`` communicator's transport. Gloo is not used, because 
 interrupted while it waits for a stopped or unreachable rank.
 """
 
-import os
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any, TypeVar
@@ -28,6 +27,8 @@ from hpc_dl.comm.torch.communicator import make_process_group
 from hpc_dl.comm.torch.devices import DeviceCollectives, DeviceTensors, check_backend
 from hpc_dl.comm.torch.store import dist, host_elastic_store, open_store
 from hpc_dl.core.arrays import gpu_module, is_device_tensor
+from hpc_dl.core.arrays.gpus import used_device
+from hpc_dl.core.environment import temporary_variables
 from hpc_dl.core.shutdown import at_clean_exit
 from hpc_dl.errors import HpcDlError
 
@@ -198,8 +199,8 @@ class RecoverableCollectives(DeviceCollectives):
     def connect(self, make_group: Callable[[], Any]) -> None:
         """Create the process group. Collective: every rank must call it."""
         if (gpus := device_module()) is not None:
-            self._device = gpus.current_device()
-        with _variables(_SURVIVE):
+            self._device = used_device(gpus)
+        with temporary_variables(_SURVIVE):
             self._backend = self._run(make_group)
 
     def _issue(self, name: str, *args: Any) -> None:
@@ -334,18 +335,3 @@ def _abort(group: Any) -> None:
         if hasattr(group, method):
             getattr(group, method)()
             return
-
-
-@contextmanager
-def _variables(changed: dict[str, str]) -> Iterator[None]:
-    """Temporarily set environment variables."""
-    before = {name: os.environ.get(name) for name in changed}
-    os.environ.update(changed)
-    try:
-        yield
-    finally:
-        for name, value in before.items():
-            if value is None:
-                del os.environ[name]
-            else:
-                os.environ[name] = value

@@ -37,6 +37,22 @@ def gpu_module(device: Any = None) -> Any:
     return getattr(torch, kind)
 
 
+def has_context(index: int) -> bool:
+    """Return whether this process has a context on a device; True if torch cannot tell."""
+    query = getattr(sys.modules["torch"]._C, f"_{gpu_type()}_hasPrimaryContext", None)
+    return query is None or bool(query(index))
+
+
+def used_device(module: Any) -> int:
+    """Return the index of the device that this thread should use, without creating a context.
+
+    Device 0 is current in every new thread, and in a script that writes ``.to("cuda:1")`` without
+    ``set_device``. It therefore counts only if the process uses it, or uses no other.
+    """
+    used = (index for index in range(module.device_count()) if has_context(index))
+    return int(module.current_device()) or next(used, 0)
+
+
 def has_streams(device: Any) -> bool:
     """Return whether a ``torch.device`` runs its work asynchronously, in streams."""
     return device.type not in ("cpu", "meta") and hasattr(gpu_module(device), "current_stream")

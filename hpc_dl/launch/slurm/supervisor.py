@@ -71,14 +71,19 @@ _DEVICE_ERROR = re.compile(
     r"(CUDA|HIP)( driver| runtime)? (error|failure)|CUDA_ERROR_|\bECC\b"
     r"|(CUBLAS|CUDNN|HIPBLAS)_STATUS_(EXECUTION_FAILED|INTERNAL_ERROR)|miopenStatusInternalError"
     r"|[NR]CCL (error|communicator was aborted)|nccl[A-Z]\w+Error|DistBackendError.*[NRX]CCL"
-    r"|[Ww]atchdog (caught collective|thread terminated|got stuck)"
+    r"|[Ww]atchdog thread terminated"
     r"|(Memory access fault|HW Exception) by GPU|(ZE|UR|PI)_(RESULT_)?ERROR_DEVICE_|oneCCL: "
+)
+#: Timeouts of a collective, of NCCL's watchdog itself, and of the wait for a new communicator.
+_TIMEOUT = re.compile(
+    r"Watchdog caught collective|watchdog got stuck|WorkNCCL\(.* before timing out|NCCL timeout"
+    r"|due to a collective timeout|setting up NCCL communicator.*([Tt]imeout|timed out)"
 )
 #: Errors of the same libraries that every restart would repeat.
 _SCRIPT_ERROR = re.compile(
     r"out of memory|OutOfMemory|OUT_OF_\w*MEMORY|ALLOC_FAILED|device-side assert triggered"
     r"|invalid (device|configuration|argument|usage)|ncclInvalid|no kernel image|is insufficient"
-    r"|initialization error|when stream is capturing|during capture"
+    r"|initialization error|when stream is capturing|during capture|busy or unavailable"
 )
 #: What a kernel prints when its assertion fails, as for an index that is out of range. The error
 #: that follows can be that of any later call.
@@ -312,9 +317,18 @@ def explain_failure(
             return Failure(OUT_OF_MEMORY, oom_kill)
         node, rank = "", None
         lines = _ABORT.findall(log) or lines
-    found = [line for line in lines if _DEVICE_ERROR.search(line)]
+    found = [line for line in lines if _DEVICE_ERROR.search(line) or _TIMEOUT.search(line)]
     if not found or _SCRIPT_ERROR.search("\n".join(lines)) or _ASSERTION.search(log):
         return None
+    # After a timeout, the watchdog aborts the communicator, which fails the script's next call.
+    was_aborted = "communicator was aborted" in found[0]
+    if _TIMEOUT.search(found[0]) or (was_aborted and _TIMEOUT.search(log)):
+        # The rank that times out is one that waits, so it is not to blame.
+        return Failure(
+            HANG,
+            "a collective timed out in NCCL; if a rank was only busy, raise the timeout of "
+            "init_process_group(), or leave it out and use --hang-timeout",
+        )
     where = ("" if rank is None else f" on rank {rank}") + (f" ({node})" if node else "")
     return Failure(DEVICE_ERROR, f"device error{where}: {found[0].strip()[:300]}", node, rank)
 

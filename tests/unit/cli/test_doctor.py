@@ -35,7 +35,7 @@ def _healthy(monkeypatch: pytest.MonkeyPatch) -> None:
 def set_outputs(monkeypatch: pytest.MonkeyPatch, outputs: Mapping[str, str]) -> None:
     """Set the output of programs by a word in their command; the others print nothing."""
 
-    def output(command: list[str]) -> str:
+    def output(command: list[str], timeout: float = 0) -> str:
         return next((text for word, text in outputs.items() if word in " ".join(command)), "")
 
     monkeypatch.setattr(doctor, "program_output", output)

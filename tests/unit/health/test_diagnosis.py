@@ -185,10 +185,9 @@ def test_an_invalid_timeout_is_refused(text: str) -> None:
         hang_timeout({HANG_TIMEOUT: text})
 
 
-def test_collectives_time_out_after_the_hang_timeout() -> None:
+def test_the_hang_timeout_replaces_that_of_the_collectives() -> None:
     assert collective_timeout({}) is None
-    assert collective_timeout({HANG_TIMEOUT: "1800"}).total_seconds() > 1800
-    assert collective_timeout({HANG_TIMEOUT: "20"}).total_seconds() == 600
+    assert collective_timeout({HANG_TIMEOUT: "20"}).days > 7
 
 
 def test_the_last_record_of_each_hang_is_read(tmp_path: Path) -> None:

@@ -59,8 +59,12 @@ NODES = ["n1", "n2", "n3"]
         ),
         (NCCL + "unhandled system error", "", "", DEVICE_ERROR),
         (REMOTE, "", "", DEVICE_ERROR),
-        ("", TIMED_OUT, "", DEVICE_ERROR),
-        (CLOSED, TIMED_OUT, "", DEVICE_ERROR),
+        ("", TIMED_OUT, "", HANG),
+        (CLOSED, TIMED_OUT, "", HANG),
+        ("DistBackendError: NCCL communicator was aborted on rank 1.", TIMED_OUT, "", HANG),
+        ("DistBackendError: [1] is setting up NCCL communicator: wait timeout", "", "", HANG),
+        ("", "ProcessGroupNCCL's watchdog got stuck for 480 seconds", "", HANG),
+        ("", f"{WATCHDOG}{ECC}\n{TIMED_OUT}", "", DEVICE_ERROR),
         (
             "",
             "Memory access fault by GPU node-4 on address 0x7f. Reason: Unknown.",
@@ -246,7 +250,7 @@ def test_an_out_of_memory_kill_is_no_preemption(job: Job) -> None:
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        (TIMED_OUT, "device error: [PG ID 0 Rank 1] Process group watchdog"),
+        (TIMED_OUT, "a collective timed out in NCCL"),
         ("slurmstepd: error: Detected 1 oom_kill event in StepId=7.0.", "out of memory: Detected"),
     ],
 )

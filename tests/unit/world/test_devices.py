@@ -55,6 +55,7 @@ def test_the_local_ranks_device_unless_the_script_has_chosen(
     gpus = Gpus(count, current)
     monkeypatch.setattr(devices, "gpu_module", lambda: gpus)
     monkeypatch.setattr(devices, "gpu_type", lambda: "cuda")
+    monkeypatch.setattr("hpc_dl.core.arrays.gpus.gpu_type", lambda: "cuda")
     monkeypatch.setattr(torch._C, "_cuda_hasPrimaryContext", lambda _: has_context, raising=False)
     devices.select_torch_device(2)
     assert gpus.is_initialized() == (current is not None)
@@ -69,13 +70,13 @@ def test_a_module_without_deferred_calls_is_set_at_once(monkeypatch):
     assert chosen == [5]
 
 
-def test_the_deferred_choice_creates_no_context_where_torch_can_avoid_it(monkeypatch):
-    gpus, noted = Gpus(4), []
-    gpus._maybe_exchange_device, gpus.set_device = noted.append, None
+def test_the_deferred_choice_yields_to_the_scripts_own(monkeypatch):
+    gpus, contexts = Gpus(4), []
+    gpus.set_device = lambda index: (gpus.current_device(), contexts.append(index))
     monkeypatch.setattr(devices, "gpu_module", lambda: gpus)
     devices.select_torch_device(2)
-    gpus.current_device()
-    assert noted == [2]
+    gpus.set_device(3)
+    assert contexts == [3]
 
 
 def test_without_an_accelerator_it_is_the_cpu(monkeypatch):

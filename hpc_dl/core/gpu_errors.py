@@ -1,0 +1,68 @@
+"""Name the cause and the remedy of the GPU errors that a job's setup provokes."""
+
+import os
+import re
+import sys
+
+from hpc_dl.core.launcher_env import find_place
+
+_OUT_OF_MEMORY = re.compile(
+    r"(CUDA|HIP|XPU)( error:)? out of memory|Cuda failure[^\n]*out of memory"
+)
+_SIZES = re.compile(r"Tried to allocate (\S+ \w+)\. GPU \d+ has a total capacity of (\S+ \w+)")
+_SHARED = re.compile(r"Duplicate GPU detected|Multiple Ranks are using the same GPU")
+_BUSY = "is/are busy or unavailable"
+_MISSING = re.compile(r"invalid device ordinal|device_id \S+ is out of range")
+_OLD_DRIVER = re.compile(r"NVIDIA driver on your system is too old|driver version is insufficient")
+
+
+def late_mask() -> str:
+    """Return an explanation if CUDA sees more GPUs than ``CUDA_VISIBLE_DEVICES`` lists."""
+    mask = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if mask is None or _visible_gpus() <= len(mask.split(",")):
+        return ""
+    return (
+        f"CUDA_VISIBLE_DEVICES={mask} was set after CUDA had started, and has no effect; set it "
+        "before the first call of torch.cuda, even is_available(), or use torch.cuda.set_device()"
+    )
+
+
+def _visible_gpus() -> int:
+    # Unlike torch.cuda.device_count(), this asks the runtime, and not NVML and the variable.
+    return int(getattr(sys.modules.get("torch._C"), "_cuda_getDeviceCount", int)())
+
+
+def explain_gpu_error(message: str) -> str:
+    """Return one line for an exception of this rank, or nothing if it is of another kind."""
+    if _OLD_DRIVER.search(message):
+        return (
+            "the NVIDIA driver is too old for this build of torch; install a build for the CUDA "
+            "version that nvidia-smi shows, or have the driver updated"
+        )
+    if _OUT_OF_MEMORY.search(message):
+        sizes = _SIZES.search(message)
+        detail = f" (it has {sizes[2]}, and {sizes[1]} more were requested)" if sizes else ""
+        return (
+            f"the GPU is out of memory{detail}; use a smaller batch with gradient accumulation, "
+            "bf16 autocast, activation checkpointing or sharding"
+        )
+    if not (_SHARED.search(message) or _BUSY in message or _MISSING.search(message)):
+        return ""
+    if late := late_mask():
+        return late
+    gpus, local_size = _visible_gpus(), find_place().local_size
+    if _MISSING.search(message):
+        return (
+            f"the script asked for a GPU that this rank does not have: it sees {gpus}"
+            + (f", and its node runs {local_size} rank(s)" if local_size else "")
+            + "; start at most one rank per GPU, and select it with LOCAL_RANK % device_count()"
+        )
+    cause = "two ranks use the same GPU"
+    if _BUSY in message:
+        cause = "the GPU is unavailable, usually because another rank or process has it exclusively"
+    if local_size and 0 < gpus < local_size:
+        return (
+            f"{cause}: the node runs {local_size} ranks, and this one sees {gpus} GPU(s); start at "
+            "most one rank per GPU, or request more GPUs"
+        )
+    return f"{cause}; call torch.cuda.set_device(LOCAL_RANK) first, and use only that device"

@@ -1,0 +1,153 @@
+"""Timeouts, hangs and wrong setups, as the real ProcessGroupNCCL and allocator report them."""
+
+import json
+import re
+
+import pytest
+
+SLOW = pytest.mark.slow
+START = """
+import os, time
+from datetime import timedelta
+import torch
+import torch.distributed as dist
+rank = int(os.environ["RANK"])
+"""
+CONNECT = """
+torch.cuda.set_device(rank)
+dist.init_process_group("nccl")
+x, y = torch.ones(4, device="cuda"), torch.ones(4, device="cuda")
+dist.all_reduce(x)
+def exchange():
+    batch = [dist.P2POp(dist.isend, x, 1 - rank), dist.P2POp(dist.irecv, y, 1 - rank)]
+    for work in dist.batch_isend_irecv(batch):
+        work.wait()
+"""
+
+
+def test_the_watchdog_waits_for_days_and_old_sends_are_not_pending(launch):
+    script = """
+import json
+import hpc_dl.torch as hvd
+from hpc_dl.health import collectives
+hvd.init()
+hvd.allreduce(x)
+dist.all_reduce(x, group=dist.new_group())
+exchange(), exchange()
+torch.cuda.synchronize()
+entries = json.loads(torch._C._distributed_c10d._dump_nccl_trace_json())["entries"]
+assert len({entry["pg_id"] for entry in entries}) == 3
+assert min(entry["timeout_ms"] for entry in entries) > 7 * 86400e3
+while collectives.is_in_flight(True):  # until the watchdog has seen them complete
+    time.sleep(0.1)
+if rank == 0:  # All-reduce #2 follows exchange #2, so torch's counters show nothing.
+    work = dist.all_reduce(x, async_op=True)
+    assert collectives.is_in_flight(True)
+    assert collectives.pending_call().name == "all_reduce #2"
+    open("checked", "w").close()
+else:
+    while not os.path.exists("checked"):
+        time.sleep(0.1)
+    dist.all_reduce(x)
+torch.cuda.synchronize()
+hvd.shutdown()
+dist.destroy_process_group()
+"""
+    launch(START + CONNECT + script, "--hang-timeout=200")
+
+
+@SLOW
+def test_the_scripts_own_timeout_is_not_a_device_error(launch):
+    script = """
+dist.distributed_c10d._set_pg_timeout(timedelta(seconds=2))
+time.sleep(200 * rank)
+dist.barrier()
+"""
+    variables = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100", "TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}
+    output = launch(START + CONNECT + script, "--max-restarts=0", fails=True, **variables)
+    assert "a collective timed out in NCCL" in output
+    assert "device error" not in output
+
+
+@SLOW
+@pytest.mark.parametrize(
+    ("call", "diagnosis"),
+    [
+        ("dist.all_reduce(x)", "all_reduce #2 .*no rank differs"),
+        ("exchange()", "send 0->1, recv 0<-1 #2 .*every send has its receive"),
+        ("exchange() if rank else dist.all_reduce(x)", "all_reduce #2 .*does not match"),
+    ],
+)
+def test_a_hang_after_batched_sends(launch, call, diagnosis):
+    script = f"""
+exchange()
+torch.cuda.synchronize()
+os.environ["MOCK_NCCL_DELAY_MS"] = "600000"  # The network stops here.
+{call}
+torch.cuda.synchronize()
+"""
+    output = launch(START + CONNECT + script, "--hang-timeout=10", "--max-restarts=0", fails=True)
+    assert re.search(diagnosis, output)
+
+
+@SLOW
+def test_a_script_that_leaves_its_process_group_open_runs_once(launch):
+    script = """
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).cuda())
+model(x).backward()
+hvd.allreduce(x)
+print("trained")
+"""
+    output = launch(START + "import hpc_dl.torch as hvd; hvd.init()" + CONNECT + script)
+    assert output.count("trained") == 2
+
+
+@SLOW
+def test_an_ecc_error_restarts_the_job(launch):
+    script = """
+import ctypes
+if rank == 1 and "HPC_DL_STARTED_BEFORE" not in os.environ:
+    ctypes.CDLL(None).mockBreakGpu(214)
+dist.all_reduce(x + 1)
+torch.cuda.synchronize()
+dist.destroy_process_group()
+"""
+    assert "restarting (1 of" in launch(START + CONNECT + script)
+
+
+ON_GPU_0 = CONNECT.replace("set_device(rank)", "set_device(0)")
+LATE_MASK = "torch.cuda.is_available(); os.environ['CUDA_VISIBLE_DEVICES'] = str(rank)\n"
+HOROVOD = "import hpc_dl.torch as hvd; hvd.init(); hvd.allreduce(torch.ones(2, device='cuda:0'))"
+SHARED, ONE_GPU = {"MOCK_GPU_EXCLUSIVE": "0"}, {"MOCK_GPU_COUNT": "1"}
+BAD_INPUT = {
+    "old driver": (CONNECT, {"MOCK_GPU_DRIVER": "12020"}, "driver is too old.*install a build"),
+    "too few GPUs": (CONNECT, ONE_GPU, "sees 1, and its node runs 2 .*one rank per GPU"),
+    "too few exclusive GPUs": (HOROVOD, ONE_GPU, "runs 2 ranks.*sees 1 GPU.*one rank per GPU"),
+    "same GPU": (ON_GPU_0, SHARED, "two ranks use the same GPU.*set_device"),
+    "same exclusive GPU": (ON_GPU_0, {}, "another rank or process.*set_device"),
+    "late mask": (LATE_MASK + ON_GPU_0, SHARED, "set after CUDA had started.*set it before"),
+    "late mask, Horovod": (
+        LATE_MASK + HOROVOD,
+        SHARED,
+        "set after CUDA had started.*set it before",
+    ),
+    "out of memory": ("torch.empty(2**34, device=rank)", {}, "8.00 GiB, and 64.*smaller batch"),
+}
+
+
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, marks=[] if case == "same GPU" else SLOW) for case in BAD_INPUT]
+)
+def test_bad_input_gets_its_cause_and_remedy_in_one_line(launch, case):
+    script, variables, line = BAD_INPUT[case]
+    output = launch(START + script, fails=True, **variables)
+    assert re.search(rf"rank \d failed.*{line}", output)
+    assert "restarting" not in output
+
+
+@SLOW
+@pytest.mark.parametrize("is_old", [False, True])
+def test_doctor_checks_the_driver(hpc_dl, is_old):
+    output = hpc_dl("doctor", "--json", fails=is_old, MOCK_GPU_DRIVER="12020" if is_old else "")
+    found = {each["name"]: each["value"] for each in json.loads(output)["findings"]}
+    assert ("driver is too old" if is_old else "4 with NCCL") in found["GPUs in PyTorch"]

@@ -1,0 +1,70 @@
+"""The scripts that a new user runs first, on one machine and on two Slurm nodes."""
+
+import json
+import re
+import tempfile
+from pathlib import Path
+
+import pytest
+
+SLOW = pytest.mark.slow
+ROOT = Path(__file__).parents[2]
+
+
+def scripts(page):
+    return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+
+
+def contexts(report):
+    """Return the GPUs of each process that has used any."""
+    lines = report.read_text().splitlines()
+    return sorted(filter(None, (json.loads(line)["contexts"] for line in lines)))
+
+
+@SLOW
+def test_the_mock_itself(launch):
+    launch((ROOT / "tests/mock_gpus/check.py").read_text())
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        pytest.param(text, id=f"{page}-{number}", marks=SLOW if number else [])
+        for page in ("README.md", "docs/quickstart.md")
+        for number, text in enumerate(scripts(page))
+    ],
+)
+def test_a_script_of_the_manual(launch, tmp_path, script):
+    launch(script, KERAS_BACKEND="torch", MOCK_GPU_REPORT=str(tmp_path / "report"))
+    assert contexts(tmp_path / "report") == [[0], [1]]
+
+
+@SLOW
+@pytest.mark.timeout(600, method="signal")  # so that the cluster is taken down
+def test_the_quick_start_on_two_slurm_nodes(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "tests/cluster")
+    from slurm_cluster import Cluster, unavailable
+
+    if reason := unavailable():
+        pytest.skip(reason)
+    monkeypatch.setenv("MOCK_GPU_COUNT", "8")  # as in the cluster's gres.conf
+    monkeypatch.setenv("MOCK_GPU_REPORT", str(tmp_path / "report"))
+    (tmp_path / "train.py").write_text(scripts("docs/quickstart.md")[0])
+    options = ("--site=generic-gpu", "--nodes=2", "--gpus-per-node=2", "--tasks-per-node=2")
+    with tempfile.TemporaryDirectory(prefix="hpc-dl-slurm-") as folder:
+        Path(folder).chmod(0o755)
+        with Cluster(Path(folder), rough=1) as cluster:
+            done = cluster.hpc_dl(
+                tmp_path,
+                "submit",
+                "train.py",
+                *options,
+                "--cpus-per-task=1",
+                "--run-dir=run",
+                "--wait",
+            )
+    log = (tmp_path / "run/job.log").read_text()
+    assert done.returncode == 0, done.stderr + log
+    assert "NCCL in device memory" in log, log
+    # Four ranks in the preflight, and four in training.
+    assert contexts(tmp_path / "report") == [[0]] * 4 + [[1]] * 4, log
