@@ -214,6 +214,27 @@ def prepare_collectives(timeout: timedelta | None) -> None:
         _patch("torch.distributed.constants", partial(extend_timeouts, timeout))
 
 
+def prevent_ddp_deadlock() -> None:
+    """Make a DDP model free its reducer before its process group.
+
+    After ``destroy_process_group()``, the last of the two joins Gloo's threads, which may need the
+    GIL to free the tensors of the last collective. Only the group's destructor releases the GIL. In
+    torch's order, a rank on a busy machine can thus hang as it returns from its ``main()``.
+    """
+
+    @contextmanager
+    def creating_reducer(model: object, /, *_: object, **__: object) -> Iterator[None]:
+        yield
+        attributes = vars(model)  # They are freed in the order of their insertion.
+        with suppress(KeyError):
+            attributes["process_group"] = attributes.pop("process_group")
+
+    _patch(
+        "torch.nn.parallel.distributed",
+        lambda module: _wrap(module.DistributedDataParallel, "_ddp_init_helper", creating_reducer),
+    )
+
+
 def _patch(name: str, patch: Callable[[Any], None]) -> None:
     def try_patch(module: ModuleType) -> None:
         # An error would fail the script's import of a version that lacks the hook.

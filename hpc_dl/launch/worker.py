@@ -47,7 +47,7 @@ from hpc_dl.core.network import check_address, device_towards, own_name_is_local
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.core.task_map import hydra_host
 from hpc_dl.errors import Interrupted, LaunchError
-from hpc_dl.health import accounting, sweep_guard
+from hpc_dl.health import accounting, instrumentation, sweep_guard
 from hpc_dl.health.memory import record_killed_worker
 from hpc_dl.health.memory_usage import oom_kills
 from hpc_dl.health.start import start_monitoring
@@ -177,6 +177,7 @@ def _prepare(place: RankPlacement, expected: int) -> None:
     start_monitoring(place, os.environ)  # It forks, so it precedes all threads.
     accounting.start(place)
     sweep_guard.install()
+    instrumentation.prevent_ddp_deadlock()
 
 
 def use_local_kernel_caches(node: str, environ: MutableMapping[str, str]) -> str:

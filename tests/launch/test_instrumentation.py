@@ -282,3 +282,30 @@ def test_connected_ranks_get_no_warning(launch: Launch, name: str) -> None:
     done = launch(CONNECTED[name])
     assert done.code == 0, done.err
     assert WARNING not in done.err
+
+
+def test_a_ddp_model_frees_its_process_group_last(launch: Launch) -> None:
+    """A reducer that outlives the group joins Gloo's threads with the GIL held, and may hang."""
+    script = """
+import copy, gc, weakref
+import torch, torch.distributed as dist
+
+for is_copy in (False, True):
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    group, freed = dist.new_group(), []
+    model = torch.nn.parallel.DistributedDataParallel(
+        torch.nn.Linear(1, 1), process_group=None if is_copy else group
+    )
+    if is_copy:
+        model = copy.deepcopy(model)
+    model(torch.ones(1)).backward()
+    for name in ("process_group", "reducer", "logger"):
+        weakref.finalize(getattr(model, name), freed.append, name)
+    gc.collect()
+    dist.destroy_process_group()
+    del group, model
+    gc.collect()
+    assert freed[2:] == ["process_group"], freed
+"""
+    done = launch(script)
+    assert done.code == 0, done.err
