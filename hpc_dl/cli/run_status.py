@@ -46,7 +46,8 @@ MIN_INTERVAL, MAX_INTERVAL = 0.5, 15.0
 #: The line of a traceback that names the error.
 _ERROR = re.compile(r"^(?:\w+\.)*\w*(?:Error|Exception): .*", re.MULTILINE)
 #: Errors that only Slurm reports, such as an invalid --mpi, a crash or an out-of-memory kill.
-_SLURM_ERROR = re.compile(r"^(?:srun|slurmstepd): error: .*", re.MULTILINE)
+#: Ranks that it has terminated are only a consequence.
+_SLURM_ERROR = re.compile(r"^(?:srun|slurmstepd): error: (?!.*: Terminated$).*", re.MULTILINE)
 #: The escape sequences with which scripts color their errors.
 _COLOR = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 #: The number of bytes at the end of a log that are searched for errors.

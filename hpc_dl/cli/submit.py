@@ -18,6 +18,7 @@ from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.jobs import ids
 from hpc_dl.launch.slurm.render import unset_settings, warn_short_time
+from hpc_dl.launch.slurm.resources import SHORT_OPTIONS
 from hpc_dl.launch.slurm.settings import Settings, describe_settings, merge, read
 from hpc_dl.launch.slurm.site import DEFAULT, load, sites
 from hpc_dl.launch.slurm.stage_options import warn_unnamed_data
@@ -86,6 +87,9 @@ class ScriptCommand(click.Command):
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             text = f"{error.format_message()} Put the script's own options after `--`."
+            name = f"--{SHORT_OPTIONS.get(error.option_name[1:], '')}"
+            if any(name in parameter.opts for parameter in self.params):
+                text += f" For sbatch's {error.option_name}, use {name}."
             raise click.UsageError(text, ctx) from None
 
 

@@ -6,6 +6,7 @@ from shutil import copytree
 
 import pytest
 
+from hpc_dl.cli.run_status import last_error
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.render import templates
 from unit.launch.test_slurm_submission import here, hpc_dl, write_history  # noqa: F401
@@ -168,6 +169,17 @@ def test_a_printed_script_has_at_most_100_lines(project: Path, template: str) ->
     for site in ("frontier-like", "lumi-like"):  # the longest profiles
         line = f"train.py --site {site} --template {template} --nodes 2 --account a {staging}"
         assert len(dry_run(f"{line} {needed.get(template, '')}").splitlines()) <= 100, site
+
+
+def test_a_short_option_of_sbatch_gets_its_long_name(project: Path) -> None:
+    assert "For sbatch's -N, use --nodes" in hpc_dl("submit", "-N2", "train.py").output
+    assert "sbatch's" not in hpc_dl("submit", "train.py", "-b", "2").output
+
+
+def test_a_terminated_peer_is_not_the_last_error(tmp_path: Path) -> None:
+    first = "srun: error: n1: task 0: Bus error"
+    (tmp_path / "log").write_text(f"{first}\nsrun: error: n2: task 1: Terminated\n")
+    assert last_error(tmp_path / "log") == first
 
 
 def test_hydras_arguments_need_no_dashes(project: Path) -> None:
