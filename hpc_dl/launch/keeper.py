@@ -88,7 +88,7 @@ def _wait(worker: int, is_script: bool) -> tuple[int, bool]:
             return os.waitstatus_to_exitcode(status), is_aborted
         if received is None:
             # A Checkpointer handles SIGTERM, but cannot save without the failed rank.
-            if is_script and _handles(worker, _SAVE_SIGNAL):
+            if is_script and handles(worker, _SAVE_SIGNAL):
                 os.kill(worker, signal.SIGKILL)
         elif received.si_signo == PEER_FAILED and not is_terminated:
             is_terminated = True
@@ -99,7 +99,8 @@ def _wait(worker: int, is_script: bool) -> tuple[int, bool]:
                 os.killpg(worker, received.si_signo)
 
 
-def _handles(process: int, number: int) -> bool:
+def handles(process: int, number: int) -> bool:
+    """Return whether a process has a handler for a signal."""
     with open(f"/proc/{process}/status", "rb") as status:
         caught = next(line for line in status if line.startswith(b"SigCgt:"))
     return bool(int(caught.split()[1], 16) >> (number - 1) & 1)

@@ -5,6 +5,7 @@ It runs under the worker for each rank, or by itself for each node or for the wh
 """
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -14,7 +15,8 @@ from shlex import quote
 from types import FrameType
 
 from hpc_dl.core.stop_requests import defer_signal
-from hpc_dl.launch import outcome, snapshot_reader
+from hpc_dl.health.processes import descendants
+from hpc_dl.launch import keeper, outcome, snapshot_reader
 
 #: Programs inherit the ignored SIGUSR1, so that it reaches only those with a handler. With a trap
 #: for SIGTERM, bash waits for a program that is still saving. The script may replace both.
@@ -39,6 +41,8 @@ def main(arguments: Sequence[str]) -> int:
         nonlocal is_stopping
         is_stopping = True
         if number == signal.SIGUSR1 and child is not None:  # Slurm sends SIGTERM to all processes.
+            if "SLURM_STEP_ID" not in os.environ:  # In a step, it does so with this signal too.
+                _signal_other_groups(child.pid, number)
             with suppress(OSError):
                 os.killpg(child.pid, number)
 
@@ -47,8 +51,12 @@ def main(arguments: Sequence[str]) -> int:
         signal.signal(signal.SIGUSR1, note)
     else:
         defer_signal(signal.SIGUSR1)
+    # The job script starts this step in the background, for which bash ignores these signals.
+    for number in (signal.SIGINT, signal.SIGQUIT):
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)  # Programs do not inherit a handler.
     name = script if os.sep in script else f"./{script}"  # `source` would search PATH.
-    command = ["bash", "-c", _TRAPS + text, name, *rest]
+    command = ["bash", *_shell_options(script), "-c", _TRAPS + text, name, *rest]
     # The launcher's descriptors, such as PMI_FD, must reach the programs.
     child = subprocess.Popen(command, close_fds=False, process_group=0 if forwards else None)
     code = child.wait()
@@ -58,6 +66,28 @@ def main(arguments: Sequence[str]) -> int:
     elif is_first:
         outcome.write("stopped" if is_stopping else "finished", path)
     return code
+
+
+def _signal_other_groups(shell: int, number: int) -> None:
+    """Signal the programs that have left the shell's process group, as torchrun's ranks do.
+
+    The children of a program with a handler are left to it: mpirun, for one, forwards the signal.
+    """
+    covered: set[int] = set()
+    for process in descendants(shell):
+        with suppress(OSError):  # It has exited.
+            if process not in covered and keeper.handles(process, number):
+                covered.update(descendants(process))
+                if os.getpgid(process) != shell:
+                    os.kill(process, number)
+
+
+def _shell_options(script: str) -> list[str]:
+    """Return the options in a first line such as ``#!/bin/bash -l``, which ``source`` ignores."""
+    with suppress(OSError), open(script, errors="replace") as file:  # bash reports the error.
+        if found := re.match(r"#!.*?\b(?:ba|da)?sh\s([^#]*)", file.readline()):
+            return [word for word in found[1].split() if word not in ("-", "--")]
+    return []
 
 
 if __name__ == "__main__":

@@ -1,0 +1,59 @@
+"""A submitted shell script behaves as if sbatch had executed it."""
+
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+RUNNER = (sys.executable, "-m", "hpc_dl.launch.shell")
+
+
+def run(folder: Path, text: str, *before: str) -> tuple[int, str]:
+    script = folder / "job.sh"
+    script.write_text(text)
+    script.chmod(0o700)
+    environment = {"HOME": str(folder), "PATH": "/usr/bin:/bin"}
+    done = subprocess.run(
+        [*before, script], env=environment, capture_output=True, text=True, timeout=240, check=False
+    )
+    return done.returncode, done.stdout
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "#!/bin/bash",
+        "#!/bin/bash -",
+        "#!/bin/bash -l",
+        "#! /bin/bash --login ",
+        "#!/bin/sh -eu",
+        "#!/usr/bin/env -S bash -e -o pipefail",
+    ],
+)
+def test_the_options_in_the_first_line_apply(tmp_path: Path, line: str) -> None:
+    (tmp_path / ".bash_profile").write_text("MODULES=loaded\n")
+    text = f'{line}\necho "${{MODULES-}}"\nfalse | true\necho piped\nfalse\necho failed\n'
+    assert run(tmp_path, text, *RUNNER) == run(tmp_path, text)
+
+
+def test_programs_can_be_interrupted_although_the_step_is_in_the_background(tmp_path: Path) -> None:
+    background = ("bash", "-c", '"$@" & wait', "job.sbatch")
+    _, status = run(tmp_path, "grep SigIgn /proc/self/status\n", *background, *RUNNER)
+    ignored = int(status.split()[1], 16)
+    assert not ignored & (1 << signal.SIGINT - 1 | 1 << signal.SIGQUIT - 1)
+
+
+def test_the_request_to_save_reaches_ranks_in_sessions_of_their_own(tmp_path: Path) -> None:
+    """torchrun starts its ranks that way, and does not forward SIGUSR1."""
+    (tmp_path / "rank.py").write_text(
+        "import os, signal, sys\n"
+        "os.setsid()\n"
+        "signal.signal(signal.SIGUSR1, print)\n"
+        "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])\n"
+        "os.kill(int(sys.argv[1]), signal.SIGUSR1)\n"
+        "print(bool(signal.sigtimedwait([signal.SIGUSR1], 60)))\n"
+    )
+    text = f"'{sys.executable}' ~/rank.py $PPID\nexit\n"
+    assert run(tmp_path, text, *RUNNER, "--forward") == (0, "True\n")
