@@ -10,7 +10,7 @@ import socket
 import sys
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
@@ -101,19 +101,21 @@ def local_parameters(
         None if ``blocking`` is false and some values cannot be read without waiting for them.
     """
     torch, keras = sys.modules.get("torch"), sys.modules.get("keras")
-    found: dict[int, list[LocalParameter]] = {}
+    found, seen = list[LocalParameter](), set[int]()
     for name, parameter in named:
+        if id(parameter) in seen:
+            continue
+        seen.add(id(parameter))
         values, trainable = parameter, getattr(parameter, "requires_grad", True)
         if keras is not None and isinstance(parameter, keras.Variable):
             values = parameter.value if blocking else _peek(parameter, keras.config.backend())
             trainable = parameter.trainable
             if values is None:
                 return None
-        if id(parameter) not in found:
-            is_torch = torch is not None and isinstance(values, torch.Tensor)
-            plain = _plain_tensors(values, torch) if is_torch else [values]
-            found[id(parameter)] = [LocalParameter(name, trainable, x) for x in plain]
-    return [parameter for parts in found.values() for parameter in parts]
+        is_torch = torch is not None and isinstance(values, torch.Tensor)
+        for plain in _plain_tensors(values, torch) if is_torch else [values]:
+            found.append(LocalParameter(name, trainable, plain))
+    return found
 
 
 def _peek(variable: Any, backend: str) -> Any:
@@ -130,19 +132,23 @@ def _is_on_tf_device(values: Any) -> bool:
     return is_tf and "CPU" not in values.device
 
 
-def _plain_tensors(tensor: Any, torch: Any) -> Iterator[Any]:
-    """Yield the floating-point tensors in a parameter, such as a DTensor or a quantized weight."""
-    if hasattr(tensor, "__tensor_flatten__"):
-        for name in tensor.__tensor_flatten__()[0]:
-            if isinstance(inner := getattr(tensor, name), torch.Tensor):
-                yield from _plain_tensors(inner, torch)
-    elif torch.nn.parameter.is_lazy(tensor) or tensor.is_meta or tensor.layout is not torch.strided:
-        return
-    elif tensor.numel() and tensor.untyped_storage().size():  # FSDP frees unsharded parameters.
-        if tensor.is_complex():
-            yield torch.view_as_real(tensor.detach().resolve_conj())
-        elif tensor.is_floating_point() and tensor.element_size() > 1:  # float8 has no reductions.
-            yield tensor.detach()
+def _plain_tensors(tensor: Any, torch: Any) -> list[Any]:
+    """Return the floating-point tensors in a parameter, such as a DTensor or a quantized weight."""
+    if type(tensor) is not torch.nn.Parameter:
+        if hasattr(tensor, "__tensor_flatten__"):
+            inner = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]
+            return [x for one in inner if torch.is_tensor(one) for x in _plain_tensors(one, torch)]
+        if torch.nn.parameter.is_lazy(tensor):
+            return []
+        tensor = tensor.detach()
+    if tensor.is_meta or tensor.layout is not torch.strided:
+        return []
+    if not tensor.numel() or not tensor.untyped_storage().nbytes():  # FSDP frees unsharded ones.
+        return []
+    dtype = tensor.dtype
+    if dtype.is_complex:
+        return [torch.view_as_real(tensor.detach().resolve_conj())]
+    return [tensor] if dtype.is_floating_point and dtype.itemsize > 1 else []  # float8 has no sum.
 
 
 def scan_seconds(parameters: Iterable[LocalParameter]) -> float:
@@ -150,7 +156,7 @@ def scan_seconds(parameters: Iterable[LocalParameter]) -> float:
     seconds = 0.0
     for _, _, values in parameters:
         nbytes = getattr(values, "nbytes", None) or 4 * math.prod(values.shape)
-        bandwidth = _DEVICE_BANDWIDTH if is_device_tensor(values) else _HOST_BANDWIDTH
+        bandwidth = _HOST_BANDWIDTH if getattr(values, "is_cpu", True) else _DEVICE_BANDWIDTH
         seconds += _TENSOR_SECONDS + nbytes / bandwidth
     return seconds
 
@@ -178,7 +184,7 @@ class Scan:
         on_device = defaultdict[Any, list[LocalParameter]](list)
         for parameter in parameters:
             name, trainable, values = parameter
-            if is_device_tensor(values):
+            if not getattr(values, "is_cpu", True):
                 on_device[values.device, values.dtype].append(parameter)
             elif _is_on_tf_device(values) and values.dtype.is_floating:
                 tf = sys.modules["tensorflow"]
@@ -189,7 +195,8 @@ class Scan:
                 self._findings.append(NonFiniteParameter(name, trainable, has_nan))
         for (device, dtype), group in on_device.items():
             torch = sys.modules["torch"]
-            norms = torch.stack(torch._foreach_norm([p.values for p in group], math.inf))
+            with torch.no_grad():
+                norms = torch.stack(torch._foreach_norm([p.values for p in group], math.inf))
             host = torch.empty(len(group), dtype=dtype, device="cpu", pin_memory=True)
             host.copy_(norms, non_blocking=True)
             copied = gpu_module(device).current_stream(device).record_event()
@@ -225,7 +232,7 @@ def _is_finite(values: Any) -> bool:
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(values, torch.Tensor):
         # A sum is the fastest pass and allocates nothing, but it may overflow.
-        return math.isfinite(values.sum().item()) or bool(values.isfinite().all())
+        return math.isfinite(values.detach().sum().item()) or bool(values.isfinite().all())
     array = host_view(values)
     return array.dtype.kind in "OSU" or bool(np.isfinite(array).all())
 
@@ -290,7 +297,7 @@ class DivergenceMonitor:
     a ``GradScaler`` produces and discards such gradients routinely.
 
     Args:
-        parameters: Returns the named parameters. It is called for every scan, because frameworks
+        parameters: Returns the named parameters. It is called again and again, because frameworks
             replace parameters during training.
         group: The ranks of the job.
         folders: The directories to mark as diverged, besides the launcher's run directory.
@@ -318,6 +325,9 @@ class DivergenceMonitor:
         self._gradients = LocalGradients(
             0 if group.comm.negotiates else BATCH_BYTES, has_budget=not self.policy.acts
         )
+        self._known: list[tuple[str, Any]] = []
+        """The parameters, if all are in optimizers that reveal a change. Walking through a model
+        takes the host longer than scanning it."""
         self._bad_gradients: list[int] = []
         """The first steps with non-finite local gradients since the last healthy one."""
         self._anomaly: Divergence | None = None
@@ -352,11 +362,14 @@ class DivergenceMonitor:
 
     def watch_gradients(self) -> None:
         """Hook the parameters that are new, or have been unfrozen."""
-        self._gradients.watch((p for _, p in self._parameters()), self._models())
+        named = list(self._parameters())
+        self._gradients.watch([p for _, p in named], self._models())
+        self._known = named if self._gradients.observes_all else []
 
     def close(self) -> None:
         """Remove the hooks from the parameters."""
         self._gradients.close()
+        self._known = []
 
     def step(self, step: int, loss: Any = None) -> None:
         """Record a training step, and scan if that is affordable. This never waits for torch."""
@@ -364,6 +377,8 @@ class DivergenceMonitor:
             if isinstance(earlier, Scan):  # Keras has just waited for this step's logs.
                 earlier.read_tensorflow()
         self._pending.append((step, Reading(loss, self._gradients.take())))
+        if self._gradients.is_outdated:
+            self.watch_gradients()
         is_exact = self.policy.rolls_back  # A rollback must know the very step.
         if is_exact or time.monotonic() >= self._next_scan:
             scan = self._scan(blocking=False) or (self._scan(blocking=True) if is_exact else None)
@@ -382,7 +397,8 @@ class DivergenceMonitor:
 
     def _scan(self, blocking: bool) -> Scan | None:
         try:
-            parameters = local_parameters(self._parameters(), blocking)
+            named = self._known if self._known and not blocking else self._parameters()
+            parameters = local_parameters(named, blocking)
             if parameters is None:
                 return None
             if not blocking and (seconds := scan_seconds(parameters)) > NEGLIGIBLE_SECONDS:
@@ -440,7 +456,8 @@ class DivergenceMonitor:
 
     def update(self, health: int, step: int) -> None:
         """Act on the largest `health` of all ranks. Collective: every rank must call it."""
-        self.watch_gradients()
+        if not self._known:
+            self.watch_gradients()
         if health == ParameterHealth.NEWLY_DIVERGED:
             self.agree(step)
         elif health == ParameterHealth.FINITE:

@@ -1,21 +1,24 @@
 """The norm of this rank's own gradients, taken before an all-reduce mixes them with the others'.
 
-A tensor hook sees a gradient before it is accumulated, and so before DDP, FSDP or a
-``DistributedOptimizer`` does. On an accelerator, one fused kernel covers many gradients, and the
-host never reads a result that is not ready.
+On an accelerator, a ``DistributedOptimizer`` shows its buckets just before it sends them. All other
+gradients get a tensor hook, which sees them before they are accumulated, and so before DDP or FSDP
+does. One fused kernel covers many gradients, and the host never reads a result that is not ready.
 """
 
 import math
 import sys
 import time
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from hpc_dl.core.arrays import gpu_module, is_device_tensor
+from hpc_dl.core.arrays import gpu_module, is_device_tensor, is_host_device
+from hpc_dl.world import current, is_initialized
 
-#: Gradients on an accelerator wait for a fused norm until they have this many bytes.
-BATCH_BYTES = 32 << 20
+#: Gradients on an accelerator wait for a fused norm until they have this many bytes. Their memory
+#: cannot be reused until then.
+BATCH_BYTES = 4 << 20
 #: Norms are combined when there are this many, in case no step collects them.
 _MOST_NORMS = 4096
 #: With a budget, the hooks may take this fraction of the training time, or this long in a step.
@@ -54,9 +57,15 @@ class LocalGradients:
         self._waiting: list[Any] = []
         self._waiting_bytes = 0
         self._stream: Any = None
+        self._sources: dict[weakref.ref[Any], int] = {}
+        """The gradient synchronizers that could be observed in the last call of `watch`."""
+        self._observed = weakref.WeakSet[Any]()
+        self.observes_all = False
+        """Whether all parameters belong to observed optimizers, so that none needs a hook."""
+        self._may_observe, self._observing_seconds = True, 0.0
 
     def watch(self, parameters: Iterable[Any], modules: Iterable[Any] = ()) -> None:
-        """Hook torch parameters and Keras variables on torch. This may be called repeatedly.
+        """Watch these torch parameters and Keras variables on torch. Call it again if they change.
 
         Args:
             modules: Models that may contain FSDP units, whose gradients belong to other tensors.
@@ -64,10 +73,25 @@ class LocalGradients:
         torch = sys.modules.get("torch")
         if torch is None:
             return
-        for parameter in parameters:
-            tensor = parameter if torch.is_tensor(parameter) else getattr(parameter, "_value", None)
-            if torch.is_tensor(tensor) and not torch.nn.parameter.is_lazy(tensor):
+        tensors = {id(x): x for x in _tensors(parameters)}
+        self._stop_observing()
+        self._sources = self._find_sources()
+        covered = set[int]()
+        for source in filter(None, (reference() for reference in self._sources)):
+            own = {id(p) for _, p in source.named}
+            if own <= tensors.keys() and own.isdisjoint(covered):
+                source.gradient_observers.append(self._observe)
+                self._observed.add(source)
+                covered |= own
+        for key, tensor in tensors.items():
+            if key in covered:
+                for hook in self._handles.keys() & (tensor._backward_hooks or ()):
+                    self._handles.pop(hook).remove()
+            elif key not in self._unhooked:
                 self._hook(tensor)
+        self.observes_all = bool(covered) and len(covered) == len(tensors)
+        if self.observes_all:
+            return
         fsdp = sys.modules.get("torch.distributed.fsdp")
         kinds = tuple(getattr(fsdp, n, ()) for n in ("FSDPModule", "FullyShardedDataParallel"))
         for model in modules if fsdp is not None else ():
@@ -76,15 +100,51 @@ class LocalGradients:
                     hook = torch.compiler.disable(self._hook_unsharded)
                     self._handles[id(unit)] = unit.register_forward_pre_hook(hook)
 
+    def _find_sources(self) -> dict["weakref.ref[Any]", int]:
+        """Return the synchronizers that can be observed, with their numbers of parameters."""
+        optimizers: Any = current().optimizers if self._may_observe and is_initialized() else ()
+        able = [x for x in optimizers if getattr(x, "gradient_observers", None) is not None]
+        return {weakref.ref(x): len(x.named) for x in able}
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether `watch` must be called now, because the optimizers have changed."""
+        return self._find_sources() != self._sources
+
+    def _stop_observing(self) -> None:
+        while self._observed:
+            self._observed.pop().reduction.observers.remove(self._observe)
+
+    def _observe(self, gradients: list[Any]) -> None:
+        """Take the norms of gradients or buckets that are about to be reduced in place."""
+        torch, by_type = sys.modules["torch"], defaultdict[Any, list[Any]](list)
+        for values in gradients:
+            by_type[values.device, values.dtype].append(values)
+        for (device, dtype), group in by_type.items():
+            if dtype.itemsize == 1:  # float8 has no reductions.
+                continue
+            with torch.no_grad():
+                norms = torch._foreach_norm(group, 2, dtype=_wide(dtype))
+            bandwidth = _HOST_BANDWIDTH if is_host_device(device) else _DEVICE_BANDWIDTH
+            self._observing_seconds += _CALL_SECONDS + sum([x.nbytes for x in group]) / bandwidth
+            if is_host_device(device):
+                self._squares += torch.stack(norms).double().square().sum().item()
+            else:
+                self._norms += norms
+        if len(self._norms) > _MOST_NORMS:
+            self._norms = [self._total_on_device()]
+
     def _hook_unsharded(self, unit: Any, _inputs: Any) -> None:
         """Hook the parameters that FSDP has just all-gathered; it reuses them in every step."""
         if sys.modules["torch"].is_grad_enabled():
-            self.watch([*unit.parameters(), getattr(unit, "_flat_param", None)])
+            for tensor in _tensors([*unit.parameters(), getattr(unit, "_flat_param", None)]):
+                self._hook(tensor)
             self._handles[id(unit)].remove()
 
     def _hook(self, tensor: Any) -> None:
         if not tensor.requires_grad or not tensor.is_leaf or id(tensor) in self._unhooked:
             return
+        torch = sys.modules["torch"]
         hooks = tensor._backward_hooks or {}
         own = next((key for key in hooks if key in self._handles), None)
         if own is not None:
@@ -95,7 +155,6 @@ class LocalGradients:
         def add(gradient: Any) -> None:
             self._add(gradient, key)
 
-        torch = sys.modules["torch"]
         # A compiled function that calls backward would otherwise compile the hook too.
         hook = torch.compiler.disable(add) if "torch._dynamo" in sys.modules else add
         handle = tensor.register_hook(torch.utils.hooks.unserializable_hook(hook))
@@ -145,12 +204,12 @@ class LocalGradients:
         for values in waiting:
             by_type[values.dtype].append(values)
         module = gpu_module(waiting[0].device)
-        current = module.current_stream(waiting[0].device)
+        stream = module.current_stream(waiting[0].device)
         with module.stream(self._stream):
             for dtype, group in by_type.items():
                 self._norms += torch._foreach_norm(group, 2, dtype=_wide(dtype))
-        if current != self._stream:
-            current.wait_stream(self._stream)
+        if stream != self._stream:
+            stream.wait_stream(self._stream)
         if len(self._norms) > _MOST_NORMS:
             self._norms = [self._total_on_device()]
 
@@ -178,6 +237,11 @@ class LocalGradients:
         now, costs = self._clock(), self._costs
         left = max(_OVERHEAD * (now - self._period_start), _NEGLIGIBLE_SECONDS * _PERIOD)
         self._steps, self._period_start, self._costs = 0, now, {}
+        observing, self._observing_seconds = self._observing_seconds, 0.0
+        if self._has_budget and observing > left:
+            self._may_observe = False  # Hooks can be limited to the small gradients.
+        else:
+            left -= observing
         cheapest = min(costs.values(), default=0.0)
         last_first = list(reversed(costs))
         for place, key in enumerate(sorted(last_first, key=lambda k: costs[k] // cheapest)):
@@ -187,10 +251,19 @@ class LocalGradients:
                 self._unhooked.add(key[1])
 
     def close(self) -> None:
-        """Remove the hooks."""
+        """Remove the hooks and the observers."""
+        self._stop_observing()
         while self._handles:
             self._handles.popitem()[1].remove()
         self._squares, self._norms, self._waiting = 0.0, [], []
+
+
+def _tensors(parameters: Iterable[Any]) -> list[Any]:
+    """Return the initialized torch tensors among parameters and inside Keras variables."""
+    torch = sys.modules["torch"]
+    lazy = torch.nn.parameter.UninitializedTensorMixin
+    found = [x if isinstance(x, torch.Tensor) else getattr(x, "_value", None) for x in parameters]
+    return [x for x in found if isinstance(x, torch.Tensor) and not isinstance(x, lazy)]
 
 
 def _wide(dtype: Any) -> Any:

@@ -144,14 +144,14 @@ class Reducer:
     takes_place_of = can_reduce_in_place  # its name in the first release
 
     @renamed_keywords(instead="gradient")
-    def ready(self, bucket: int, gradient: Any = None) -> None:
-        """Mark one more gradient of ``bucket`` as ready, and start the buckets that are full.
+    def ready(self, bucket: int, gradient: Any = None, count: int = 1) -> None:
+        """Mark ``count`` more gradients of ``bucket`` as ready, and start the full buckets.
 
         Args:
             gradient: A flat tensor of the bucket's dtype and length, which is reduced in place
                 instead of the bucket in this step. Allowed only if ``can_reduce_in_place`` is true.
         """
-        self._pending[bucket] -= 1
+        self._pending[bucket] -= count
         compression = self._compression_of(bucket)
         if compression is not None:
             compression.note_gradient(bucket)

@@ -8,11 +8,14 @@ Two groups of patches cannot live here, because they must not import ``hpc_dl.to
 import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast
 
 import torch
+from torch.utils._foreach_utils import _foreach_supported_types
+
+from hpc_dl.core.arrays.gpus import gpu_module, has_streams
 
 F = TypeVar("F", bound=Callable[..., Any])
 #: The function that ``Module.to()``, ``half()`` and the like apply to each parameter and buffer.
@@ -34,6 +37,26 @@ def untraced(function: F) -> F:
         return cast(F, cast(Any, torch.compiler).disable(function))
     vars(function)["_torchdynamo_disable"] = True  # nor may Dynamo inline it into a caller
     return function
+
+
+@cache
+def stream_probe(device: torch.device) -> Callable[[], int]:
+    """Return a cheap function that identifies the device's current stream by a number.
+
+    ``torch.cuda.current_stream`` takes several Python calls, too many for every gradient.
+    """
+    if not has_streams(device):
+        return int
+    raw = getattr(torch._C, f"_{device.type}_getCurrentRawStream", None)
+    if raw is not None:
+        return partial(raw, device.index)
+    current_stream = gpu_module(device).current_stream
+    return lambda: current_stream(device).stream_id
+
+
+def allow_foreach(kind: type[torch.Tensor]) -> None:
+    """Let gradient clipping use ``_foreach_`` operators on a tensor subclass, as DTensor does."""
+    _foreach_supported_types.append(kind)
 
 
 @contextmanager

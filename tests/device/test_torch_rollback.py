@@ -8,6 +8,7 @@ from torch import nn
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint.local_gradients import LocalGradients
 
 
 def make(device):
@@ -64,3 +65,57 @@ def test_a_rollback_names_the_rank_and_is_exact(tmp_path, device):
     for step in (1, 2, 3, 4, 6, 7, 8):
         learn(*clean, x * step)
     torch.testing.assert_close(model.state_dict(), clean[0].state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"compression": "fp16"},
+        {"compression": "int8"},
+        {"shard": "optimizer"},
+        {"backward_passes_per_step": 2},
+    ],
+    ids=str,
+)
+def test_the_norm_from_the_buckets_is_that_of_the_local_gradients(options, device, monkeypatch):
+    """Also after a NaN, and for parameters that are unfrozen, added, or in no optimizer."""
+    hvd.init()
+    monkeypatch.setattr("hpc_dl.torch.sync.buckets.DEVICE_BUCKET_BYTES", 1 << 15)
+    weights = [nn.Parameter(torch.ones(71, 71, device=device)) for _ in range(6)]
+    thawed, added, _ = weights[3:]
+    thawed.requires_grad_(False)
+    gradients = LocalGradients()
+    gradients.watch(weights)
+    sgd = torch.optim.SGD(weights[:4], 0.0)
+    optimizer = hvd.DistributedOptimizer(sgd, guard=False, **options)
+    for step, factor in enumerate([1.0, math.nan, 2.0, 3.0, 4.0, 5.0, 6.0]):
+        thawed.requires_grad_(step >= 3)
+        if step == 5:
+            optimizer.add_param_group({"params": [added]})
+        if gradients.is_outdated or step == 3:
+            gradients.watch(weights)
+        optimizer.zero_grad()
+        own = factor * (1 + hvd.rank())
+        (own * sum(p.sum() for p in weights)).backward()
+        optimizer.step()
+        expected = own * 71 * math.sqrt(sum(p.requires_grad for p in weights))
+        norm = math.hypot(*map(float, gradients.take()))
+        assert norm == pytest.approx(expected, rel=1e-3, nan_ok=True), step
+    assert bool(weights[0]._backward_hooks) == ("backward_passes_per_step" in options)
+    gradients.close()
+    assert not optimizer._synchronizer.reduction.observers
+
+
+def test_hooks_take_over_if_reading_the_buckets_exceeds_the_budget(device, monkeypatch):
+    monkeypatch.setattr("hpc_dl.checkpoint.local_gradients._DEVICE_BANDWIDTH", 1.0)
+    monkeypatch.setattr("hpc_dl.checkpoint.local_gradients._PERIOD", 2)
+    (model, optimizer), x = make(device), torch.ones(4, 8, device=device)
+    gradients, hooked = LocalGradients(has_budget=True, clock=float), []
+    for _ in range(5):
+        if gradients.is_outdated:
+            gradients.watch(model.parameters())
+        hooked.append(sum(bool(p._backward_hooks) for p in model.parameters()))
+        learn(model, optimizer, x)
+        assert gradients.take()
+    assert hooked == [0, 0, 20, 20, 1]

@@ -12,8 +12,7 @@ from hpc_dl.checkpoint.parts.tensor_subclasses import is_dtensor
 
 def local(x: Any) -> torch.Tensor:
     """Return this rank's shard of a ``DTensor``, and any other tensor itself, detached."""
-    with torch.no_grad():
-        found: torch.Tensor = (x.to_local() if is_dtensor(x) else x).detach()
+    found: torch.Tensor = getattr(x, "_local_tensor", x).detach()
     return found
 
 

@@ -6,7 +6,7 @@ move into their buckets during backward, and full buckets are sent.
 """
 
 import weakref
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -49,8 +49,14 @@ from hpc_dl.world.calls import CALLS, row_of
 PRESENCE = "presence flags"
 #: A gradient of at least this many bytes moves into its bucket at once, while it is in the cache.
 LARGE_BYTES = 64 * 1024
+#: On an accelerator, gradients wait for a fused copy until they are this fraction of all gradients,
+#: or have this many bytes if that is more. Until then they take memory besides their bucket's.
+DEVICE_BATCH_FRACTION, DEVICE_BATCH_BYTES = 1 / 128, 1 << 20
 #: The encodings of True and False with which each op reveals whether any rank's flag is True.
 _FLAG_VALUES = {Op.MIN: (-1.0, 0.0), Op.PRODUCT: (0.0, 1.0)}
+
+#: A reducer, and the number of one of its buckets.
+BucketKey = tuple[Reducer, int]
 
 
 class BucketOptions(NamedTuple):
@@ -117,6 +123,8 @@ class GradientBuckets:
         self._call, self._capacity = call, capacity
         self.reducers: list[Reducer] = []
         self.slots: dict[torch.Tensor, GradientSlot] = {}
+        self.flat: dict[BucketKey, tuple[torch.Tensor, int]] = {}
+        """The gradients of each bucket whose padding stays zero as one tensor, and their number."""
         self.presence: PresenceFlags | None = None
         """The presence flags of all gradients, in the order of ``slots``."""
         device_of = {p: self._device(name, p) for name, p in named}
@@ -130,11 +138,15 @@ class GradientBuckets:
 
     def _plan_batches(self) -> list[int]:
         last = {(id(slot.reducer), slot.bucket): p for p, slot in self.slots.items()}
-        full, sizes, size = {*last.values()}, [], 0
-        for p, slot in reversed(self.slots.items()):
-            size = 1 if p in full or slot.view.nbytes >= LARGE_BYTES else size + 1
-            sizes.append(size)
-        return sizes[::-1]
+        total = sum(p.nbytes for p in self.slots)
+        limit = max(DEVICE_BATCH_BYTES, DEVICE_BATCH_FRACTION * total)
+        full, sizes, waiting = {*last.values()}, list[int](), 0
+        for number, (p, slot) in enumerate(self.slots.items(), 1):
+            waiting += p.nbytes
+            if p in full or (slot.view.nbytes >= LARGE_BYTES if p.is_cpu else waiting >= limit):
+                sizes += range(number - len(sizes), 0, -1)
+                waiting = 0
+        return sizes
 
     def _device(self, name: str, p: torch.Tensor) -> torch.device:
         """Return the device of a gradient's bucket: the one on which its compressor runs."""
@@ -189,6 +201,12 @@ class GradientBuckets:
             self.slots[p] = GradientSlot.of(reducer, places[name][0], views[name], p, strides)
         if flags is not None:
             self.presence = PresenceFlags(options.op, views[PRESENCE])
+        for number, bucket in enumerate(() if on_host else reducer.layout.buckets):
+            is_compressed = reducer.compression is not None and reducer.compression.covers(number)
+            if not is_compressed and not reducer.can_reduce_in_place(number):
+                count = sum(p.name != PRESENCE for p in bucket.parameters)  # The flags come last.
+                end = (*bucket.offsets, bucket.size)[count]
+                self.flat[reducer, number] = reducer.buffers[number][:end], count
 
     def _keep_strides(self, named: NamedParameters) -> set[str]:
         """Return the gradients whose slots have their parameter's memory format, as under DDP.
@@ -378,7 +396,7 @@ class BucketReduction(GradientReduction):
             compare=False,
         )
         """Reduces the gradients that have no bucket."""
-        self._label = self._unfused.label
+        self._label, self.observers = self._unfused.label, self._unfused.observers
         self._device: torch.device | None = None
         """The accelerator that holds all dense gradients, if there is one."""
         self._order: list[str] = []
@@ -393,6 +411,9 @@ class BucketReduction(GradientReduction):
         self._outdated = False
         self._slots: dict[torch.Tensor, GradientSlot] = {}
         self._batches: list[int] = []
+        self._flat: dict[BucketKey, tuple[torch.Tensor, int]] = {}
+        self._filled = Counter[BucketKey]()
+        """The number of this step's gradients in each bucket, counted for the observers."""
         self._sparse: list[torch.Tensor] = []
         self._reducers: list[Reducer] = []
         self._presence: PresenceFlags | None = None
@@ -458,10 +479,10 @@ class BucketReduction(GradientReduction):
                 self._reduce_in_place(p, slot, grad)
                 continue
             elif grad is not shared:
-                dtype = slot.view.dtype
+                dtype, is_sparse = slot.bucket_type[0], grad.is_sparse
                 views[dtype].append(slot.view)
-                grads[dtype].append(to_dense(grad))
-                if shared is None or (grad.is_sparse and not self._options.sparse_as_dense):
+                grads[dtype].append(to_dense(grad) if is_sparse else grad)
+                if shared is None or (is_sparse and not self._options.sparse_as_dense):
                     self._copied.append(p)
                 else:
                     p.grad = shared
@@ -470,13 +491,20 @@ class BucketReduction(GradientReduction):
             torch._foreach_copy_(views[dtype], grads[dtype])
         if filled and self._options.predivide != 1.0:
             torch._foreach_mul_([slot.view for slot in filled], 1.0 / self._options.predivide)
-        for slot in filled:
-            slot.reducer.ready(slot.bucket)
+        counts = Counter([(slot.reducer, slot.bucket) for slot in filled])
+        if self.observers:
+            self._filled.update(counts)
+            flat = self._flat
+            full = [flat[k][0] for k in counts if k in flat and flat[k][1] == self._filled[k]]
+            self.observe(full + [x.view for x in filled if (x.reducer, x.bucket) not in flat])
+        for (reducer, bucket), count in counts.items():
+            reducer.ready(bucket, count=count)
 
     def _reduce_in_place(self, p: torch.Tensor, slot: GradientSlot, grad: torch.Tensor) -> None:
         """Reduce a gradient that is alone in its bucket in its own memory."""
         if self._options.predivide != 1.0:
             grad.mul_(1.0 / self._options.predivide)
+        self.observe([grad])
         self._in_place.add(p)
         flat = grad.view(-1)
         buffer = flat if is_device_tensor(flat) else host_view(flat)
@@ -601,15 +629,20 @@ class BucketReduction(GradientReduction):
         Args:
             from_others: Parameters for which only other ranks had a gradient.
         """
+        # A fused copy needs one pair of dtypes, and equal strides.
+        fused = defaultdict[object, list[tuple[torch.Tensor, torch.Tensor]]](list)
         for p in self._copied:
-            view = self._slots[p].view
-            assert p.grad is not None
-            if p.grad.is_sparse and self._options.sparse_as_dense:
+            view, grad = self._slots[p].view, p.grad
+            assert grad is not None
+            if not grad.is_sparse:
+                kind = grad.device, grad.dtype, view.device, view.dtype
+                fused[kind, grad.stride() == view.stride()].append((grad, view))
+            elif self._options.sparse_as_dense:
                 p.grad = torch.empty_like(p).copy_(view)
-            elif p.grad.is_sparse:
-                p.grad = view.to(p.device, p.dtype).to_sparse(p.grad.sparse_dim())
             else:
-                p.grad.copy_(view)
+                p.grad = view.to(p.device, p.dtype).to_sparse(grad.sparse_dim())
+        for pairs in fused.values():
+            torch._foreach_copy_([grad for grad, _ in pairs], [view for _, view in pairs])
         for p in from_others:
             if p.requires_grad:
                 slot = self._slots[p]
@@ -639,6 +672,7 @@ class BucketReduction(GradientReduction):
 
     def _forget_moved(self) -> None:
         self._moved.clear()
+        self._filled.clear()
         self._in_place.clear()
         self._copied.clear()
 
@@ -651,7 +685,7 @@ class BucketReduction(GradientReduction):
         self._compression.detach_reducers()
         self._planned, self._order, self._layouts = False, [], 0
         self._reducers, self._slots, self._batches, self._sparse = [], {}, [], []
-        self._presence, self._tracks_incomplete = None, None
+        self._presence, self._tracks_incomplete, self._flat = None, None, {}
         self._forget_moved()
 
     # --- the plan -------------------------------------------------------------------
@@ -705,7 +739,7 @@ class BucketReduction(GradientReduction):
             self._capacity(),
         )
         self._reducers, self._slots = buckets.reducers, buckets.slots
-        self._batches = buckets.batches
+        self._batches, self._flat = buckets.batches, buckets.flat
         self._presence = buckets.presence
         self._device = self._common_device()
         self._outdated = False

@@ -24,6 +24,8 @@ from hpc_dl.torch.parameters import NamedParameters, describe
 from hpc_dl.world import CallSignature, Group
 
 Gradients = Mapping[torch.Tensor, torch.Tensor | None]
+#: Reads local gradients, or flat buckets of them, in the current stream before they are reduced.
+GradientObserver = Callable[[list[torch.Tensor]], None]
 
 
 class GradientReduction(Protocol):
@@ -31,6 +33,14 @@ class GradientReduction(Protocol):
 
     Implementations subclass it to inherit the defaults, which reduce nothing during backward.
     """
+
+    observers: list[GradientObserver]
+    """Each is shown every local gradient once."""
+
+    def observe(self, gradients: list[torch.Tensor]) -> None:
+        """Show dense local gradients to the observers."""
+        for observer in self.observers if gradients else ():
+            observer(gradients)
 
     def complete(self, parameters: list[torch.Tensor]) -> None:
         """Accept gradients that have had all their backward passes; called during backward."""
@@ -133,6 +143,7 @@ class UnfusedReduction(GradientReduction):
         self._label = group.name("gradients", None)
         self._compressor, self._sparse_as_dense = compressor, sparse_as_dense
         self._steps = 0
+        self.observers = []
         self._unfused = Traffic(0, 0, 0.0)
         self._row_policy = row_policy
         if compare:
@@ -189,6 +200,7 @@ class UnfusedReduction(GradientReduction):
         """Return the reduced gradient; a missing local gradient counts as zeros."""
         name, size = self._names[p], self._group.comm.size
         grad = torch.zeros_like(p) if grad is None else to_dense(grad)
+        self.observe([grad])
         sent, context = self._compressor.compress(grad)
         buffer, dense = buffer_of(sent)
         self._allreduce(buffer, tuple(dense.shape), self._op, name)
@@ -203,6 +215,8 @@ class UnfusedReduction(GradientReduction):
 
     def combine_rows(self, p: torch.Tensor, grad: torch.Tensor | None) -> torch.Tensor:
         """Return the reduced sparse gradient, which has the rows that any rank has used."""
+        if grad is not None:
+            self.observe([grad._values() if grad.is_sparse else grad])
         policy = self._row_policy()
         result, sent = allreduce_sparse(p, grad, self._op, policy, self._names[p], self._group)
         self.add_traffic(sent)

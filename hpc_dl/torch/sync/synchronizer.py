@@ -14,7 +14,6 @@ With ``shard="gradients"`` and several passes per step, every call of ``backward
 """
 
 import copy
-import functools
 import threading
 import time
 import warnings
@@ -39,10 +38,11 @@ from hpc_dl.sync.options import GradientOptions
 from hpc_dl.sync.step_monitor import end_step, monitor_of
 from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import NamedParameters, count_microbatches
+from hpc_dl.torch.patches import stream_probe
 from hpc_dl.torch.sync.adasum import AdasumReduction
 from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction
 from hpc_dl.torch.sync.device_clock import DeviceClock
-from hpc_dl.torch.sync.reduction import GradientReduction, UnfusedReduction
+from hpc_dl.torch.sync.reduction import GradientObserver, GradientReduction, UnfusedReduction
 from hpc_dl.torch.sync.sample_weights import SampleWeights
 from hpc_dl.torch.zero.gradient import OpenGradients, ShardedGradient
 from hpc_dl.torch.zero.parameters import ShardedParameters
@@ -68,13 +68,15 @@ class ReadyGradients(list[torch.Tensor]):
         self.batch: float = 1
         self._streams: dict[torch.device, Any] = {}
         """For each accelerator, a stream that is ordered after all its gradients of this step."""
+        self._probed: dict[torch.device, int] = {}
+        """The result of ``stream_probe`` in each of these streams."""
         self._on_batch = weakref.WeakMethod(on_batch)
         weakref.finalize(on_batch.__self__, self.reset)  # type: ignore[attr-defined]
 
     def add(self, p: torch.Tensor) -> None:
         """Queue a parameter; this is its post-accumulate hook."""
-        if not p.is_cpu:
-            self._follow_stream(p.device)
+        if not p.is_cpu and stream_probe(device := p.device)() != self._probed.get(device):
+            self._follow_stream(device)
         self.append(p)
         if len(self) >= self.batch:
             on_batch = self._on_batch()
@@ -85,8 +87,9 @@ class ReadyGradients(list[torch.Tensor]):
 
     def take(self) -> list[torch.Tensor]:
         """Remove and return all queued parameters."""
-        for device in list(self._streams):
-            self._follow_stream(device)
+        for device, probed in list(self._probed.items()):
+            if stream_probe(device)() != probed:
+                self._follow_stream(device)
         taken = self[:]
         del self[: len(taken)]  # Autograd has a thread for each device.
         return taken
@@ -97,9 +100,10 @@ class ReadyGradients(list[torch.Tensor]):
         Autograd runs a hook in the stream of its layer's forward pass. If a model uses several
         streams, a bucket is filled and sent from one that has not computed all of its gradients.
         """
-        stream = _current_stream(device)
-        if stream is None:
+        self._probed[device] = stream_probe(device)()
+        if not has_streams(device):
             return
+        stream = gpu_module(device).current_stream(device)
         before = self._streams.get(device, stream)
         if before != stream:
             stream.wait_stream(before)
@@ -112,17 +116,8 @@ class ReadyGradients(list[torch.Tensor]):
         """Empty the queue, and call back on the next gradient."""
         self.clear()
         self._streams.clear()
+        self._probed.clear()
         self.batch = 1
-
-
-def _current_stream(device: torch.device) -> Any:
-    query = _stream_query(device)
-    return None if query is None else query(device)
-
-
-@functools.cache
-def _stream_query(device: torch.device) -> Any:
-    return gpu_module(device).current_stream if has_streams(device) else None
 
 
 class GradientSynchronizer:
@@ -266,6 +261,17 @@ class GradientSynchronizer:
         reduction = self.reduction
         return reduction if isinstance(reduction, BucketReduction) else None
 
+    @property
+    def gradient_observers(self) -> list[GradientObserver] | None:
+        """The observers of the local gradients; None if tensor hooks serve them better.
+
+        On CPUs a hook reads a gradient while it is in the cache. With gradient accumulation, the
+        reduction would show a bad gradient only some batches later.
+        """
+        if self._reduction is None or self._device is None or self.passes > 1 or not self._hooks:
+            return None
+        return self._reduction.observers
+
     def copy_for(
         self, optimizer: torch.optim.Optimizer, memo: dict[int, Any]
     ) -> "GradientSynchronizer":
@@ -287,7 +293,8 @@ class GradientSynchronizer:
         before = self.reduction
         self.named = [*self.named, *named]
         self._make_reduction()
-        if before is not None:
+        if before is not None and self._reduction is not None:
+            self._reduction.observers.extend(before.observers)
             before.abandon()
             self.begin_step()
         if isinstance(self._reduction, BucketReduction):
@@ -339,8 +346,9 @@ class GradientSynchronizer:
         # The queue is empty if another device's thread has taken them.
         if in_hook and parameters and len(parameters[-1]._post_accumulate_grad_hooks) > 1:
             self._ready.append(parameters.pop())
+        counts, each_pass = self._passes_done, self._reduces_each_pass
         for p in parameters:
-            count = self._passes_done[p] = self._passes_done[p] + 1
+            count = counts[p] = counts[p] + 1
             if count > self.passes:
                 self._reduced = None  # If the script continues, step() makes replicas equal again.
                 raise HpcDlError(
@@ -351,7 +359,7 @@ class GradientSynchronizer:
                 )
             if late:
                 self._collect_late(p)
-            elif count == self.passes or self._reduces_each_pass:
+            elif count == self.passes or each_pass:
                 complete.append(p)
         if complete:
             self._samples.scale(complete, wait=self.sharded is not None)

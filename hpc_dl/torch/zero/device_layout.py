@@ -21,6 +21,20 @@ _TINY = 1 << 12
 LATENCY_BYTES = 1 << 20
 #: Offsets are multiples of this many bytes, for vectorized kernels.
 _OFFSET_ALIGNMENT = 16
+#: Buckets are not made smaller than this to save memory.
+_SMALLEST_BUCKET_BYTES = 8 << 20
+
+
+def bucket_bytes(total: int, ranks: int, largest: int) -> int:
+    """Return the size at which a bucket is closed, for ``total`` bytes of gradients or weights.
+
+    Three buckets exist at a time, and they overshoot. With a small model they must shrink, or they
+    would take more memory than the other ranks' gradients, which this rank no longer keeps.
+
+    >>> [bucket_bytes(megabytes << 20, 2, 25 << 20) >> 20 for megabytes in (10, 96, 1000)]
+    [8, 12, 25]
+    """
+    return min(largest, max(_SMALLEST_BUCKET_BYTES, (total - total // ranks) // 4))
 
 
 def divide_evenly(
@@ -83,21 +97,30 @@ class ShardBlock(NamedTuple):
 
     def of(self, x: torch.Tensor) -> torch.Tensor:
         """View these rows of a parameter-shaped tensor; several ranks add a leading dimension."""
-        count = len(self.ranks)
-        if x.ndim and self.rows < len(x):
+        count, shape = len(self.ranks), x.shape
+        if shape and count * self.rows < shape[0]:
             x = x[self.first : self.first + count * self.rows]
-        return x if count == 1 else x.unflatten(0, (count, self.rows))
+        return x if count == 1 else x.view(count, self.rows, *shape[1:])
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether one rank has the entire parameter, so that ``of`` returns its argument."""
+        return not self.parameter.ndim or self.rows == len(self.parameter)
 
     def within(self, flat: torch.Tensor, chunk: int) -> torch.Tensor:
         """View the position of ``of(x)`` in a buffer that has ``chunk`` elements per rank."""
+        shape, strides, start = self.geometry(chunk)
+        return flat.as_strided(shape, strides, flat.storage_offset() + start)
+
+    def geometry(self, chunk: int) -> tuple[tuple[int, ...], tuple[int, ...], int]:
+        """Return the shape, the strides and the offset of the view that ``within`` returns."""
         p = self.parameter
         # Shards keep the memory format of the parameter, such as channels-last.
         shape = (self.rows, *p.shape[1:]) if p.ndim else ()
         strides = (self.width, *p.stride()[1:]) if p.ndim else ()
         if len(self.ranks) > 1:
             shape, strides = (len(self.ranks), *shape), (chunk, *strides)
-        start = flat.storage_offset() + self.ranks.start * chunk + self.offset
-        return flat.as_strided(shape, strides, start)
+        return shape, strides, self.ranks.start * chunk + self.offset
 
     def only(self, rank: int) -> "ShardBlock":
         """Return the shard of one of these ranks."""
@@ -173,23 +196,23 @@ def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -
 class DeviceGather:
     """All-gathers the shards of some weights with a single ``all_gather_into_tensor``."""
 
-    def __init__(
-        self, comm: Any, layout: ChunkLayout, weights: Mapping[torch.Tensor, torch.Tensor]
-    ):
+    def __init__(self, comm: Any, layout: ChunkLayout):
         """Prepare the views of the weights.
 
         Args:
-            weights: The memory of each parameter, with a version counter of its own.
+            layout: Its parameters are views of the weights, with version counters of their own.
         """
         self._comm, self._layout = comm, layout
-        self._own = layout.blocks_of(comm.rank)
-        self._sent = [block.of(weights[block.parameter]) for block in self._own]
-        self._received = [block.of(weights[block.parameter]) for block in layout.blocks]
+        own = layout.blocks_of(comm.rank)
+        self._sent = [block.of(block.parameter) for block in own]
+        self._sent_to = [block.geometry(layout.chunk) for block in own]
+        self._received = [block.of(block.parameter) for block in layout.blocks]
+        self._received_from = [block.geometry(layout.chunk) for block in layout.blocks]
 
     def __call__(self) -> None:
         """Overwrite the shards of the other ranks. Collective: every rank must call it."""
         chunk, rank = self._layout.chunk, self._comm.rank
         flat = self._received[0].new_empty(self._layout.numel)
-        copy_all([block.within(flat, chunk) for block in self._own], self._sent)
+        copy_all([flat.as_strided(*place) for place in self._sent_to], self._sent)
         self._comm.allgather_into(flat, flat[rank * chunk : (rank + 1) * chunk])
-        copy_all(self._received, [block.within(flat, chunk) for block in self._layout.blocks])
+        copy_all(self._received, [flat.as_strided(*place) for place in self._received_from])

@@ -18,6 +18,7 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import is_host_device
 from hpc_dl.errors import HpcDlError, UnsupportedError
+from hpc_dl.torch.patches import allow_foreach
 from hpc_dl.torch.zero.agreement import step_call
 from hpc_dl.torch.zero.parameters import ShardedParameters
 from hpc_dl.world import CallSignature, Group
@@ -95,13 +96,12 @@ class ShardedGradient(torch.Tensor):
                 "are clipped, unscaled or read"
             )
         if func in _FOR_EACH:
-            results = [_FOR_EACH[func](gradient, *rest, **options) for gradient in args[0]]
-            return results if func is aten._foreach_norm.Scalar else None
+            return _for_each(func, args[0], rest, options)
         if func is aten._amp_foreach_non_finite_check_and_unscale_.default:
             return _unscale(*args)
         if isinstance(own, ShardedGradient) and not any(isinstance(x, cls) for x in rest):
             if func is aten.linalg_vector_norm.default and not rest[1:]:
-                norm = own._owner.norm_of(own._parameter, float(rest[0] if rest else 2))
+                norm = own._owner.norms_of([own._parameter], float(rest[0] if rest else 2))[0]
                 return norm.to(options.get("dtype") or own.dtype)
             if func in _ELEMENTWISE:
                 own._owner.change(own._parameter, func, *rest, **options)
@@ -123,14 +123,43 @@ class ShardedGradient(torch.Tensor):
         )
 
 
-def _unscale(gradients: Sequence[torch.Tensor], found: torch.Tensor, factor: torch.Tensor) -> None:
+allow_foreach(ShardedGradient)
+
+
+def _for_each(
+    func: Any, gradients: Sequence[Any], args: Sequence[Any], options: Mapping[str, Any]
+) -> list[torch.Tensor] | None:
+    """Run a ``_foreach_`` operator, fused if all gradients are proxies of the same optimizer."""
+    is_norm = func is aten._foreach_norm.Scalar
+    if is_norm and args[1:]:  # Only this operator takes the dtype by position.
+        args, options = args[:1], {"dtype": args[1]}
+    # All weak references to an object are the same.
+    owners = {id(getattr(gradient, "_weak_owner", None)) for gradient in gradients}
+    has_proxy = any(isinstance(x, ShardedGradient) for x in args)
+    if len(owners) > 1 or has_proxy or (owner := gradients[0]._owner).is_pending:
+        results = [_FOR_EACH[func](gradient, *args, **options) for gradient in gradients]
+        return results if is_norm else None
+    parameters = [owner.by_id[gradient._parameter_id] for gradient in gradients]
+    if not is_norm:
+        owner.change_all(parameters, func, *args)
+        return None
+    norms: list[torch.Tensor] = owner.norms_of(parameters, float(args[0] if args else 2))
+    dtypes = [options.get("dtype") or p.dtype for p in parameters]
+    if dtypes == [norm.dtype for norm in norms]:
+        return norms
+    if len({*dtypes}) == len({p.device for p in parameters}) == 1:
+        return list(torch.stack(norms).to(dtypes[0]).unbind())
+    return [norm.to(dtype) for norm, dtype in zip(norms, dtypes, strict=True)]
+
+
+def _unscale(gradients: list[torch.Tensor], found: torch.Tensor, factor: torch.Tensor) -> None:
     """Unscale gradients for ``GradScaler``, and set ``found`` if any rank's shard is not finite."""
-    norms = [torch.linalg.vector_norm(gradient, math.inf) for gradient in gradients]
+    norms = torch._foreach_norm(gradients, math.inf)
     found.masked_fill_(~torch.stack(norms).isfinite().all(), 1)
-    multiplier = factor.item() if is_host_device(factor.device) else factor
-    if isinstance(multiplier, torch.Tensor) or multiplier != 1:
-        for gradient in gradients:
-            gradient.mul_(multiplier)
+    if not is_host_device(factor.device):
+        torch._foreach_mul_(gradients, factor.reshape(()))
+    elif (multiplier := factor.item()) != 1:
+        torch._foreach_mul_(gradients, multiplier)
 
 
 class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
@@ -151,6 +180,8 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
         """
         super().__init__((p, ShardedGradient(p, self)) for p in parameters)
         self.by_id = {id(p): p for p in parameters}
+        self._has_several_devices = len({p.device for p in parameters}) > 1
+        self._is_double = any(p.dtype in (torch.float64, torch.complex128) for p in parameters)
         self.is_pending = False
         """Whether the proxies stand for gradients whose reduction has not finished."""
         self._sharded, self._group, self._label = sharded, group, label
@@ -162,14 +193,14 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
         """Invalidate the cached norms, because the gradients have changed."""
         self._sharded.norms.clear()
 
-    def norm_of(self, p: torch.Tensor, order: float) -> torch.Tensor:
-        """Return the norm of a parameter's full gradient. Collective: every rank must call it."""
-        norms = self._sharded.norms
-        if p not in norms.get(order, ()):
-            norms[order] = self._compute_norms(order)
-        return norms[order][p]
+    def norms_of(self, parameters: Sequence[torch.Tensor], order: float) -> list[torch.Tensor]:
+        """Return the norms of some full gradients. Collective: every rank must call it."""
+        norms, keys = self._sharded.norms.get(order, {}), [*map(id, parameters)]
+        if not norms.keys() >= {*keys}:
+            norms = self._sharded.norms[order] = self._compute_norms(order)
+        return [norms[key] for key in keys]
 
-    def _compute_norms(self, order: float) -> dict[torch.Tensor, torch.Tensor]:
+    def _compute_norms(self, order: float) -> dict[int, torch.Tensor]:
         """Compute the norms of all gradients with a single all-reduce."""
         changes = self._sharded.changes.prepare()
 
@@ -180,7 +211,9 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
 
         call = CallSignature(step_call(self._group), f"{self._label}.norms", scale=order)
         norms = self._sharded.agreement.run(call, combine)
-        return {p: norm.to(p.device) for p, norm in zip(self, norms, strict=True)}
+        if self._has_several_devices:
+            norms = [norm.to(p.device) for p, norm in zip(self, norms, strict=True)]
+        return dict(zip(self.by_id, norms, strict=True))
 
     def _join_norms(self) -> None:
         """Take part in ``_compute_norms`` after ``join()``."""
@@ -189,19 +222,20 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
 
     def _combine_norms(self, order: float) -> Sequence[torch.Tensor]:
         """Return the norm of every full gradient, computed from the norms of its shards."""
-        here = {p: x for p, x in self._sharded.gradients().items() if x is not None and x.numel()}
+        pieces = self._sharded.pieces.items()
+        here = {id(p): x for p, piece in pieces if (x := piece.values.grad) is not None}
         norms = torch._foreach_norm(list(here.values()), order) if here else ()
         found = dict(zip(here, norms, strict=True))
         neutral = math.inf if order < 0 else 0.0
         if (device := self._sharded.agreement.device) is None:
-            values = np.array([float(found.get(p, neutral)) for p in self])
-            return [torch.tensor(x) for x in self._combine_on_host(values, order)]
+            values = np.array([float(found.get(key, neutral)) for key in self.by_id])
+            return torch.from_numpy(self._combine_on_host(values, order)).unbind()
         # With one type for all of them, stacking takes a single kernel.
         dtype = next(iter(self)).real.dtype
         missing = torch.full((), neutral, dtype=dtype, device=device)
-        stacked = torch.stack([found.get(p, missing).to(device) for p in self])
-        is_double = any(p.dtype in (torch.float64, torch.complex128) for p in self)
-        stacked = stacked.double() if is_double else stacked.float()
+        own = [found.get(key, missing) for key in self.by_id]
+        stacked = torch.stack([x.to(device) for x in own] if self._has_several_devices else own)
+        stacked = stacked.double() if self._is_double else stacked.float()
         return self._combine_on_device(stacked, order).unbind()
 
     def _combine_on_device(self, values: torch.Tensor, order: float) -> torch.Tensor:
@@ -235,9 +269,20 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
         for norms in self._sharded.norms.values():
             # Keep the other norms, so that clipping parameters one by one needs only one
             # collective.
-            norms.pop(p, None)
-        self._sharded.changes.note(p, call, *args, **options)
+            norms.pop(id(p), None)
+        self._sharded.changes.note([p], call, *args, **options)
         self._sharded.change_gradient(p, call, args, options)
+
+    def change_all(self, parameters: Sequence[torch.Tensor], call: Any, *args: Any) -> None:
+        """Apply an in-place ``_foreach_`` operator with a scalar to this rank's gradient shards."""
+        sharded = self._sharded
+        for norms in sharded.norms.values():
+            for p in parameters:
+                norms.pop(id(p), None)
+        sharded.changes.note(parameters, _FOR_EACH[call], *args)
+        pieces = filter(None, map(sharded.pieces.get, parameters))
+        if shards := [x for piece in pieces if (x := piece.values.grad) is not None]:
+            call(shards, *args)
 
 
 class OpenGradients:

@@ -10,6 +10,7 @@ import math
 import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -154,8 +155,9 @@ class ShardedOptimizer(torch.optim.Optimizer):
         scale = getattr(self, "grad_scale", None)
         if scale is not None:
             gradients = [p.grad for group in self.param_groups for p in group["params"]]
-            for gradient in (g for g in gradients if g is not None):
-                gradient.div_(scale.to(gradient.device))
+            for device in dict.fromkeys([g.device for g in gradients if g is not None]):
+                here = [g for g in gradients if g is not None and g.device == device]
+                torch._foreach_div_(here, scale.to(device).reshape(()))
             self.grad_scale = None
 
     def _step_with_others(self, rates: Array, is_dropped: bool) -> None:
@@ -191,8 +193,9 @@ class ShardedOptimizer(torch.optim.Optimizer):
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Set the gradients to None, regardless of ``set_to_none``."""
         super().zero_grad()
-        for _, p in self._sharded.numbered():
-            self._sharded.drop_gradient(p)
+        for shards in self._sharded.shards_by_group():
+            for shard in shards:
+                shard.grad = None
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add and shard a parameter group. Collective: every rank must add the same one.
@@ -473,7 +476,8 @@ class CachedChunks:
     def show(self) -> None:
         """Replace large parameters that have a gradient and a state with their chunks."""
         for group in self._optimizer.param_groups:
-            if self._applies and not group.get("fused") and not group.get("foreach"):
+            is_fused = group.get("fused") or group.get("foreach")
+            if self._applies and not is_fused and any(map(attrgetter("is_cpu"), group["params"])):
                 self._groups.append((group, group["params"]))
                 group["params"] = [x for p in group["params"] for x in self._chunks_of(p)]
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -117,6 +118,8 @@ class ShardedParameters:
         """The ``param_names`` of each group."""
         self.pieces: dict[torch.Tensor, ParameterShard] = {}
         """This rank's shards, by parameter."""
+        self._shards: list[list[torch.nn.Parameter]] | None = None
+        """Caches ``shards_by_group``."""
         self.rows: dict[torch.Tensor, tuple[RowShard, ...]] = {}
         self.has_whole_gradients = False
         self._label = group.name("sharded", None)
@@ -128,8 +131,8 @@ class ShardedParameters:
         """The gradient shards in shared memory, by parameter and rank; see ``InPlaceExchange``."""
         self._places: dict[torch.Tensor, int] = {}
         """The address of each reduced gradient, to detect replacements; 0 if there is none."""
-        self.norms: dict[float, dict[torch.Tensor, torch.Tensor]] = {}
-        """Cached norms of the full gradients, by order and parameter."""
+        self.norms: dict[float, dict[int, torch.Tensor]] = {}
+        """Cached norms of the full gradients, by order and the parameter's ID."""
         self.visible: list[object] = []
         """Keeps the owners of gradient proxies alive for as long as the optimizer."""
         self.changes = ChangedGradients(self)
@@ -157,6 +160,7 @@ class ShardedParameters:
             self.wholes.append(list(group["params"]))
             self._groups.append(group)
             self._group_names.append(group.get("param_names"))
+        self._shards = None
 
     def check_every_rank_owns(self, groups: Sequence[dict[str, Any]], kind: type) -> None:
         """Check that ``take`` would give every rank a parameter of each of these groups.
@@ -198,6 +202,12 @@ class ShardedParameters:
         """Return the shards of a parameter that this rank updates."""
         return [self.pieces[p]] if p in self.pieces else []
 
+    def shards_by_group(self) -> list[list[torch.nn.Parameter]]:
+        """Return the shards that this rank updates, for each parameter group."""
+        if self._shards is None:
+            self._shards = [[x.values for p in own for x in self.held(p)] for own in self.wholes]
+        return self._shards
+
     def expect_whole_gradients(self) -> None:
         """Switch to full gradients on every rank, of which the shards get views."""
         self.has_whole_gradients = True
@@ -220,8 +230,9 @@ class ShardedParameters:
 
     def use_shards(self) -> None:
         """Replace the parameters in ``param_groups`` with this rank's shards."""
-        for group, wholes, names in zip(self._groups, self.wholes, self._group_names, strict=True):
-            group["params"] = [piece.values for p in wholes for piece in self.held(p)]
+        groups = self._groups, self.wholes, self._group_names, self.shards_by_group()
+        for group, wholes, names, shards in zip(*groups, strict=True):
+            group["params"] = list(shards)
             if names is not None:
                 named = zip(wholes, names, strict=True)
                 group["param_names"] = [name for p, name in named for _ in self.held(p)]
@@ -325,13 +336,9 @@ class ShardedParameters:
             own = [x[piece.rows] if _has_rows_of(x, p) else x for x in args]
             call(gradient, *own, **options)
 
-    def gradients(self) -> dict[torch.Tensor, torch.Tensor | None]:
-        """Return the gradient shards that the optimizer will use, by parameter."""
-        return {p: piece.values.grad for p, piece in self.pieces.items()}
-
     def numbered(self) -> Iterator[tuple[int, torch.Tensor]]:
-        """Yield all parameters with their indices in ``state_dict()``."""
-        yield from enumerate(p for group in self.wholes for p in group)
+        """Iterate over all parameters with their indices in ``state_dict()``."""
+        return enumerate(chain.from_iterable(self.wholes))
 
     # Released names.
     show_pieces, show_wholes, show_gradients = use_shards, use_full_parameters, attach_gradients
@@ -416,12 +423,14 @@ class ChangedGradients:
         """Discard the recorded changes, at the start of a backward pass."""
         self._changes = []
 
-    def note(self, p: torch.Tensor, call: Any, *args: Any, **options: Any) -> None:
-        """Record that an ATen operator has changed a gradient."""
+    def note(
+        self, parameters: Sequence[torch.Tensor], call: Any, *args: Any, **options: Any
+    ) -> None:
+        """Record that an ATen operator has changed the gradient of each of these parameters."""
         if self._sharded.agreement.is_settled:  # No rank has joined, so avoid the copies.
             return
         kept = tuple(x.clone() if isinstance(x, torch.Tensor) else x for x in args)
-        self._changes.append(_Change(p, call, kept, options))
+        self._changes += [_Change(p, call, kept, options) for p in parameters]
 
     def note_added(self, p: torch.Tensor, gradient: torch.Tensor, adds: bool) -> None:
         """Record that a full gradient was added to the shards, or has overwritten them."""

@@ -24,12 +24,14 @@ from hpc_dl.sync.reducer import BUCKET_BYTES, DEVICE_BUCKET_BYTES
 from hpc_dl.sync.zero.partition import BUFFER_ALIGNMENT, RowShard
 from hpc_dl.sync.zero.reduce_scatter import BufferRing, ScatterBucket
 from hpc_dl.torch.sync.buckets import as_tensor
-from hpc_dl.torch.zero.device_layout import ChunkLayout, ShardBlock, copy_all
+from hpc_dl.torch.zero.device_layout import ChunkLayout, ShardBlock, bucket_bytes, copy_all
 from hpc_dl.torch.zero.parameters import ShardedParameters, take_rows
 
 #: The number of buffers in the ring: one is filled while another is reduced, and a slower rank may
 #: still be reading a third.
 SLOTS = 3
+#: On an accelerator, no other rank reads a buffer.
+DEVICE_SLOTS = 2
 #: The size at which ``InPlaceExchange`` closes a bucket. Smaller gradients share one agreement.
 FULL_BYTES = 4 << 20
 #: The size of its chunks, unless a row is longer. A chunk is scaled while it is in the cache.
@@ -99,10 +101,14 @@ class _Buffers(NamedTuple):
     """The buffer of a ``DeviceBucket``, and the views into it."""
 
     flat: torch.Tensor
-    views: list[torch.Tensor]
-    """The view of each block of the layout in ``flat``."""
-    own: list[ShardBlock]
-    """This rank's shards, with their offsets in the result of the collective."""
+    places: list[tuple[ShardBlock, bool, torch.Tensor]]
+    """Each block of the layout, whether it is a whole parameter, and its view in ``flat``."""
+    total: torch.Tensor
+    """The part of ``flat`` that receives the result of the collective."""
+    own: list[torch.Tensor]
+    """The parameters of which this rank has a shard."""
+    sums: list[torch.Tensor]
+    """The views of these shards in ``total``."""
     results: list[torch.Tensor]
     """The gradients of these shards, which the optimizer reads."""
 
@@ -140,14 +146,17 @@ class DeviceExchange:
     def plan(self, sent: Mapping[torch.Tensor, torch.dtype]) -> Sequence[ScheduledBucket]:
         """Lay out the buckets; see ``BucketExchange``."""
         self._buffers = []  # Free the old slots before allocating new ones.
-        self._buckets = [self._lay_out(members, sent[members[0]]) for members in _fill(sent)]
+        limit = bucket_bytes(sum(p.nbytes for p in sent), self._comm.size, DEVICE_BUCKET_BYTES)
+        self._buckets = [self._lay_out(members, sent[members[0]]) for members in _fill(sent, limit)]
         sizes = [
-            max(bucket.nbytes for bucket in self._buckets[slot::SLOTS])
-            for slot in range(min(SLOTS, len(self._buckets)))
+            max(bucket.nbytes for bucket in self._buckets[slot::DEVICE_SLOTS])
+            for slot in range(min(DEVICE_SLOTS, len(self._buckets)))
         ]
         device = next(iter(sent)).device
         slots = [torch.zeros(nbytes, dtype=torch.uint8, device=device) for nbytes in sizes]
-        self._buffers = [self._place(b, slots[n % SLOTS]) for n, b in enumerate(self._buckets)]
+        self._buffers = [
+            self._place(b, slots[n % DEVICE_SLOTS]) for n, b in enumerate(self._buckets)
+        ]
         self.buffer_bytes = sum(sizes)
         return [ScheduledBucket(b.parameters, b.parameters, b.nbytes) for b in self._buckets]
 
@@ -162,10 +171,12 @@ class DeviceExchange:
     def _place(self, bucket: DeviceBucket, slot: torch.Tensor) -> _Buffers:
         layout, pieces = bucket.layout, self._sharded.pieces
         flat = slot[: bucket.nbytes].view(bucket.dtype)
-        views = [block.within(flat, layout.chunk) for block in layout.blocks]
-        if bucket.is_scattered:
-            own = [block._replace(ranks=range(1)) for block in layout.blocks_of(self._comm.rank)]
+        places = [(b, b.is_whole, b.within(flat, layout.chunk)) for b in layout.blocks]
+        if bucket.is_scattered:  # in place, which NCCL allows for this rank's own chunk
+            total = flat.narrow(0, self._comm.rank * layout.chunk, layout.chunk)
+            own = layout.blocks_of(self._comm.rank)
         else:
+            total = flat
             own = [
                 _narrow(block, pieces[block.parameter].rows)
                 for block in layout.blocks
@@ -174,7 +185,8 @@ class DeviceExchange:
         results = [
             self._sharded.gradient_rows(b.parameter, slice(b.first, b.first + b.rows)) for b in own
         ]
-        return _Buffers(flat, views, own, results)
+        sums = [block.within(flat, layout.chunk) for block in own]
+        return _Buffers(flat, places, total, [block.parameter for block in own], sums, results)
 
     @torch.no_grad()
     def load(self, number: int, gradients: Mapping[torch.Tensor, torch.Tensor]) -> None:
@@ -183,10 +195,10 @@ class DeviceExchange:
         if len(gradients) < len(bucket.parameters):
             buffers.flat.zero_()
         targets, sources = [], []
-        for block, view in zip(bucket.layout.blocks, buffers.views, strict=True):
+        for block, is_whole, view in buffers.places:
             if (gradient := gradients.get(block.parameter)) is not None:
                 targets.append(view)
-                sources.append(block.of(gradient))
+                sources.append(gradient if is_whole else block.of(gradient))
         copy_all(targets, sources)
         if self._before != 1.0:
             buffers.flat.mul_(self._before)
@@ -196,30 +208,28 @@ class DeviceExchange:
         """Reduce a bucket, and keep this rank's shards; see ``BucketExchange``."""
         bucket, buffers = self._buckets[number], self._buffers[number]
         if bucket.is_scattered:
-            total = buffers.flat.new_empty(bucket.layout.chunk)
-            self._comm.reduce_scatter_into(total, buffers.flat, Op.SUM, self._after)
+            self._comm.reduce_scatter_into(buffers.total, buffers.flat, Op.SUM, self._after)
         else:
-            total = buffers.flat
-            self._comm.allreduce(total, Op.SUM, self._after)
+            self._comm.allreduce(buffers.flat, Op.SUM, self._after)
+        if not added:
+            copy_all(buffers.results, buffers.sums)
+            return
         for is_added in (False, True):
-            pairs = [
-                (result, block.within(total, 0))
-                for block, result in zip(buffers.own, buffers.results, strict=True)
-                if (block.parameter in added) == is_added
-            ]
+            shards = zip(buffers.own, buffers.results, buffers.sums, strict=True)
+            pairs = [(result, values) for p, result, values in shards if (p in added) == is_added]
             if pairs:
                 write = torch._foreach_add_ if is_added else copy_all
                 write([result for result, _ in pairs], [values for _, values in pairs])
 
 
-def _fill(sent: Mapping[torch.Tensor, torch.dtype]) -> Iterator[list[torch.Tensor]]:
+def _fill(sent: Mapping[torch.Tensor, torch.dtype], limit: int) -> Iterator[list[torch.Tensor]]:
     """Yield the parameters of each bucket. As in DDP, a bucket is closed once it is full."""
     filling: dict[tuple[torch.dtype, torch.dtype], tuple[list[torch.Tensor], int]] = {}
     for p, dtype in sent.items():
         members, nbytes = filling.pop((p.dtype, dtype), ([], 0))
         members.append(p)
         nbytes += p.numel() * dtype.itemsize
-        if nbytes >= DEVICE_BUCKET_BYTES:
+        if nbytes >= limit:
             yield members
         else:
             filling[p.dtype, dtype] = members, nbytes

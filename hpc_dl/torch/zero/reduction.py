@@ -9,6 +9,7 @@ gradients, so ``FullBucketReduction`` all-reduces them instead.
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any
 
 import numpy as np
@@ -33,6 +34,7 @@ from hpc_dl.torch.zero.agreement import step_call
 from hpc_dl.torch.zero.gradient import ShardedGradient, VisibleGradients
 from hpc_dl.torch.zero.parameters import ShardedParameters
 from hpc_dl.torch.zero.reduce_scatter import (
+    DEVICE_SLOTS,
     SLOTS,
     BucketExchange,
     BufferedExchange,
@@ -84,6 +86,7 @@ class ShardedReduction(GradientReduction):
         self._unfused = UnfusedReduction(named, group, options.op)
         """Reduces the gradients that backward adds after the buckets have been reduced."""
         self._label, self._steps = self._unfused.label, 0
+        self.observers = self._unfused.observers
         self._options, self._sharded, self._agreement = options, sharded, sharded.agreement
         self._order = [p for _, p in reversed(named) if p.numel()]
         """The expected order in which backward completes the gradients."""
@@ -130,7 +133,7 @@ class ShardedReduction(GradientReduction):
     def _plan_if_changed(self) -> None:
         """Plan the buckets again if the set of trainable parameters has changed. Collective."""
         learning = [p for p in self._order if p.requires_grad]
-        if self._plans and self._numbers.keys() == set(learning):
+        if self._plans and [*map(id, self._numbers)] == [*map(id, learning)]:
             return
         self._sharded.weights.check_places(self._sharded.names)
         self._plans += 1
@@ -217,10 +220,12 @@ class ShardedReduction(GradientReduction):
     def _send(self) -> float:
         """Start reducing the next bucket, and return the seconds spent waiting."""
         number, begin = self._next, time.perf_counter()
-        if number >= SLOTS:
+        if isinstance(self.exchange, DeviceExchange):
+            if number >= DEVICE_SLOTS:
+                self._calls.wait_for(number - DEVICE_SLOTS)
+        elif number >= SLOTS:
             # In shared memory, other ranks read a buffer until they start on the next bucket.
-            is_private = isinstance(self.exchange, DeviceExchange)
-            self._calls.wait_for(number - SLOTS + (0 if is_private else 1))
+            self._calls.wait_for(number - SLOTS + 1)
         waited = time.perf_counter() - begin
         self.exchange.load(number, self._take(self._buckets[number]))
         self._next += 1
@@ -241,10 +246,13 @@ class ShardedReduction(GradientReduction):
         """Return the gradients of a bucket, and clear ``p.grad`` where no later bucket needs it."""
         gradients = {}
         for p in bucket.parameters:
-            if p.grad is not None and p.requires_grad and not isinstance(p.grad, ShardedGradient):
-                if p.grad.is_sparse:  # Convert it once for all of its buckets.
-                    p.grad = self._dense(p, p.grad)
-                gradients[p] = p.grad
+            grad = p.grad
+            if grad is not None and p.requires_grad and type(grad) is not ShardedGradient:
+                if grad.is_sparse:  # Convert it once for all of its buckets.
+                    grad = p.grad = self._dense(p, grad)
+                gradients[p] = grad
+        if self.observers:
+            self.observe([gradients[p] for p in bucket.last if p in gradients])
         self._present.update(gradients)
         _record_stream(gradients.values())
         for p in bucket.last:
@@ -266,7 +274,7 @@ class ShardedReduction(GradientReduction):
         self._agreement.agree(CallSignature(what, name, op=self._op.value, rates=self._rates))
         if number == 0:
             self._agreement.settle()
-            self._group.tell_joined([name for name, p in self._named if p in self._added])
+            self._group.tell_joined(sorted(self._names[p] for p in self._added))
         self.exchange.reduce(number, self._added)
 
     def _reduce_zeros(self, number: int, _: JoinedStep) -> None:
@@ -339,7 +347,7 @@ class ShardedReduction(GradientReduction):
         self._flags_differed = differ
         if any_joins:
             self._agreement.reset()
-        self._added.update(p for p, exists in zip(self._numbers, flags, strict=True) if exists)
+        self._added.update(self._numbers if flags.all() else compress(self._numbers, flags))
         self._sharded.attach_gradients(self._added)
         return bool(any_incomplete)
 

@@ -6,6 +6,7 @@ With ``gather_during_forward``, the all-gathers overlap with the next forward pa
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 import torch
@@ -22,17 +23,18 @@ from hpc_dl.comm.streams import keep_alive
 from hpc_dl.core.arrays import host_view, is_host_device, torch_view
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError
+from hpc_dl.sync.chunks import filled
+from hpc_dl.sync.zero import partition
 from hpc_dl.sync.zero.partition import (
     RowShard,
     Senders,
     SentRanges,
-    by_buffer,
     lay_out,
     ranges_by_rank,
 )
 from hpc_dl.torch.sync.buckets import as_tensor
 from hpc_dl.torch.zero.agreement import StepAgreement, step_call
-from hpc_dl.torch.zero.device_layout import ChunkLayout, DeviceGather
+from hpc_dl.torch.zero.device_layout import ChunkLayout, DeviceGather, bucket_bytes
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.group import JoinedStep, as_elastic
 
@@ -97,9 +99,18 @@ class WeightBuffer:
         self._addresses = {p: p.data_ptr() for p in rows}
         self._gather_natively: DeviceGather | None = None
         if native is not None:
-            chunks = ChunkLayout(rows, ranks, next(iter(rows)).dtype)
+            dtype = next(iter(rows)).dtype
+            sent = {weights[p]: parts for p, parts in rows.items() if len(parts) > 1}
+            # A rank's unsplit parameters are adjacent, so they travel as one tensor.
+            unsplit = [p for p in layout.places if len(rows[p]) == 1]
+            for rank, members in groupby(unsplit, lambda p: rows[p][0].rank):
+                own = list(members)
+                start, last = layout.places[own[0]].start, layout.places[own[-1]].start
+                joined = self._buffer.own[start : last + own[-1].nbytes].view(dtype)
+                sent[joined] = [RowShard(rank, 0, len(joined))]
+            chunks = ChunkLayout(sent, ranks, dtype)
             if not chunks.is_wasteful:
-                self._gather_natively = DeviceGather(native, chunks, weights)
+                self._gather_natively = DeviceGather(native, chunks)
 
     def divide(self, rows: Mapping[torch.Tensor, Sequence[RowShard]], ranks: int) -> None:
         """Switch to new shards after a membership change."""
@@ -186,7 +197,10 @@ class Weights:
             is_native = gathers and not is_host_device(device) and not self._group.is_elastic
             native = comm if is_native else None
             here = [p for p in rows if (p.device, p.dtype) == (device, dtype) and rows[p]]
-            for parameters in by_buffer(here, lambda p: p.nbytes):
+            limit = partition.BUFFER_BYTES
+            if is_native:  # The all-gather stages a copy of a buffer.
+                limit = bucket_bytes(sum(p.nbytes for p in here), size, limit)
+            for parameters in filled(here, lambda p: p.nbytes, limit):
                 members = {p: rows[p] for p in parameters}
                 self._number.update(dict.fromkeys(members, len(self._buffers)))
                 move = partial(WeightBuffer, shards, members, size, self.senders, native)
