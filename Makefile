@@ -51,7 +51,7 @@ RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
         bench-scale bench-checkpoint bench-elastic bench-compress bench-throttled \
         bench-convergence bench-strategies bench-parameter-server bench-placement bench-sharding \
         bench-sharded-nodes bench-mesh bench-pipeline bench-memory-limit bench-prediction bench-step-times \
-        bench-slow-ranks bench-balance bench-data bench-staging bench-health bench-startup
+        bench-slow-ranks bench-balance bench-data bench-staging bench-health bench-startup bench-host
 
 help:
 	@echo 'make demo             install, and train on two ranks; needs no compiler'
@@ -86,6 +86,7 @@ help-bench:
 	@echo 'make bench-allreduce         all-reduce within a node, against Horovod, mpi4py and gloo'
 	@echo 'make bench-between-nodes     all-reduce between hosts on shaped links (root)'
 	@echo 'make bench-adapter           step time of hpc_dl.torch, horovod.torch and DDP'
+	@echo 'make bench-host              host time, kernel launches and memory on mock GPUs, against DDP'
 	@echo 'make bench-startup           time from command to exit of a three-step script, against torchrun'
 	@echo 'make bench-ddp               step time of DDP over gloo and over the hpc_dl backend'
 	@echo 'make bench-keras             Keras 2 step time, against Horovod and MultiWorkerMirroredStrategy'
@@ -258,6 +259,9 @@ docs: horovod
 
 bench-allreduce: horovod
 	$(PYTHON) benchmarks/allreduce.py
+
+bench-host: mock-gpus
+	MOCK_GPU_COMPUTE=0 $(ON_MOCK_GPUS) benchmarks/host.py
 
 bench-startup: .venv/stamp-all
 	$(PYTHON) benchmarks/startup.py
