@@ -311,6 +311,8 @@ class Checkpointer:
             )
             agreed = status._replace(save=self._watcher.take_save_request()).agree(self._group)
             due = scheduler.schedule(agreed, time.monotonic() - start)
+            if not synchronised:  # Otherwise `stop_requested` may have cut the epoch short.
+                agreed = agreed.confirm_deadline(self._watcher, self._group)
             self.monitor.update(agreed.health, step)
             self._reopen_if_membership_changed()
             self._react(self.monitor.agreed)

@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpc_dl.checkpoint.coordination import all_maxima
-from hpc_dl.checkpoint.stop import Reason
+from hpc_dl.checkpoint.stop import Reason, StopWatcher
+from hpc_dl.core.launcher_env import find_current_deadline
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.world import CallSignature, Group
 
@@ -32,6 +33,8 @@ FIRST_SAVE_SECONDS = 60.0
 EXCHANGE_SECONDS = 1.0
 #: The largest fraction of the run time to spend on exchanges.
 EXCHANGE_OVERHEAD = 0.001
+#: Slurm's time limits are whole minutes, so a change of fewer seconds is only the error of a query.
+_SHORTEST_EXTENSION = 30.0
 #: The window of the median step times.
 _LATEST_STEPS = 33
 
@@ -287,6 +290,22 @@ class RankStatus(NamedTuple):
             int(health),
             bool(save),
         )
+
+    def confirm_deadline(self, watcher: StopWatcher, group: Group) -> "RankStatus":
+        """Withdraw a stop at the deadline if Slurm has extended the limit, and update ``watcher``.
+
+        Collective: every rank must call it on the result of `agree`. Only rank 0 asks Slurm.
+        """
+        if self.reason != Reason.TIME:
+            return self
+        found = find_current_deadline(time.time()) if group.comm.rank == 0 else None
+        # A rank that has joined later may have an older deadline, so compare with the earliest.
+        row = [found or 0.0, -(watcher.deadline or 0.0)]
+        current, negated = all_maxima(group, "deadline", row) if group.comm.size > 1 else row
+        if current < -negated + _SHORTEST_EXTENSION:
+            return self
+        watcher.deadline = current
+        return self._replace(reason=0)
 
     @property
     def stop(self) -> Reason | None:

@@ -62,7 +62,7 @@ class StopWatcher:
     """
 
     def __init__(self, deadline: float | None = None, now: Callable[[], float] = time.time) -> None:
-        self._deadline, self._now = deadline, now
+        self.deadline, self._now = deadline, now
         self._reason: Reason | None = None
         self._first_received: dict[int, float] = {}
         self._previous_handlers: dict[int, Any] = {}
@@ -126,9 +126,9 @@ class StopWatcher:
                 because disks are slow when many jobs save.
             next_check: Seconds until the next call.
         """
-        if self._reason is not None or self._deadline is None:
+        if self._reason is not None or self.deadline is None:
             return self._reason
-        left = self._deadline - self._now()
+        left = self.deadline - self._now()
         return Reason.TIME if left < 2 * save_seconds + next_check + SHUTDOWN_SECONDS else None
 
     def take_save_request(self) -> bool:

@@ -18,6 +18,8 @@ from hpc_dl.core.task_map import TaskMap, allocated_slots, find_task_map
 LAUNCH_HOSTS, LAUNCH_PORT = "HPC_DL_LAUNCH_HOSTS", "HPC_DL_LAUNCH_PORT"
 #: Set by job scripts: rank 0's address on the network that the site profile names.
 LAUNCH_ADDRESS = "HPC_DL_LAUNCH_ADDRESS"
+#: Set by job scripts: the addresses of all nodes on that network, as ``node=address`` words.
+NODE_ADDRESSES = "HPC_DL_NODE_ADDRESSES"
 #: Lists the variables that were set for this rank, so that a nested job can replace them.
 LAUNCH_VARIABLES = "HPC_DL_LAUNCH_VARIABLES"
 #: Per-rank variables. Values left over in a shell are wrong for the ranks that it launches.
@@ -75,6 +77,8 @@ def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dic
     nodes = find_nodes(place, environ)
     position = find_position(place, nodes, environ)
     port = int(environ.get(LAUNCH_PORT) or derive_port(_describe_start(environ)))
+    addresses = dict(re.findall(r"(\S+)=(\S+)", environ.get(NODE_ADDRESSES, "")))
+    first_host = _first_host(place, nodes, environ)
     found = {
         "RANK": str(place.rank),
         "WORLD_SIZE": str(place.size),
@@ -84,12 +88,12 @@ def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dic
         "NODE_RANK": str(position.node),
         # Lightning then reads these variables, and not those of Slurm or MPI.
         "TORCHELASTIC_RUN_ID": environ.get("TORCHELASTIC_RUN_ID") or "hpc_dl",
-        **_network_variables(_first_host(place, nodes, environ), port, environ),
+        **_network_variables(addresses.get(first_host, first_host), port, environ),
         **_jax_variables(place, position, environ),
     }
     # torch and JAX use the first two ports.
     order = _order_ranks(place, nodes, environ)
-    workers = [f"{name}:{port + 2 + i}" for name, i in order]
+    workers = [f"{addresses.get(name, name)}:{port + 2 + i}" for name, i in order]
     # The rank's own index is not counted, so that either all ranks get the variable or none.
     if place.size > 1 and workers and len(json.dumps(workers)) < _LONGEST:
         # mpiexec may deal ranks to the nodes in turn. A worker's address must still be its own.

@@ -1,6 +1,7 @@
 """Read a process's rank, job and deadline from the variables of launchers and Slurm."""
 
 import logging
+import math
 import os
 import re
 import signal
@@ -225,10 +226,19 @@ def find_place(environ: Mapping[str, str] = os.environ) -> RankPlacement:
         rank, _, local_rank, local_size = (_first_number(names, environ) for names in variables)
         if rank is not None:
             # Other launchers may hand the environment of the first node to all ranks.
-            node = environ.get("SLURMD_NODENAME") if launcher.name == "srun" else None
+            node = environ.get("SLURMD_NODENAME") if _is_srun(launcher, environ) else None
             size = launcher.size
             return RankPlacement(launcher.name, rank, size, local_rank, local_size, node or host)
     return RankPlacement("", 0, 1, 0, 1, host)
+
+
+def _is_srun(launcher: Launcher, environ: Mapping[str, str]) -> bool:
+    """Return whether a launcher is srun, which looks like mpiexec with pmi2 or cray_shasta."""
+    if launcher.name != _PMI_LAUNCHER:
+        return launcher.name == "srun"
+    tasks = _number(environ.get("SLURM_STEP_NUM_TASKS"))
+    by_hydra = "MPI_LOCALRANKID" in environ
+    return tasks is not None and launcher.size in (None, tasks) and not by_hydra
 
 
 def _first_number(names: str, environ: Mapping[str, str]) -> int | None:
@@ -326,13 +336,17 @@ def _start_id(environ: Mapping[str, str]) -> str:
 
 #: Timeout of ``squeue``, in seconds.
 _SQUEUE_TIMEOUT = 10.0
+#: Its timeout just before the deadline, when the time is needed for the save.
+_LAST_SQUEUE_TIMEOUT = 3.0
 #: The format of ``squeue -o %L``: [days-][[hours:]minutes:]seconds
 _TIME_LEFT = re.compile(r"(?:(\d+)-)?(?:(?:(\d+):)?(\d+):)?(\d+)")
 
 
-def scheduled_job() -> tuple[str, int]:
+def scheduled_job(environ: Mapping[str, str] = os.environ) -> tuple[str, int]:
     """Return the Slurm job id, which is empty outside Slurm, and the job's requeue count."""
-    return os.environ.get("SLURM_JOB_ID", ""), _number(os.environ.get("SLURM_RESTART_COUNT")) or 0
+    # ParaStation replaces Slurm's node daemon, and sets only the second variable.
+    restarts = _first_number("SLURM_RESTART_COUNT SLURM_JOB_RESTART_COUNT", environ)
+    return environ.get("SLURM_JOB_ID", ""), restarts or 0
 
 
 def was_started_before() -> bool:
@@ -370,6 +384,31 @@ def find_deadline(now: float) -> float | None:
     return min((deadline for deadline in known if deadline is not None), default=None)
 
 
+def find_current_deadline(now: float) -> float | None:
+    """Ask Slurm for the deadline again, since ``SLURM_JOB_END_TIME`` misses an extended limit.
+
+    Returns:
+        A Unix time, infinity if the limit was lifted, or None if Slurm does not answer.
+    """
+    job, _ = scheduled_job()
+    if not job:
+        return None
+    try:
+        answer = _query_time_left(job, _LAST_SQUEUE_TIMEOUT)
+    except (OSError, subprocess.SubprocessError) as error:  # Containers have no squeue.
+        log.info("cannot tell whether the time limit was extended, as squeue failed: %s", error)
+        return None
+    left = math.inf if set(answer.split()) == {"UNLIMITED"} else seconds_left(answer)
+    own = _read_time(DEADLINE)
+    return None if left is None else min(now + left, math.inf if own is None else own)
+
+
+def _query_time_left(job: str, timeout: float) -> str:
+    answer = run_program(["squeue", "--noheader", "--jobs", job, "--format", "%L"], timeout)
+    answer.check_returncode()
+    return answer.stdout
+
+
 def _read_time(name: str) -> float | None:
     text = os.environ.get(name)
     if not text:
@@ -387,14 +426,12 @@ def _slurm_deadline(now: float) -> float | None:
     end = _read_time("SLURM_JOB_END_TIME")
     if end is not None:
         return end
-    command = ["squeue", "--noheader", "--jobs", job, "--format", "%L"]
     try:
-        answer = run_program(command, _SQUEUE_TIMEOUT)
-        answer.check_returncode()
+        answer = _query_time_left(job, _SQUEUE_TIMEOUT)
     except (OSError, subprocess.SubprocessError) as error:
         log.warning("the end of the job's time is not known, as squeue failed: %s", error)
         return None
-    left = seconds_left(answer.stdout)
+    left = seconds_left(answer)
     return None if left is None else now + left
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from hpc_dl.core.connection import AuthenticatedListener, Channel, encode_json
-from hpc_dl.core.launcher_env import RUN_DIR
+from hpc_dl.core.launcher_env import RUN_DIR, scheduled_job
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.health.detector import STALL_SECONDS, StallDetector
 from hpc_dl.health.diagnosis import NodeReport, RankReport, StackGroup, diagnose, format_stacks
@@ -99,7 +99,7 @@ class Coordinator:
         self._size, self._evict, self._is_paused = size, evict, is_paused
         self._detector = StallDetector(hang_timeout(environ))
         job = environ.get("SLURM_JOB_ID")
-        self._job = f"{job}.{environ.get('SLURM_RESTART_COUNT') or 0}" if job else ""
+        self._job = f"{job}.{scheduled_job(environ)[1]}" if job else ""
         self._clock, self._clock_read, self._now = clock, clock(), 0.0
         self._selector = selectors.DefaultSelector()
         self._nodes: dict[Channel, _Node] = {}

@@ -29,7 +29,7 @@ _JOB_MARK = "HPC_DL_LAUNCH_SOCKET"
 #: Together, these are equal on all ranks of a job, and differ from those of other jobs.
 _JOB_VARIABLES = (
     *(LAUNCH_PORT, "MASTER_PORT", "SLURM_JOB_ID", "SLURM_RESTART_COUNT", "PMIX_NAMESPACE"),
-    "TORCHELASTIC_RESTART_COUNT",
+    *("SLURM_JOB_RESTART_COUNT", "TORCHELASTIC_RESTART_COUNT"),
 )
 #: Attempts to reach a monitor that another rank is starting, and the seconds between them.
 _ATTEMPTS, _PAUSE = 400, 0.005

@@ -2,8 +2,8 @@
 # Install what tests/cluster needs, if it is not there: as root on Debian, or on its relatives.
 # Where that fails, print why; the tests then skip with this reason.
 set -u
-if command -v slurmctld && ! dpkg -s slurm-wlm; then
-    exit 0  # this machine has a Slurm of its own
+if found=$(command -v slurmctld) && ! { [ "$found" = /usr/sbin/slurmctld ] && dpkg -s slurm-wlm; }; then
+    exit 0  # the tests use the Slurm on PATH
 fi >/dev/null 2>&1
 packages='slurm-wlm slurm-wlm-basic-plugins munge libpmix2 iproute2 shellcheck'
 # shellcheck disable=SC2086

@@ -1,6 +1,10 @@
-"""A real Slurm cluster on one machine: its nodes are namespaces with a network of their own."""
+"""A real Slurm cluster on one machine: its nodes are namespaces with a network of their own.
+
+It runs whichever Slurm is first on PATH.
+"""
 
 import os
+import re
 import secrets
 import shutil
 import signal
@@ -36,6 +40,8 @@ class CommandLine(NamedTuple):
 #: Nodes of the partition `main`, where tests work one after the other, and of `rough`, where jobs
 #: run all the while, and lose nodes.
 MAIN, ROUGH = 4, 16
+#: Nodes of the partition `renamed`, whose hostnames differ from their names in Slurm.
+RENAMED = 3
 
 DIGITS = CommandLine(
     (ROOT / "jobs" / "digits.py", "--nodes", 2, "--tasks-per-node", 2, "--time", "00:10:00"),
@@ -66,7 +72,7 @@ JobAcctGatherType=jobacct_gather/none
 SelectType=select/cons_tres
 SelectTypeParameters=CR_Core
 SlurmdParameters=config_overrides
-SlurmctldParameters=preempt_send_user_signal
+{by_version}
 SchedulerParameters=batch_sched_delay=0,sched_interval=2,sched_min_interval=0,bf_interval=2
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
@@ -76,10 +82,12 @@ SlurmdTimeout=10
 MinJobAge=3600
 GresTypes=gpu
 # More than there is, so that the jobs of large machines are accepted.
-NodeName={nodes} CPUs=128 RealMemory=600000 Gres=gpu:8 Feature=gpu,nvme State=UNKNOWN {addresses}
+NodeName={nodes} CPUs=128 RealMemory=600000 Gres=gpu:8 Feature=gpu,nvme State=UNKNOWN \
+{addresses} NodeHostname={hostnames}
 # The only node with as many cores as Slurm believes, so that its tasks can really be bound.
 NodeName={bound} CPUs=2 RealMemory=600000 State=UNKNOWN NodeAddr={bound_address}
 PartitionName=bound Nodes={bound} State=UP
+PartitionName=renamed Nodes={renamed} State=UP
 PartitionName=rough Nodes={rough} State=UP
 PartitionName=main Nodes={main} Default=YES State=UP PriorityTier=1 GraceTime=600
 PartitionName=cancel Nodes={main} State=UP PriorityTier=1 PreemptMode=CANCEL
@@ -92,9 +100,16 @@ PartitionName=normal Nodes={main} State=UP
 PartitionName=standard-g Nodes={main} State=UP
 """
 
+_BEFORE_24_05 = "SlurmctldParameters=preempt_send_user_signal"
+#: Each job's first node manages its steps. Slurm holds a job that it requeues for the third time.
+_SINCE_24_05 = f"""\
+{_BEFORE_24_05},enable_stepmgr
+PrologFlags=Contain
+MaxBatchRequeue=3"""
+
 #: What runs in each node: its own name, shared memory, disk and table of hosts, and Slurm's daemon.
 _NODE = """
-hostname "$1"
+hostname "$4"
 mount -t tmpfs tmpfs /dev/shm
 mount --bind "$2/hosts" /etc/hosts
 mount --bind "$2/disk-$1" "$2/local"
@@ -112,15 +127,23 @@ def unavailable() -> str:
     return no_hosts()
 
 
+def slurm_version() -> tuple[int, ...]:
+    """Return the release of the Slurm on PATH, such as ``(24, 11)``."""
+    shown = subprocess.check_output(["slurmd", "-V"], text=True, timeout=TIMEOUT)
+    return tuple(map(int, re.findall(r"\d+", shown)[:2]))
+
+
 class Cluster:
     """A cluster as a context manager that takes it away again."""
 
     def __init__(self, folder: Path, rough: int = ROUGH) -> None:
         if missing := unavailable():
             raise MissingComponentError(missing)
-        self.hosts = Hosts(MAIN + rough + 1, None)
+        self.hosts = Hosts(MAIN + rough + RENAMED + 1, None)
         self.folder = folder
         self.nodes = self.hosts.names
+        self.renamed = self.nodes[MAIN + rough : -1]
+        self.version = slurm_version()
         #: The configuration with `task/affinity`, of the last node and of jobs for it.
         self.bound_configuration = folder / "bound.conf"
         self._daemons: dict[str, subprocess.Popen[bytes]] = {}
@@ -160,6 +183,7 @@ class Cluster:
     def _configure(self) -> None:
         port = free_port()
         addresses = [self.hosts.address(number) for number in range(len(self.nodes))]
+        hostnames = [self.hostname(node) for node in self.nodes]
         text = _CONFIGURATION.format(
             host=socket.gethostname(),
             subnet=addresses[0].rpartition(".")[0],
@@ -167,13 +191,18 @@ class Cluster:
             folder=self.folder,
             nodes=",".join(self.nodes[:-1]),
             main=",".join(self.nodes[:MAIN]),
-            rough=",".join(self.nodes[MAIN:-1]),
+            rough=",".join(self.nodes[MAIN : -RENAMED - 1]),
+            renamed=",".join(self.renamed),
             addresses="NodeAddr=" + ",".join(addresses[:-1]),
+            hostnames=",".join(hostnames[:-1]),
+            by_version=_SINCE_24_05 if self.version >= (24, 5) else _BEFORE_24_05,
             bound=self.nodes[-1],
             bound_address=addresses[-1],
         )
         (self.folder / "slurm.conf").write_text(text)
         self.bound_configuration.write_text(text.replace("task/none", "task/affinity"))
+        if self.version >= (24, 5):  # It would ask systemd for a cgroup, even if nothing uses one.
+            (self.folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
         # The Open MPI of PyPI knows no munge. And PMIx's memory that ranks share with Slurm has a
         # lock: a rank that ends while it holds it would keep its step from ending.
         (self.folder / "mpi.conf").write_text("PMIxEnv=PMIX_MCA_psec=native;PMIX_MCA_gds=hash\n")
@@ -184,7 +213,7 @@ class Cluster:
         for number in range(8):
             (self.folder / f"gpu{number}").touch()
         (self.folder / "gres.conf").write_text(f"Name=gpu File={self.folder}/gpu[0-7]\n")
-        names = [f"{address} {node}" for address, node in zip(addresses, self.nodes, strict=True)]
+        names = [" ".join(row) for row in zip(addresses, hostnames, self.nodes, strict=True)]
         known = Path("/etc/hosts").read_text().splitlines()
         (self.folder / "hosts").write_text("\n".join([*known, *names]) + "\n")
         own = (f"{kind}-{node}" for kind in ("tmp", "disk") for node in self.nodes)
@@ -242,7 +271,11 @@ class Cluster:
         is_bound = node == self.nodes[-1]
         configuration = self.bound_configuration if is_bound else self.folder / "slurm.conf"
         inside = ("sh", "-ec", _NODE, "node", node, str(self.folder), str(configuration))
-        self._start(node, "nsenter", network, "unshare", *spaces, *inside)
+        self._start(node, "nsenter", network, "unshare", *spaces, *inside, self.hostname(node))
+
+    def hostname(self, node: str) -> str:
+        """Return the hostname of the node with this name in Slurm."""
+        return f"host-{node}" if node in self.renamed else node
 
     def power_off(self, node: str) -> None:
         """End all that runs on a node at once, without a word to anybody."""

@@ -51,6 +51,7 @@ def test_ranks_and_their_replacements_get_the_cores_of_their_slots(
 
 
 def test_nodes_join_are_lost_and_leave_while_the_ranks_go_on(cluster: Cluster, tmp_path: Path):
+    """From Slurm 24.05 on, the job and the one that adds a node each have a step manager."""
     run = tmp_path / "run"
 
     def says(pattern: str) -> bool:

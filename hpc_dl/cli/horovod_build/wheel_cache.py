@@ -5,7 +5,6 @@ name and hash. That file is written last, so an interrupted build never looks co
 """
 
 import contextlib
-import errno
 import fcntl
 import hashlib
 import json
@@ -17,15 +16,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from hpc_dl.core.files import replace_file
+from hpc_dl.core.files import NO_LOCKS, replace_file
 from hpc_dl.errors import BuildError
 
 METADATA = "wheel.json"
 LOG = "build.log"
 #: Bytes of a wheel that are copied at a time.
 _PIECE = 1 << 20
-#: Errors of file systems without locks.
-_NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP)
 _CACHE_HINT = "choose another cache with --wheel-dir or XDG_CACHE_HOME"
 
 
@@ -206,7 +203,7 @@ def lock_key(folder: Path, key: Key, waiting: str) -> Iterator[None]:
             print(waiting, file=sys.stderr, flush=True)
             fcntl.flock(lock, fcntl.LOCK_EX)
         except OSError as error:
-            if error.errno not in _NO_LOCKS:
+            if error.errno not in NO_LOCKS:
                 raise _write_error(folder, error) from error
             # Two builds at once waste time but are correct: files are replaced atomically.
             print(f"continuing without a lock in {folder}: {error}", file=sys.stderr, flush=True)

@@ -125,9 +125,10 @@ def _meet_over_mpi() -> JobIdentity:
 
     comm, place = MPI.COMM_WORLD, np.zeros(256, np.uint8)
     node = comm.Split_type(MPI.COMM_TYPE_SHARED)
-    host = "127.0.0.1" if node.size == comm.size else socket.gethostname()
+    is_one_node = node.size == comm.size
     node.Free()
     if comm.rank == 0:
+        host = "127.0.0.1" if is_one_node else meeting_address()
         store = host_store(host, comm.size)
         text = f"{host}:{store.port}".encode()
         place[: len(text)] = np.frombuffer(text, np.uint8)

@@ -5,7 +5,6 @@ for each complete file. A receipt records the file's inputs, so a later attempt 
 files that it would reproduce.
 """
 
-import errno
 import fcntl
 import json
 import logging
@@ -19,7 +18,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.core.files import replace_file
+from hpc_dl.core.files import NO_LOCKS, replace_file
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packed.manifest import (
     MANIFEST,
@@ -120,7 +119,7 @@ def _lock(out: Path) -> int:
         except (BlockingIOError, FileNotFoundError):
             pass
         except OSError as error:
-            if error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP):
+            if error.errno not in NO_LOCKS:
                 os.close(descriptor)
                 raise
             log.warning(

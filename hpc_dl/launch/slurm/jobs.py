@@ -15,6 +15,10 @@ ENDED = (
 )
 _FIELDS = re.compile(r"(?:^| )([A-Za-z/:]+)=")
 _CLOCK = re.compile(r"(?:(\d+)-)?(\d+)(?::(\d+))?(?::(\d+))?")
+_HELD_AT_LIMIT = (
+    "held at the site's requeue limit, which only an administrator can release; run "
+    "`hpc-dl cancel`, then `hpc-dl resume`"
+)
 #: Explanations of Slurm's job reason codes.
 _REASONS = {
     "Resources": "waiting for free nodes",
@@ -27,9 +31,10 @@ _REASONS = {
     "launch failed requeued held": "a node could not start it; run `scontrol release JOBID`",
     "JobLaunchFailure": (
         "a node could not start it, for example because its directory is missing there; run "
-        "`scontrol release JOBID` to retry"
+        "`hpc-dl resume` to retry"
     ),
-    "JobHoldMaxRequeue": "held at the site's requeue limit; run `scontrol release JOBID`",
+    "JobHoldMaxRequeue": _HELD_AT_LIMIT,
+    "launch failure limit exceeded requeued held": _HELD_AT_LIMIT,
     "JobArrayTaskLimit": "its array has reached the --max-parallel limit",
     "Licenses": "waiting for a license",
     "Reservation": "waiting for its reservation to begin",
@@ -55,7 +60,7 @@ _REASONS = {
     "NonZeroExitCode": "its script failed; see `hpc-dl logs`",
     "TimeLimit": "it reached its time limit",
     "OutOfMemory": "it ran out of memory; use a smaller batch or more --mem",
-    "SystemFailure": "Slurm, a file system or the network failed; run `scontrol release JOBID`",
+    "SystemFailure": "Slurm, a file system or the network failed; run `hpc-dl resume`",
     "Prolog": "the site's prolog is running",
     "Cleaning": "Slurm is cleaning up after its previous start",
 }

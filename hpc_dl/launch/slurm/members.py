@@ -241,6 +241,9 @@ class StepStarter:
             threading.Thread(target=self._serve, name="hpc_dl.steps", daemon=True).start()
         addresses = ",".join(f"{host}:{self._listener.port}" for host in roster.hosts)
         environment = {k: v for k, v in os.environ.items() if k not in _OF_THE_JOB}
+        if self._nodes.job_of[where.host] != environment.get("SLURM_JOB_ID"):
+            # Whatever --jobid says, srun would ask this job's step manager, which knows no other.
+            environment.pop("SLURM_STEPMGR", None)
         environment[ROSTER_SECRET] = roster.secret
         # A failure of srun itself, as for a lost node, must not look like one of the script.
         environment |= dict.fromkeys(("SLURM_EXIT_ERROR", "SLURM_EXIT_IMMEDIATE"), str(_LOST))

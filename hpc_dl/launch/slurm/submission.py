@@ -285,7 +285,10 @@ def resume(
             if continues or record.outcome(folder) != supervisor.FINISHED:
                 names = (supervisor.ENDING, "slurm/outcome")
                 changes.remove(*(folder.relative_to(run) / name for name in names))
-        nodes = [*filter(None, [saved.settings["exclude"]]), *record.excluded_nodes(run)]
+        # Earlier releases have recorded hostnames, and the site may have removed a node since.
+        cluster = jobs.split_cluster(saved.jobs[-1])[1] if saved.jobs else ()
+        failed = supervisor.slurm_names(record.excluded_nodes(run), *cluster)
+        nodes = [*filter(None, [saved.settings["exclude"]]), *failed.values()]
         return _queue(saved, run, changes, *([f"--exclude={','.join(nodes)}"] if nodes else []))
 
 

@@ -584,7 +584,11 @@ class Supervisor:
         if environ.get("SLURM_ARRAY_JOB_ID"):
             # One task of an array has the ID of the whole array.
             self.job = "{SLURM_ARRAY_JOB_ID}_{SLURM_ARRAY_TASK_ID}".format(**environ)
-        self.start = int(environ.get("SLURM_RESTART_COUNT") or 0)
+        # ParaStation replaces Slurm's node daemon, and sets only the second variable.
+        count = environ.get("SLURM_RESTART_COUNT") or environ.get("SLURM_JOB_RESTART_COUNT")
+        self.start = int(count or 0)
+        if self.start:
+            environ["SLURM_RESTART_COUNT"] = str(self.start)
         parts = ("SLURM_JOB_NODELIST", "SLURM_JOB_NODELIST_HET_GROUP_1")
         self.nodes = ",".join(environ[name] for name in parts if environ.get(name))
         self.signalled = self.requeued = False
@@ -600,6 +604,10 @@ class Supervisor:
         earlier = read_ending(self.options.run)
         # The record may also be that of `hpc-dl launch`, whose runs a job may continue.
         is_done = self.read("outcome").strip() == "finished"
+        extra_start = self.read("extra-start").split()
+        if len(extra_start) == 2 and extra_start[0] == self.id and earlier is not None:
+            self.remove("extra-start")
+            return self.end(int(extra_start[1]), earlier.message)
         if os.path.exists(self.path("nodes")):  # The previous start was killed.
             nodes = "--nodes=" + self.read("nodes").strip()
             states = ("--states=down,fail,no_respond", "--format=%N")
@@ -741,6 +749,11 @@ class Supervisor:
     def judge(self, exit_code: Optional[int]) -> Decision:
         """Decide what to do with the job, now that its script has ended."""
         run, options = self.options.run, self.options
+        # An NFS client caches the absence of a file until it opens the directory again.
+        for folder in (run, self.path(""), os.path.join(run, "health")):
+            with suppress(OSError):
+                os.listdir(folder)
+        self.rename_excluded_nodes()
         facts = self.gather_facts(exit_code)
         ending = self.ending = classify(facts)
         saved = (
@@ -767,6 +780,17 @@ class Supervisor:
         elif decision.action == REQUEUE or (facts.failure and decision.action == RESTART):
             self.append("unsaved", f"{self.id} {self.start}")
         return decision
+
+    def rename_excluded_nodes(self) -> None:
+        """Replace the hostnames that ranks have excluded with Slurm's names for those nodes."""
+        for file in ("excluded", "slow"):
+            hosts = self.read(file).split()
+            names = slurm_names(hosts)
+            for host in sorted(set(hosts) - set(names)):
+                write(f"cannot exclude {host}, which is no NodeName or NodeHostname in Slurm")
+            if any(names.get(host) != host for host in hosts):
+                self.remove(file)
+                self.append(file, *names.values())
 
     def gather_facts(self, exit_code: Optional[int]) -> Facts:
         """Collect what the ranks, the monitor, the log and Slurm know about the script's end."""
@@ -860,18 +884,23 @@ class Supervisor:
             text = output.read().decode("utf-8", "replace")
         # srun --label puts the task's number first.
         found = dict(re.findall(r"^(?: *\d+: )?(\S+): (.+)$", text, re.MULTILINE))
+        found = {name: found[host] for host, name in slurm_names(list(found)).items()}
         short = {name: name.partition(".")[0] for name in self.node_names()}
         return {name: found[key] for name in short for key in (short[name], name) if key in found}
 
     def node_names(self) -> List[str]:
         """Return the nodes of the job that it has not excluded."""
         excluded = set(self.read("excluded").split())
-        names = (call("scontrol", "show", "hostnames", self.nodes) or "").split()
-        return [name for name in names if name not in excluded]
+        return [name for name in expand_nodes(self.nodes) if name not in excluded]
 
     def recover(self, failure: Failure, exit_code: int, restarts: Restarts) -> Decision:
         """Check the nodes after a hang or a device error, and decide how the job continues."""
         run = self.options.run
+        names = slurm_names([host for host in (failure.node, *failure.faulty) if host])
+        failure = failure._replace(
+            node=names.get(failure.node, failure.node),
+            faulty=[names.get(host, host) for host in failure.faulty],
+        )
         faulty = find_faulty_nodes(failure, self.check_nodes(), self.node_names(), run)
         self.append("excluded", *faulty)
         recoveries = 0
@@ -900,22 +929,35 @@ class Supervisor:
         state = job_state(self.job)
         if state.ending and not (self.requeued or state.timed_out or state.preempted):
             self.log(f"{reason}; Slurm ends the job")
-            self.end_staging(keep=state.restarts > self.start)
+            is_pending = state.restarts > self.start
+            self.end_staging(keep=is_pending)
         else:
             self.log(f"{reason}; requeued")
             by_slurm = state.preempted and slurm_requeues(self.environ)
+            if by_slurm and not state.ending:
+                self.remove("extra-start")
+                # Only a pending job's exclude list can be changed.
+                has_bad_node = set(self.avoided_nodes()) & set(expand_nodes(self.nodes))
+                if has_bad_node or is_near_requeue_limit(self.start):
+                    by_slurm = False
+                    self.append("extra-start", self.id)
             if not (self.requeued or by_slurm or call("scontrol", "requeue", self.job) is not None):
                 reason = (
                     "Slurm refused to requeue the job; run `hpc-dl resume`, or use --template chain"
                 )
                 return self.end(os.EX_TEMPFAIL, reason)
-        self.exclude_failed_nodes(self.job)
+            is_pending = state.ending or not by_slurm
+        if is_pending:
+            self.exclude_failed_nodes(self.job)
         self.end_staging(keep=True)
         return os.EX_TEMPFAIL
 
     def end(self, exit_code: int, reason: str) -> int:
         """End the job, and release the run directory; return the exit code."""
         self.log(reason)
+        if self.read("extra-start").split() == [self.id]:  # See `slurm_requeues`.
+            write("after its preemptions, Slurm will start this job once more; it exits at once")
+            self.append("extra-start", str(exit_code))
         self.end_staging(keep=False)
         if self.ending is not None and self.ending.state != FINISHED:
             self.remove("outcome")  # Rank 0 may have finished, and another one failed.
@@ -967,12 +1009,18 @@ class Supervisor:
         """Return the options that select the jobs of this chain."""
         return ["--name=" + self.environ["SLURM_JOB_NAME"], f"--user={os.getuid()}"]
 
+    def avoided_nodes(self) -> List[str]:
+        """Return this run's failed and straggling nodes."""
+        return sorted(set(self.read("excluded").split() + self.read("slow").split()))
+
     def exclude_failed_nodes(self, jobs: str) -> None:
         """Add this run's failed and straggling nodes to the exclude list of ``jobs``."""
-        nodes = sorted(set(self.read("excluded").split() + self.read("slow").split()))
+        nodes = self.avoided_nodes()
         if nodes:
             listed = ",".join([*filter(None, [self.options.exclude]), *nodes])
-            try_call("scontrol", "update", f"JobId={jobs}", f"ExcNodeList={listed}")
+            update = ("scontrol", "update", f"JobId={jobs}", f"ExcNodeList={listed}")
+            if try_call(*update) is None:
+                write("`{}` failed, so the next start may use these nodes".format(" ".join(update)))
 
     def log(self, text: str) -> None:
         """Write a line to the job's log and to the history that ``hpc-dl status`` shows."""
@@ -1046,6 +1094,43 @@ def slurm_requeues(environ: MutableMapping[str, str]) -> bool:
         mode = try_call("sacctmgr", "--parsable2", *columns, "show", "qos", qos) or ""
         shown = config if mode.strip() == "cluster" else f"PreemptMode={mode}"
     return re.search("PreemptMode *= *([A-Z]+,)?REQUEUE", shown, re.IGNORECASE) is not None
+
+
+def is_near_requeue_limit(restarts: int) -> bool:
+    """Return whether a preempted job must requeue itself, so that Slurm does not hold it.
+
+    Slurm counts its own requeues from 1, but not those of ``scontrol requeue``, and holds a job
+    whose count exceeds ``MaxBatchRequeue``. It does not show the count, so all ``restarts`` are
+    assumed to be in it. There must be room for this requeue, and for the one at the job's end.
+    """
+    config = call("scontrol", "show", "config") or ""
+    limit = int(re.findall(r"MaxBatchRequeue *= *(\d+)|$", config)[0] or 5)
+    return 1 + restarts + 2 > limit
+
+
+def expand_nodes(nodes: str) -> List[str]:
+    """Return the names in a node list such as ``n[1-3]``."""
+    return (call("scontrol", "show", "hostnames", nodes) or "").split()
+
+
+def slurm_names(hosts: Sequence[str], *options: str) -> Dict[str, str]:
+    """Map hostnames and node names to Slurm's node names, and omit those that it does not know.
+
+    One unknown name makes Slurm reject a whole exclude list. If ``sinfo``, which gets ``options``,
+    lists no nodes, each name is kept.
+    """
+    if not hosts:
+        return {}
+    listed = try_call("sinfo", *options, "--all", "--noheader", "--Node", "--format=%N|%n") or ""
+    nodes = re.findall(r"^(\S+)\|(\S+)", listed, re.MULTILINE)
+    if not nodes:
+        return {host: host for host in hosts}
+    # Later entries win: a full name over one without its domain, and a node name over a hostname.
+    names = {alias.partition(".")[0]: name for name, host in nodes for alias in (host, name)}
+    names.update((host, name) for name, host in nodes)
+    names.update((name, name) for name, _ in nodes)
+    found = {host: names.get(host) or names.get(host.partition(".")[0]) for host in hosts}
+    return {host: name for host, name in found.items() if name}
 
 
 def find_lost_nodes(nodes: str, known: Sequence[str] = ()) -> List[str]:

@@ -207,6 +207,7 @@ class CheckpointCallback(TrainerCallback):
             agreed = status._replace(save=self._watcher.take_save_request()).agree(current().group)
             self._is_save_requested |= agreed.save
             scheduler.schedule(agreed, time.monotonic() - start)
+            agreed = agreed.confirm_deadline(self._watcher, current().group)
             self._monitor.update(agreed.health, step)
             self._react(self._monitor.agreed, step)
             self._reason = agreed.stop

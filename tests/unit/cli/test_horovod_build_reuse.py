@@ -88,15 +88,15 @@ def test_a_cached_wheel_is_found_without_writing(
     assert sorted(tmp_path.rglob("*")) == before
 
 
-@pytest.mark.parametrize("number", ["ENOSYS", "ENOLCK", "EOPNOTSUPP"])
+@pytest.mark.parametrize("number", [errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, 524])
 def test_a_file_system_without_locks_is_used_with_a_warning(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
-    number: str,
+    number: int,
 ) -> None:
     def flock(*_: object) -> None:
-        raise OSError(getattr(errno, number), "no locks here")
+        raise OSError(number, "no locks here")
 
     monkeypatch.setattr(fcntl, "flock", flock)
     key = plan_build(BuildRequest(tmp_path), {}).key

@@ -235,3 +235,10 @@ def test_ranks_that_have_trained_alone_are_an_error(monkeypatch: pytest.MonkeyPa
 )
 def test_hosts_as_slurm_abbreviates_them(text: str, hosts: list[str]) -> None:
     assert expand_hosts(text) == hosts
+
+
+def test_nodes_are_reached_at_their_addresses_on_the_interface() -> None:
+    found = variables(slurm_step(3, 1, 1, HPC_DL_NODE_ADDRESSES="n10=10.0.0.10\nn08=10.0.0.8"))
+    workers = [name.split(":")[0] for name in json.loads(found["TF_CONFIG"])["cluster"]["worker"]]
+    assert workers == ["10.0.0.8", "10.0.0.8", "n09", "n09", "10.0.0.10"]
+    assert found["MASTER_ADDR"] == "10.0.0.8"

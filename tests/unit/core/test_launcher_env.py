@@ -15,6 +15,7 @@ from hpc_dl.core.launcher_env import (
     find_outer_launchers,
     find_place,
     rank_label,
+    scheduled_job,
     was_started_before,
 )
 
@@ -191,6 +192,13 @@ def test_only_srun_names_the_node() -> None:
     node = "SLURMD_NODENAME=n7"
     assert find_place(variables(f"{STEP} {node}")).node == "n7"
     assert find_place(variables(f"{STEP} {node} {HYDRA}")).node != "n7"
+    assert find_place(variables(f"{STEP} {node} PMI_RANK=3 PMI_SIZE=4")).node == "n7"
+    assert find_place(variables(f"{AGENTS} {node} PMI_RANK=3 PMI_SIZE=4")).node != "n7"
+
+
+@pytest.mark.parametrize("name", ["SLURM_RESTART_COUNT", "SLURM_JOB_RESTART_COUNT"])
+def test_requeues_are_counted_under_slurm_and_parastation(name: str) -> None:
+    assert scheduled_job({"SLURM_JOB_ID": "7", name: "2"}) == ("7", 2)
 
 
 ALONE = TORCHRUN.replace("GROUP_WORLD_SIZE=2", "GROUP_WORLD_SIZE=1").replace("=n1", "=localhost")

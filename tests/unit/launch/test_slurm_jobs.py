@@ -77,6 +77,7 @@ def test_reasons_are_words() -> None:
     assert explain_reason("QOSMaxJobsPerUserLimit").startswith("a limit of your account")
     assert "down, drained" in explain_reason("ReqNodeNotAvail,_UnavailableNodes:n7")
     assert "n7" in explain_reason("ReqNodeNotAvail,_UnavailableNodes:n7")
+    assert "hpc-dl cancel" in explain_reason("launch_failure_limit_exceeded_requeued_held")
     assert explain_reason("SomethingNew") == "SomethingNew"
 
 

@@ -210,6 +210,14 @@ def test_a_node_on_which_the_job_hangs_again_is_excluded(job: Job) -> None:
     assert "ExcNodeList=n2" in ended.calls
 
 
+@pytest.mark.parametrize("check", ["", "host2: it has failed"])
+def test_a_faulty_host_is_excluded_by_its_node_name(job: Job, check: str) -> None:
+    job.add_program("sinfo", "echo 'n2|host2'")
+    ended = job.start(starts(hangs("host2"), hangs("host2"), check=check))
+    assert "ExcNodeList=n2" in ended.calls
+    assert ("it has failed" in ended.reason) == bool(check)
+
+
 def test_a_node_that_fails_the_health_check_is_excluded(job: Job) -> None:
     ended = job.start(starts(DEVICE_FAILS, check="srun: error: n3: exit 69\nn3: 2 memory errors"))
     assert ended.reason.startswith("device error on rank 1 (n2): ")

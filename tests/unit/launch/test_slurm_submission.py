@@ -368,6 +368,16 @@ def test_a_run_is_resumed_without_the_nodes_that_failed(here: Path) -> None:
     assert "has finished" in hpc_dl("resume", "run").output
 
 
+def test_a_run_that_has_excluded_hostnames_is_resumed(here: Path) -> None:
+    hpc_dl("submit", "train.py", "--run-dir", "run")
+    write_history(here / "run", "saved", "saved; Slurm ends the job")
+    (here / "run" / "slurm" / "excluded").write_text("host1\nretired\n")
+    (here / "bin" / "sinfo").write_text("#!/bin/sh\necho 'n1|host1'")
+    (here / "bin" / "sinfo").chmod(0o755)
+    assert hpc_dl("resume", "run").exit_code == 0
+    assert "--exclude=n1" in calls(here)[1].split()
+
+
 def test_a_run_of_the_first_release_is_resumed(here: Path) -> None:
     released = Path(__file__).parents[2] / "golden" / "released" / "run"
     copytree(released, here / "run")

@@ -281,6 +281,48 @@ def test_a_preempted_job_is_requeued_once(
     assert ("scontrol requeue 7" in ended.calls) == by_itself
 
 
+def preempt(job: Job) -> None:
+    """Begin the grace time, on a Slurm that requeues the job when it exits."""
+    job.answer("state", "JobState=RUNNING Reason=None PreemptTime=2026-12-24T12:00:00")
+    job.answer("config", "MaxBatchRequeue = 5\nSLURM_VERSION = 24.11.5")
+    job.answer("partition", "PartitionName=main PreemptMode=REQUEUE")
+
+
+def with_variable(script: str, assignment: str) -> str:
+    return script.replace("\n", f"\nexport {assignment}\n", 1)
+
+
+@pytest.mark.parametrize(("last", "code"), [(ranks("finished"), 0), ("exit 3", 3)])
+def test_a_job_requeues_itself_before_slurm_would_hold_it(job: Job, last: str, code: int) -> None:
+    scripts = [with_variable(job.render(), f"SLURM_RESTART_COUNT={n}") for n in range(7)]
+    preempt(job)
+    assert "requeue" not in job.start_script(scripts[2], ranks("saved")).calls
+    assert "scontrol requeue 7" in job.start_script(scripts[3], ranks("saved")).calls
+    job.answer("state", "JobState=RUNNING Reason=None")
+    ended = job.start_script(scripts[4], last)
+    # Slurm starts it once more, which must not run the script again. A user's requeue does.
+    assert job.start_script(scripts[5], "exit 9")[:2] == (code, ended.reason)
+    assert job.start_script(scripts[6], "exit 9").code == (9 if code else 0)
+
+
+def test_a_preempted_job_is_pending_before_it_excludes_a_node(job: Job) -> None:
+    preempt(job)
+    calls = job.start(f'echo n2 >"$HPC_DL_RUN_DIR/slurm/slow"; {ranks("saved")}').calls
+    assert calls.index("scontrol requeue 7") < calls.index("ExcNodeList=n2")
+
+
+def test_the_restart_limit_holds_under_parastation(job: Job) -> None:
+    script = with_variable(job.render(restarts=3), "SLURM_JOB_RESTART_COUNT=3")
+    assert "the limit is 3 restarts" in job.start_script(script, ranks("saved")).reason
+
+
+def test_only_names_that_slurm_knows_are_excluded(job: Job) -> None:
+    job.add_program("sinfo", "printf '%s\\n' 'n1|a.site' 'n2|b' 'n3|c' 'n4|n3'")
+    excludes = 'echo a b.site n3 unknown >"$HPC_DL_RUN_DIR/slurm/excluded"'
+    assert "ExcNodeList=n1,n2,n3\n" in job.start(f"{excludes}; {ranks('unfit', 69)}").calls
+    assert job.excluded == ["n1", "n2", "n3"]
+
+
 def test_a_job_without_a_grace_time_is_requeued_before_it_has_saved(job: Job) -> None:
     """With PreemptMode=CANCEL, Slurm may kill it at any moment."""
     job.answer("state", "JobState=COMPLETING Reason=None PreemptTime=2026-12-24T12:00:00")
