@@ -135,7 +135,9 @@ class Allocation:
         if min(counts) == max(counts):
             options.append(f"--ntasks-per-node={counts[0]}")
         if list(counts) != list(self.slots):  # srun would apply these requests to the new ranks.
-            if "SLURM_GPUS_PER_TASK" in environment and self.gpus:
+            # Current Slurm exports --gpus-per-task only as a part of this variable.
+            per_task = environment.get("SLURM_TRES_PER_TASK", "")
+            if self.gpus and ("SLURM_GPUS_PER_TASK" in environment or "gpu" in per_task):
                 options.append(f"--gpus-per-node={self.gpus}")
             for name in ("SLURM_NTASKS_PER_NODE", "SLURM_GPUS_PER_TASK", "SLURM_TRES_PER_TASK"):
                 environment.pop(name, None)

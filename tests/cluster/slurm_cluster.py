@@ -55,7 +55,7 @@ SlurmctldPort={port}
 SlurmUser=root
 AuthType=auth/munge
 # A requeued job waits for cred_expire before it starts again.
-AuthInfo=socket={folder}/munge.socket,cred_expire=5
+AuthInfo=socket={folder}/munge/socket,cred_expire=5
 CredType=cred/munge
 StateSaveLocation={folder}/state
 SlurmdSpoolDir={folder}/spool-%n
@@ -113,6 +113,10 @@ hostname "$4"
 mount -t tmpfs tmpfs /dev/shm
 mount --bind "$2/hosts" /etc/hosts
 mount --bind "$2/disk-$1" "$2/local"
+# A munged that nodes share rejects a step's credential on the second node as a replay.
+mount -t tmpfs -o mode=755 tmpfs "$2/munge"
+munged --key-file="$2/munge.key" --socket="$2/munge/socket" --pid-file="$2/munge/pid" \\
+    --log-file="$2/munge/log" --seed-file="$2/munge/seed"
 exec slurmd -D -f "$3" -N "$1"
 """
 
@@ -161,7 +165,7 @@ class Cluster:
             stack.enter_context(self._mounted())
             stack.callback(self._stop)
             self._start("munged", "munged", "--foreground", *self._munge_files())
-            wait_until((self.folder / "munge.socket").exists, TIMEOUT)
+            wait_until((self.folder / "munge" / "socket").exists, TIMEOUT)
             self.start_controller()
             for node in self.nodes:
                 self.power_on(node)
@@ -177,7 +181,7 @@ class Cluster:
         key.write_bytes(secrets.token_bytes(1024))
         key.chmod(0o400)
         names = ("socket", "pid", "log", "seed")
-        files = [f"--{n}{'' if n == 'socket' else '-file'}={self.folder}/munge.{n}" for n in names]
+        files = [f"--{n}{'' if n == 'socket' else '-file'}={self.folder}/munge/{n}" for n in names]
         return [*files, f"--key-file={key}"]
 
     def _configure(self) -> None:
@@ -217,7 +221,7 @@ class Cluster:
         known = Path("/etc/hosts").read_text().splitlines()
         (self.folder / "hosts").write_text("\n".join([*known, *names]) + "\n")
         own = (f"{kind}-{node}" for kind in ("tmp", "disk") for node in self.nodes)
-        for name in ("state", self.local.name, *own):
+        for name in ("state", "munge", self.local.name, *own):
             (self.folder / name).mkdir()
         # Slurm opens the library by a name that Debian ships for developers only.
         for library in Path("/usr/lib").glob("*/pmix2/lib/libpmix.so.2"):
