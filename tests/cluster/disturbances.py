@@ -89,8 +89,8 @@ def lose_nodes(cluster: Cluster, folder: Path) -> Mapping[str, list[str]]:
     (job,) = json.loads((folder / "elastic" / "submit.json").read_text())["jobs"]
 
     def has_watchdog() -> bool:
-        steps = cluster.run(["squeue", "--noheader", "--steps", f"--jobs={job}", "--format=%j %N"])
-        nodes = re.findall(r"^bash (\S+)", steps.stdout, re.MULTILINE)
+        steps = cluster.run(["scontrol", "--oneliner", "show", "step", job])
+        nodes = re.findall(r" NodeList=(\S+) .* Name=bash ", steps.stdout)
         return bool(set(nodes) - set(lost["elastic"]))
 
     # The watchdog may have run on the lost node, and the next one starts only after a pause.
