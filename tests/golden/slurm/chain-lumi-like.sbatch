@@ -68,11 +68,13 @@ export CXI_FORK_SAFE="1" CXI_FORK_SAFE_HP="1" FI_CXI_DISABLE_CQ_HUGETLB="1"
 export HPC_DL_SCRATCH="/tmp"
 export PATH='/home/me/my project/.venv/bin':$PATH
 
-launch=(srun --mpi=cray_shasta --kill-on-bad-exit=1 --cpus-per-task=7 '--cpu-bind=mask_cpu:fe000000000000,fe00000000000000,fe0000,fe000000,fe,fe00,fe00000000,fe0000000000')
+launch=(srun --mpi=cray_shasta --kill-on-bad-exit=1 --wait=0 --cpus-per-task=7 '--cpu-bind=mask_cpu:fe000000000000,fe00000000000000,fe0000,fe000000,fe,fe00,fe00000000,fe0000000000')
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.
-[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" python3 -m hpc_dl.health.devices
+[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" sh -c 'python3 -m hpc_dl.health.devices || true'  # one faulty node must not end the step
 
+# shellcheck disable=SC2016,SC2155  # Collect the nodes' addresses for TF_CONFIG and MASTER_ADDR.
+export HPC_DL_NODE_ADDRESSES=$(timeout -k 5 60 srun --overlap --mpi=none --input=none --nodes="$SLURM_JOB_NUM_NODES" --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 sh -c 'PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev "$0" | sed -n "1s|.* inet \([0-9.]*\).*|$SLURMD_NODENAME=\1|p"' hsn0 | awk '(n += length + 1) < 100000')
 run_step "${launch[@]}" python3 -m hpc_dl.cli preflight --ranks=16 --gpus=8 --script=jobs/digits.py --bandwidth=60 &&
     run_step "${launch[@]}" python3 -m hpc_dl.launch.worker jobs/digits.py --epochs 20
 exit

@@ -39,13 +39,13 @@ run_step() {  # run a command unless the job is stopping; a signal interrupts on
 export OMP_NUM_THREADS=1
 export PYTHONUNBUFFERED=1
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
-launch=(srun --mpi=pmix --kill-on-bad-exit=1 --cpus-per-task=1)
+launch=(srun --mpi=pmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=1)
 # Mount each node's TMPDIR, without which Open MPI crashes, and the PMIx directory through which ranks reach Slurm.
 # shellcheck disable=SC2016
 launch+=(bash -c '[[ -d $TMPDIR && $TMPDIR != /tmp ]] || unset TMPDIR; exec "$0" exec ${TMPDIR:+--bind="$TMPDIR:$TMPDIR"} ${PMIX_SERVER_TMPDIR:+--bind="$PMIX_SERVER_TMPDIR:$PMIX_SERVER_TMPDIR"} "$@"' apptainer --bind='/home/me/my project' --bind='/home/me/my project/runs/digits' --pwd='/home/me/my project' /images/train.sif)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.
-[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" python3 -m hpc_dl.health.devices
+[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" sh -c 'python3 -m hpc_dl.health.devices || true'  # one faulty node must not end the step
 
 run_step "${launch[@]}" python3 -m hpc_dl.cli preflight --ranks=2 --script=jobs/digits.py &&
     run_step "${launch[@]}" python3 -m hpc_dl.launch.worker jobs/digits.py --epochs 20

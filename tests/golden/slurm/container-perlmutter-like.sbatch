@@ -56,14 +56,16 @@ export MPICH_GPU_SUPPORT_ENABLED="0"
 export NCCL_NET_GDR_LEVEL="PHB"
 export NCCL_SOCKET_IFNAME="hsn"
 export HPC_DL_SCRATCH="/tmp"
-launch=(srun --mpi=cray_shasta --kill-on-bad-exit=1 --cpus-per-task=32 --gpu-bind=none)
+launch=(srun --mpi=cray_shasta --kill-on-bad-exit=1 --wait=0 --cpus-per-task=32 --gpu-bind=none)
 # Mount each node's TMPDIR, without which Open MPI crashes.
 # shellcheck disable=SC2016
 launch+=(bash -c '[[ -d $TMPDIR && $TMPDIR != /tmp ]] || unset TMPDIR; exec "$0" run $(compgen -e -P --env= | grep -Ev "=(PATH|LD_LIBRARY_PATH|LD_PRELOAD|PYTHONHOME|VIRTUAL_ENV|CONDA_PREFIX|CUDA_HOME)$") ${TMPDIR:+--volume="$TMPDIR:$TMPDIR"} "$@"' podman-hpc --rm --network=host --ipc=host --pid=host --volume='/home/me/my project:/home/me/my project' --volume='/home/me/my project/runs/digits:/home/me/my project/runs/digits' --volume="$HPC_DL_SCRATCH:$HPC_DL_SCRATCH" --workdir='/home/me/my project' --gpu --nccl --privileged /images/train.sif)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.
-[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" python3 -m hpc_dl.health.devices
+[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" sh -c 'python3 -m hpc_dl.health.devices || true'  # one faulty node must not end the step
 
+# shellcheck disable=SC2016,SC2155  # Collect the nodes' addresses for TF_CONFIG and MASTER_ADDR.
+export HPC_DL_NODE_ADDRESSES=$(timeout -k 5 60 srun --overlap --mpi=none --input=none --nodes="$SLURM_JOB_NUM_NODES" --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 sh -c 'PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev "$0" | sed -n "1s|.* inet \([0-9.]*\).*|$SLURMD_NODENAME=\1|p"' hsn0 | awk '(n += length + 1) < 100000')
 run_step "${launch[@]}" python3 -m hpc_dl.cli preflight --ranks=8 --gpus=4 --script=jobs/digits.py --bandwidth=60 &&
     run_step "${launch[@]}" python3 -m hpc_dl.launch.worker jobs/digits.py --epochs 20
 exit

@@ -61,10 +61,10 @@ export NCCL_CROSS_NIC="1"
 export NCCL_PROTO="^LL128"
 export PATH='/home/me/my project/.venv/bin':$PATH
 
-launch=(srun --mpi=pmix --kill-on-bad-exit=1 --cpus-per-task=72 --het-group=0-1 --gpu-bind=none)
+launch=(srun --mpi=pmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=72 --het-group=0-1 --gpu-bind=none)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.
-[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" --het-group=1 python3 -m hpc_dl.health.devices
+[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" --het-group=1 sh -c 'python3 -m hpc_dl.health.devices || true'  # one faulty node must not end the step
 
 run_step "${launch[@]}" python3 -m hpc_dl.cli preflight --ranks=9 --script=jobs/digits.py --comm=tcp &&
     run_step python3 -m hpc_dl.launch.members --srun --workers=8 --servers=1 --worker-cpus=72 --server-cpus=72 --srun-arg=--gpu-bind=none jobs/digits.py --epochs 20

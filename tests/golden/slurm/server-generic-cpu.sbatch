@@ -46,10 +46,10 @@ export PYTHONUNBUFFERED=1
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
 export PATH='/home/me/my project/.venv/bin':$PATH
 
-launch=(srun --mpi=pmix --kill-on-bad-exit=1 --cpus-per-task=1 --het-group=0-1)
+launch=(srun --mpi=pmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=1 --het-group=0-1)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.
-[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" --het-group=1 python3 -m hpc_dl.health.devices
+[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" --het-group=1 sh -c 'python3 -m hpc_dl.health.devices || true'  # one faulty node must not end the step
 
 run_step "${launch[@]}" python3 -m hpc_dl.cli preflight --ranks=3 --script=jobs/digits.py --comm=tcp &&
     run_step python3 -m hpc_dl.launch.members --srun --workers=2 --servers=1 --worker-cpus=1 --server-cpus=1 jobs/digits.py --epochs 20

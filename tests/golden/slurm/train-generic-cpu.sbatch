@@ -38,10 +38,10 @@ export PYTHONUNBUFFERED=1
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
 export PATH='/home/me/my project/.venv/bin':$PATH
 
-launch=(srun --mpi=pmix --kill-on-bad-exit=1 --cpus-per-task=1)
+launch=(srun --mpi=pmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=1)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.
-[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" python3 -m hpc_dl.health.devices
+[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" sh -c 'python3 -m hpc_dl.health.devices || true'  # one faulty node must not end the step
 
 run_step "${launch[@]}" python3 -m hpc_dl.cli preflight --ranks=2 --script=jobs/digits.py &&
     run_step "${launch[@]}" python3 -m hpc_dl.launch.worker jobs/digits.py --epochs 20

@@ -53,11 +53,13 @@ export UCX_RC_TIMEOUT="${UCX_RC_TIMEOUT:-4s}"
 export CUDA_VISIBLE_DEVICES="0,1,2,3"
 export PATH='/home/me/my project/.venv/bin':$PATH
 
-launch=(srun --mpi=pspmix --kill-on-bad-exit=1 --cpus-per-task=12)
+launch=(srun --mpi=pspmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=12)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.
-[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" python3 -m hpc_dl.health.devices
+[[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" sh -c 'python3 -m hpc_dl.health.devices || true'  # one faulty node must not end the step
 
+# shellcheck disable=SC2016,SC2155  # Collect the nodes' addresses for TF_CONFIG and MASTER_ADDR.
+export HPC_DL_NODE_ADDRESSES=$(timeout -k 5 60 srun --overlap --mpi=none --input=none --nodes="$SLURM_JOB_NUM_NODES" --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 sh -c 'PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev "$0" | sed -n "1s|.* inet \([0-9.]*\).*|$SLURMD_NODENAME=\1|p"' ib0 | awk '(n += length + 1) < 100000')
 run_step "${launch[@]}" python3 -m hpc_dl.cli preflight --ranks=8 --gpus=4 --script=jobs/digits.py --bandwidth=60 &&
     run_step "${launch[@]}" python3 -m hpc_dl.launch.worker jobs/digits.py --epochs 20
 exit
