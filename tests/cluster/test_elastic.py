@@ -94,12 +94,15 @@ def test_a_rank_on_a_spare_node_takes_the_place_of_a_lost_one(cluster: Cluster, 
     saved = run / "checkpoints"
     assert wait_until(lambda: any(saved.glob("*/manifest.json")), TIMEOUT), log_of(run)
     assert "was admitted" not in log_of(run)
-    cluster.power_off("h2")
+    # The ranks that are ready first begin, so any node may be the spare.
+    working = Store(saved).contents().complete[0].manifest.facts["hosts"]
+    (spare,), lost = {"h1", "h2", "h3"} - set(working), working[-1]
+    cluster.power_off(lost)
     try:
-        assert wait_until(lambda: "(h3) was admitted" in log_of(run), TIMEOUT), log_of(run)
+        assert wait_until(lambda: f"({spare}) was admitted" in log_of(run), TIMEOUT), log_of(run)
         assert cluster.hpc_dl(tmp_path, "cancel", run).returncode == 0
         assert wait_until(lambda: "hpc-dl: saved" in log_of(run), TIMEOUT), log_of(run)
     finally:
-        cluster.power_on("h2")
+        cluster.power_on(lost)
     assert first_steps(run) == [0]
     assert Store(saved).contents().complete[0].manifest.size == 2

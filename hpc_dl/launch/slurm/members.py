@@ -34,6 +34,9 @@ _OUTPUT_TIMEOUT = 3.0
 _CHECK_INTERVAL = 0.25
 #: The exit code of a rank whose node or step is gone, as opposed to a failure of the script.
 _LOST = 255
+#: The exit codes of an srun that cannot reach a node, before Slurm has noticed its failure: the low
+#: bytes of SLURM_COMMUNICATIONS_CONNECTION_ERROR, SEND_ERROR and RECEIVE_ERROR.
+_UNREACHABLE = (233, 234, 235)
 #: The subdirectory of a run in which each job that adds nodes registers itself with a file.
 ADDED = Path("slurm", "added")
 #: Variables of the batch job that would contradict the options of a step on one node.
@@ -317,7 +320,8 @@ class StepStarter:
         for (_, local_rank), rank in self._ranks.items():
             if rank.code is None and rank.agent is None and local_rank not in rank.step.awaited:
                 # Its agent never connected. The exit code of srun shows whether a retry can help.
-                rank.code = max(0, rank.step.process.returncode or 0) or _LOST
+                code = rank.step.process.returncode or 0
+                rank.code = _LOST if code <= 0 or code in _UNREACHABLE else code
         hosts = self._nodes.hosts or {}
         for slot, agent in list(self._agents.items()):
             last = self._ranks.get(slot)

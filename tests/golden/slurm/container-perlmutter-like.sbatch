@@ -44,8 +44,7 @@ module load PrgEnv-gnu cudatoolkit nccl || { echo "end cannot load the modules" 
 export OMP_NUM_THREADS=32
 export PYTHONUNBUFFERED=1
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
-export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-hsn0}
-export NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-hsn0}
+export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-hsn0} NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-hsn0}
 # Rank 0 runs on this node; use its address on that interface for the rendezvous.
 HPC_DL_LAUNCH_ADDRESS=$(PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev hsn0 | awk '{sub("/.*", "", $4); print $4; exit}')
 export HPC_DL_LAUNCH_ADDRESS

@@ -61,8 +61,7 @@ while sleep 15; do
             left=$(squeue --noheader --jobs="$SLURM_JOB_ID" --states=RUNNING --format=%N) || continue
             [[ -z $left ]] || scontrol show hostnames "$left" | grep -qxF "$0" || scontrol requeue "$SLURM_JOB_ID"
         done' "$SLURMD_NODENAME"
-done &>/dev/null &
-guard=$!
+done &>/dev/null & guard=$!
 trap 'kill "$guard"' EXIT
 
 launch=(srun --mpi=pmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=8 --gpu-bind=none)

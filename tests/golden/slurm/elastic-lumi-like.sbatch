@@ -45,8 +45,7 @@ module load LUMI partition/G rocm aws-ofi-rccl || { echo "end cannot load the mo
 export OMP_NUM_THREADS=7
 export PYTHONUNBUFFERED=1
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
-export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-hsn0}
-export NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-hsn0}
+export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-hsn0} NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-hsn0}
 # Rank 0 runs on this node; use its address on that interface for the rendezvous.
 HPC_DL_LAUNCH_ADDRESS=$(PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev hsn0 | awk '{sub("/.*", "", $4); print $4; exit}')
 export HPC_DL_LAUNCH_ADDRESS
@@ -80,8 +79,7 @@ while sleep 15; do
             left=$(squeue --noheader --jobs="$SLURM_JOB_ID" --states=RUNNING --format=%N) || continue
             [[ -z $left ]] || scontrol show hostnames "$left" | grep -qxF "$0" || scontrol requeue "$SLURM_JOB_ID"
         done' "$SLURMD_NODENAME"
-done &>/dev/null &
-guard=$!
+done &>/dev/null & guard=$!
 trap 'kill "$guard"' EXIT
 
 launch=(srun --mpi=cray_shasta --kill-on-bad-exit=1 --wait=0 --cpus-per-task=7 '--cpu-bind=mask_cpu:fe000000000000,fe00000000000000,fe0000,fe000000,fe,fe00,fe00000000,fe0000000000')

@@ -51,8 +51,7 @@ module load GCC OpenMPI CUDA NCCL || { echo "end cannot load the modules" >"$HPC
 export OMP_NUM_THREADS=12
 export PYTHONUNBUFFERED=1
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
-export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-ib0}
-export NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-ib0}
+export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-ib0} NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-ib0}
 export NCCL_NET=IB  # fail instead of falling back to TCP
 export NCCL_IB_TIMEOUT="${NCCL_IB_TIMEOUT:-22}"
 export NCCL_IB_RETRY_CNT="${NCCL_IB_RETRY_CNT:-7}"

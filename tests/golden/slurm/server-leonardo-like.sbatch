@@ -49,8 +49,7 @@ run_step() {  # run a command unless the job is stopping; a signal interrupts on
 export OMP_NUM_THREADS=8
 export PYTHONUNBUFFERED=1
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
-export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-ib0}
-export NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-ib0}
+export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-ib0} NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-ib0}
 export NCCL_NET=IB  # fail instead of falling back to TCP
 export NCCL_IB_TIMEOUT="${NCCL_IB_TIMEOUT:-22}"
 export NCCL_IB_RETRY_CNT="${NCCL_IB_RETRY_CNT:-7}"

@@ -50,8 +50,7 @@ module load PrgEnv-gnu cudatoolkit nccl || { echo "end cannot load the modules" 
 export OMP_NUM_THREADS=32
 export PYTHONUNBUFFERED=1
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
-export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-hsn0}
-export NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-hsn0}
+export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-hsn0} NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-hsn0}
 export NCCL_NET='AWS Libfabric'  # fail instead of falling back to TCP
 export FI_MR_CACHE_MONITOR="userfaultfd" FI_CXI_DISABLE_HOST_REGISTER="1" FI_CXI_DEFAULT_CQ_SIZE="131072"
 export FI_CXI_RX_MATCH_MODE="hybrid" FI_CXI_RDZV_THRESHOLD="0" FI_CXI_RDZV_GET_MIN="0" FI_CXI_RDZV_EAGER_SIZE="0"

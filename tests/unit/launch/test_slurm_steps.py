@@ -29,6 +29,7 @@ SRUN = """#!/bin/bash
 echo "$*" >>"${0%/*}/steps"
 while [[ $1 == --* ]]; do
     [[ $1 == --refused ]] && exit 1
+    [[ $1 == --unreachable ]] && exit 233
     [[ $1 == --ntasks=* ]] && tasks=${1#*=}
     shift
 done
@@ -127,6 +128,11 @@ def test_ranks_fail_and_are_replaced_alone(node: Node, monkeypatch: pytest.Monke
 @pytest.mark.parametrize("node", ["--refused"], indirect=True)
 def test_ranks_get_the_exit_code_of_a_step_that_does_not_start(node: Node) -> None:
     assert [exit_code(rank) for rank in (node.start(0, 0), node.start(1, 1))] == [1, 1]
+
+
+@pytest.mark.parametrize("node", ["--unreachable"], indirect=True)
+def test_a_rank_on_a_node_that_srun_cannot_reach_is_lost(node: Node) -> None:
+    assert exit_code(node.start(0, 0)) == 255
 
 
 @pytest.mark.slow
