@@ -91,7 +91,12 @@ def lose_nodes(cluster: Cluster, folder: Path) -> Mapping[str, list[str]]:
     def has_watchdog() -> bool:
         steps = cluster.run(["scontrol", "--oneliner", "show", "step", job])
         nodes = re.findall(r" NodeList=(\S+) .* Name=bash ", steps.stdout)
-        return bool(set(nodes) - set(lost["elastic"]))
+        # Slurm lists a step before it runs, and it never will if its srun is lost in between.
+        processes = ("sh", "-c", "cat /proc/[0-9]*/cmdline")
+        return any(
+            "sleep\x0015\x00" in cluster.run([*cluster.inside(node), *processes]).stdout
+            for node in set(nodes) - set(lost["elastic"])
+        )
 
     # The watchdog may have run on the lost node, and the next one starts only after a pause.
     wait_until(has_watchdog, TIMEOUT / 2)
