@@ -65,6 +65,7 @@ export MIOPEN_CUSTOM_CACHE_DIR="${MIOPEN_CUSTOM_CACHE_DIR:-$MIOPEN_USER_DB_PATH}
 export HPC_DL_SCRATCH="/mnt/bb/$USER"
 export PATH='/home/me/my project/.venv/bin':$PATH
 
+unset SLURM_NTASKS SLURM_NPROCS  # these count only the servers, but srun would apply them to both components
 launch=(srun --mpi=cray_shasta --kill-on-bad-exit=1 --wait=0 --cpus-per-task=7 --het-group=0-1 --gpu-bind=none '--cpu-bind=mask_cpu:fe000000000000,fe00000000000000,fe0000,fe000000,fe,fe00,fe00000000,fe0000000000')
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.

@@ -46,6 +46,7 @@ export PYTHONUNBUFFERED=1
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
 export PATH='/home/me/my project/.venv/bin':$PATH
 
+unset SLURM_NTASKS SLURM_NPROCS  # these count only the servers, but srun would apply them to both components
 launch=(srun --mpi=pmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=1 --het-group=0-1)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.

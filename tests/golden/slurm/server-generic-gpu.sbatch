@@ -49,6 +49,7 @@ export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatc
 export NCCL_DEBUG="WARN"
 export PATH='/home/me/my project/.venv/bin':$PATH
 
+unset SLURM_NTASKS SLURM_NPROCS  # these count only the servers, but srun would apply them to both components
 launch=(srun --mpi=pmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=8 --het-group=0-1 --gpu-bind=none)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.

@@ -59,6 +59,7 @@ export UCX_RC_TIMEOUT="${UCX_RC_TIMEOUT:-4s}"
 export CUDA_VISIBLE_DEVICES="0,1,2,3"
 export PATH='/home/me/my project/.venv/bin':$PATH
 
+unset SLURM_NTASKS SLURM_NPROCS  # these count only the servers, but srun would apply them to both components
 launch=(srun --mpi=pspmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=12 --het-group=0-1)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.

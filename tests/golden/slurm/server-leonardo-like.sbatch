@@ -56,6 +56,7 @@ export NCCL_IB_RETRY_CNT="${NCCL_IB_RETRY_CNT:-7}"
 export UCX_RC_TIMEOUT="${UCX_RC_TIMEOUT:-4s}"
 export PATH='/home/me/my project/.venv/bin':$PATH
 
+unset SLURM_NTASKS SLURM_NPROCS  # these count only the servers, but srun would apply them to both components
 launch=(srun --mpi=pmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=8 --het-group=0-1)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.

@@ -60,6 +60,7 @@ export NCCL_SOCKET_IFNAME="hsn"
 export HPC_DL_SCRATCH="/tmp"
 export PATH='/home/me/my project/.venv/bin':$PATH
 
+unset SLURM_NTASKS SLURM_NPROCS  # these count only the servers, but srun would apply them to both components
 launch=(srun --mpi=cray_shasta --kill-on-bad-exit=1 --wait=0 --cpus-per-task=32 --het-group=0-1 --gpu-bind=none)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.
