@@ -349,6 +349,7 @@ def broadcast(
         call = _choose_call(process_set, [x], name)
 
         def gradient(upstream: Any) -> Any:
+            upstream = tf.cast(tf.convert_to_tensor(upstream), x.dtype)
             return _choose_call(process_set, [x])(average, [upstream], [x.dtype], [x.shape])[0]
 
         return call(send, [x], [x.dtype], [x.shape])[0], gradient

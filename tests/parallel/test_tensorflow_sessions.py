@@ -65,6 +65,14 @@ def test_every_collective_and_its_gradient(session):
         assert session.run([hvd.size_op(), hvd.rank_op()]) == [size, 0]
 
 
+@pytest.mark.parametrize("name", ["allreduce", "allgather", "broadcast", "alltoall"])
+def test_an_upstream_gradient_may_have_another_dtype(session, name):
+    x = tf.ones([hvd.size()], tf.float64)
+    y = hvd.broadcast(x, 0) if name == "broadcast" else getattr(hvd, name)(x)
+    (gradient,) = tf.gradients(y, x, tf.ones_like(y, tf.float32))
+    assert session.run(gradient).dtype == np.float64
+
+
 @pytest.mark.parametrize("threads", [1, 4])
 def test_independent_collectives_pair_up_in_any_order(graph, threads):
     order = np.random.default_rng(hvd.rank()).permutation(8).tolist()
