@@ -28,6 +28,7 @@ else:
 from hpc_dl.comm import Op
 from hpc_dl.sync.options import gradient_options as _gradient_options
 from hpc_dl.tensorflow import elastic, mpi_ops
+from hpc_dl.tensorflow import sync_batch_norm as sync_batch_norm
 from hpc_dl.tensorflow.collectives import (
     allgather,
     allreduce,

@@ -89,3 +89,24 @@ def test_errors_name_the_remedy(write: Write, text: str, value: str, message: st
     done = run_worker(write(text), **{AS_HOROVOD: value})
     assert done.returncode == 1
     assert message in done.stderr
+
+
+@pytest.mark.slow
+def test_batch_norm_of_keras_2_is_synchronized_without_the_keras_adapter(launch: Launch) -> None:
+    outcome = launch(
+        """
+import os
+os.environ.update(KERAS_BACKEND="tensorflow", TF_USE_LEGACY_KERAS="1")
+import horovod.tensorflow as hvd, tensorflow as tf
+hvd.init()
+x = tf.fill((2, 1), float(RANK))
+tf.keras.layers.BatchNormalization()(x, training=True)
+assert "hpc_dl.keras" not in sys.modules
+layer = tf.keras.layers.BatchNormalization(momentum=0.0, synchronized=True)
+tf.function(lambda: layer(x, training=True))()
+print("mean", layer.moving_mean.numpy())
+""",
+        options=("--as-horovod",),
+    )
+    assert outcome.code == 0, outcome.err
+    assert outcome.out.count("mean [0.5]") == 2
