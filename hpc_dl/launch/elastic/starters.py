@@ -253,6 +253,21 @@ def _tag_lines(pipe: IO[bytes], out: IO[bytes], tag: bytes) -> None:
             empty = b""
 
 
+class _ServerStep(subprocess.Popen[bytes]):
+    """The srun of a heterogeneous job's first component.
+
+    If srun itself is killed, the controller is asked to kill its step, and Slurm 26.05 then cancels
+    the whole job. On SIGTERM, srun kills its tasks without the controller.
+    """
+
+    def kill(self) -> None:
+        self.terminate()
+        try:
+            self.wait(10.0)
+        except subprocess.TimeoutExpired:  # A node does not answer.
+            super().kill()
+
+
 class SlurmStarter:
     """Starts a heterogeneous Slurm job's servers and workers as steps in components 0 and 1.
 
@@ -287,4 +302,7 @@ class SlurmStarter:
         if cores:  # srun does not inherit this from the job.
             options.append(f"--cpus-per-task={cores}")
         command = ["srun", *options, *self._options, *job.command(members.start)]
-        return StartedProcess(subprocess.Popen(command, env={**os.environ, **variables}), members)
+        environment = {**os.environ, **variables}
+        if part == 0:
+            return StartedProcess(_ServerStep(command, env=environment), members)
+        return StartedProcess(subprocess.Popen(command, env=environment), members)
