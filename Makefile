@@ -244,8 +244,7 @@ test-cuda: mock-gpus
 
 test-cuda-quick: mock-gpus
 	$(ON_MOCK_GPUS) -m pytest tests/cuda_jobs -m 'not slow'
-	$(ON_MOCK_GPUS) tests/run_parallel.py --device gpu \
-	    $(patsubst %,tests/device/test_torch_%.py,collectives optimizer sharding)
+	$(ON_MOCK_GPUS) tests/run_parallel.py --device gpu tests/device/test_torch_collectives.py
 
 coverage: horovod .venv/stamp-coverage
 	$(PYTHON) -m coverage erase

@@ -3,6 +3,7 @@
 import logging
 import threading
 
+import mock_gpus
 import numpy as np
 import pytest
 import torch
@@ -172,6 +173,7 @@ def test_mpi_without_gpu_support_refuses_device_tensors(device):
     comm.close()
 
 
+@pytest.mark.skipif(mock_gpus.IS_ACTIVE, reason="uses another rank's GPU on purpose")
 def test_a_tensor_on_another_ranks_gpu_is_refused(device):
     if torch.accelerator.device_count() < hvd.local_size():
         pytest.skip("this rank does not see the GPU of another")

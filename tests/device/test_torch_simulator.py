@@ -7,6 +7,7 @@ model of CUDA.
 import queue
 import threading
 
+import mock_gpus
 import pytest
 import simulator
 import torch
@@ -115,6 +116,8 @@ SYNCS = {
 
 @pytest.mark.parametrize("name", SYNCS)
 def test_operators_synchronize_as_in_cuda(device, counted, name) -> None:
+    if mock_gpus.IS_ACTIVE and name in ("mask", "assignment by mask", "unique", "repeats"):
+        pytest.skip("the mock GPUs skip the CUDA code of this operator")
     call, synchronizes = SYNCS[name]
     x = torch.ones(4, device=device)
     with counted() as counts:
