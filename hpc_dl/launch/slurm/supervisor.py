@@ -727,6 +727,8 @@ class Supervisor:
                     script.kill()
                 elif self.evidence.hang():
                     deadline = min(deadline, time.monotonic() + KILL_TIMEOUT)
+                elif self.options.elastic and "SLURM_STEPMGR" in self.environ:
+                    self.end_step_on_failed_nodes(script.pid)
                 continue
             received = waited.si_signo
             if received == signal.SIGCHLD:
@@ -745,6 +747,21 @@ class Supervisor:
                     # Without a grace time, Slurm may kill the ranks and the supervisor before the
                     # save completes.
                     self.requeued = call("scontrol", "requeue", self.job) is not None
+
+    def end_step_on_failed_nodes(self, script: int) -> None:
+        """End the srun of the job script, whose PID is given, if one of its nodes has left the job.
+
+        The controller does so for its own steps, but tells no step manager of a failed node.
+        """
+        left = try_call("squeue", "--noheader", f"--jobs={self.job}", "--states=R", "--format=%N")
+        if not left or left.strip() == self.nodes:
+            return
+        remaining = expand_nodes(left.strip())
+        failed = "|".join(sorted(set(self.node_names()) - set(remaining)))
+        if remaining and failed:
+            # The steps of staging and of `--elastic`, which outlive a node, are not its children.
+            pattern = f"srun .*--nodelist=([^ ]*,)?({failed})[, ]"
+            try_call("pkill", "-TERM", "-P", str(script), "-f", pattern)
 
     def judge(self, exit_code: Optional[int]) -> Decision:
         """Decide what to do with the job, now that its script has ended."""
