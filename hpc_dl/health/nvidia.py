@@ -60,7 +60,9 @@ def find_faults(
         if action == "None":
             usable.add(uuid)
         elif action.strip("[]") not in ("N/A", "Not Supported"):
-            yield uuid, f"has the recovery action {action!r}", action.lower() in _FATAL_ACTIONS
+            # A failed GPU can answer with this error in place of a value.
+            is_fatal = action.lower() in _FATAL_ACTIONS or action == "[GPU requires reset]"
+            yield uuid, f"has the recovery action {action!r}", is_fatal
 
     rows = query("remapped-rows=gpu_bus_id,remapped_rows.failure,remapped_rows.pending")
     remapped = [row for row in rows if {"Yes", "1"} & set(row[1:])]

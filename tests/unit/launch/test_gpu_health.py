@@ -53,6 +53,7 @@ def result(folder: Path, wanted: int) -> str:
         ({"ACTION": "[N/A]", "REMAPPED": "[N/A], [N/A]"}, "healthy"),
         ({"ACTION": "Reset"}, "fault"),
         ({"ACTION": "Drain and Reset"}, "fault"),
+        ({"ACTION": "[GPU requires reset]"}, "fault"),
         ({"ACTION": "Something New"}, "warning"),
         ({"SECOND": "GPU-b, H100, 1"}, "warning"),
         ({"SECOND": LOST}, "fault"),
