@@ -48,6 +48,8 @@ _VARIABLES = {
 }
 #: The options with which podman-hpc stays between Slurm and the rank, and dies of any signal.
 _SHARED_RUN = ("--mpi", "--cuda-mpi", "--openmpi-pmi2")
+#: The options that select the network of podman-hpc, which a custom template may lack.
+_PODMAN_NETWORK = re.compile(r"--net(work)?[= ]|--(mpi|cuda-mpi|openmpi-pmi[2x])(?![=\w])")
 _MAYBE_QUEUED = "the job may be queued anyway; check `squeue --me` before you retry"
 #: Variables that must be kept, because Slurm commands need them to find the cluster.
 _KEPT_VARIABLES = ("SLURM_CONF", "SLURM_CLUSTERS")
@@ -134,7 +136,24 @@ def prepare(
         supervisor=run / SUPERVISOR if submitted else None,
         snapshot_folder=run / snapshot.FOLDER if files or has_snapshot else None,
     )
-    text = render(template, settings, work, set(given) - {"snapshot", "shell_per", *PRESETS})
+    effective = settings
+    is_podman = settings.container == "podman-hpc" and "container_args" in used_settings(template)
+    shared = [option for option in settings.container_args if option in _SHARED_RUN]
+    if is_podman and shared:
+        # The record keeps warn_seconds, for a run that is resumed without the option.
+        effective = replace(settings, warn_seconds=0)
+        warnings.append(
+            f"podman-hpc {shared[0]} passes no signal to the ranks, so the job gets none before "
+            "its time limit, and cannot save when it is preempted. A Checkpointer still saves by "
+            f"the clock. If the script needs no MPI, remove {shared[0]} from container_args"
+        )
+    text = render(template, effective, work, set(given) - {"snapshot", "shell_per", *PRESETS})
+    if is_podman and not _PODMAN_NETWORK.search(text):
+        warnings.append(
+            f"the template {template} starts podman-hpc without the host's network, so the ranks "
+            "cannot reach each other; pass --set "
+            "container_args+=--network=host,--ipc=host,--pid=host"
+        )
     check_staging(settings, given, run, submitted)
     new = Record((), tuple(command), site.name, template, asdict(settings), tuple(tasks))
     new = replace(new, folder=str(work.folder), python=str(work.python))
@@ -167,14 +186,6 @@ def _settings(
     for option in map(parse_option, profile.get("sbatch_args", ())):
         if option.name == "network" and not any(option.value in x for x in settings.sbatch_args):
             warnings.append(f"your --network replaces {option.text}; list both, with a comma")
-    shared = [option for option in settings.container_args if option in _SHARED_RUN]
-    if "container" in used and settings.container == "podman-hpc" and shared:
-        settings = replace(settings, warn_seconds=0)
-        warnings.append(
-            f"podman-hpc {shared[0]} passes no signal to the ranks, so the job gets none before "
-            "its time limit, and cannot save when it is preempted. A Checkpointer still saves by "
-            f"the clock. If the script needs no MPI, remove {shared[0]} from container_args"
-        )
     return settings, warnings
 
 

@@ -111,6 +111,26 @@ def test_podman_is_not_sent_a_signal_that_would_kill_it() -> None:
     shared = job("perlmutter-like", "image=a", "container_args+=--mpi")
     assert "--signal=" not in shared.script
     assert "passes no signal" in shared.warnings[0]
+    # The signal is back once the user follows the warning.
+    saved, given = site.Site("", "", shared.record.settings), read(["container_args=--gpu"])
+    resumed = prepare(["train.py"], saved, given, "container", submitted=False, resumed=True)
+    assert "--signal=B:USR1@120" in resumed.script
+
+
+@pytest.mark.parametrize("runtime", ["podman-hpc", "{{ container }}"])
+def test_a_custom_template_for_podman(runtime: str) -> None:
+    Path("own.j2").write_text(f"srun --mpi=pmix {runtime} run {{{{ container_args | words }}}} a")
+    for added in ("--rm", "--mpi", "--network=host,--ipc=host,--pid=host"):
+        profile, given = site.load("perlmutter-like"), read([f"container_args+={added}"])
+        own = prepare(["train.py"], profile, given, "own.j2", submitted=False)
+        assert "podman-hpc run --gpu --nccl " in own.script
+        assert any("host's network" in text for text in own.warnings) == (added == "--rm")
+    assert not job("perlmutter-like", "image=a").warnings
+
+
+def test_the_images_of_lumi_get_no_gpudirect_level() -> None:
+    assert 'NCCL_NET_GDR_LEVEL=""' in job("lumi-like", "image=a").script
+    assert 'NCCL_NET_GDR_LEVEL="PHB"' in job("lumi-like").script
 
 
 def test_pyxis_mounts_the_temporary_directory() -> None:
