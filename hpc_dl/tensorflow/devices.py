@@ -12,7 +12,7 @@ from typing import Any
 import tensorflow as tf
 
 from hpc_dl.comm.base import warn_once
-from hpc_dl.errors import LaunchError, UnsupportedError
+from hpc_dl.errors import LaunchError, MissingComponentError, UnsupportedError
 from hpc_dl.world import Group, ProcessSet, current, init_framework, is_initialized
 from hpc_dl.world.calls import allgather_text
 
@@ -44,7 +44,7 @@ def init(
     init_framework(comm, process_sets, framework)
     if "keras" in sys.modules and sys.modules["keras"].backend.backend() == "tensorflow":
         # For `BatchNormalization(synchronized=True)`. Custom loops work with any version of Keras.
-        with suppress(UnsupportedError):
+        with suppress(MissingComponentError, UnsupportedError):
             importlib.import_module("hpc_dl.keras.sync_batch_norm")
     group = current().group
     if not first or group.comm.size == 1 or not tf.config.list_physical_devices("GPU"):

@@ -1,6 +1,8 @@
 """Each rank's GPU in TensorFlow. Collectives on GPUs are in tests/device."""
 
+import sys
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -8,7 +10,7 @@ import tensorflow as tf
 from tensorflow_gpus import pretend_gpus
 
 import hpc_dl.tensorflow as hvd
-from hpc_dl.errors import NotInitializedError
+from hpc_dl.errors import MissingComponentError, NotInitializedError
 from hpc_dl.tensorflow import devices
 
 
@@ -80,3 +82,17 @@ def test_device_names_the_gpu_unless_the_script_hides_it(context: Any) -> None:
     assert gpu_options(context) == ("0,1,2,3", False)  # A single rank may use all of them.
     tf.config.set_visible_devices([], "GPU")
     assert hvd.device() == "/CPU:0"
+
+
+def test_a_custom_loop_needs_no_supported_keras(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(name: str) -> None:
+        raise MissingComponentError("Keras 3.4.1 is not supported")
+
+    keras = SimpleNamespace(backend=SimpleNamespace(backend=lambda: "tensorflow"))
+    monkeypatch.setitem(sys.modules, "keras", keras)
+    monkeypatch.setattr(devices, "importlib", SimpleNamespace(import_module=refuse))
+    try:
+        hvd.init("serial")
+        assert hvd.size() == 1
+    finally:
+        hvd.shutdown()
