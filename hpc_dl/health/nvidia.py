@@ -13,6 +13,8 @@ from hpc_dl.core.programs import program_output, run_program
 
 #: The recovery actions with which a GPU must get no new work.
 _FATAL_ACTIONS = ("reset", "gpu reset", "reboot", "node reboot", "drain and reset")
+#: A failed GPU can answer with this error in place of a value.
+_NEEDS_RESET = "[GPU requires reset]"
 #: The Xid codes that call for a reset or a reboot. A program's own bugs cause none of them.
 _FATAL_XIDS = {
     62: "a microcontroller has halted",
@@ -60,19 +62,21 @@ def find_faults(
         if action == "None":
             usable.add(uuid)
         elif action.strip("[]") not in ("N/A", "Not Supported"):
-            # A failed GPU can answer with this error in place of a value.
-            is_fatal = action.lower() in _FATAL_ACTIONS or action == "[GPU requires reset]"
+            is_fatal = action.lower() in _FATAL_ACTIONS or action == _NEEDS_RESET
             yield uuid, f"has the recovery action {action!r}", is_fatal
 
     rows = query("remapped-rows=gpu_bus_id,remapped_rows.failure,remapped_rows.pending")
-    remapped = [row for row in rows if {"Yes", "1"} & set(row[1:])]
+    remapped = [row for row in rows if {"Yes", "1", _NEEDS_RESET} & set(row[1:])]
     # Most sites let only root read the log. Entries from before the driver was loaded are stale.
     log = program_output(["dmesg"], min(5, deadline - time.monotonic()))
     xids = [x for x in _XID.findall(log.rpartition("NVRM: loading")[2]) if int(x[2]) in _FATAL_XIDS]
     if not (remapped or xids):
         return
     uuids = {_slot(bus): uuid for uuid, bus in query("gpu=uuid,pci.bus_id")}
-    for bus, failure, _ in remapped:
+    for bus, failure, pending in remapped:
+        if _NEEDS_RESET in (failure, pending):
+            yield uuids.get(_slot(bus), ""), "requires a reset", True
+            continue
         has_failed = failure in ("Yes", "1")
         state = "failed" if has_failed else "pending"
         yield uuids.get(_slot(bus), ""), f"has a {state} row remapping", has_failed

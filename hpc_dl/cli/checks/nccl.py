@@ -112,7 +112,8 @@ def describe_fallback(fabric: str, environ: Mapping[str, str]) -> tuple[str, boo
     for name, value in (("NCCL_NET", "socket"), ("NCCL_IB_DISABLE", "1")):
         applies = name == "NCCL_NET" or REMEDIES[fabric] == _VERBS
         given, path = find_setting(name, environ)
-        if applies and given.lower() == value:
+        # NCCL ignores the text after a number, such as a comment.
+        if applies and re.match(rf"{value}\b", given.lower()):
             cause = f"{path} sets" if path else "unset"
             return f"{message}; {cause} {name}={given}", False
     return f"{message}; {REMEDIES[fabric]}, also inside a container", fabric != "RoCE"

@@ -176,6 +176,11 @@ def _settings(
                     "environment.NAME=VALUE, or submit a new run"
                 )
         settings = resolve(profile, given, used=used)
+        if settings.container != profile.get("container", settings.container):
+            warnings.append(
+                f"the run keeps the container_args and modules of {profile['container']}; replace "
+                f"those that {settings.container} does not take with --set, or submit a new run"
+            )
     elif command[0] != "-m" and is_shell_script(command[0]):
         settings, more = shell_settings(command[0], profile, given, used)
         warnings += more

@@ -58,6 +58,7 @@ def result(folder: Path, wanted: int) -> str:
         ({"SECOND": "GPU-b, H100, 1"}, "warning"),
         ({"SECOND": LOST}, "fault"),
         ({"REMAPPED": "Yes, No"}, "fault"),
+        ({"REMAPPED": "[GPU requires reset], [GPU requires reset]"}, "fault"),
         ({"REMAPPED": "1, 0"}, "fault"),
         ({"REMAPPED": "0, 1"}, "warning"),
         ({"KMSG": xid(31)}, "healthy"),

@@ -332,6 +332,8 @@ def test_the_configuration_files_of_nccl_are_read(tmp_path: Path, monkeypatch) -
     message, is_severe = nccl.describe_fallback("InfiniBand", environ)
     assert (f"{site} sets NCCL_IB_DISABLE=1" in message, is_severe) == (True, False)
     assert nccl.describe_fallback("InfiniBand", environ | {"NCCL_IB_DISABLE": "0"})[1]
+    own.write_text("NCCL_IB_DISABLE=1  # the fabric is for storage")
+    assert not nccl.describe_fallback("InfiniBand", environ)[1]
     own.write_text("NCCL_IB_DISABLE=0")
     assert nccl.describe_fallback("InfiniBand", environ)[1]
 

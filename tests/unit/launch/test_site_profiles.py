@@ -117,6 +117,13 @@ def test_podman_is_not_sent_a_signal_that_would_kill_it() -> None:
     assert "--signal=B:USR1@120" in resumed.script
 
 
+def test_resuming_with_another_runtime_names_the_settings_that_stay() -> None:
+    saved = site.Site("", "", job("perlmutter-like", "image=a").record.settings)
+    given = read(["container=shifter"])
+    resumed = prepare(["train.py"], saved, given, "container", submitted=False, resumed=True)
+    assert "keeps the container_args and modules of podman-hpc" in resumed.warnings[0]
+
+
 @pytest.mark.parametrize("runtime", ["podman-hpc", "{{ container }}"])
 def test_a_custom_template_for_podman(runtime: str) -> None:
     Path("own.j2").write_text(f"srun --mpi=pmix {runtime} run {{{{ container_args | words }}}} a")
