@@ -86,12 +86,12 @@ def list_command(folder: Path, node_local: Path | None, as_json: bool) -> None:
     titles = {"step": "right", "saved": "left", "ranks": "right", "MB": "right"}
     table = Table(show_edge=False)
     for title, side in {**titles, "state": "left", "folder": "left"}.items():
-        table.add_column(title, justify=side)  # type: ignore[arg-type]
+        table.add_column(title, justify=side, overflow="fold")  # type: ignore[arg-type]
     for row in rows:
         megabytes = f"{row['bytes'] / 1e6:.1f}" if "bytes" in row else ""
         cells = [row.get("step", ""), row.get("saved", ""), row.get("ranks", ""), megabytes]
         table.add_row(*map(str, cells), row["state"], row["folder"])
-    console().print(table)
+    console(markup=False).print(table)
 
 
 @command.command("verify")
@@ -148,15 +148,15 @@ def show_command(folder: Path, step: int | None, as_json: bool) -> None:
         facts = {**_summary(entry), **entry.manifest.facts, "tensors": tensors}
         click.echo(json.dumps(facts, indent=2))
         return
-    out = console()
+    out = console(markup=False)
     hidden = (LAYOUT_KEY, MODELS_KEY)
     facts = {key: value for key, value in entry.manifest.facts.items() if key not in hidden}
     for key, value in {**_summary(entry), **facts}.items():
         if value is not None:
-            out.print(f"{key:10}{_format_fact(value)}", markup=False)
+            out.print(f"{key:10}{_format_fact(value)}", soft_wrap=True)
     table = Table(show_edge=False)
     for title in ("tensor", "type", "shape", "held by"):
-        table.add_column(title)
+        table.add_column(title, overflow="fold")
     for path, (dtype, shape) in sorted(tensors.items()):
         whose = "ranks, sharded" if path in manifest.divided else "each rank"
         if path in manifest.equal:

@@ -46,7 +46,7 @@ def list_command(as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps(found, indent=2, default=str))
         return
-    out = console()
+    out = console(markup=False)
     table = Table(show_edge=False)
     for title in ("name", "class", "ratio", "options and defaults", "description"):
         table.add_column(title, justify="right" if title == "ratio" else "left")

@@ -74,7 +74,7 @@ def command(as_json: bool, site: str | None = None) -> None:
     with console.status("checking the installation") as status:
         for finding in run_checks() if site is None else _check_site(site):
             found.append(finding)
-            status.update(f"checked {finding.name}")
+            status.update(f"checked {escape(finding.name)}")
     broken = [finding for finding in found if finding.state == "broken"]
     if as_json:
         report = {"healthy": not broken, "findings": [asdict(finding) for finding in found]}
@@ -102,7 +102,7 @@ class Finding:
 
 
 def _print_findings(found: list[Finding], broken: list[Finding]) -> None:
-    console = Console(highlight=False)
+    console = Console(highlight=False, emoji=False)
     table = Table(show_edge=False)
     table.add_column("")
     table.add_column("component", no_wrap=True)

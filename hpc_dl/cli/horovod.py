@@ -95,7 +95,7 @@ def build(
       hpc-dl horovod build --framework torch --jobs 8
       hpc-dl horovod build --gpu nccl --wheel-dir /project/me/wheels
     """
-    console = Console(stderr=True, highlight=False)
+    console = Console(stderr=True, highlight=False, emoji=False)
     folder = wheel_dir or wheel_cache.default_folder(os.environ)
     request = BuildRequest(folder.absolute(), framework, gpu, jobs, sdist, force, timeout)
     chosen = plan_build(request, os.environ)
@@ -179,7 +179,7 @@ def status(wheel_dir: Path | None, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps(installed.status_json(state), indent=2))
     else:
-        _print_status(Console(highlight=False), state)
+        _print_status(Console(highlight=False, emoji=False), state)
     works = any(framework.works for framework in state.frameworks.values())
     sys.exit(0 if works and not state.problems else 1)
 

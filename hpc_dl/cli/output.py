@@ -8,11 +8,16 @@ from rich.console import Console
 WIDTH = 160
 
 
-def console() -> Console:
-    """Return a console for standard output, which is `WIDTH` wide in a pipe or a file."""
-    made = Console(highlight=False)
+def console(markup: bool = True) -> Console:
+    """Return a console for standard output, which is `WIDTH` wide in a pipe or a file.
+
+    Args:
+        markup: Whether ``[red]`` in a string is a style. The caller must then escape all names,
+            paths and messages.
+    """
+    made = Console(highlight=False, markup=markup, emoji=False)
     if not made.is_terminal and "COLUMNS" not in os.environ:
-        return Console(highlight=False, width=WIDTH)
+        made.width = WIDTH
     return made
 
 

@@ -25,4 +25,4 @@ def command() -> None:
         options = ", ".join(f"{field.name}={field.default}" for field in fields(kind))
         needs = "mpi" if name == "hogwild" else "all but horovod" if kind.messages else "all"
         table.add_row(name, kind.summary, options, needs)
-    Console().print(table)
+    Console(markup=False, emoji=False).print(table)

@@ -78,7 +78,7 @@ def command(run: str | None, once: bool, show_all: bool = False) -> None:
     beats = reader.read()
     if not beats and not _is_alive(folder):
         raise DataError(f"no rank is training in {folder}: {_explain_absence(folder)}")
-    console = Console()
+    console = Console(emoji=False)
     if once:
         console.print(_read_screen(folder, beats, show_all))
         return

@@ -176,7 +176,7 @@ class StepProgress(_Display):
 def make_bar(console: Console) -> rich.progress.Progress:
     """Return a progress bar with a ``metrics`` field. It is disabled without a terminal."""
     return rich.progress.Progress(
-        rich.progress.TextColumn("{task.description}"),
+        rich.progress.TextColumn("{task.description}", markup=False),
         rich.progress.BarColumn(bar_width=None),
         rich.progress.TaskProgressColumn(),
         rich.progress.TextColumn("{task.fields[metrics]}", markup=False),
@@ -197,5 +197,5 @@ def make_console() -> Console:
     try:
         drawable = os.get_terminal_size(sys.stdout.fileno()).columns > 0
     except (OSError, ValueError):  # no terminal, or no file at all
-        return Console()
-    return Console() if drawable else Console(force_terminal=False)
+        return Console(emoji=False)
+    return Console(emoji=False) if drawable else Console(force_terminal=False, emoji=False)

@@ -284,7 +284,7 @@ def result_table(summary: Mapping[str, Any], folder: Path) -> Table:
     if reason := describe_divergence(folder):
         table.add_row("diverged", escape(reason), style="red")
     for label, text in _table_rows(summary):
-        table.add_row(label, escape(text))
+        table.add_row(escape(label), escape(text))
     table.add_row("written to", escape(str(folder)))
     return table
 

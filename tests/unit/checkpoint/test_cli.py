@@ -53,6 +53,22 @@ def test_a_run_a_folder_of_checkpoints_or_one_checkpoint_is_accepted(run: Path) 
         assert call("verify", folder).exit_code == 0
 
 
+@pytest.mark.parametrize("name", ["lr[small]", "a[/b]", "steps:100:x", "long" * 50])
+def test_names_are_printed_verbatim(tmp_path: Path, name: str) -> None:
+    """Rich takes brackets for styles and ``:100:`` for an emoji, and cuts long cells short."""
+    with Checkpointer(tmp_path / name) as checkpoint:
+        checkpoint.track(**{name: torch.nn.Linear(1, 1, bias=False)}).save(1)
+
+    def column(output: str, number: int) -> str:
+        rows = [line.split("│") for line in output.splitlines() if "│" in line]
+        return "".join(row[number].strip() for row in rows)
+
+    assert name in column(call("ls", tmp_path / name).stdout, -1)
+    shown = call("show", tmp_path / name).stdout
+    assert str(tmp_path / name) in shown
+    assert name in column(shown, 0)
+
+
 def test_verify_names_damaged_files(run: Path) -> None:
     newest, older = (entry.folder for entry in Store(run / "checkpoints").entries())
     shards = sorted(newest.glob("shard*"))
