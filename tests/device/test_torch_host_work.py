@@ -1,7 +1,9 @@
 """What a step costs in Python calls, kernel launches and device memory; see benchmarks/host.py."""
 
 import gc
+import os
 import sys
+import time
 from collections import Counter
 from contextlib import ExitStack, contextmanager
 from itertools import count
@@ -16,6 +18,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 
 PACKAGE = str(Path(hpc_dl.__file__).parent)
+TRANSPORTS = str(Path(PACKAGE, "comm")) + os.sep
 OPTIONS = {"fp16": {"compression": "fp16"}, "zero": {"shard": "optimizer"}}
 
 
@@ -51,11 +54,14 @@ def training(variant, device, folder, tensors, width=8):
 
 
 def python_calls(step):
-    """Count the Python functions of the package that a step calls, and those that they call."""
+    """Count the Python functions of the package that a step calls, and those that they call.
+
+    Calls within a transport are left out: it polls for as long as another rank is late.
+    """
     calls = Counter()
 
     def note(frame, event, _):
-        if event == "call":
+        if event == "call" and not frame.f_back.f_code.co_filename.startswith(TRANSPORTS):
             files = frame.f_code.co_filename, frame.f_back.f_code.co_filename
             calls[frame.f_code.co_qualname] += any(file.startswith(PACKAGE) for file in files)
 
@@ -79,6 +85,8 @@ def test_a_further_tensor_costs_few_python_calls_and_no_kernel(
     for name in ("alone", variant):
         for tensors in (8, 8 + further):
             with training(name, device, tmp_path, tensors) as step, counted() as counts:
+                if hvd.rank() == 1 and tensors > 8:
+                    time.sleep(0.1)  # Waiting for a straggler must not count as work.
                 calls[tensors] = python_calls(step)
             kernels[name, tensors] = counts.kernels
     # Periodic work adds a few calls to either step; what grows adds one for every other tensor.
