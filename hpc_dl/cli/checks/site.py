@@ -50,6 +50,9 @@ def check_profile(name: str) -> Iterator[Result]:
         yield Result("Slurm", "no sbatch", "run this on a login node of the cluster")
     plain = list(check_job(settings, in_container=False))
     yield from plain
+    if settings.launcher == "srun" and not any(result.setting == "mpi" for result in plain):
+        problem = "not checked; look for it in `srun --mpi=list` on the job's cluster"
+        yield Result("mpi", settings.mpi, problem, is_certain=False)
     if profile.containers or {"container", "image"} & set(profile.settings):
         for result in check_job(merge(profile.for_job({}, in_container=True)), in_container=True):
             if result not in plain:
@@ -61,8 +64,8 @@ def check_job(settings: Settings, in_container: bool) -> Iterator[Result]:
     if _is_elsewhere(settings):
         return
     needed = {}
-    if settings.launcher == "srun" and shutil.which("srun"):
-        yield Result("mpi", settings.mpi, programs.missing_mpi_plugin(settings))
+    if settings.launcher == "srun" and (plugins := programs.mpi_plugins()):
+        yield Result("mpi", settings.mpi, programs.missing_mpi_plugin(settings, plugins))
     if settings.launcher == "mpirun" and not settings.activate:  # An environment may bring its own.
         needed["launcher"] = "mpirun"
     if in_container and settings.container != "pyxis":

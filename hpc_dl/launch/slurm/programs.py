@@ -143,20 +143,29 @@ def call(
     raise LaunchError(f"`{shlex.join([program, *arguments])}` failed: {text}")
 
 
-def missing_mpi_plugin(settings: Settings) -> str:
+def mpi_plugins() -> list[str]:
+    """Return the MPI plugins of srun, or an empty list if it does not list them."""
+    try:
+        plugins = call("srun", "--mpi=list", timeout=20)
+    except HpcDlError:  # The job's log will show any problem.
+        return []
+    return [name or version for name, version in _NAME.findall(plugins)]
+
+
+def missing_mpi_plugin(settings: Settings, known: Sequence[str] | None = None) -> str:
     """Return a warning if srun lacks the job's MPI plugin, or an empty string.
 
     The ranks cannot start without it. This is not an error, because compute nodes may have plugins
     that this machine lacks.
+
+    Args:
+        settings: The job's settings.
+        known: The result of `mpi_plugins`, which is called by default.
     """
     elsewhere = any(option.startswith(("--clusters", "-M")) for option in settings.sbatch_args)
     if settings.launcher != "srun" or elsewhere:
         return ""
-    try:
-        plugins = call("srun", "--mpi=list", timeout=20)
-    except HpcDlError:  # The job's log will show any problem.
-        return ""
-    known = [name or version for name, version in _NAME.findall(plugins)]
+    known = mpi_plugins() if known is None else known
     if not known or settings.mpi in known:
         return ""
     others = ", ".join(map(repr, known))

@@ -8,7 +8,7 @@ replaces every form of an earlier one.
 import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, NamedTuple
 
 from hpc_dl.errors import OptionError
@@ -49,6 +49,8 @@ _GPUS = {"gpus-per-node", "gres", "gpus", "gpus-per-task", "gpus-per-socket"}
 _TASKS = {"ntasks-per-node", "ntasks", "ntasks-per-gpu"}
 _MEMORY = {"mem", "mem-per-cpu", "mem-per-gpu"}
 _CORES = {"cpus-per-task", "cpus-per-gpu"}
+#: An option of srun that names the cores of each rank.
+_CPU_MASKS = re.compile(r"--cpu[-_]bind=.*(mask|map)_cpu:")
 _OPTION = re.compile(r"--([a-z-]+)(?:[=\s]\s*(.*))?|-([A-Za-z])\s*(.*)")
 
 
@@ -116,6 +118,35 @@ def gpus_per_node(settings: Settings) -> int:
     options = list(map(parse_option, settings.sbatch_args))
     by_task = _number(options, "gpus-per-task") * settings.tasks_per_node
     return _count_gpus(settings.gpus_per_node, options) or by_task
+
+
+def drop_unfit_masks(
+    settings: Settings, profile: Mapping[str, Any], given: Mapping[str, Any], used: Collection[str]
+) -> tuple[Settings, list[str]]:
+    """Remove a profile's CPU masks, with a warning, if the job divides its nodes differently.
+
+    srun refuses masks outside the allocation, as on a part of a node. On a whole node, it would
+    confine a larger rank to the cores of the profile's first one.
+    """
+    masks = [
+        option
+        for option in settings.launch_args
+        if _CPU_MASKS.match(option) and option not in given.get("launch_args", ())
+    ]
+    if not masks:
+        return settings, []
+    own = resolve(profile, used=used)
+    layouts = [(x.tasks_per_node, x.cpus_per_task, gpus_per_node(x)) for x in (own, settings)]
+    # A profile that leaves the number of ranks to its users does not say what its masks are for.
+    if layouts[0] == layouts[1] or own.tasks_per_node == 1:
+        return settings, []
+    warning = (
+        f"the CPU masks in launch_args are for {own.tasks_per_node} ranks of {own.cpus_per_task} "
+        f"cores on {gpus_per_node(own)} GPUs, so this job gets Slurm's default binding; to bind "
+        "its ranks yourself, pass --set launch_args+=--cpu-bind=..."
+    )
+    kept = tuple(option for option in settings.launch_args if option not in masks)
+    return replace(settings, launch_args=kept), [warning]
 
 
 def states(layer: Mapping[str, Any], option: str) -> bool:

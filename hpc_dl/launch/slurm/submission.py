@@ -21,7 +21,7 @@ from hpc_dl.launch.slurm.command import check_command
 from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.record import Record
 from hpc_dl.launch.slurm.render import JobSpec, home, log_name, render, used_settings
-from hpc_dl.launch.slurm.resources import SHORT_OPTIONS, parse_option, resolve
+from hpc_dl.launch.slurm.resources import SHORT_OPTIONS, drop_unfit_masks, parse_option, resolve
 from hpc_dl.launch.slurm.resources import apply_sbatch_arguments as apply_sbatch_arguments
 from hpc_dl.launch.slurm.run_changes import RunChanges
 from hpc_dl.launch.slurm.settings import Settings, describe_dropped, merge
@@ -191,7 +191,8 @@ def _settings(
     for option in map(parse_option, profile.get("sbatch_args", ())):
         if option.name == "network" and not any(option.value in x for x in settings.sbatch_args):
             warnings.append(f"your --network replaces {option.text}; list both, with a comma")
-    return settings, warnings
+    settings, more = drop_unfit_masks(settings, profile, given, used)
+    return settings, warnings + more
 
 
 def _check_code(

@@ -41,7 +41,7 @@ run_step() {  # run a command unless the job is stopping; a signal interrupts on
 export OMP_NUM_THREADS=8
 export PYTHONUNBUFFERED=1
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
-export NCCL_DEBUG="WARN"
+export NCCL_DEBUG="${NCCL_DEBUG:-WARN}"
 launch=(srun --mpi=pmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=8 --gpu-bind=none)
 # Mount each node's TMPDIR, without which Open MPI crashes, and the PMIx directory through which ranks reach Slurm.
 # shellcheck disable=SC2016

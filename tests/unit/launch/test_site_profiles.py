@@ -173,3 +173,44 @@ def test_the_doctor_names_the_setting_that_the_site_lacks(profile: str, setting:
 def test_submit_warns_before_it_queues() -> None:
     output = CliRunner().invoke(main, "submit train.py --set modules=gcc,rocm").output
     assert output.index("`module load` fails for rocm ") < output.index("submitted job 7")
+
+
+def test_the_doctor_does_not_pass_a_plugin_that_it_could_not_check() -> None:
+    Path("srun").write_text("#!/bin/sh\nexit 1\n")
+    done = CliRunner().invoke(main, "doctor --site generic-cpu --json")
+    states = {one["name"]: one["state"] for one in json.loads(done.stdout)["findings"]}
+    assert (done.exit_code, states["mpi"]) == (0, "absent")
+
+
+@pytest.mark.parametrize("name", ["frontier-like", "lumi-like"])
+@pytest.mark.parametrize(
+    ("pairs", "is_bound"),
+    [
+        (("tasks_per_node=8", "launch_args+=--label"), True),
+        (("gpus_per_node=1",), False),
+        (("gpus_per_node=4", "tasks_per_node=8"), False),
+        (("tasks_per_node=1", "cpus_per_task=56"), False),
+        (("cpus_per_task=4", "launch_args+=--label"), False),
+    ],
+)
+def test_cpu_masks_apply_only_to_the_ranks_of_their_profile(
+    name: str, pairs: tuple[str, ...], is_bound: bool
+) -> None:
+    whole = site.Site("", "", job(name).record.settings)
+    resumed = prepare(["train.py"], whole, read(pairs), submitted=False, resumed=True)
+    for submission in (job(name, *pairs), resumed):
+        assert ("mask_cpu" in submission.script) == is_bound
+        assert ("--label" in submission.script) == ("launch_args+=--label" in pairs)
+        assert any("8 ranks of 7 cores" in text for text in submission.warnings) != is_bound
+
+
+def test_cpu_masks_that_the_user_passes_are_kept() -> None:
+    own = job("lumi-like", "gpus_per_node=1", "launch_args+=--cpu-bind=mask_cpu:fe")
+    assert re.findall(r"mask_cpu:[\w,]+", own.script) == ["mask_cpu:fe"]
+
+
+def test_an_exported_nccl_debug_reaches_the_job() -> None:
+    (line,) = re.findall(r"export NCCL_DEBUG=.*", job("generic-gpu").script)
+    for given, expected in (("INFO", "INFO"), ("", "WARN")):
+        script = f"NCCL_DEBUG={given}; {line}; echo $NCCL_DEBUG"
+        assert subprocess.getoutput(script) == expected
