@@ -21,6 +21,8 @@ ADDRESS, SECRET = "HPC_DL_MONITOR_ADDRESS", "HPC_DL_MONITOR_SECRET"
 CHOSEN_RUN = "HPC_DL_CHOSEN_RUN_FILE"
 #: The name under which the ranks report that directory.
 RUN_SAMPLE = "the run directory"
+#: The name of the monitor's process.
+MONITOR_TITLE = b"hpc-dl monitor"
 
 #: Seconds between two samples of a rank.
 TICK = 1.0

@@ -20,10 +20,16 @@ from hpc_dl.core.files import anonymous_file
 from hpc_dl.core.framework_variables import LAUNCH_PORT
 from hpc_dl.core.launcher_env import ROSTER, RankPlacement, node_name
 from hpc_dl.health import independent_ranks, instrumentation, probe, processes
-from hpc_dl.health.settings import ADDRESS, DUMP_SIGNAL, ENABLED, SECRET, collective_timeout
+from hpc_dl.health.settings import (
+    ADDRESS,
+    DUMP_SIGNAL,
+    ENABLED,
+    MONITOR_TITLE,
+    SECRET,
+    collective_timeout,
+)
 
 _PR_SET_NAME, _PR_SET_PTRACER = 15, 0x59616D61
-_TITLE = b"hpc-dl monitor"
 #: The launcher finds the processes that a job leaves behind by this variable.
 _JOB_MARK = "HPC_DL_LAUNCH_SOCKET"
 #: Together, these are equal on all ranks of a job, and differ from those of other jobs.
@@ -144,11 +150,11 @@ def _become_monitor(
 
 def _retitle(environ: Mapping[str, str]) -> None:
     """Overwrite the command line and environment in ``/proc``, which would pass for a rank's."""
-    ctypes.CDLL(None).prctl(_PR_SET_NAME, _TITLE, 0, 0, 0)
+    ctypes.CDLL(None).prctl(_PR_SET_NAME, MONITOR_TITLE, 0, 0, 0)
     os.environ.update(dict(os.environ))  # This moves the values out of the overwritten memory.
     bounds = list(map(int, processes.read_proc("self/stat").rpartition(")")[2].split()[45:49]))
     mark = os.fsencode(f"{_JOB_MARK}={environ[_JOB_MARK]}") if _JOB_MARK in environ else b""
-    for begin, end, text in zip(bounds[::2], bounds[1::2], (_TITLE, mark), strict=False):
+    for begin, end, text in zip(bounds[::2], bounds[1::2], (MONITOR_TITLE, mark), strict=False):
         if 0 < begin < end - len(text):
             ctypes.memmove(begin, text.ljust(end - begin, b"\0"), end - begin)
 

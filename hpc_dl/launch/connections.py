@@ -146,8 +146,12 @@ class RankConnections:
                     pass
         return self.exit_reports.pop(rank, None)
 
-    def drain(self) -> None:
-        """Read the remaining reports and output, after all of the job's processes have ended."""
+    def drain(self, hand_over: Callable[[int], None] | None = None) -> None:
+        """Read the remaining reports and output, after the ranks have ended.
+
+        Args:
+            hand_over: Receives each pipe that still has a writer, before it is closed.
+        """
         self.accept_pending()
         for link in list(self._connections):
             while link in self._connections and self._receive(link):
@@ -159,6 +163,8 @@ class RankConnections:
             while limit > 0 and (count := self._read_output(pipe)):
                 limit -= count
             if pipe in self._outputs:
+                if hand_over is not None:
+                    hand_over(pipe)
                 self._close_output(pipe)
 
     def close(self) -> None:

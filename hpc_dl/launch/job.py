@@ -20,6 +20,7 @@ from hpc_dl.core import shutdown
 from hpc_dl.core.launcher_env import EXPECTED_SIZE
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.errors import LaunchError
+from hpc_dl.health.settings import MONITOR_TITLE
 from hpc_dl.launch import keeper, processes, protocol
 from hpc_dl.launch.connections import RankConnections
 from hpc_dl.launch.failure_shutdown import FailureShutdown, Phase
@@ -47,7 +48,7 @@ TERMINATE_TIMEOUT = 2.0
 #: Seconds that mpirun may outlive its finished ranks. On a busy machine, Open MPI 5.0 can miss a
 #: rank's exit and then wait forever.
 MPIRUN_TIMEOUT = 10.0
-#: Seconds that child processes of the ranks may outlive a job that succeeded.
+#: Seconds for which the output of the ranks' children is still shown after a job has succeeded.
 CHILDREN_TIMEOUT = 1.0
 #: Seconds for which the launcher keeps killing the processes that a job has left behind.
 KILL_TIMEOUT = 2.0
@@ -56,6 +57,8 @@ _RANKS_WITHIN_FILE_LIMIT = 64
 #: Seconds for which a partial line from rank 0 delays the lines of other ranks.
 _LINE_TIMEOUT = 0.3
 _POLL_INTERVAL = 0.1
+#: Enough reads to empty a terminal's buffer. A child of rank 0 might refill it forever.
+_TERMINAL_READS = 256
 
 
 @dataclass(frozen=True)
@@ -158,11 +161,16 @@ def _run_once(job: Job, screen: Screen, terminal: Terminal | None) -> JobResult:
     if job.size > _RANKS_WITHIN_FILE_LIMIT:
         raise_open_file_limit()
     connections = RankConnections(screen)
+    has_finished = False
     try:
-        return _JobRun(job, screen, connections, terminal).run()
+        run = _JobRun(job, screen, connections, terminal)
+        result = run.run()
+        has_finished = run.has_finished
+        return result
     finally:
         try:
-            processes.kill_remaining(connections.path, KILL_TIMEOUT * shutdown_scale(job.size))
+            if not has_finished:
+                processes.kill_remaining(connections.path, KILL_TIMEOUT * shutdown_scale(job.size))
         finally:
             connections.close()
 
@@ -192,6 +200,8 @@ class _JobRun:
         self._finished_at = math.inf
         self._failure = job.failure_shutdown(screen)
         self._are_keepers_released = False
+        #: Whether all ranks ran to their end. Their children then keep running, as under torchrun.
+        self.has_finished = False
 
     def run(self) -> JobResult:
         environment = {
@@ -287,15 +297,32 @@ class _JobRun:
         limit = time.monotonic() + CHILDREN_TIMEOUT
         while code == 0 and self._connections.open and not signals and time.monotonic() < limit:
             self._poll()
-        # Kill all writers first, so that draining the output terminates.
-        processes.kill_remaining(self._connections.path, KILL_TIMEOUT * self._scale)
-        self._connections.drain()
+        was_ended = signals or self._stop_signal is not None or self._timed_out or self._forced
+        self.has_finished = not (
+            code
+            or was_ended
+            or self._job.may_lose_ranks
+            or any(one.code or one.resumable for one in self._connections.exit_reports.values())
+        )
+        self._drain(pipe)
+        return code
+
+    def _drain(self, pipe: int) -> None:
+        """Forward the rest of the output, including that in mpirun's ``pipe``."""
+        has_children = False
+        if self.has_finished:  # A child may still be copying or uploading the model.
+            has_children = processes.kill_named(self._connections.path, MONITOR_TITLE)
+        else:
+            processes.kill_remaining(self._connections.path, KILL_TIMEOUT * self._scale)
+        self._connections.drain(processes.discard_output if has_children else None)
         while self._read_mpirun_output(pipe):
             pass
-        while self._draw():
-            pass
+        for _ in range(_TERMINAL_READS):
+            if not self._draw():
+                break
+        if has_children and self._terminal is not None:
+            processes.discard_output(self._terminal.master)
         self._screen.show_held_lines()
-        return code
 
     def _outlives_ranks(self, now: float) -> bool:
         """Return whether mpirun has been stuck for too long after all ranks exited successfully."""

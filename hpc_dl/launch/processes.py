@@ -109,6 +109,26 @@ def kill_remaining(socket_path: str, timeout: float = 2.0) -> None:
         time.sleep(0.02)
 
 
+def kill_named(socket_path: str, name: bytes) -> bool:
+    """Kill a job's processes that have this name, and return whether any other one is left."""
+    has_others = False
+    for process in find_job_processes(socket_path):
+        with contextlib.suppress(OSError):  # it has ended
+            if Path(f"/proc/{process}/comm").read_bytes().strip() == name:
+                os.kill(process, signal.SIGKILL)
+            else:
+                has_others = True
+    return has_others
+
+
+def discard_output(descriptor: int) -> None:
+    """Start a process that reads a pipe or terminal to its end, so that no writer gets SIGPIPE."""
+    os.set_blocking(descriptor, True)
+    actions: list[tuple[int | str, ...]] = [(os.POSIX_SPAWN_DUP2, descriptor, 0)]
+    actions += [(os.POSIX_SPAWN_OPEN, number, os.devnull, os.O_WRONLY, 0) for number in (1, 2)]
+    os.posix_spawn("/bin/sh", ["sh", "-c", "exec cat"], {}, file_actions=actions, setsid=True)
+
+
 def core_sharing_variables(ranks: int) -> dict[str, str]:
     """Return environment variables for ``ranks`` ranks that share the cores of this machine."""
     # By default, each rank's math library starts one thread per core, which oversubscribes the CPU.

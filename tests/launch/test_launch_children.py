@@ -1,9 +1,10 @@
-"""Processes that ranks start end with the job, and are not taken for ranks."""
+"""Processes that ranks start end with a failed job, and are not taken for ranks."""
 
 import os
 from pathlib import Path
 
 from launches import TIMEOUT, WAIT_FOR_EVER, Launch, Start, alive, command, gone, pids_of
+from waiting import wait_until
 
 #: What children of the ranks print, and then the ranks.
 SAID = (["child of 2", "itself of 2"], ["child of 1", "child of 2", "itself of 2"])
@@ -18,7 +19,22 @@ def test_nothing_is_left_when_the_launcher_is_killed(start: Start) -> None:
     assert gone(pids)
 
 
-def test_children_of_ranks_do_not_outlive_the_job(launch: Launch) -> None:
+def test_a_background_copy_outlives_a_job_that_succeeds(launch: Launch, tmp_path: Path) -> None:
+    """As under torchrun. It prints first, which a pipe without a reader would punish."""
+    go, copy = tmp_path / "go", tmp_path / "copy"
+    shell = 'until [ -e "$0" ]; do sleep 0.05; done; seq 99999 && seq 99999 >&2 && touch "$1"'
+    done = launch(
+        "import subprocess\n"
+        f"if RANK == 0: subprocess.Popen(['sh', '-c', {shell!r}, *sys.argv[1:]])",
+        go,
+        copy,
+    )
+    go.touch()
+    assert done.code == 0, done.err
+    assert wait_until(copy.exists, TIMEOUT)
+
+
+def test_children_of_ranks_do_not_outlive_a_failed_job(launch: Launch) -> None:
     done = launch(
         "import subprocess\n"
         "child = subprocess.Popen(['sleep', '1000'], start_new_session=True)\n"

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from launches import TIMEOUT, Launch, command
+from waiting import wait_until
 
 SIZES = (1, 2, 3)
 
@@ -138,6 +139,18 @@ def test_rank_0_has_the_terminal(write: Callable[[str], Path]) -> None:
     assert b"[1] \x1b[0mtty 1 False\r\n" in seen
     assert all(b"\rbar %d" % i in seen for i in range(3))
     assert re.search(rb"bar 2\s*\r\n", seen)
+
+
+def test_a_child_of_rank_0_may_print_after_the_terminal_has_closed(
+    write: Callable[[str], Path], tmp_path: Path
+) -> None:
+    go, copy = tmp_path / "go", tmp_path / "copy"
+    shell = 'until [ -e "$0" ]; do echo waiting; sleep 0.05; done; seq 99999 && touch "$1"'
+    script = write(f"import subprocess; subprocess.Popen(['sh', '-c', {shell!r}, *sys.argv[1:]])")
+    code, seen = on_a_terminal(*command("-n", 1, script, go, copy))
+    go.touch()
+    assert code == 0, seen
+    assert wait_until(copy.exists, TIMEOUT)
 
 
 def test_colour_goes_to_terminals_only(write: Callable[[str], Path], tmp_path: Path) -> None:
