@@ -21,6 +21,27 @@ MODEL = "model"
 MODELS_KEY = "models"
 
 
+class FrozenBase(NamedTuple):
+    """The pretrained weights of a model that never change, and that checkpoints leave out."""
+
+    folder: str
+    """The directory from which they were read."""
+    fingerprint: int
+    """The hash of all weights in that directory."""
+    names: frozenset[str] = frozenset()
+    """Their names in the model."""
+
+    def attach(self, model: object) -> None:
+        """Declare that these are the frozen weights of a torch module."""
+        vars(model)["_frozen_base"] = self
+
+    @staticmethod
+    def of(model: object) -> "FrozenBase | None":
+        """Return what `attach` has declared for a module, if anything."""
+        found: FrozenBase | None = getattr(model, "__dict__", {}).get("_frozen_base")
+        return found
+
+
 class ModelDescription(NamedTuple):
     """The information that rebuilds a Transformers model around its weights."""
 
@@ -34,6 +55,10 @@ class ModelDescription(NamedTuple):
     """The model's class; by default, the one that ``config`` names."""
     adapters: Mapping[str, Any] | None = None
     """The PEFT configurations, by the adapter's name."""
+    base: Mapping[str, Any] | None = None
+    """The ``folder`` and ``fingerprint`` of a `FrozenBase`, which holds the other weights."""
+    unfrozen: Sequence[str] = ()
+    """The trainable parameters of a PEFT model that are not its adapter's own."""
 
     @classmethod
     def read(cls, path: Path) -> Self:
@@ -62,24 +87,29 @@ def describe_models(things: Mapping[Any, object], prefix: str = "") -> dict[str,
             found |= describe_models(thing, f"{prefix}{name}/")
             continue
         try:
-            if (description := _describe(thing)) is not None:
+            if (description := describe_model(thing)) is not None:
                 found[f"{prefix}{name}"] = description._asdict()
         except (TypeError, ValueError) as error:  # Training does not depend on it.
             log.warning("%s: exporting it will need --config (%s)", name, error)
     return found
 
 
-def _describe(model: Any) -> ModelDescription | None:
+def describe_model(model: Any) -> ModelDescription | None:
+    """Return the description of a Transformers model, or None for any other object."""
     for wrapped in ("_orig_mod", "module", "_orig_mod"):  # torch.compile, DDP and pipelines
         model = getattr(model, wrapped, model)
     if not hasattr(getattr(model, "config", None), "to_json_string"):
         return None
     adapters = {name: x.to_dict() for name, x in getattr(model, "peft_config", {}).items()}
+    base, unfrozen = FrozenBase.of(model), _unfrozen(model) if adapters else []
     if hasattr(model, "get_base_model"):
         model = model.get_base_model()
     # FSDP and users derive classes that Transformers does not know.
     known = (
-        c.__name__ for c in type(model).__mro__ if c.__module__.startswith("transformers.models.")
+        c.__name__
+        for package in ("transformers.models.", "transformers_modules.")  # the latter: custom code
+        for c in type(model).__mro__
+        if c.__module__.startswith(package)
     )
     generation, source = getattr(model, "generation_config", None), model.config.name_or_path
     return ModelDescription(
@@ -88,7 +118,16 @@ def _describe(model: Any) -> ModelDescription | None:
         str(Path(source).absolute()) if source and Path(source).exists() else source or None,
         next(known, None),
         json.loads(json.dumps(adapters, default=sorted)),  # Their sets become lists.
+        base and {"folder": base.folder, "fingerprint": base.fingerprint},
+        unfrozen,
     )
+
+
+def _unfrozen(model: Any) -> list[str]:
+    """Return the trainable parameters whose names lack that of an adapter."""
+    adapters = set(model.peft_config)
+    named = model.named_parameters()
+    return [name for name, p in named if p.requires_grad and adapters.isdisjoint(name.split("."))]
 
 
 def write_classes(run: Path, names: Sequence[str]) -> None:

@@ -9,8 +9,10 @@ from typing import Any, NamedTuple
 import click
 from rich.table import Table
 
+from hpc_dl.checkpoint.export.tokenizer import SUPPORT_PATTERNS, source_folder, tokenizer_mismatch
 from hpc_dl.checkpoint.export.weights import (
     FLOAT_TYPES,
+    INDEX,
     Weights,
     byte_count,
     cast_weights,
@@ -25,7 +27,7 @@ from hpc_dl.checkpoint.node_local.redundancy import LAYOUT_KEY
 from hpc_dl.checkpoint.store import MANIFEST, Contents, Entry, Store
 from hpc_dl.cli.options import parse_size
 from hpc_dl.cli.output import console, plural
-from hpc_dl.core.hub import CONFIG, TOKENIZER_PATTERNS, model_folder, tokenizer_files
+from hpc_dl.core.hub import CONFIG, model_folder, tokenizer_files
 from hpc_dl.errors import CheckpointError, MissingComponentError, OptionError
 
 #: DIR in all commands; it need not exist, so that the error is ours.
@@ -252,6 +254,16 @@ def prune_command(folder: Path, keep: int, node_local: Path | None) -> None:
     help="For transformers: write only the PEFT (LoRA) adapter, instead of merging it.",
 )
 @click.option(
+    "--base",
+    metavar="NAME|DIR",
+    help="For transformers: the frozen base model of a --lora run, if it has moved.",
+)
+@click.option(
+    "--trust-remote-code",
+    is_flag=True,
+    help="For transformers: run the custom code of the model from which training started.",
+)
+@click.option(
     "--max-shard-size",
     metavar="SIZE",
     help="For transformers: the size limit of a weight file. Default: 5GB.",
@@ -299,6 +311,12 @@ def export_command(
         write_tensors(target, weights, model_metadata(source.root))
     size = f"{sum(map(byte_count, weights.values())) / 1e6:.1f} MB"
     click.echo(f"{target}: {plural(len(weights), 'tensor')} of {source.name}, {size}")
+    if kind != "transformers" and source.description and source.description.base:
+        click.echo(
+            f"Warning: {target} lacks the frozen weights of {source.description.source}; for the "
+            "whole model, pass --format transformers",
+            err=True,
+        )
     if kind == "safetensors" and target.suffix != ".safetensors":
         click.echo(
             f"Warning: {target} is in the safetensors format, regardless of its name. Read it "
@@ -355,13 +373,16 @@ def _export_pretrained(
     tokenizer: str | None,
     adapter: bool,
     max_shard_size: str | None,
+    base: str | None = None,
+    trust_remote_code: bool = False,
 ) -> Weights:
     """Write a directory for ``from_pretrained``, and return the weights in it."""
     description, of_run = source.description, source.root.resolve().parent / MODEL
     if config is not None:
         path = Path(config) if Path(config).exists() else model_folder(config)
+        kept = {} if description is None else description._asdict()
         description = ModelDescription.read(path)._replace(
-            adapters=description.adapters if description else None
+            **{name: kept[name] for name in ("adapters", "base", "unfrozen") if kept}
         )
     elif description is None and (of_run / CONFIG).exists():
         description = ModelDescription.read(of_run)
@@ -370,10 +391,28 @@ def _export_pretrained(
             f"{source.name} records no configuration of a Transformers model; pass --config with "
             "the model's name or directory"
         )
+    if base is not None:
+        if description.base is None:
+            raise OptionError(f"--base: {source.name} has all of its weights; remove the option")
+        folder = model_folder(base, ("model*.safetensors", INDEX)).absolute()
+        description = description._replace(
+            source=str(folder) if Path(base).exists() else base,
+            base={**description.base, "folder": str(folder)},
+        )
     if tokenizer is not None:
-        words: Path | None = model_folder(tokenizer, TOKENIZER_PATTERNS)
-    else:
-        words = of_run if tokenizer_files(of_run) else _source_folder(description)
+        words: Path | None = model_folder(tokenizer, SUPPORT_PATTERNS)
+    elif tokenizer_files(of_run):
+        words = of_run
+    elif (words := source_folder(description)) is not None and tokenizer_files(words):
+        # Tokens may have been added without a trace in the model, so the origin is always shown.
+        reason = tokenizer_mismatch(description, words)
+        click.echo(
+            f"Warning: the tokenizer may be outdated: {reason}; pass --tokenizer with the "
+            "directory of the one that was used in training"
+            if reason
+            else f"copying the tokenizer of {words}; if training changed it, pass --tokenizer",
+            err=True,
+        )
     if words is None or not tokenizer_files(words):
         if tokenizer is not None:
             raise OptionError(
@@ -381,21 +420,14 @@ def _export_pretrained(
             )
         click.echo("Warning: no tokenizer was found; pass --tokenizer to include one", err=True)
     _need_torch()
-    from hpc_dl.checkpoint.export.pretrained import MAX_SHARD_BYTES, PretrainedExport
+    from hpc_dl.checkpoint.export.pretrained import MAX_SHARD_BYTES, PretrainedExport, custom_class
 
     limit = MAX_SHARD_BYTES if max_shard_size is None else parse_size(max_shard_size)
-    export = PretrainedExport(source.weights, description, dtype, limit, adapter)
+    kind = custom_class(description) if trust_remote_code else None
+    export = PretrainedExport(source.weights, description, dtype, limit, adapter, kind)
     export.write_description(target, words)
     export.write_weights(target)
     return {name: x for weights in export.files.values() for name, x in weights.items()}
-
-
-def _source_folder(description: ModelDescription) -> Path | None:
-    """Return the directory of the model from which a run started, if it can still be found."""
-    try:
-        return model_folder(description.source, TOKENIZER_PATTERNS) if description.source else None
-    except OptionError:
-        return None
 
 
 def _need_torch() -> None:

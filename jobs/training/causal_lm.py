@@ -4,7 +4,6 @@ import copy
 import json
 import os
 import re
-import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -15,12 +14,14 @@ from torch import Tensor, nn
 
 import hpc_dl.torch as hvd
 from hpc_dl import world
-from hpc_dl.checkpoint import Checkpointer, Store
-from hpc_dl.checkpoint.export.pretrained import PretrainedExport, copy_tokenizer
-from hpc_dl.checkpoint.export.weights import INDEX, WEIGHTS, select_part
+from hpc_dl.checkpoint import Store
+from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
+from hpc_dl.checkpoint.export.pretrained import ADAPTER_CONFIG
+from hpc_dl.checkpoint.export.source import SourceWeights
+from hpc_dl.checkpoint.export.tokenizer import SUPPORT_PATTERNS, copy_tokenizer
+from hpc_dl.checkpoint.export.weights import INDEX, WEIGHTS
 from hpc_dl.checkpoint.format.files import disk_error, make_folder, write_durably
-from hpc_dl.checkpoint.format.reader import CheckpointFiles
-from hpc_dl.checkpoint.model_metadata import MODEL, MODELS_KEY, ModelDescription
+from hpc_dl.checkpoint.model_metadata import MODEL, MODELS_KEY, FrozenBase
 from hpc_dl.core.hub import (
     CONFIG,
     DESCRIPTION_PATTERNS,
@@ -33,13 +34,14 @@ from hpc_dl.data.packing.readers.text import TOKENIZER_FILE, find_tokenizer
 from hpc_dl.data.text.tokens import bytes_as_json
 from hpc_dl.errors import CheckpointError, OptionError
 from hpc_dl.jobs.models.gpt_torch import Cache, Sizes
+from hpc_dl.jobs.training.lora import MERGED, LoraOptions
 from hpc_dl.jobs.training.session import CHECKPOINTS
 from hpc_dl.sync.traffic import Traffic
 from hpc_dl.torch.pipelining.ties import move_keeping_ties
 from hpc_dl.world.layout import check_layout
 
-#: The most ranks that write the trained model's files.
-WRITERS = 8
+_WEIGHT_FILES = "model*.safetensors"
+_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 #: The names of the key-value cache in a model's inputs and outputs, by version of Transformers.
 _CACHES = ("past_key_values", "cache")
 #: The endings of the names of dropout probabilities in Transformers' configurations.
@@ -101,6 +103,7 @@ class CausalLM:
         transformers.utils.logging.disable_progress_bar()
         self.name, self._pretrained, path = name, pretrained, Path(name)
         self._overrides: dict[str, Any] = {}
+        self._lora: LoraOptions | None = None
         self.is_model_type = (
             not (pretrained or path.exists()) and name in transformers.CONFIG_MAPPING
         )
@@ -115,7 +118,8 @@ class CausalLM:
                 self.config = text  # The sizes of a multimodal type are those of its text model.
         else:
             if pretrained or not path.is_file():
-                path = self._folder = shared_folder(name)
+                patterns = (*DESCRIPTION_PATTERNS, *SUPPORT_PATTERNS)
+                path = self._folder = shared_folder(name, patterns)
             self.config = self._read_config(path)
         if type(self.config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING or not _is_causal(
             self.config
@@ -136,6 +140,11 @@ class CausalLM:
             raise OptionError(f"{name} has no tokenizer; save the model's tokenizer into it")
 
     def _read_config(self, path: Path) -> Any:
+        if (path / ADAPTER_CONFIG).exists():
+            raise OptionError(
+                f"{self.name} holds an adapter; pass a merged model, such as the result of --merge "
+                "or of `hpc-dl checkpoint export --format transformers`"
+            )
         try:
             return self._transformers.AutoConfig.from_pretrained(path, trust_remote_code=False)
         except Exception as error:  # Its validation errors have no common base class.
@@ -182,7 +191,9 @@ class CausalLM:
         context = max(getattr(config, "max_position_embeddings", None) or 0, 0) or 1 << 62
         return Sizes(config.vocab_size, context, layers, width, heads)
 
-    def configure(self, tokenizer: Tokenizer, wanted: Sizes, dropout: float) -> None:
+    def configure(
+        self, tokenizer: Tokenizer, wanted: Sizes, dropout: float, lora: LoraOptions | None = None
+    ) -> None:
         """Fit the configuration to the tokenizer and the options; ``wanted`` sizes a model type.
 
         Raises:
@@ -219,7 +230,10 @@ class CausalLM:
             raise OptionError(
                 f"{self.name} cannot be built ({' '.join(str(error).split())}); correct its sizes"
             ) from error
-        self._overrides, self._words = changes, tokenizer
+        self._overrides, self._words, self._lora = changes, tokenizer, lora
+        if lora is not None:
+            with torch.device("meta"):
+                self.skeleton = lora.adapt(self.skeleton)
 
     def make_mesh(self, pipeline: int, tensor: int, fsdp: int) -> world.Mesh:
         """Return the mesh of a layout that fits the model. Collective: every rank must call it.
@@ -240,13 +254,19 @@ class CausalLM:
             raise OptionError(re.sub(r"^mesh\((.*?)\)", r"\1", text)) from error
         return mesh
 
-    def replicate(self, device: torch.device, activation_checkpointing: bool) -> nn.Module:
-        """Return the full model in float32. Collective: every rank must call it."""
+    def replicate(
+        self, device: torch.device, activation_checkpointing: bool, precision: str = "fp32"
+    ) -> nn.Module:
+        """Return the full model. Collective: every rank must call it.
+
+        Frozen weights have the dtype of ``precision``, and all others float32.
+        """
         factory = self._transformers.AutoModelForCausalLM
         is_old = self._transformers.__version__.startswith("4.")
-        dtype = {"torch_dtype" if is_old else "dtype": torch.float32}
+        stored = _DTYPES.get(precision if self._lora else "", torch.float32)
+        dtype = {"torch_dtype" if is_old else "dtype": stored}
         if self._pretrained:
-            folder = shared_folder(self.name, (CONFIG, "model*.safetensors", INDEX))
+            folder = shared_folder(self.name, (CONFIG, _WEIGHT_FILES, INDEX))
             self._check_weights(folder)
             model, report = factory.from_pretrained(
                 folder, config=self.config, output_loading_info=True, **dtype
@@ -257,16 +277,30 @@ class CausalLM:
             model = factory.from_config(self.config, **dtype)
         if activation_checkpointing:
             model.gradient_checkpointing_enable({"use_reentrant": False})
+        if self._lora is not None:
+            model.config.name_or_path = self.name  # The adapter must not name a cache directory.
+            model = self._lora.adapt(model)
+            named = model.named_parameters(remove_duplicate=False)
+            frozen = frozenset(name for name, p in named if not p.requires_grad)
+            fingerprint = SourceWeights.open(folder).fingerprint()
+            FrozenBase(str(folder.absolute()), fingerprint, frozen).attach(model)
         placed: nn.Module = model
         move_keeping_ties(placed, device)
         return placed
 
     def parallelize(self, mesh: world.Mesh, precision: str, **options: Any) -> Any:
         """Return this rank's part of the model; ``options`` are those of ``hvd.parallelize``."""
-        dtype = {"bf16": torch.bfloat16, "fp16": torch.float16}.get(precision, torch.float32)
+        dtype = _DTYPES.get(precision, torch.float32)
+        if self._lora is not None:
+            options |= {"adapt": self._lora.adapt, "frozen_base": True}
         if self._pretrained:
             return hvd.parallelize(self.name, mesh, dtype=dtype, **options, **self._overrides)
         return hvd.parallelize(self.config, mesh, dtype=dtype, **options)
+
+    @property
+    def merges(self) -> bool:
+        """Whether the run also writes the model with its adapter merged."""
+        return self._lora is not None and self._lora.merge
 
     def save(self, model: Any, folder: Path) -> None:
         """Write a model from `replicate`.
@@ -274,6 +308,9 @@ class CausalLM:
         Raises:
             CheckpointError: The files cannot be written.
         """
+        if self._lora is not None:
+            _write(model, folder, RanksOverMessages(None), None, self.merges)
+            return
         try:
             model.save_pretrained(folder)
         except OSError as error:
@@ -338,7 +375,11 @@ def flops_per_token(model: nn.Module | None, sizes: Sizes, context: int) -> floa
     active = (getattr(config, "num_experts_per_tok", None) or experts) / experts if experts else 1
     for path, module in model.named_modules():
         if not isinstance(module, nn.Embedding):
-            own = sum(p.numel() for p in module.parameters(recurse=False))
+            # A frozen weight needs two of the three matrix products.
+            own = sum(
+                p.numel() * (1 if p.requires_grad else 2 / 3)
+                for p in module.parameters(recurse=False)
+            )
             weights += own * (active if ".experts" in path else 1)
     return 6 * weights + attention
 
@@ -365,35 +406,35 @@ class MeshAdamW(torch.optim.AdamW):
         """Ignore the loss, which only ``compression="auto"`` needs."""
 
 
-def save_parallel(model: Any, run: Path, step: int | None) -> None:
+def save_parallel(model: Any, run: Path, step: int | None, merge: bool = False) -> None:
     """Write a model on a mesh to a run's model directory. Collective: every rank must call it.
-
-    The weights are streamed from a checkpoint, so no rank holds them all.
 
     Args:
         model: The result of ``hvd.parallelize``.
         run: The run directory.
-        step: The step of the run's final checkpoint; None saves a temporary one.
+        step: The step of the run's final checkpoint, if it has one.
+        merge: Also write the model with its adapter merged.
     """
-    root, rank = run / (f"{MODEL}.partial" if step is None else CHECKPOINTS), world.rank()
-    if step is None:
-        with Checkpointer(root, async_save=False) as checkpoint:
-            checkpoint.track(model=model).save(0)
-    writers, export = min(world.size(), WRITERS), None
-    if rank < writers:
-        entry = next(entry for entry in Store(root).entries() if step in (None, entry.step))
-        tensors = CheckpointFiles(entry.folder, entry.manifest).tensors()
-        weights = select_part({place: x for place, (_, x) in tensors.items()}, "model")
-        description = ModelDescription(**entry.manifest.facts[MODELS_KEY]["model"])
-        export = PretrainedExport(weights, description)
-        if rank == 0:
-            export.write_description(run / MODEL)
-    hvd.barrier()
-    if export is not None:
-        export.write_weights(run / MODEL, rank, writers)
-    hvd.barrier()
-    if step is None and rank == 0:
-        shutil.rmtree(root)
+    from hpc_dl.torch.parallel.saving import job_ranks
+
+    def find_checkpoint(_: None) -> str | None:
+        entries = [] if step is None else Store(run / CHECKPOINTS).entries()
+        return next((str(entry.folder) for entry in entries if entry.step == step), None)
+
+    with job_ranks(run / MODEL) as ranks:
+        found = ranks.run_and_reduce("finding the checkpoint", lambda: None, finish=find_checkpoint)
+        _write(model.module, run / MODEL, ranks, found and Path(found), merge)
+
+
+def _write(model: Any, folder: Path, ranks: Ranks, checkpoint: Path | None, merge: bool) -> None:
+    """Write a model or its adapter, and with ``merge`` the merged model beside it."""
+    from hpc_dl.torch.parallel.saving import write_model
+
+    write_model(model, folder, ranks, checkpoint)
+    if merge:
+        write_model(model, folder.with_name(MERGED), ranks, checkpoint, merge=True)
+        if ranks.rank == 0:
+            copy_tokenizer(folder, folder.with_name(MERGED))
 
 
 class Decoder:
@@ -425,7 +466,13 @@ class Decoder:
 
 def load_decoder(folder: Path) -> tuple[Decoder, Tokenizer]:
     """Load a trained model and its tokenizer in this process alone."""
-    source = CausalLM(str(folder), pretrained=True)
+    adapter = folder / ADAPTER_CONFIG
+    base = json.loads(adapter.read_bytes())["base_model_name_or_path"] if adapter.exists() else None
+    # Only one rank is here, so it must find the files without the others.
+    path = folder if base is None else model_folder(base, (*DESCRIPTION_PATTERNS, _WEIGHT_FILES))
+    source = CausalLM(str(path), pretrained=True)
     assert source.tokenizer is not None
-    model = source.replicate(torch.device("cpu"), activation_checkpointing=False)
+    model: Any = source.replicate(torch.device("cpu"), activation_checkpointing=False)
+    if base is not None:
+        model.load_adapter(str(folder))
     return Decoder(model.eval(), source.sizes, source.tokenizer), source.tokenizer

@@ -211,7 +211,7 @@ def test_a_config_gives_the_same_random_weights_under_every_layout(kind, tiny, d
 
 
 def test_bfloat16_weights_without_the_prefix_are_read_in_chunks(tiny, folder, monkeypatch):
-    monkeypatch.setattr("hpc_dl.torch.parallel.pretrained._CHUNK", 50)
+    monkeypatch.setattr("hpc_dl.checkpoint.export.source._CHUNK", 50)
     alone = tiny.tiny_model("gpt2").to(torch.bfloat16)
     source = saved(alone.transformer, folder)
     for mesh in meshes():

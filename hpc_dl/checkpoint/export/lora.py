@@ -1,7 +1,7 @@
 """Extract PEFT adapters such as LoRA from a checkpoint, or merge them one layer at a time."""
 
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache, partial
 from typing import Any
 
@@ -12,7 +12,7 @@ from hpc_dl.checkpoint.export.weights import ComputedTensor, Weights
 from hpc_dl.checkpoint.format.tensors import Array
 from hpc_dl.checkpoint.format.tree import tensor_of
 from hpc_dl.core.arrays import StoredTensor, host_view
-from hpc_dl.errors import CheckpointError, MissingComponentError, UnsupportedError
+from hpc_dl.errors import CheckpointError, MissingComponentError, OptionError, UnsupportedError
 
 #: What a ``PeftModel`` puts before the names of its base model.
 PREFIX = "base_model.model."
@@ -21,13 +21,21 @@ PREFIX = "base_model.model."
 class Adapted:
     """The saved weights of a model with one adapter, beside its structure on the meta device."""
 
-    def __init__(self, model: nn.Module, adapters: Mapping[str, Any], weights: Weights):
+    def __init__(
+        self,
+        model: nn.Module,
+        adapters: Mapping[str, Any],
+        weights: Weights,
+        base: Weights | None = None,
+    ):
         """Apply the adapter to a copy of ``model``.
 
         Args:
             model: The base model, on the meta device.
             adapters: The PEFT configurations, by the adapter's name.
             weights: The saved weights of the base model and the adapter.
+            base: If ``weights`` lacks the frozen weights, these, by their names in ``model``. It
+                may be empty if nothing is merged.
 
         Raises:
             CheckpointError: The weights belong to another model.
@@ -50,24 +58,47 @@ class Adapted:
         config = copy.deepcopy(self.config)
         config.init_lora_weights = False  # Initializations such as PiSSA need the values.
         config.base_model_name_or_path = None
+        model = copy.deepcopy(model)
+        origins = {p: name for name, p in model.named_parameters()}
         with torch.device("meta"):
-            self._model: Any = peft.get_peft_model(copy.deepcopy(model), config, self._name)
+            self._model: Any = peft.get_peft_model(model, config, self._name)
         # Transformers' own `add_adapter` adds no prefix.
         self._weights = {PREFIX + name.removeprefix(PREFIX): x for name, x in weights.items()}
         self._placeholders = self._model.state_dict(keep_vars=True)
         saved = {id(x): name for name, x in self._placeholders.items() if name in self._weights}
         for name, x in self._placeholders.items():
-            if id(x) not in saved:
+            if id(x) in saved:
+                self._weights.setdefault(name, self._weights[saved[id(x)]])  # a tied weight
+            elif base is None or x not in origins:
                 raise CheckpointError(f"the checkpoint lacks {name}; check --part and --config")
-            self._weights.setdefault(name, self._weights[saved[id(x)]])  # a tied weight
+            elif origins[x] in base:
+                self._weights[name] = base[origins[x]]
+        self._has_base = base is None
 
-    def adapter_weights(self) -> Weights:
-        """Return the adapter's weights under the names that ``PeftModel.from_pretrained`` reads."""
+    def adapter_weights(self, unfrozen: Collection[str] = ()) -> Weights:
+        """Return the adapter's weights under the names that ``PeftModel.from_pretrained`` reads.
+
+        Raises:
+            OptionError: The adapter lacks one of the ``unfrozen`` parameters, which were trained.
+        """
         from peft import get_peft_model_state_dict
 
-        sources = {id(x): self._weights[name] for name, x in self._placeholders.items()}
-        chosen = get_peft_model_state_dict(self._model, dict(self._placeholders), self._name)
-        return {name: sources[id(x)] for name, x in chosen.items()}
+        names = {id(x): name for name, x in self._placeholders.items()}
+        # "auto" adds resized embeddings, which those of a frozen base are not.
+        chosen = get_peft_model_state_dict(
+            self._model,
+            dict(self._placeholders),
+            self._name,
+            save_embedding_layers="auto" if self._has_base else False,
+        )
+        included = set(map(id, chosen.values()))
+        for name in unfrozen:
+            if id(self._placeholders[PREFIX + name.removeprefix(PREFIX)]) not in included:
+                raise OptionError(
+                    f"{name!r} was trained, but is not part of the adapter; merge the adapter, or "
+                    "train with that module in modules_to_save"
+                )
+        return {name: self._weights[names[id(x)]] for name, x in chosen.items()}
 
     def merged_weights(self) -> Weights:
         """Return the weights of the base model with the adapter merged into them."""

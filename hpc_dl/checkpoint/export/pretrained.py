@@ -4,6 +4,8 @@ The model is built on the meta device, which tells the names, the tied weights a
 to the stored form. Weights are then streamed; only converted ones are read a layer at a time.
 """
 
+import json
+import logging
 import re
 import tempfile
 from collections import defaultdict
@@ -17,6 +19,8 @@ import numpy as np
 import torch
 
 from hpc_dl.checkpoint.export.lora import Adapted
+from hpc_dl.checkpoint.export.source import SourceWeights
+from hpc_dl.checkpoint.export.tokenizer import copy_code, copy_tokenizer, source_folder
 from hpc_dl.checkpoint.export.weights import (
     FLOAT_TYPES,
     TORCH_FORMAT,
@@ -33,12 +37,14 @@ from hpc_dl.checkpoint.format.tensors import Array, type_name, type_of, write_te
 from hpc_dl.checkpoint.format.tree import tensor_of
 from hpc_dl.checkpoint.model_metadata import ModelDescription
 from hpc_dl.core.arrays import StoredTensor, host_view
-from hpc_dl.core.hub import CONFIG, GENERATION_CONFIG, import_transformers, tokenizer_files
+from hpc_dl.core.hub import CONFIG, GENERATION_CONFIG, import_transformers
 from hpc_dl.errors import CheckpointError, OptionError, UnsupportedError
+
+log = logging.getLogger("hpc_dl.checkpoint")
 
 #: The default size limit of a weight file.
 MAX_SHARD_BYTES = 5e9
-ADAPTER_WEIGHTS = "adapter_model.safetensors"
+ADAPTER_WEIGHTS, ADAPTER_CONFIG = "adapter_model.safetensors", "adapter_config.json"
 #: Matches the name of a weight up to the number of its layer.
 _LAYER = re.compile(r".*?\.\d+\.")
 
@@ -57,6 +63,7 @@ class PretrainedExport:
         dtype: str | None = None,
         max_shard_bytes: float = MAX_SHARD_BYTES,
         adapter_only: bool = False,
+        model_class: type | None = None,
     ):
         """Check the weights against the model, and plan the files.
 
@@ -66,26 +73,34 @@ class PretrainedExport:
             dtype: The type of the floating-point weights; by default, the saved one.
             max_shard_bytes: The size limit of a file.
             adapter_only: Write the PEFT adapter instead of the model into which it is merged.
+            model_class: The class of a model with custom code.
 
         Raises:
             CheckpointError: The weights belong to another model.
             OptionError: The configuration is invalid, or there is no adapter to write.
             UnsupportedError: Transformers lacks the model.
         """
-        self._description, model = description, _meta_model(description)
+        self._description, model = description, _meta_model(description, model_class)
         self._config, self._adapter_only = model.config, adapter_only
         if adapter_only and not description.adapters:
             raise OptionError(
                 "--adapter: the checkpoint records no PEFT adapter; remove the option"
             )
+        base: Weights | None = None
+        if description.base is not None:
+            base = {} if adapter_only else _base_weights(model, description)
         if description.adapters:
-            adapted = Adapted(model, description.adapters, weights)
+            adapted = Adapted(model, description.adapters, weights, base)
             if adapter_only:
                 self._config = adapted.config
                 self._config.inference_mode = True
-                self.files = {ADAPTER_WEIGHTS: cast_weights(adapted.adapter_weights(), dtype)}
+                self._config.base_model_name_or_path = description.source
+                own = adapted.adapter_weights(description.unfrozen)
+                self.files = {ADAPTER_WEIGHTS: cast_weights(own, dtype)}
                 return
             weights = adapted.merged_weights()
+        elif base is not None:
+            weights = {**base, **weights}
         weights = _stored_form(model, _cast(model, _without_tied(model, weights), dtype))
         self.files = split_into_files(weights, max_shard_bytes)
         largest = dtype or type_name(max(weights.values(), key=byte_count).dtype)
@@ -106,12 +121,23 @@ class PretrainedExport:
         """
         make_folder(folder)
         with _writing(folder):
-            for path in [] if self._adapter_only else list(weight_files(folder)):
-                path.unlink()
+            # `from_pretrained` would apply an earlier adapter to the new weights.
+            earlier = [*weight_files(folder), folder / ADAPTER_WEIGHTS, folder / ADAPTER_CONFIG]
+            for path in [] if self._adapter_only else earlier:
+                path.unlink(missing_ok=True)
             self._config.save_pretrained(str(folder))
             if self._description.generation_config and not self._adapter_only:
                 text = self._description.generation_config
                 write_durably(folder / GENERATION_CONFIG, [text.encode()])
+        if getattr(self._config, "auto_map", None):
+            if (source := source_folder(self._description)) is not None:
+                copy_code(source, folder)
+            else:
+                log.warning(
+                    "%s refers to custom code, which was not found; copy the .py files of %s to it",
+                    folder / CONFIG,
+                    self._description.source or "the original model",
+                )
         if tokenizer is not None:
             copy_tokenizer(tokenizer, folder)
         if len(self.files) > 1:
@@ -127,13 +153,46 @@ class PretrainedExport:
             write_tensors(folder / name, self.files[name], TORCH_FORMAT)
 
 
-def copy_tokenizer(source: Path, folder: Path) -> None:
-    """Copy the files of a tokenizer, with its chat templates, to another directory."""
-    with _writing(folder):
-        for path in tokenizer_files(source):
-            target = folder / path.relative_to(source)
-            make_folder(target.parent)
-            write_durably(target, [path.read_bytes()])
+def custom_class(description: ModelDescription) -> type:
+    """Import the class of a model with custom code, from the model with which training started.
+
+    Raises:
+        OptionError: The model has no such code, or it cannot be found.
+    """
+    import_transformers("exporting a model directory")
+    from transformers.dynamic_module_utils import get_class_from_dynamic_module
+
+    entries = json.loads(description.config)
+    name = description.architecture or (entries.get("architectures") or [""])[0]
+    found = [x for x in entries.get("auto_map", {}).values() if str(x).endswith(f".{name}")]
+    if not found:
+        raise OptionError(f"--trust-remote-code: {name} has no custom code; remove the option")
+    try:
+        kind: type = get_class_from_dynamic_module(found[0], description.source)
+    except Exception as error:  # The code may raise anything.
+        raise OptionError(
+            f"{found[0]} cannot be imported from {description.source} ({error}); pass --config "
+            "with the name or directory of the model from which training started"
+        ) from error
+    return kind
+
+
+def _base_weights(model: Any, description: ModelDescription) -> Weights:
+    """Return the frozen weights that a checkpoint has left out."""
+    assert description.base is not None
+    folder = Path(description.base["folder"])
+    remedy = "pass --base with the name or directory of the model from which training started"
+    try:
+        source = SourceWeights.open(folder)
+    except OptionError as error:
+        raise OptionError(
+            f"the checkpoint holds only the trained weights, and {folder} no longer has the "
+            f"others; {remedy}"
+        ) from error
+    if source.fingerprint() != description.base["fingerprint"]:
+        raise OptionError(f"the checkpoint was trained on other weights than {folder}; {remedy}")
+    source.match(model)
+    return source.tensors(model)
 
 
 @contextmanager
@@ -144,26 +203,32 @@ def _writing(folder: Path) -> Iterator[None]:
         raise disk_error("write", folder, error) from error
 
 
-def _meta_model(description: ModelDescription) -> Any:
-    """Build the described model without weights. Custom code is never run."""
+def _meta_model(description: ModelDescription, build: Any) -> Any:
+    """Build the described model without weights. No custom code is run but the given class."""
     transformers = import_transformers("exporting a model directory")
+    remedy = "upgrade it, or pass --format safetensors"
+    if '"auto_map"' in description.config:
+        remedy = "pass --trust-remote-code to run the model's own code"
     with tempfile.TemporaryDirectory() as folder:  # Transformers decodes values only in files.
         Path(folder, CONFIG).write_text(description.config, encoding="utf-8")
         try:
-            config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
+            if build is None:
+                config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
+            else:
+                config = build.config_class.from_pretrained(folder)
         except Exception as error:  # Its validation errors have no common base class.
             raise OptionError(
                 f"Transformers {transformers.__version__} cannot read the model's configuration "
-                f"({str(error).splitlines()[0]}); upgrade it, or pass --format safetensors"
+                f"({str(error).splitlines()[0]}); {remedy}"
             ) from error
     config.name_or_path = description.source or ""
     name = description.architecture or (config.architectures or [None])[0]
-    if name is not None and not hasattr(transformers, name):
+    if build is None and name is None:
+        build = transformers.AutoModelForCausalLM.from_config
+    elif build is None and (build := getattr(transformers, name, None)) is None:
         raise UnsupportedError(
-            f"Transformers {transformers.__version__} has no model {name}; upgrade it, or pass "
-            "--format safetensors"
+            f"Transformers {transformers.__version__} has no model {name}; {remedy}"
         )
-    build = getattr(transformers, name) if name else transformers.AutoModelForCausalLM.from_config
     with torch.device("meta"):
         model = build(config)
     model.config.architectures = [type(model).__name__]

@@ -17,6 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from hpc_dl.checkpoint.format.reader import WantedBox, full_boxes, matching_boxes, restored
 from hpc_dl.checkpoint.format.tree import torch_type
+from hpc_dl.checkpoint.model_metadata import FrozenBase
 from hpc_dl.checkpoint.parts.base import (
     LOAD_FIRST,
     LibraryPart,
@@ -43,6 +44,8 @@ BY_NAME = "by name"
 NAMES = "names"
 #: Key for the entries of ``state`` that belong to no parameter, such as MADGRAD's step count.
 GLOBAL = "global state"
+#: Key for the identity of a model's frozen weights, in a state that leaves them out.
+BASE = "base model"
 Names = Sequence[Sequence[str]]
 
 
@@ -82,7 +85,19 @@ class Module(LibraryPart):
 
     def state(self) -> dict[str, Any]:
         """Return the tensors by name; tied tensors appear under each of their names."""
-        return dict(as_shards(self.name, dict(self._plain().state_dict())))
+        module = self._plain()
+        state: dict[str, Any] = dict(module.state_dict())
+        if (base := FrozenBase.of(module)) is not None:
+            for name, p in module.named_parameters():
+                if p.requires_grad and name in base.names:
+                    raise CheckpointError(
+                        f"{self.name}: {name!r} was unfrozen, but checkpoints leave it out; call "
+                        "parallelize() without frozen_base=True"
+                    )
+            state = {key: value for key, value in state.items() if key not in base.names}
+            # The folder is left out, because it may differ between nodes.
+            state[BASE] = base.fingerprint
+        return dict(as_shards(self.name, state))
 
     def named_parameters(self) -> Iterator[tuple[str, torch.nn.Parameter]]:
         """Yield the parameters with their names in the state."""
@@ -90,7 +105,7 @@ class Module(LibraryPart):
 
     def names(self) -> Collection[str]:
         """Return the names of the tensors that this rank has."""
-        return self._plain().state_dict().keys()
+        return self._plain().state_dict().keys() | {BASE}
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Copy the saved tensors into the module in place.
@@ -100,12 +115,17 @@ class Module(LibraryPart):
         """
         module, state = self._plain(), rebuild_wrappers(self.name, dict(state))
         own = module.state_dict()
-        check_names(f"{self.name} in the checkpoint", state, own)
-        made = {key: value for key, value in own.items() if not is_lazy(value)}
+        frozen = self._check_base(state, own)
+        state = {key: value for key, value in state.items() if key != BASE and key not in frozen}
+        wanted = {key: value for key, value in own.items() if key not in frozen}
+        check_names(f"{self.name} in the checkpoint", state, wanted)
+        made = {key: value for key, value in wanted.items() if not is_lazy(value)}
         check_types(self.name, state, made)
         loaded = OrderedDict[str, Any]()
         for key, value in own.items():
-            if is_dtensor(value):
+            if key in frozen:
+                loaded[key] = value
+            elif is_dtensor(value):
                 read_into(value, state[key])
                 loaded[key] = value
         whole = {key: value for key, value in state.items() if key not in loaded}
@@ -113,6 +133,29 @@ class Module(LibraryPart):
         # `load_state_dict` reads the modules' versions from this attribute.
         loaded._metadata = own._metadata  # type: ignore[attr-defined]
         module.load_state_dict(loaded)
+
+    def _check_base(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> Collection[str]:
+        """Check that a state belongs to the module's `FrozenBase`, and return the frozen names."""
+        base = FrozenBase.of(self._plain())
+        if base is None:
+            if BASE in state:
+                raise CheckpointError(
+                    f"{self.name}: the checkpoint holds only the trained weights of a frozen base "
+                    "model; pass --lora, or frozen_base=True, as in the run that saved it"
+                )
+            return ()
+        if BASE in state:
+            is_same = state[BASE] == base.fingerprint
+        else:  # It was saved with all of its weights.
+            saved = base.names & own.keys() & state.keys()
+            is_same = all(_has_values(own[key], state[key]) for key in saved)
+        if not is_same:
+            raise CheckpointError(
+                f"{self.name}: the checkpoint was trained on other frozen weights than those in "
+                f"{base.folder}; pass the same pretrained model as in the run that saved it, or "
+                "start a new run in another directory"
+            )
+        return base.names
 
     def _plain(self) -> torch.nn.Module:
         module: torch.nn.Module = self.thing
@@ -122,6 +165,17 @@ class Module(LibraryPart):
             if not isinstance(inner, torch.nn.Module):
                 return module
             module = inner  # torch.compile calls it ``_orig_mod``
+
+
+def _has_values(own: torch.Tensor, saved: Any) -> bool:
+    """Return whether this rank's shard equals that of a saved tensor, cast to its dtype."""
+    if tuple(saved.shape) != own.shape:
+        return False
+    if not is_dtensor(own):
+        return torch.equal(own, restored(saved).to(own))
+    other = torch.empty_like(own)
+    read_into(other, saved)
+    return torch.equal(*(shard_of("a weight", x).values for x in (own, other)))
 
 
 class CompressedModule(Module):

@@ -8,6 +8,7 @@
 | ``sharding`` | the ``DeviceMesh``, FSDP2 and compression between replicas |
 | ``pretrained``, ``initialization`` | produce one rank's slice of a parameter |
 | ``model`` | the object that scripts train |
+| ``saving`` | writes it for ``from_pretrained`` |
 """
 
 import os
@@ -38,6 +39,7 @@ def parallelize(
     adapt: Callable[[Any], torch.nn.Module] | None = None,
     tp_plan: Mapping[str, str] | None = None,
     device: torch.device | str | None = None,
+    frozen_base: bool = False,
     **options: Any,
 ) -> "ParallelModel":
     """Distribute a model over a mesh, and load or initialize only this rank's part of it.
@@ -63,6 +65,8 @@ def parallelize(
             train, such as ``lambda model: peft.get_peft_model(model, lora_config)``.
         tp_plan: Transformers' tensor-parallel styles by module name, instead of the model's own.
         device: the device to train on; by default ``hvd.device()``.
+        frozen_base: promise that the pretrained weights that ``adapt`` freezes stay frozen. They
+            are then stored in ``dtype``, and checkpoints hold their hash instead of their values.
         **options: for a name or folder, ``revision``, ``token``, ``cache_dir`` and entries of the
             config to override; also ``attn_implementation`` and ``trust_remote_code``.
 
@@ -86,4 +90,5 @@ def parallelize(
     settings = Settings(
         activation_checkpointing, dtype, compression, microbatches, schedule, split, tp_plan
     )
+    settings = settings._replace(frozen_base=frozen_base)
     return build(model, mesh, settings, adapt, device, options)

@@ -11,11 +11,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from hpc_dl.checkpoint.export.source import SourceWeights, box_of
+from hpc_dl.checkpoint.model_metadata import FrozenBase
 from hpc_dl.checkpoint.parts.tensor_subclasses import is_dtensor, shard_of
 from hpc_dl.core.hub import import_transformers
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.torch.parallel.initialization import initial_value
-from hpc_dl.torch.parallel.pretrained import HUB_OPTIONS, Pretrained, box_of
+from hpc_dl.torch.parallel.pretrained import HUB_OPTIONS, Pretrained
 from hpc_dl.torch.parallel.sharding import guard_optimizers
 from hpc_dl.torch.patches import replacing_parameters
 from hpc_dl.world import allgather_object, broadcast_object
@@ -75,6 +77,26 @@ def _tensors(model: nn.Module) -> dict[str, torch.Tensor]:
     return {**dict(parameters), **dict(model.named_buffers(remove_duplicate=False))}
 
 
+def _check_aliases(model: nn.Module) -> None:
+    """Refuse trainable parameters that are views of one another, since each gets its own memory."""
+    starts: dict[tuple[int, int], tuple[str, nn.Parameter]] = {}
+    for name, p in model.named_parameters():
+        place = p.untyped_storage()._cdata, int(p.storage_offset())
+        first, other = starts.setdefault(place, (name, p))
+        if (
+            other is not p
+            and p.numel()
+            and other.numel()
+            and (p.requires_grad or other.requires_grad)
+        ):
+            raise OptionError(
+                f"{name!r} and {first!r} are separate parameters that share memory, and would come "
+                "apart on a mesh; tie weights by assigning one Parameter to both modules. With "
+                "peft, pass ensure_weight_tying=False, or move the tied layers from "
+                "target_modules to modules_to_save"
+            )
+
+
 class Blueprint:
     """An unsplit model with parameters on the ``meta`` device, and the source of each value."""
 
@@ -84,8 +106,13 @@ class Blueprint:
         adapt: Callable[[Any], nn.Module] | None,
         options: Mapping[str, Any],
         in_float32: bool,
+        frozen_dtype: torch.dtype | None = None,
     ):
-        """Build the model; ``hvd.parallelize`` documents the arguments. Collective."""
+        """Build the model; ``hvd.parallelize`` documents the arguments. Collective.
+
+        Args:
+            frozen_dtype: The dtype of the frozen pretrained weights, if they stay frozen.
+        """
         self.files: Pretrained | None = None
         self._constructed: dict[torch.Tensor, torch.Tensor] = {}
         if isinstance(source, str | os.PathLike):
@@ -93,6 +120,7 @@ class Blueprint:
             self.files = Pretrained(os.fspath(source), options)
         with failing_together():
             self.model = self._construct(source, options)
+            _check_aliases(self.model)
         self._given: dict[str, torch.Tensor] = {}
         """The values that are in memory, of which rank 0's are used."""
         self._origins = {x: name for name, x in reversed(_tensors(self.model).items())}
@@ -115,10 +143,21 @@ class Blueprint:
             is_built_here = not isinstance(source, nn.Module) and not isinstance(x, nn.Parameter)
             if not x.is_meta and self.names[name] == name and not is_built_here:
                 self._given[name] = x.detach()
+            elif x.is_meta and x not in self._origins:
+                raise OptionError(f"adapt= has left {name!r} without values")
+        frozen = {
+            p
+            for name, p in self.model.named_parameters()
+            if frozen_dtype and not p.requires_grad and p.is_floating_point()
+            if p in self._origins and ".modules_to_save." not in name
+        }
+        self._frozen = frozenset(name for name, x in tensors.items() if x in frozen)
         self._origins.clear()
 
         def to_meta(p: nn.Parameter) -> torch.Tensor:
             dtype = torch.float32 if in_float32 and p.is_floating_point() else p.dtype
+            if frozen_dtype is not None and p in frozen:
+                dtype = frozen_dtype
             return torch.empty(p.shape, dtype=dtype, device="meta")
 
         replace_parameters(self.model, to_meta)
@@ -224,6 +263,7 @@ class Blueprint:
                 raise OptionError(_MODIFIED)
             if not isinstance(self.model, nn.Module):
                 raise OptionError("parallelize(adapt=...): the function must return the model")
+            _check_aliases(self.model)
         parameters = dict(self.model.named_parameters(remove_duplicate=False))
         origins: dict[str, str] = {}
         for name, p in parameters.items():
@@ -251,8 +291,7 @@ class Blueprint:
         Args:
             replicas: The ranks that hold the same slices. Only the first reads or computes them.
         """
-        if self.files is not None:
-            self.files.match(self._original)
+        files = None if self.files is None else self.files.weights(self._original)
         seed = broadcast_object(int(torch.randint(1 << 31, (), device="cpu")))
         own = {self.names[name]: x for name, x in _tensors(self.model).items()}
         computed = {name: x for name, x in own.items() if name not in self._given}
@@ -265,48 +304,52 @@ class Blueprint:
                     local, offsets = _slice_of(own[name])
                     local.copy_(box_of(value, offsets, local.shape))
             with failing_together():
-                filled = self._compute(computed, seed, replicas is None or replicas.rank() == 0)
+                reads = replicas is None or replicas.rank() == 0
+                filled = self._compute(computed, files, seed, reads)
             for local in filled if replicas is not None else ():
                 dist.broadcast(local, group=replicas, group_src=0)
+        if files is not None and self._frozen:
+            with failing_together():
+                share = files.fingerprint(dist.get_rank(), dist.get_world_size())
+            fingerprint = sum(allgather_object(share))
+            FrozenBase(str(files.folder.absolute()), fingerprint, self._frozen).attach(self.model)
 
     def _compute(
-        self, own: Mapping[str, torch.Tensor], seed: int, reads: bool
+        self, own: Mapping[str, torch.Tensor], files: SourceWeights | None, seed: int, reads: bool
     ) -> list[torch.Tensor]:
         """Read or initialize this rank's slices if ``reads``, and return those that need it."""
         original = {} if self._original is None else _tensors(self._original)
-        stored = {} if self.files is None else self.files.shapes
+        stored = {} if files is None else files.shapes
         keys = {original[name]: name for name in reversed(original) if name in stored}
         filled = []
         try:
             for name, x in own.items():
                 source = self._sources.get(name)
                 if source not in original:
-                    if isinstance(x, nn.Parameter):
-                        raise OptionError(f"adapt= has left {name!r} without values")
-                    continue
+                    continue  # ``adapt`` has computed this buffer.
                 assert source is not None
                 key, (local, offsets) = keys.get(original[source]), _slice_of(x)
                 if key is None and not original[source].is_meta:
                     continue  # The constructor has computed this buffer.
-                if self.files is not None:
-                    _check_stored(self.files, source, x, stored.get(key or ""))
+                if files is not None:
+                    _check_stored(files, source, x, stored.get(key or ""))
                 if not local.numel():
                     continue
                 filled.append(local)
-                if reads and self.files is not None and key is not None:
-                    self.files.read_into(key, local, offsets)
+                if reads and files is not None and key is not None:
+                    files.read_into(key, local, offsets)
                 elif reads:
                     small = self._small.get(source)
                     value = initial_value(self._original, source, seed, local.device, small)
                     local.copy_(box_of(value, offsets, local.shape))
                     del value
         finally:
-            if self.files is not None:
-                self.files.close()
+            if files is not None:
+                files.close()
         return filled
 
 
-def _check_stored(files: Pretrained, name: str, x: torch.Tensor, shape: Any) -> None:
+def _check_stored(files: SourceWeights, name: str, x: torch.Tensor, shape: Any) -> None:
     if shape != tuple(x.shape):
         found = "is missing" if shape is None else f"has the shape {list(shape)}"
         raise OptionError(

@@ -2,6 +2,7 @@
 
 import functools
 import logging
+import os
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -48,6 +49,7 @@ class Settings(NamedTuple):
     schedule: str = "1f1b"
     split: Sequence[str] | None = None
     tp_plan: Mapping[str, str] | None = None
+    frozen_base: bool = False
 
 
 def build(
@@ -65,7 +67,13 @@ def build(
     compression = _compression(settings.compression, mesh)
     group = current().group
     group.agree(CallSignature("parallelize", f"{mesh.layout}, {settings._replace(compression='')}"))
-    blueprint = Blueprint(source, adapt, options, in_float32=settings.dtype is not None)
+    if settings.frozen_base and not isinstance(source, str | os.PathLike):
+        raise OptionError(
+            "frozen_base=True needs files from which the frozen weights can be read again; pass "
+            "the name or folder of a pretrained model"
+        )
+    frozen_dtype = (settings.dtype or torch.float32) if settings.frozen_base else None
+    blueprint = Blueprint(source, adapt, options, settings.dtype is not None, frozen_dtype)
     model = blueprint.model
     specs = [
         ParameterSpec(name, tuple(p.shape), f"{p.dtype}{'' if p.requires_grad else ', frozen'}")

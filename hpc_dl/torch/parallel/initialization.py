@@ -43,22 +43,29 @@ def initial_value(
     owner = model.get_submodule(path)
     slots: Any = owner._parameters if attribute in owner._parameters else owner._buffers
     meta, before = slots[attribute], dict(slots)
-    value: Any = torch.empty(meta.shape, dtype=meta.dtype, device=device)
-    value.fill_(math.nan if value.is_floating_point() else 0)
-    slots[attribute] = nn.Parameter(value, requires_grad=False)
+
+    def run(initialize: Callable[[nn.Module, str], None], value: torch.Tensor) -> torch.Tensor:
+        slots[attribute] = nn.Parameter(value, requires_grad=False)
+        with torch.no_grad(), seeded(zlib.crc32(name.encode(), seed), device):
+            try:
+                initialize(model, path)
+            except NotImplementedError:  # It has computed the values on a sibling's device.
+                for key, x in before.items():
+                    if key != attribute and x is not None and x.is_meta:
+                        slots[key] = nn.Parameter(torch.zeros_like(x, device=device), False)
+                initialize(model, path)
+        return cast(torch.Tensor, slots[attribute].detach())
+
     try:
         for initialize in (_like_transformers, _like_torch):
-            with torch.no_grad(), seeded(zlib.crc32(name.encode(), seed), device):
-                try:
-                    has_run = initialize(model, path)
-                except NotImplementedError:  # It has computed the values on a sibling's device.
-                    for key, x in before.items():
-                        if key != attribute and x is not None and x.is_meta:
-                            slots[key] = nn.Parameter(torch.zeros_like(x, device=device), False)
-                    has_run = initialize(model, path)
-            value = slots[attribute].detach()
-            if has_run and not value.sum().isnan():
-                return cast(torch.Tensor, value)
+            if meta.is_floating_point() or meta.is_complex():
+                value = run(initialize, torch.full_like(meta, math.nan, device=device))
+                is_set = not value.sum().isnan()
+            else:  # Integers have no NaN, but only a value that is set ignores the previous one.
+                value = run(initialize, torch.zeros_like(meta, device=device))
+                is_set = torch.equal(value, run(initialize, torch.ones_like(meta, device=device)))
+            if is_set:
+                return value
     finally:
         slots.update(before)
     if constructed is not None:
@@ -70,7 +77,7 @@ def initial_value(
     )
 
 
-def _like_transformers(model: nn.Module, path: str) -> bool:
+def _like_transformers(model: nn.Module, path: str) -> None:
     """Call ``_init_weights`` on a module and then on its ancestors, which may rescale it."""
     parts = path.split(".") if path else []
     calls: list[tuple[Callable[[Any], None], nn.Module]] = []
@@ -82,12 +89,10 @@ def _like_transformers(model: nn.Module, path: str) -> bool:
             calls.append((initialize, module))
     for function, module in reversed(calls):
         function(module)
-    return bool(calls)
 
 
-def _like_torch(model: nn.Module, path: str) -> bool:
+def _like_torch(model: nn.Module, path: str) -> None:
     module = model.get_submodule(path)
     reset = getattr(module, "reset_parameters", getattr(module, "_reset_parameters", None))
     if reset is not None:
         reset()
-    return reset is not None

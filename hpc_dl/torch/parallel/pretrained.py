@@ -1,32 +1,16 @@
-"""Find a pretrained model's files, and read slices of its weights from safetensors.
+"""Find a pretrained model's files. Rank 0 alone talks to the Hub and reads their headers."""
 
-Rank 0 alone talks to the Hub and reads the files' headers. Slices are read with ``pread`` in small
-chunks: memory-mapping would add the touched pages of the files to a rank's resident memory.
-"""
-
-import copy
-import json
-import math
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
-import numpy as np
-import torch
-
-from hpc_dl.checkpoint.format.tensors import TensorFile
-from hpc_dl.checkpoint.format.tree import tensor_of
+from hpc_dl.checkpoint.export.source import SourceWeights, list_tensors
 from hpc_dl.errors import OptionError
-from hpc_dl.torch.pipelining.ties import names_of
 from hpc_dl.world import broadcast_object, current
 
 #: The options of ``from_pretrained`` that locate the files.
 HUB_OPTIONS = ("revision", "token", "cache_dir", "local_files_only", "subfolder")
-_SINGLE, _INDEX = "model.safetensors", "model.safetensors.index.json"
-#: The number of elements that are read at a time.
-_CHUNK = 1 << 18
 T = TypeVar("T")
 
 
@@ -45,14 +29,6 @@ def _on_first_rank(name: str, function: Callable[[], T]) -> T:
     return found
 
 
-class _Piece(NamedTuple):
-    """A stored tensor, as a box of a parameter."""
-
-    key: str
-    offsets: tuple[int, ...]
-    shape: tuple[int, ...]
-
-
 class Pretrained:
     """The files of a pretrained model."""
 
@@ -61,13 +37,6 @@ class Pretrained:
         self._name = name
         self.options = {key: options[key] for key in HUB_OPTIONS if key in options}
         self.folder = Path(_on_first_rank(name, self._fetch_config))
-        self._stored: dict[str, tuple[str, tuple[int, ...]]] = {}
-        """The file and the shape of each stored tensor."""
-        self._pieces: dict[str, list[_Piece]] = {}
-        self._converted: dict[str, Callable[[], torch.Tensor]] = {}
-        self._files: dict[str, TensorFile] = {}
-        self.shapes: dict[str, tuple[int, ...]] = {}
-        """The shapes of the tensors that the files provide, by their names in the model."""
 
     def _fetch(self, file: str, required: bool = True) -> Any:
         from transformers.utils import cached_file
@@ -85,190 +54,10 @@ class Pretrained:
         self._fetch("generation_config.json", required=False)
         return str(Path(path).parent)
 
-    def _fetch_weights(self) -> dict[str, tuple[str, tuple[int, ...]]]:
-        if self._fetch(_SINGLE, required=False):
-            files = [_SINGLE]
-        elif index := self._fetch(_INDEX, required=False):
-            files = sorted(set(json.loads(Path(index).read_text())["weight_map"].values()))
-        else:
-            raise OptionError(
-                f"found neither {_SINGLE} nor {_INDEX}. Download the weights on a node that "
-                "reaches the Hub, or convert them with from_pretrained() and save_pretrained()"
-            )
-        stored: dict[str, tuple[str, tuple[int, ...]]] = {}
-        for file in files:
-            with TensorFile(Path(self._fetch(file))) as opened:
-                stored |= {key: (file, found.shape) for key, found in opened.locations.items()}
-        return stored
-
-    # --- from stored tensors to parameters ------------------------------------------------
-
-    def match(self, model: Any) -> None:
+    def weights(self, model: Any) -> SourceWeights:
         """Download the weights, and match them with the tensors of an unsplit model. Collective."""
-        self._stored = _on_first_rank(self._name, self._fetch_weights)
-        groups: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
-        converters = {}
-        for key, name, pattern, converter in _renamed(model, list(self._stored)):
-            if converter is None:
-                shape = self.shapes[name] = self._stored[key][1]
-                self._pieces[name] = [_Piece(key, (0,) * len(shape), shape)]
-            else:
-                converters[name] = converter
-                groups[name][pattern].append(key)
-        for name, keys in groups.items():
-            if not self._add_stacked(name, converters[name], keys):
-                convert = partial(self._convert, model, name, converters[name], keys)
-                for target, value in convert(self._placeholder).items():
-                    self.shapes[target] = tuple(value.shape)
-                    self._converted[target] = partial(_entry, convert, self._whole, target)
-        _on_first_rank(self._name, partial(self._check_ties, model))
-
-    def _check_ties(self, model: Any) -> None:
-        """Check that the stored copies of a tied weight are equal, since only one is loaded."""
-        try:
-            for names in names_of(model).values():
-                stored = [name for name in names if name in self._pieces]
-                for name in stored[1:]:
-                    if not self._are_equal(stored[0], name):
-                        raise OptionError(
-                            f"its config ties {name!r} to {stored[0]!r}, but they are stored with "
-                            'different values; set "tie_word_embeddings": false in its config.json'
-                        )
-        finally:
-            self.close()
-
-    def _are_equal(self, first: str, second: str) -> bool:
-        if self.shapes[first] != self.shapes[second]:
-            return False
-        rows, *rest = self.shapes[first] or (0,)
-        count = max(_CHUNK // math.prod(rest), 1)
-        for start in range(0, rows, count):
-            both = torch.empty(2, min(count, rows - start), *rest, device="cpu")
-            for name, out in zip((first, second), both, strict=True):
-                self.read_into(name, out, (start, *(0 for _ in rest)))
-            if not torch.equal(both[0], both[1]):
-                return False
-        return True
-
-    def _add_stacked(self, name: str, converter: Any, keys: Mapping[str, list[str]]) -> bool:
-        """Locate the experts of a fused parameter, which then need not be read in full."""
-        steps = [(type(op).__name__, getattr(op, "dim", None)) for op in converter.operations]
-        if steps[0] != ("MergeModulelist", 0) or [s for s, _ in steps[1:]] not in (
-            [],
-            ["Concatenate"],
-        ):
-            return False
-        dim: Any = steps[-1][1]
-        pieces, start = [], 0
-        for pattern in converter.source_patterns:
-            for expert, key in enumerate(keys.get(pattern, ())):
-                shape = (1, *self._stored[key][1])
-                offsets = [expert, *(0 for _ in shape[1:])]
-                offsets[dim] += start
-                pieces.append(_Piece(key, tuple(offsets), shape))
-            start = max((piece.offsets[dim] + piece.shape[dim] for piece in pieces), default=0)
-        full = np.max([np.add(piece.offsets, piece.shape) for piece in pieces], axis=0)
-        if sum(math.prod(piece.shape) for piece in pieces) == full.prod():  # else some are missing
-            self.shapes[name], self._pieces[name] = tuple(full.tolist()), pieces
-        return True
-
-    def _convert(
-        self,
-        model: Any,
-        name: str,
-        converter: Any,
-        keys: Mapping[str, list[str]],
-        read: Callable[[str], torch.Tensor],
-    ) -> dict[str, torch.Tensor]:
-        converter = copy.deepcopy(converter)
-        for pattern, own in keys.items():
-            for key in own:
-                converter.add_tensor(name, key, pattern, partial(read, key))
-        found = converter.convert(name, model=model, config=model.config)
-        return {target: x[0] if isinstance(x, list) else x for target, x in found.items()}
-
-    def _placeholder(self, key: str) -> torch.Tensor:
-        return torch.empty(self._stored[key][1], device="meta")
-
-    def _whole(self, key: str) -> torch.Tensor:
-        whole: torch.Tensor = tensor_of("torch", self._file(key).read(key))
-        return whole
-
-    # --- reading --------------------------------------------------------------------------
-
-    def read_into(self, name: str, out: torch.Tensor, offsets: Sequence[int]) -> None:
-        """Fill ``out`` with the box of a parameter that starts at ``offsets``."""
-        if name in self._converted:
-            out.copy_(box_of(self._converted[name](), offsets, out.shape))
-            return
-        for piece in self._pieces[name]:
-            first = np.maximum(offsets, piece.offsets).astype(int)
-            ends = np.minimum(np.add(offsets, out.shape), np.add(piece.offsets, piece.shape))
-            if (ends > first).all():
-                box = box_of(out, (first - offsets).tolist(), (ends - first).tolist())
-                self._read(piece.key, 0, piece.shape, (first - piece.offsets).tolist(), box)
-
-    def _read(
-        self, key: str, start: int, shape: Sequence[int], offsets: Sequence[int], out: torch.Tensor
-    ) -> None:
-        """Read a box of the array with ``shape`` that begins at element ``start`` of a tensor."""
-        if not shape:
-            shape, offsets, out = (1,), (0,), out[None]
-        file, row = self._file(key), math.prod(shape[1:])
-        count = max(_CHUNK // row, 1)
-        for done in range(0, len(out), count):
-            first, rows = start + (offsets[0] + done) * row, out[done : done + count]
-            if row > _CHUNK:
-                self._read(key, first, shape[1:], offsets[1:], rows[0])
-                continue
-            chunk = np.empty(len(rows) * row, file.location(key).dtype)
-            file.read_elements(key, first, chunk)
-            values = tensor_of("torch", chunk).view(len(rows), *shape[1:])
-            rows.copy_(box_of(values, (0, *offsets[1:]), rows.shape))
-
-    def _file(self, key: str) -> TensorFile:
-        name = self._stored[key][0]
-        if name not in self._files:
-            self._files[name] = TensorFile(self.folder / name)
-        return self._files[name]
-
-    def close(self) -> None:
-        """Close the files."""
-        while self._files:
-            self._files.popitem()[1].close()
-
-
-def box_of(x: torch.Tensor, offsets: Sequence[int], shape: Sequence[int]) -> torch.Tensor:
-    """Return a view of a box of a tensor."""
-    return x[tuple(slice(first, first + n) for first, n in zip(offsets, shape, strict=True))]
-
-
-def _entry(convert: Callable[..., Mapping[str, T]], read: Any, name: str) -> T:
-    return convert(read)[name]
-
-
-def _renamed(model: Any, keys: list[str]) -> Iterator[tuple[str, str, str, Any]]:
-    """Yield the stored tensors that a model uses, as ``from_pretrained`` would match them.
-
-    Yields:
-        The key, its name in the model, and the pattern and converter that it has matched, if any.
-    """
-    own, prefix = model.state_dict(), model.base_model_prefix
-    try:
-        from transformers import core_model_loading as loading
-        from transformers.conversion_mapping import get_model_conversion_mapping
-    except ImportError:  # Before version 5, the keys differ only in their prefix.
-        for key in keys:
-            names = key, f"{prefix}.{key}", key.removeprefix(f"{prefix}.")
-            yield from [(key, name, "", None) for name in names if name in own][:1]
-        return
-    transforms = get_model_conversion_mapping(model)
-    renamings = [each for each in transforms if isinstance(each, loading.WeightRenaming)]
-    converters = [each for each in transforms if isinstance(each, loading.WeightConverter)]
-    by_pattern = {pattern: each for each in converters for pattern in each.source_patterns}
-    for key in sorted(keys, key=loading.dot_natural_key):
-        name, pattern = loading.rename_source_key(key, renamings, converters, prefix, own)
-        if name in own:
-            yield key, name, pattern or "", by_pattern.get(pattern or "")
-        elif key in own:
-            yield key, key, "", None
+        stored = _on_first_rank(self._name, partial(list_tensors, self._fetch))
+        weights = SourceWeights(self.folder, stored)
+        weights.match(model)
+        _on_first_rank(self._name, partial(weights.check_ties, model))
+        return weights
