@@ -6,22 +6,55 @@ from pathlib import Path
 from typing import Any
 
 import click
+import numpy as np
 
 from hpc_dl.cli.data_output import column_text, counted, notes, progress, size_text
 from hpc_dl.cli.options import parse_size
 from hpc_dl.core.resources import cores
+from hpc_dl.data.packed.dataset import PackedDataset
 from hpc_dl.data.packed.manifest import MANIFEST, DatasetManifest
+from hpc_dl.data.packing.conversations import describe_losses
 from hpc_dl.data.packing.destination import LEFT_OUT
 from hpc_dl.data.packing.options import FORMATS, PackOptions
 from hpc_dl.data.packing.pack import PackPlan, pack
 from hpc_dl.data.packing.workers import Workers
-from hpc_dl.data.text.files import read_text
+from hpc_dl.data.text.files import printable, read_text
+from hpc_dl.data.text.sequences import describe_example, first_example
+from hpc_dl.data.text.token_shards import PackedSequences, packed_tokenizer
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm.jobs import duration
 
 #: The default limit on workers, because login nodes are shared.
 _MOST_WORKERS = 16
 _PATH, _POSITIVE = click.Path(path_type=Path), click.IntRange(min=1)
+
+
+def conversation_options(command: Any) -> Any:
+    """Add the options for reading conversations, which the language job shares, to a command."""
+    options = (
+        click.option(
+            "--prompt-column",
+            metavar="NAME",
+            multiple=True,
+            help="Column with the user's message; several are joined by blank lines (repeatable).",
+        ),
+        click.option("--completion-column", metavar="NAME", help="Column with the answer."),
+        click.option(
+            "--role",
+            metavar="NAME=ROLE",
+            multiple=True,
+            help="Translate a role in the conversations, such as bot=assistant (repeatable).",
+        ),
+        click.option(
+            "--chat-template",
+            metavar="FILE|MODEL|none",
+            help="Chat template: a Jinja file, that of a model, or none to concatenate each prompt "
+            "and its completion. Default: the tokenizer's.",
+        ),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
 
 
 @click.command("pack")
@@ -88,6 +121,12 @@ _PATH, _POSITIVE = click.Path(path_type=Path), click.IntRange(min=1)
     default=PackOptions.length,
     show_default=True,
     help="Tokens per sample.",
+)
+@conversation_options
+@click.option(
+    "--packing",
+    type=click.Choice(["isolated", "none"]),
+    help="Put several conversations into a sample (isolated, the default), or only one.",
 )
 @click.option(
     "--encoding", default=PackOptions.encoding, help="Encoding of text files that are not UTF-8."
@@ -156,6 +195,7 @@ def pack_command(
       hpc-dl data pack photos/ packed --masks masks/
       hpc-dl data pack houses.parquet packed --label price:float --label district
       hpc-dl data pack texts/ packed --tokenizer openai-community/gpt2
+      hpc-dl data pack chats.jsonl packed --tokenizer HuggingFaceTB/SmolLM2-135M-Instruct
     """
     chosen["shard_size"] = max(1, round(parse_size(chosen["shard_size"])))
     chosen["max_sample_size"] = max(1, round(parse_size(chosen["max_sample_size"])))
@@ -186,6 +226,11 @@ def pack_command(
         if omitted := _omitted(manifest):
             listed = f"; see {click.format_filename(out / LEFT_OUT)}"
             click.echo(f"left out: {omitted}{listed if (out / LEFT_OUT).exists() else ''}")
+        if "conversations" in manifest.details:
+            samples = PackedDataset(out, next(iter(manifest.splits)))
+            first = PackedSequences(samples, range(1), 0).batch(np.zeros(1, np.int64))
+            click.echo(printable(describe_example(first_example(first), packed_tokenizer(out))))
+            click.echo(describe_losses(manifest.details))
 
 
 def _omitted(manifest: DatasetManifest) -> str:

@@ -1,5 +1,7 @@
 """Datasets, and a resumable sampler that shards each epoch across the ranks."""
 
+from typing import TYPE_CHECKING, Any
+
 from hpc_dl.data.batches import batches
 from hpc_dl.data.characters import Text, python_help, python_topics, windows
 from hpc_dl.data.digits import digits
@@ -20,10 +22,12 @@ from hpc_dl.data.text.tokens import (
     Tokenizer,
     TokenizerFile,
     Windows,
-    load_tokens,
     split_text,
     tokenize,
 )
+
+if TYPE_CHECKING:
+    from hpc_dl.data.text.loading import load_tokens
 
 __all__ = [
     "ArrayImages",
@@ -66,3 +70,11 @@ __all__ = [
     "tokenize",
     "windows",
 ]
+
+
+def __getattr__(name: str) -> Any:
+    if name == "load_tokens":  # It imports the readers of all table formats.
+        from hpc_dl.data.text.loading import load_tokens
+
+        return load_tokens
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -154,8 +154,17 @@ def make_fields(
     return fields
 
 
+def keeps_rows(columns: Mapping[str, Column], options: PackOptions) -> bool:
+    """Return whether each row stays a sample, in which all text columns are tokenized."""
+    return len(options.column) > 1 or any(
+        column.label or column.type == "image" for column in columns.values()
+    )
+
+
 def text_column(columns: Mapping[str, Column], options: PackOptions) -> str | None:
     """Return the column to concatenate and cut into samples, or None if each row is a sample.
+
+    It guesses the column, so only packs that began with it use it for that; see `find_schema`.
 
     Raises:
         OptionError: There is a tokenizer, but not exactly one text column.
@@ -168,9 +177,7 @@ def text_column(columns: Mapping[str, Column], options: PackOptions) -> str | No
             "--tokenizer needs a text column, but there is none among "
             f"{shortened(list(columns))}; select one with --column NAME:text"
         )
-    if len(options.column) > 1 or any(
-        column.label or column.type == "image" for column in columns.values()
-    ):
+    if keeps_rows(columns, options):
         if options.length != PackOptions.length:
             raise OptionError(
                 "--length applies only to concatenated text, but each row stays a sample because "

@@ -25,6 +25,7 @@ from hpc_dl.data.packed.manifest import (
     UNFINISHED,
     DatasetManifest,
     Shard,
+    read_manifest,
     write_manifest,
 )
 from hpc_dl.data.packing.source import Omission, file_state
@@ -155,6 +156,15 @@ def record_arguments(out: Path, arguments: Mapping[str, Any]) -> None:
             "arguments to resume it, or remove the directory"
         )
     replace_file(state / _ARGUMENTS, [json.dumps(given).encode()])
+
+
+def has_legacy_tokens(out: Path) -> bool:
+    """Return whether a pack was begun by a release that added no beginning-of-text tokens."""
+    if (out / MANIFEST).exists():
+        return "start" not in read_manifest(out).details.get("tokenizer", {"start": ()})
+    earlier = _read_json(out / UNFINISHED / _ARGUMENTS)
+    has_begun = earlier is not None and any((out / UNFINISHED).glob(f"*{_RECEIPT}"))
+    return has_begun and bool(earlier.get("--legacy-tokens", True))
 
 
 def write_receipt(out: Path, receipt: Receipt) -> None:

@@ -11,11 +11,11 @@ from hpc_dl.data.listing import ENDINGS, list_files, list_folders, normalise_nam
 from hpc_dl.data.mnist import find_pair
 from hpc_dl.data.packed.manifest import is_packed
 from hpc_dl.data.packing.media import AUDIO, MEDIA_ENDINGS, VIDEO
-from hpc_dl.data.packing.options import FORMATS
+from hpc_dl.data.packing.options import FORMATS, PackOptions
 from hpc_dl.data.packing.source import file_state, leave_out
 from hpc_dl.data.packing.splits import split_of
-from hpc_dl.data.text.files import COMPRESSED, JSON_LINES, marked_encoding
-from hpc_dl.errors import DataError
+from hpc_dl.data.text.files import COMPRESSED, JSON_LINES, marked_encoding, starts_like_json
+from hpc_dl.errors import DataError, OptionError
 
 
 def _compressed(*endings: str) -> tuple[str, ...]:
@@ -93,7 +93,7 @@ def detect_format(source: Path, tokenized: bool, listed: Sequence[str] | None = 
     if len(sizes) > 1 and counts["text"] <= 2:  # a README and a license
         del sizes["text"]
     documents = [file for file in files if file.lower().endswith(".json")]
-    if documents and all(_is_documentation(file) for file in set(files) - set(documents)):
+    if documents and all(is_documentation(file) for file in set(files) - set(documents)):
         return "jsonl"
     if sizes:
         return sizes.most_common(1)[0][0]
@@ -136,7 +136,7 @@ def report_unused(listed: Sequence[str], used: set[str], format: str) -> None:
     for file in unused:
         if not used.isdisjoint(map(str, Path(file).parents)):
             continue
-        if _is_documentation(file):
+        if is_documentation(file):
             leave_out("file", file, "documentation", expected=True)
         elif format in LABEL_FORMATS and file.lower().endswith(MEDIA_ENDINGS):
             leave_out("file", file, "no row of a table refers to it")
@@ -151,7 +151,27 @@ def format_of(file: str) -> str | None:
     return next((kind for kind, endings in FILE_ENDINGS.items() if name.endswith(endings)), None)
 
 
-def _is_documentation(file: str) -> bool:
+def text_format(file: Path, options: PackOptions) -> str:
+    """Return the format in which to tokenize a file: that of a table, or ``text``.
+
+    Raises:
+        OptionError: It looks like JSON, but its name does not say so.
+    """
+    if options.format is not None:
+        return options.format
+    format = "jsonl" if file.suffix.lower() == ".json" else format_of(str(file))
+    if format in ("jsonl", "csv", "parquet", "arrow"):
+        return format
+    if starts_like_json(file, options.encoding):
+        raise OptionError(
+            f"{file} looks like JSON; pass --format jsonl to read its rows, or --format text to "
+            "treat it as prose"
+        )
+    return "text"
+
+
+def is_documentation(file: str) -> bool:
+    """Return whether a file has a name such as README or LICENSE."""
     name = os.path.basename(file).lower()
     return name.startswith(("readme", "license", "licence", "copying", "citation", "changelog"))
 

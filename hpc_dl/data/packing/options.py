@@ -2,7 +2,7 @@
 
 import codecs
 from collections.abc import Iterable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import cast, get_args
 
@@ -12,7 +12,9 @@ from hpc_dl.errors import OptionError
 #: The options that each kind of source takes, besides those that all take.
 _COLUMNS = {"label", "column", "class_names"}
 _TOKENS = {"tokenizer", "end_token", "length"}
-_TABLE = _COLUMNS | _TOKENS | {"resize", "quality", "pixels", "split"}
+#: The options that apply only to conversations.
+_CHAT = {"prompt_column", "completion_column", "role", "chat_template", "packing"}
+_TABLE = _COLUMNS | _TOKENS | _CHAT | {"resize", "quality", "pixels", "split"}
 _ARRAYS = _COLUMNS | {"samples", "split"}
 FORMATS = {
     "images": {"masks", "resize", "quality", "pixels", "split"},
@@ -28,7 +30,9 @@ FORMATS = {
     "zarr": _ARRAYS,
     "text": _TOKENS | {"split", "encoding"},
 }
-_FOR_ALL = {"format", "shard_size", "seed", "shuffle", "max_sample_size"}
+_FOR_ALL = {"format", "shard_size", "seed", "shuffle", "max_sample_size", "legacy_tokens"}
+#: The roles of messages that chat templates know.
+ROLES = ("system", "user", "assistant", "tool", "developer")
 #: The number of fields that `PackOptions` had in the first release.
 _RELEASED_FIELDS = 15
 
@@ -58,13 +62,20 @@ class PackOptions:
     samples: str | None = None
     pixels: str | None = None
     max_sample_size: int = 1_000_000_000
+    prompt_column: tuple[str, ...] = ()
+    completion_column: str | None = None
+    role: tuple[str, ...] = ()
+    chat_template: str | None = None
+    packing: str | None = None
+    legacy_tokens: bool = field(default=False, repr=False)
+    """Select columns and tokenize as the first releases did, to resume what they have begun."""
 
     def __repr__(self) -> str:
         # Fingerprints of packed datasets contain this, so newer fields appear only if they are set.
         shown = [
             f"{each.name}={getattr(self, each.name)!r}"
             for number, each in enumerate(fields(self))
-            if number < _RELEASED_FIELDS or getattr(self, each.name) != each.default
+            if each.repr and (number < _RELEASED_FIELDS or getattr(self, each.name) != each.default)
         ]
         return f"Options({', '.join(shown)})"
 
@@ -84,9 +95,11 @@ class PackOptions:
                 "omit it, or pass --format"
             )
         needs = {"quality": "resize", "length": "tokenizer", "end_token": "tokenizer"}
+        needs |= dict.fromkeys(sorted(_CHAT), "tokenizer")
         for name, needed in needs.items():
             if name in given and needed not in given:
                 raise OptionError(f"{flag(name)} has no effect without {flag(needed)}; pass both")
+        self.check_columns()
         if self.pixels == "raw" and self.resize is not None:
             raise OptionError("--pixels raw stores images unchanged; omit it or --resize")
         if self.split is not None and not self.split.replace("-", "").replace("_", "").isalnum():
@@ -98,6 +111,47 @@ class PackOptions:
             raise OptionError(
                 f"--encoding {self.encoding!r} is unknown; use one such as utf-8 or cp1252"
             ) from None
+
+    def check_columns(self) -> None:
+        """Check the options that select the columns and roles of conversations.
+
+        Raises:
+            OptionError: They are incomplete or contradict each other.
+        """
+        if bool(self.prompt_column) != bool(self.completion_column):
+            raise OptionError("--prompt-column and --completion-column need each other; pass both")
+        if self.prompt_column and (self.column or self.label):
+            other = "--column" if self.column else "--label"
+            raise OptionError(f"--prompt-column selects the columns itself; omit it or {other}")
+        for text in self.role:
+            if text.rpartition("=")[2] not in ROLES or "=" not in text:
+                raise OptionError(
+                    f"--role {text}: pass NAME=ROLE, where ROLE is one of {', '.join(ROLES)}"
+                )
+
+    def check_documents(self, path: str) -> None:
+        """Reject the options for conversations, since ``path`` has none.
+
+        Raises:
+            OptionError: One of them is set.
+        """
+        for name in sorted(_CHAT):
+            if getattr(self, name):
+                raise OptionError(
+                    f"{flag(name)} applies only to conversations, but {path} is not read as such; "
+                    "omit it, or select their columns"
+                )
+
+    @property
+    def roles(self) -> dict[str, str]:
+        """The values of ``--role``, by lowercase name."""
+        pairs = (text.rpartition("=") for text in self.role)
+        return {name.strip().lower(): role for name, _, role in pairs}
+
+    @property
+    def packs_examples(self) -> bool:
+        """Whether several conversations share a sequence."""
+        return self.packing != "none"
 
     @property
     def part_bytes(self) -> int:

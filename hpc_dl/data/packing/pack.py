@@ -33,7 +33,13 @@ from hpc_dl.data.packed.writing import shard_name
 from hpc_dl.data.packing import destination, summary
 from hpc_dl.data.packing.archives import extract, is_archive, needs_extraction
 from hpc_dl.data.packing.destination import Receipt
-from hpc_dl.data.packing.formats import detect_format, find_files, list_source, report_unused
+from hpc_dl.data.packing.formats import (
+    detect_format,
+    find_files,
+    list_source,
+    report_unused,
+    text_format,
+)
 from hpc_dl.data.packing.media import ARRAY
 from hpc_dl.data.packing.options import PackOptions, flag
 from hpc_dl.data.packing.readers.arrays import has_sample_files, read_arrays
@@ -60,6 +66,7 @@ from hpc_dl.data.packing.streams import out_of_memory
 from hpc_dl.data.packing.tables import table_source
 from hpc_dl.data.packing.tasks import Conversion, Mixture, Places, convert, mix
 from hpc_dl.data.packing.workers import Workers
+from hpc_dl.data.text.files import find_texts
 from hpc_dl.errors import DataError, HpcDlError, OptionError
 
 log = logging.getLogger("hpc_dl")
@@ -150,6 +157,8 @@ def pack(
     options = replace(options, masks=options.masks and Path(os.path.abspath(options.masks)))
     with _writing(out):
         destination.check_destination(source, out)
+        if options.tokenizer is not None and destination.has_legacy_tokens(out):
+            options = replace(options, legacy_tokens=True)
     job = _Pack(source, out, options, workers)
     with _writing(out):
         if dry_run or ((out / MANIFEST).exists() and not (out / UNFINISHED).exists()):
@@ -240,6 +249,13 @@ class _Pack:
         if options.masks and not options.format and self.path.is_dir() and format != "numpy":
             format = "images"  # even if a table lists them
         options.check(format)
+        if format == "text" and options.tokenizer and not (options.format or options.legacy_tokens):
+            for file in find_texts([self.path], options.encoding):
+                if (own := text_format(file, options)) != "text":
+                    raise OptionError(
+                        f"{file} is a table among text files; pass --format {own} to pack only "
+                        "the tables, or --format text to treat all files as prose"
+                    )
         self.options = replace(options, format=format)
 
     def _record_arguments(self, dry_run: bool) -> None:

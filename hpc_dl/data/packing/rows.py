@@ -13,6 +13,7 @@ import numpy as np
 from hpc_dl.data.packed.manifest import EMPTY, Column
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing.columns import Field, class_name, is_unlabeled
+from hpc_dl.data.packing.conversations import COLUMNS, Conversations
 from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.readers.text import TOKENS, NamedTokenizer, TextFragment, windows
 from hpc_dl.data.packing.source import Item, Skipped, Source, SourcePart
@@ -24,6 +25,7 @@ from hpc_dl.data.packing.values import (
     read_file,
     too_large,
 )
+from hpc_dl.data.text.schema import without_surrogates
 from hpc_dl.errors import DataError
 
 
@@ -52,23 +54,39 @@ class RowConverter:
     tokenizer: NamedTokenizer | None
     joined: str | None
     """The column whose texts are joined and cut into samples; None: each row is a sample."""
+    conversations: Conversations | None = None
+    """If set, it makes the samples."""
 
     def __repr__(self) -> str:
+        if self.conversations is not None:
+            return f"Rows({self.conversations!r}, tokenizer={self.tokenizer!r})"
         # Fingerprints of packed datasets contain this, with the class's former name.
         return (
             f"Rows(fields={self.fields!r}, options={self.options!r}, "
             f"tokenizer={self.tokenizer!r}, joined={self.joined!r})"
         )
 
+    @property
+    def names(self) -> list[str]:
+        """The columns to read."""
+        if self.conversations is not None:
+            return self.conversations.schema.columns
+        return [field.source for field in self.fields] if self.joined is None else [self.joined]
+
     def source(self, parts: Sequence[SourcePart]) -> Source:
         """Return the `Source` that consists of these parts of the table."""
         details = self.tokenizer.details(self.options) if self.tokenizer else {}
+        if self.conversations is not None:
+            return Source(COLUMNS, parts, details={**details, **self.conversations.details()})
         if self.joined is not None:
             return Source([TOKENS], parts, details={**details, "length": self.options.length})
         return Source([field.column for field in self.fields], parts, details=details)
 
     def samples(self, rows: Iterable[Row]) -> Iterator[Item]:
         """Yield the samples of some rows."""
+        if self.conversations is not None:
+            yield from self.conversations.samples(rows)
+            return
         if self.tokenizer is not None and self.joined is not None:
             skipped: list[Item] = []
             yield from windows(self._texts(rows, skipped), self.tokenizer, self.options.length)
@@ -89,7 +107,7 @@ class RowConverter:
             if isinstance(row.values, Skipped):
                 skipped.append((row.values, row.done))
             elif text := row.values.get(str(self.joined)):
-                yield TextFragment(_text(text), True, row.key, row.done)
+                yield TextFragment(as_text(text), True, row.key, row.done)
 
     def _sample(self, row: Row) -> Sample:
         assert not isinstance(row.values, Skipped)
@@ -137,9 +155,9 @@ class RowConverter:
             case "float":
                 return json.dumps(float(value)).encode()
             case "text":
-                return _text(value).encode()
+                return as_text(value).encode()
             case "tokens" if self.tokenizer is not None and isinstance(value, str):
-                return encode_array(self.tokenizer.encode(_text(value)))
+                return encode_array(self.tokenizer.encode(as_text(value)))
             case "array" | "tokens":
                 array = np.asarray(value, field.dtype)
                 typed = isinstance(value, np.ndarray | np.generic) and not array.dtype.hasobject
@@ -149,8 +167,8 @@ class RowConverter:
             case "bytes":
                 content = value["bytes"] if isinstance(value, dict) else value
                 content = content.tobytes() if isinstance(content, np.ndarray) else content
-                return content if isinstance(content, bytes) else _text(content).encode()
-        return _whole(json.dumps(value, ensure_ascii=False, default=_plain)).encode()
+                return content if isinstance(content, bytes) else as_text(content).encode()
+        return without_surrogates(json.dumps(value, ensure_ascii=False, default=_plain)).encode()
 
 
 def _by_name(column: Column) -> dict[str, int]:
@@ -177,17 +195,13 @@ def _image_file(value: Any, table: str, where: str, options: PackOptions) -> tup
     return value, where
 
 
-def _text(value: Any) -> str:
+def as_text(value: Any) -> str:
+    """Return a value of any type as text that UTF-8 can encode."""
     if isinstance(value, bytes):
         return value.decode(errors="replace")
-    return _whole(value if isinstance(value, str) else json.dumps(value, default=_plain))
-
-
-def _whole(text: str) -> str:
-    """Replace halves of surrogate pairs, which JSON allows and UTF-8 does not, by U+FFFD."""
-    if text.isascii():
-        return text
-    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    return without_surrogates(
+        value if isinstance(value, str) else json.dumps(value, default=_plain)
+    )
 
 
 def _plain(value: Any) -> Any:

@@ -33,13 +33,15 @@ from hpc_dl.data.packing.columns import (
     Field,
     Found,
     choose_columns,
+    keeps_rows,
     make_fields,
     text_column,
 )
+from hpc_dl.data.packing.conversations import Conversations
 from hpc_dl.data.packing.formats import format_of
 from hpc_dl.data.packing.media import IMAGE, MEDIA_ENDINGS, Medium, ending_of, medium_of
 from hpc_dl.data.packing.options import PackOptions, named_types
-from hpc_dl.data.packing.readers.text import find_tokenizer
+from hpc_dl.data.packing.readers.text import pack_tokenizer, with_chat_template
 from hpc_dl.data.packing.rows import Row, RowConverter
 from hpc_dl.data.packing.source import (
     Item,
@@ -68,6 +70,8 @@ from hpc_dl.data.packing.values import (
     refuse_pickle,
 )
 from hpc_dl.data.packing.workers import Report, Workers
+from hpc_dl.data.text.chat import chat_encoder
+from hpc_dl.data.text.schema import Schema, find_schema, has_conversations
 from hpc_dl.errors import DataError
 
 log = logging.getLogger("hpc_dl")
@@ -396,8 +400,7 @@ class ChunkReader(NamedTuple):
 
     def _rows(self) -> Iterator[Row]:
         joined, before = self.rows.joined, 0
-        names = [field.source for field in self.rows.fields] if joined is None else [joined]
-        names = list(dict.fromkeys([*names, *(self.column or ())]))
+        names = list(dict.fromkeys([*self.rows.names, *(self.column or ())]))
         for chunk, default in self.chunks:
             for row in chunk.read(names):
                 if self.column is not None and self.column.split(row, default) != self.split:
@@ -449,7 +452,9 @@ def table_source(
     if not table.found or not table.chunks:
         raise DataError(f"{source} has no samples; pass a table with at least one row")
     probe, index = _probe(table), FileIndex(source, listed)
-    references = find_references(table.found, probe, index, options)
+    references = (
+        [] if options.prompt_column else find_references(table.found, probe, index, options)
+    )
     named = named_types([*options.column, *options.label])
     split_column, chunk_splits = _split_column(table, options, workers or Workers())
     found = dict(table.found)
@@ -508,6 +513,42 @@ def _probe(table: Table) -> list[Row]:
     return rows
 
 
+def table_schema(table: Table, found: Mapping[str, Found], options: PackOptions) -> Schema:
+    """Return the columns to train a language model on, among those in ``found``.
+
+    Raises:
+        OptionError: They are not certain.
+    """
+
+    def first(name: str) -> Any:
+        with closing(table.chunks[0].read([name])) as rows:  # type: ignore[type-var]
+            valid = (row.values for row in rows if not isinstance(row.values, Skipped))
+            return next((values[name] for values in valid if values.get(name) is not None), None)
+
+    types = {name: each.type for name, each in found.items()}
+    return find_schema(table.chunks[0].path, types, first, options)
+
+
+def _is_corpus(columns: Mapping[str, Column], options: PackOptions) -> bool:
+    """Return whether a table is tokenized for a language model, rather than row by row."""
+    if options.tokenizer is None or options.legacy_tokens:
+        return False
+    is_chat = not options.label and has_conversations(columns, options)
+    return is_chat or not keeps_rows(columns, options)
+
+
+def _conversation_rows(
+    table: Table, found: Mapping[str, Found], schema: Schema, options: PackOptions
+) -> RowConverter:
+    for name in found:
+        if name not in schema.columns:
+            leave_out("column", name, "not part of the conversation", expected=True)
+    tokenizer, where = pack_tokenizer(options), f"each row of {table.chunks[0].path}"
+    path = with_chat_template(tokenizer, options)
+    encoder = chat_encoder(path, tokenizer.end, options.chat_template, where)
+    return RowConverter([], options, tokenizer, None, Conversations(schema, encoder, options))
+
+
 def _rows(
     table: Table, found: Mapping[str, Found], references: Sequence[Reference], options: PackOptions
 ) -> RowConverter:
@@ -515,8 +556,15 @@ def _rows(
     columns = choose_columns(found, options)
     files = {key: reference for reference in references for key in reference.keys}
     joined = None
-    if options.tokenizer is None or files.keys().isdisjoint(columns):
-        joined = text_column(columns, options)
+    if files.keys().isdisjoint(columns) and _is_corpus(columns, options):
+        schema = table_schema(table, found, options)
+        if schema.text is None:
+            return _conversation_rows(table, found, schema, options)
+        joined = schema.text
+    else:
+        options.check_documents(table.chunks[0].path)
+        if options.tokenizer is None or files.keys().isdisjoint(columns):
+            joined = text_column(columns, options)
     for name in found:
         if name not in columns:
             leave_out("column", name, "not selected by --column or --label", expected=True)
@@ -534,7 +582,7 @@ def _rows(
         captions = any(_TEXT_COLUMNS.search(name.lower()) for name in others)
         level = logging.INFO if captions else logging.WARNING
         log.log(level, "no column is a label; --label selects one of %s", shortened(others))
-    tokenizer = find_tokenizer(options.tokenizer, options.end_token) if options.tokenizer else None
+    tokenizer = pack_tokenizer(options) if options.tokenizer else None
     return RowConverter(fields, options, tokenizer, joined)
 
 

@@ -5,6 +5,8 @@ import io
 import json
 import logging
 import os
+import re
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
@@ -25,6 +27,7 @@ JSON_LINES = (
 )
 #: Fields of a JSON object that hold its document, in order of preference.
 _TEXT_FIELDS = ("text", "content")
+_JSON_START = re.compile(r'\s*(\[\s*)?\{\s*"[^"\n]*"\s*:')
 #: Encodings by byte order mark. UTF-32 comes first, because its mark starts with UTF-16's.
 MARKS = {
     codecs.BOM_UTF8: "utf-8-sig",
@@ -35,7 +38,9 @@ MARKS = {
 }
 
 
-def find_texts(given: Sequence[Path], encoding: str = "utf-8") -> list[Path]:
+def find_texts(
+    given: Sequence[Path], encoding: str = "utf-8", binary_endings: tuple[str, ...] = ()
+) -> list[Path]:
     """Return the given text files, and those found recursively in the given directories.
 
     Files may be compressed with gzip, bzip2 or xz. Hidden files are skipped.
@@ -44,21 +49,23 @@ def find_texts(given: Sequence[Path], encoding: str = "utf-8") -> list[Path]:
     Args:
         given: Files and directories.
         encoding: Encoding of files without a byte order mark.
+        binary_endings: Also return files with these extensions, although they are not text.
 
     Raises:
         DataError: A given path does not exist or is not a text file, or no text was found.
     """
     found: dict[Path, Path] = {}
     binary: list[Path] = []
-    texts: list[Path]
+
+    def is_other(file: Path) -> bool:
+        return _is_binary(file, encoding) and not file.name.lower().endswith(binary_endings)
+
     for path in given:
-        texts = []
+        texts: list[Path] = []
         if path.is_dir():
             for file in _files_in(path):
-                (binary if file.suffix == ".zst" or _is_binary(file, encoding) else texts).append(
-                    file
-                )
-        elif _is_binary(path, encoding):
+                (binary if file.suffix == ".zst" or is_other(file) else texts).append(file)
+        elif is_other(path):
             raise DataError(
                 f"{path} is not a text file: it contains NUL bytes. Convert it (`hpc-dl data pack "
                 "--tokenizer` reads tables and archives), or pass --encoding if it is UTF-16 or "
@@ -105,10 +112,17 @@ def is_json_lines(path: Path) -> bool:
     return first.startswith(b'{"') and (rest.startswith(b'{"') or not rest.strip())
 
 
+def starts_like_json(path: Path, encoding: str = "utf-8") -> bool:
+    """Return whether a file starts with a JSON object, or with a list of them."""
+    begin = _begin(path)
+    return bool(_JSON_START.match(begin.decode(marked_encoding(begin, encoding), "replace")))
+
+
 def read_documents(path: Path, encoding: str = "utf-8") -> Iterator[Iterable[str]]:
     """Yield the documents in a file, each in chunks: the rows of JSON Lines, or else all its text.
 
-    A row's document is its field ``text`` or ``content``, or its only string field.
+    A row's document is its field ``text`` or ``content``, or its only string field. That is a
+    guess, so only runs that began with this reader use it; see `hpc_dl.data.text.loading`.
 
     Raises:
         DataError: The file cannot be read or decoded, or a row has no such field.
@@ -168,6 +182,12 @@ def wrong_encoding(path: Path, encoding: str, error: UnicodeDecodeError, line: i
 def marked_encoding(begin: bytes, otherwise: str) -> str:
     """Return the encoding that a file's byte order mark specifies, or ``otherwise``."""
     return next((name for mark, name in MARKS.items() if begin.startswith(mark)), otherwise)
+
+
+def printable(text: str) -> str:
+    """Replace the characters that stdout cannot encode, which would raise an error."""
+    encoding = sys.stdout.encoding or "utf-8"
+    return text.encode(encoding, "replace").decode(encoding)
 
 
 def _files_in(folder: Path) -> Iterator[Path]:

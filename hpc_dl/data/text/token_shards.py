@@ -1,13 +1,16 @@
 """Training windows from the tokens that ``hpc-dl data pack --tokenizer`` wrote."""
 
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from hpc_dl.data.images import Batch, Indices
 from hpc_dl.data.packed.dataset import PackedDataset
 from hpc_dl.data.packed.manifest import DatasetManifest, read_manifest
+from hpc_dl.data.packing.conversations import COLUMNS
 from hpc_dl.data.packing.readers.text import TOKENIZER_FILE, TOKENS, find_tokenizer
+from hpc_dl.data.text.sequences import as_batch
 from hpc_dl.data.text.tokens import MOST_TESTED, TEST_PART, Bytes, Corpus, Tokenizer, TokenizerFile
 from hpc_dl.errors import DataError, HpcDlError, OptionError
 
@@ -45,10 +48,40 @@ class PackedWindows:
         return Batch(found[:, :-1], found[:, 1:])
 
 
+class PackedSequences:
+    """Packed conversations, in the format of `hpc_dl.data.text.sequences`."""
+
+    def __init__(self, data: PackedDataset, samples: range, length: int, most: int | None = None):
+        """Keep at most ``most`` of ``samples``, which have ``length`` tokens."""
+        details = data.manifest.details
+        self.classes, self.length = int(details["tokenizer"]["size"]), length
+        self._data, self._isolates = data, bool(details["conversations"]["packing"])
+        self._samples = samples[:: -(-len(samples) // most)] if most and samples else samples
+
+    def __len__(self) -> int:
+        """Return the number of sequences."""
+        return len(self._samples)
+
+    def batch(self, indices: Indices, epoch: int = 0) -> Batch:
+        """Return sequences with their positions and labels."""
+        found = np.empty((0, len(COLUMNS), self.length), np.int64)
+        if len(indices):
+            columns = self._data.batch(self._samples.start + indices * self._samples.step)
+            found = np.stack([columns[column.name] for column in COLUMNS], 1)
+        return as_batch(found, self._isolates)
+
+
+def packed_conversations(folder: Path) -> dict[str, Any] | None:
+    """Return the ``chat_template`` and ``packing`` of a dataset, or None if it has documents."""
+    found: dict[str, Any] | None = _token_manifest(folder).details.get("conversations")
+    return found
+
+
 def _token_manifest(folder: Path) -> DatasetManifest:
     manifest = read_manifest(folder)
     names = [column.name for column in manifest.columns]
-    if TOKENS.name not in names or not {"tokenizer", "length"} <= manifest.details.keys():
+    has_tokens = TOKENS.name in names or "conversations" in manifest.details
+    if not has_tokens or not {"tokenizer", "length"} <= manifest.details.keys():
         raise DataError(
             f"{folder} is a packed dataset with the columns {', '.join(names)}, not one of token "
             "sequences; pack the text with --tokenizer, and with --column NAME if it is in a table"
@@ -103,13 +136,22 @@ def _tokenizer_path(folder: Path, name: str) -> Path:
         ) from error
 
 
-def packed_context(folder: Path, context: int) -> int:
+def packed_context(folder: Path, context: int, is_default: bool = False) -> int:
     """Return the context length to train with, since a sample's last token is only a target.
 
+    Conversations keep the length that they were packed with, which replaces a default ``context``.
+
     Raises:
-        OptionError: The samples are shorter than ``context``.
+        OptionError: The samples are shorter than ``context``, or conversations have another length.
     """
     length = int(_token_manifest(folder).details["length"])
+    if packed_conversations(folder) is not None:
+        if context != length and not is_default:
+            raise OptionError(
+                f"--context {context}: the conversations in {folder} are packed to {length} "
+                f"tokens; omit the option, or pack them again with --length {context}"
+            )
+        return length
     if context > length:
         raise OptionError(
             f"--context {context} exceeds the {length} tokens per sample of {folder}; pass a "
@@ -125,15 +167,15 @@ def packed_corpus(folder: Path, context: int, most_tested: int | None = None) ->
     them, up to about 250,000 tokens.
     """
     manifest = _token_manifest(folder)
-    train = test = PackedDataset(folder, "train", columns=[TOKENS.name])
+    is_chat = "conversations" in manifest.details
+    kind, columns = (PackedSequences, None) if is_chat else (PackedWindows, [TOKENS.name])
+    train = test = PackedDataset(folder, "train", columns=columns)
     trained = range(len(train))
     if manifest.test_split is None:
         held_out = min(int(len(train) * TEST_PART), -(-MOST_TESTED // manifest.details["length"]))
         trained, tested = trained[: len(train) - held_out], trained[len(train) - held_out :]
     else:
-        test = PackedDataset(folder, manifest.test_split, columns=[TOKENS.name])
+        test = PackedDataset(folder, manifest.test_split, columns=columns)
         tested = range(len(test))
     most = max(1, MOST_TESTED // context) if most_tested is None else most_tested
-    return Corpus(
-        PackedWindows(train, trained, context), PackedWindows(test, tested, context, most)
-    )
+    return Corpus(kind(train, trained, context), kind(test, tested, context, most))

@@ -1,25 +1,22 @@
-"""Tokenizers, a cache of tokenized text, and fixed-length token windows for language models."""
+"""Tokenizers, and fixed-length token windows for language models."""
 
 import hashlib
 import json
-import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.core.files import replace_file
 from hpc_dl.data.images import Batch, Images, Indices
 from hpc_dl.data.sampling.order import Purpose, random_bits
-from hpc_dl.data.text.files import is_json_lines, read_documents
 from hpc_dl.errors import DataError, MissingComponentError
 
 Tokens = NDArray[Any]
-#: Up to this many bytes of text, each process tokenizes without a cache.
-SMALL = 4_000_000
+TOKENIZER_FILE, TOKENIZER_CONFIG = "tokenizer.json", "tokenizer_config.json"
 #: The last tenth of every million tokens is held out, so that the test set is representative.
 PIECE, TEST_PART = 1 << 20, 0.1
 #: The default maximum number of test tokens.
@@ -53,6 +50,7 @@ class Bytes:
     """Byte-level UTF-8 tokenizer, for training from scratch in any language."""
 
     name, size, end = "bytes", 256, 0  # no text has a zero byte
+    start: tuple[int, ...] = ()
 
     def encode(self, text: str) -> Tokens:
         """Return the UTF-8 bytes of a text."""
@@ -93,16 +91,34 @@ class TokenizerFile:
         self._tokenizer.no_truncation()
         self._tokenizer.no_padding()
         self.name = hashlib.sha256(content.encode()).hexdigest()[:16]
-        self.size, self.end = size, end
+        self.path, self.size, self.end = path, size, end
+        self.start = self._find_start()
+        """The tokens that the tokenizer puts before every text, such as Llama's BOS token."""
+
+    def _find_start(self) -> tuple[int, ...]:
+        from tokenizers import Tokenizer, models
+
+        # The post-processor adds them. This stand-in text suits any vocabulary.
+        text = Tokenizer(models.WordLevel({"a": 0}, "a")).encode("a")
+        found = self._tokenizer.post_process(text)
+        if count := found.special_tokens_mask.index(0):
+            return tuple(found.ids[:count])
+        # Some models leave it to Transformers to add the token.
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            config = json.loads(self.path.with_name(TOKENIZER_CONFIG).read_bytes())
+            if config["add_bos_token"]:
+                token = config["bos_token"]
+                return (self.vocabulary()[token["content"] if isinstance(token, dict) else token],)
+        return ()
 
     def encode(self, text: str) -> Sequence[int]:
         """Convert text to token IDs."""
         found: Sequence[int] = self._tokenizer.encode(text, add_special_tokens=False).ids
         return found
 
-    def decode(self, tokens: Sequence[int]) -> str:
-        """Convert token IDs to text."""
-        text: str = self._tokenizer.decode(list(tokens))
+    def decode(self, tokens: Sequence[int], special: bool = False) -> str:
+        """Convert token IDs to text, which has the special tokens only if ``special`` is set."""
+        text: str = self._tokenizer.decode(list(tokens), skip_special_tokens=not special)
         return text
 
     def vocabulary(self) -> dict[str, int]:
@@ -189,71 +205,25 @@ class ChunkedEncoder:
         return end
 
 
-def tokenize(texts: Iterable[Iterable[str]], tokenizer: Tokenizer) -> Iterator[Tokens]:
+def tokenize(
+    texts: Iterable[Iterable[str]], tokenizer: Tokenizer, start: Sequence[int] = ()
+) -> Iterator[Tokens]:
     """Yield the token IDs of each text, followed by ``tokenizer.end``.
 
     Args:
         texts: Each text as a sequence of chunks, as yielded by `read_text`.
         tokenizer: The tokenizer to use.
+        start: Tokens to put before each text, such as ``TokenizerFile.start``.
     """
     dtype = np.min_scalar_type(tokenizer.size - 1)
     for text in texts:
         encoder = ChunkedEncoder(tokenizer)
+        if start:
+            yield np.array(start, dtype)
         for part in text:
             yield encoder.encode(part, last=False)
         yield encoder.encode("", last=True)
         yield np.array([tokenizer.end], dtype)
-
-
-def load_tokens(files: Sequence[Path], encoding: str, tokenizer: Tokenizer, cache: Path) -> Tokens:
-    """Tokenize text files. Large results are cached on disk and memory-mapped.
-
-    If several processes start together, let one of them call this first.
-
-    Args:
-        files: Text files or JSON Lines, as returned by `find_texts`.
-        encoding: See `read_text`.
-        tokenizer: The tokenizer to use.
-        cache: Cache directory, used for more than a few megabytes of text.
-
-    Raises:
-        DataError: A file cannot be read, or the cache cannot be written.
-    """
-    parts = tokenize((text for file in files for text in read_documents(file, encoding)), tokenizer)
-    states = [file.stat() for file in files]
-    if sum(state.st_size for state in states) <= SMALL:
-        return np.concatenate([np.empty(0, np.min_scalar_type(tokenizer.size - 1)), *parts])
-    known = [
-        (_lasting_name(file), state.st_size, state.st_mtime_ns)
-        for file, state in zip(files, states, strict=True)
-    ]
-    # Earlier versions cached the tokens of the raw JSON.
-    rows = ["rows"] if any(map(is_json_lines, files)) else []
-    key = hashlib.sha256(repr((tokenizer.name, encoding, known, *rows)).encode()).hexdigest()[:16]
-    path = cache / f"{key}.tokens"
-    if not path.exists():
-        _write(path, parts)
-    return np.memmap(path, np.min_scalar_type(tokenizer.size - 1), "r")
-
-
-def _lasting_name(file: Path) -> str:
-    """Return a file's path, without the job-specific prefix if the file is staged."""
-    staged = os.environ.get("HPC_DL_DATA")
-    if staged and file.absolute().is_relative_to(staged):
-        return str(file.absolute().relative_to(Path(staged).parent))
-    return str(file.resolve())
-
-
-def _write(path: Path, parts: Iterable[Tokens]) -> None:
-    """Write tokens atomically."""
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(path, (part.data for part in parts), durable=False, several_writers=True)
-    except OSError as error:
-        raise DataError(
-            f"{path.parent}: the token cache cannot be written ({error.strerror}); set "
-            "XDG_CACHE_HOME to a directory with more space"
-        ) from error
 
 
 class Windows:

@@ -87,7 +87,7 @@ def test_a_row_that_exhausts_the_memory_is_named(tmp_path: Path, monkeypatch) ->
 
 
 def test_json_lines_and_compressed_files_are_read_as_text(tmp_path: Path) -> None:
-    rows = '{"id": "x", "text": "a\\nb"}\r\n\r\n{"text": null}\n{"body": "c\\ud800"}'
+    rows = '{"id": "x", "text": "a\\nb"}\r\n\r\n{"text": null}\n{"text": "c\\ud800"}'
     write(tmp_path / "1.jsonl", rows.encode("utf-8-sig"))
     write(tmp_path / "2.json.gz", gzip.compress(b'{"content": "d"}\n'))
     write(tmp_path / "3.txt.gz", gzip.compress(b"e\r\n"))
@@ -100,12 +100,12 @@ def test_json_lines_and_compressed_files_are_read_as_text(tmp_path: Path) -> Non
     [
         ('{"q": "a", "r": "b"}', "its fields are q, r"),
         ("{", "not valid JSON"),
-        ("1", "an? JSON object"),
+        ("1", "not an object"),
     ],
 )
 def test_a_row_without_text_is_named(line: str, message: str, tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", '{"text": "a"}\n' + line)
-    with pytest.raises(DataError, match=f"line 2 .*{message}"):
+    with pytest.raises(DataError, match=f"(line|row) 2: .*{message}"):
         load_tokens([path], "utf-8", Bytes(), tmp_path)
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hpc_dl.data import Bytes, Windows, load_tokens, split_text
-from hpc_dl.data.text import tokens
+from hpc_dl.data.text import loading, tokens
 
 
 def test_windows_cover_a_text_once_and_know_the_next_token() -> None:
@@ -58,7 +58,7 @@ def test_large_texts_are_kept_as_tokens(tmp_path: Path, monkeypatch: pytest.Monk
     expected = [*"né".encode(), 0, *b"b\n", 0]
     assert load_tokens([one, other], "utf-8", Bytes(), cache).tolist() == expected
     assert not cache.exists()
-    monkeypatch.setattr(tokens, "SMALL", 1)
+    monkeypatch.setattr(loading, "SMALL", 1)
     for _ in range(2):
         mapped = load_tokens([one, other], "utf-8", Bytes(), cache)
         assert isinstance(mapped, np.memmap)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from hpc_dl.data import Bytes, find_texts, load_tokens
-from hpc_dl.data.text import tokens
+from hpc_dl.data.text import loading
 from hpc_dl.jobs.training.options import as_submitted
 from hpc_dl.launch.slurm.record import Record
 
@@ -36,7 +36,7 @@ def test_copies_have_the_name_that_was_submitted(
 def test_the_tokens_of_a_staged_text_are_kept_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tokens, "SMALL", 1)
+    monkeypatch.setattr(loading, "SMALL", 1)
     Path("texts").mkdir()
     Path("texts/a.txt").write_text("abc")
     for job in ("1", "2"):

@@ -26,6 +26,7 @@ from hpc_dl.data.packing.source import Skipped, file_state, leave_out
 from hpc_dl.data.packing.splits import split_in
 from hpc_dl.data.packing.tables import Chunk, Table
 from hpc_dl.data.packing.values import naming_memory_errors, too_large
+from hpc_dl.data.text.schema import has_conversations
 from hpc_dl.errors import DataError, OptionError
 
 #: Missing values in a column of numbers or booleans. In a text column they are text.
@@ -700,6 +701,9 @@ def read_csv(files: Sequence[str], options: PackOptions) -> Table:
     names = dict.fromkeys(name for file in surveyed for name in file.columns)
     having = {name: [file for file in surveyed if name in file.columns] for name in names}
     unused = names.keys() - chosen.keys() if options.column else set()
+    is_corpus = options.tokenizer and not (options.legacy_tokens or options.label)
+    if is_corpus and has_conversations(names, options):
+        chosen |= dict.fromkeys(names, "text")  # An answer such as 1.50 stays as it is written.
     kinds = {
         name: _column_type(name, having[name], "text" if name in unused else chosen.get(name))
         for name in names

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpc_dl.core.hub import model_folder
 from hpc_dl.data import hub
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import Sample
@@ -18,11 +19,18 @@ from hpc_dl.data.packing.splits import by_split
 from hpc_dl.data.packing.streams import Span, out_of_memory, read_span, spans_of
 from hpc_dl.data.packing.values import encode_array
 from hpc_dl.data.text.files import find_texts
-from hpc_dl.data.text.tokens import Bytes, ChunkedEncoder, Tokenizer, TokenizerFile, Tokens
+from hpc_dl.data.text.tokens import (
+    TOKENIZER_CONFIG,
+    Bytes,
+    ChunkedEncoder,
+    Tokenizer,
+    TokenizerFile,
+    Tokens,
+)
+from hpc_dl.data.text.tokens import TOKENIZER_FILE as TOKENIZER_FILE
 from hpc_dl.errors import OptionError
 
 TOKENS = Column("tokens", "tokens", ("npy",))
-TOKENIZER_FILE, _CONFIG = "tokenizer.json", "tokenizer_config.json"
 #: End-of-text tokens to try if the tokenizer's configuration names none.
 _ENDS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]")
 
@@ -35,6 +43,13 @@ class NamedTokenizer(NamedTuple):
     checksum: str
     size: int
     end: int
+    start: tuple[int, ...] = ()
+    """The tokens that begin each document."""
+
+    def __repr__(self) -> str:
+        # Fingerprints of packed datasets contain this, so `start` appears only if it has tokens.
+        shown = [f"{name}={x!r}" for name, x in self._asdict().items() if name != "start" or x]
+        return f"NamedTokenizer({', '.join(shown)})"
 
     def encode(self, text: str) -> Tokens:
         """Return the tokens of a text, in the smallest type that holds all tokens."""
@@ -56,7 +71,8 @@ class NamedTokenizer(NamedTuple):
     def details(self, options: PackOptions) -> dict[str, Any]:
         """Return the tokenizer's entry in the manifest."""
         facts = {"checksum": self.checksum, "size": self.size, "end": self.end}
-        return {"tokenizer": {"name": options.tokenizer, **facts}}
+        start = {} if options.legacy_tokens else {"start": list(self.start)}
+        return {"tokenizer": {"name": options.tokenizer, **facts, **start}}
 
 
 @cache
@@ -86,14 +102,27 @@ def find_tokenizer(name: str, end_token: str | None) -> NamedTokenizer:
             f"the tokenizer {name} has no token {' or '.join(ends)}; specify its end-of-text "
             "token with --end-token"
         )
-    found = NamedTokenizer(path, tokenizer.name, max(vocabulary.values()) + 1, end)
+    found = NamedTokenizer(path, tokenizer.name, max(vocabulary.values()) + 1, end, tokenizer.start)
     found.load()  # Load it now, so that the time estimate excludes loading.
     return found
 
 
+def pack_tokenizer(options: PackOptions) -> NamedTokenizer:
+    """Return the tokenizer that the options of a pack name; see `find_tokenizer`."""
+    found = find_tokenizer(str(options.tokenizer), options.end_token)
+    return found._replace(start=()) if options.legacy_tokens else found
+
+
+def with_chat_template(tokenizer: NamedTokenizer, options: PackOptions) -> Path | None:
+    """Return the file of a tokenizer, after downloading the files that belong beside it."""
+    if tokenizer.path is None or Path(str(options.tokenizer)).exists():
+        return tokenizer.path
+    return model_folder(str(options.tokenizer)) / TOKENIZER_FILE
+
+
 def _configured_ends(path: Path) -> list[str]:
     try:
-        config = json.loads(path.with_name(_CONFIG).read_bytes())
+        config = json.loads(path.with_name(TOKENIZER_CONFIG).read_bytes())
         tokens = [config[key] for key in ("eos_token", "sep_token") if config.get(key)]
         return [str(token["content"] if isinstance(token, dict) else token) for token in tokens]
     except (OSError, ValueError, KeyError, AttributeError):  # the usual names are tried
@@ -105,7 +134,7 @@ def _download(name: str) -> Path:
     remedy = f"pass the path of a {TOKENIZER_FILE}"
     path = hub.download(name, TOKENIZER_FILE, problem, remedy)
     with suppress(OptionError):  # Not every model has a configuration.
-        hub.download(name, _CONFIG, problem, remedy)
+        hub.download(name, TOKENIZER_CONFIG, problem, remedy)
     return path
 
 
@@ -125,12 +154,17 @@ def windows(
 ) -> Iterator[Item]:
     """Yield samples of ``length`` tokens. The end token follows each text, and pads the last one.
 
-    If the first piece continues a text, ``before`` is what precedes it.
+    Each text begins with ``tokenizer.start``. If the first piece continues a text, ``before`` is
+    what precedes it.
     """
     waiting, count, key, number, done = list[Tokens](), 0, "", 0, 0
-    encoder = tokenizer.encoder(before)
+    encoder, is_first = tokenizer.encoder(before), not before
     for piece in pieces:
         key = key if count else piece.key
+        if is_first:
+            waiting.append(np.array(tokenizer.start, tokenizer.dtype))
+            count += len(tokenizer.start)
+        is_first = piece.last
         try:
             waiting.append(encoder.encode(piece.text, piece.last))
             count += len(waiting[-1]) + piece.last
@@ -192,7 +226,7 @@ def open_text(source: Path, options: PackOptions) -> Source:
             "sample per .txt file, with directories as classes, pass --format files"
         )
     files = list(map(str, find_texts([source], options.encoding)))
-    tokenizer = find_tokenizer(options.tokenizer, options.end_token)
+    tokenizer = pack_tokenizer(options)
     parts = []
     for split, paths in by_split(source, files, options.split, by_majority=True).items():
         spans = (s for path in paths for s in spans_of(path, options.encoding, options.part_bytes))
