@@ -146,6 +146,8 @@ class GradientSynchronizer:
         """Whether ``step`` reduces; False within ``skip_synchronize()``."""
         self.synchronized = False
         """Whether the script has called ``synchronize()`` in this step."""
+        self.synchronized_for_clipping = False
+        """Whether it was a pipeline that called ``synchronize()``, which the script cannot know."""
         self.states_differ = False
         """Whether the ranks have loaded different optimizer states."""
         self._adasum: AdasumReduction | None = None
@@ -300,6 +302,16 @@ class GradientSynchronizer:
         if isinstance(self._reduction, BucketReduction):
             assert isinstance(before, BucketReduction)
             self._reduction.take_over(before)
+
+    def remove_parameters(self, removed: Collection[torch.Tensor]) -> None:
+        """Remove parameters that are not sharded, and clear all residuals. Collective."""
+        self.abandon()
+        self.load_compression_state({})
+        while self._hooks:
+            self._hooks.pop().remove()
+        self._passes_done = {}
+        self.named = [(name, p) for name, p in self.named if p not in removed]
+        self.add_parameters([])
 
     # --- during backward ----------------------------------------------------------------
 
@@ -512,6 +524,13 @@ class GradientSynchronizer:
             if self._group.comm.size == 1:
                 end_step(self._group, time.perf_counter())
 
+    def synchronize_for_clipping(self) -> None:
+        """Reduce the gradients before a pipeline clips them, unless the script has done so."""
+        optimizer: Any = self._optimizer()
+        if optimizer is not None and (not self.synchronized or self.has_gradients()):
+            optimizer.synchronize()
+            self.synchronized_for_clipping = True
+
     def _check_unreduced(self) -> None:
         """Raise if a gradient was changed before it was reduced."""
         for p, grad, version in self._unreduced:
@@ -550,7 +569,7 @@ class GradientSynchronizer:
 
     def after_optimizer_step(self) -> None:
         """Run the replica guard after an optimizer step, if a check is due."""
-        self.synchronized = False
+        self.synchronized = self.synchronized_for_clipping = False
         if self._guard is not None:
             self._guard.after_step()
 
