@@ -25,6 +25,7 @@ nav:
       - checkpoints.md
       - data.md
       - large-models.md
+      - fine-tuning.md
       - pipelines.md
       - slow-networks.md
       - elastic.md

@@ -39,7 +39,8 @@ def test_loss(model: str | Path, words: Path, count: int) -> float:
 
     theirs = AutoTokenizer.from_pretrained(words)
     tokenizer = TokenizerFile(words / "tokenizer.json", len(theirs), theirs.eos_token_id)
-    text = np.concatenate([*tokenize(([topic] for topic in python_topics()), tokenizer)])
+    topics = ([topic] for topic in python_topics())
+    text = np.concatenate([*tokenize(topics, tokenizer, tokenizer.start)])
     windows = split_text(text, CONTEXT, tokenizer.size, 1, count).test
     tokens = torch.from_numpy(windows.batch(np.arange(count)).images)
     with torch.no_grad():
@@ -64,7 +65,8 @@ def main() -> None:
         )
         export = ("checkpoint", "export", "--format", "transformers", "--max-shard-size", "200MB")
         peak = hpc_dl(*export, "--to", out, run)
-        summary, count = json.loads((run / "summary.json").read_text()), given.steps * BATCH
+        summary = json.loads((run / "summary.json").read_text())
+        count = given.steps * BATCH * 2 // (summary["pipeline"] * summary["tensor"])
         print(f"exported files: {', '.join(sorted(path.name for path in out.iterdir()))}")
         print(f"peak memory of the export, with its imports: {peak / 1e6:.0f} MB")
         print(f"test loss before training:   {test_loss(given.model, out, count):.6f}")

@@ -6,6 +6,7 @@ build, train, and save.
 """
 
 import codecs
+import json
 import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -15,11 +16,15 @@ from click.core import ParameterSource
 
 from hpc_dl import world
 from hpc_dl.checkpoint.model_metadata import MODEL
+from hpc_dl.cli.data_pack import conversation_options
 from hpc_dl.core.step_clock import set_flops
-from hpc_dl.data import Corpus, Tokenizer
+from hpc_dl.data import Tokenizer
+from hpc_dl.data.packing.options import PackOptions
+from hpc_dl.data.text.chat import NO_TEMPLATE, chat_encoder
 from hpc_dl.data.text.tokens import MOST_TESTED
 from hpc_dl.errors import DataError, OptionError
-from hpc_dl.jobs.training import Session, TrainingPlan, facts, session
+from hpc_dl.jobs.training import Session, TrainingPlan, facts, membership, session
+from hpc_dl.jobs.training.lora import LORA_LR, LoraOptions, lora_options
 from hpc_dl.jobs.training.options import (
     ComputeOptions,
     JobCommand,
@@ -31,12 +36,14 @@ from hpc_dl.jobs.training.options import (
     optimizer_momentum,
 )
 from hpc_dl.jobs.training.schedule import Cosine
+from hpc_dl.jobs.training.session import resumes_with
 from hpc_dl.observe.run_directory import SUMMARY
 from hpc_dl.strategies import make
 
 if TYPE_CHECKING:
     from hpc_dl.jobs.training.causal_lm import CausalLM
     from hpc_dl.jobs.training.gpt2_files import Pretrained
+    from hpc_dl.jobs.training.texts import TrainingText
     from hpc_dl.jobs.training.torch_loop import Learner
 
 #: A Transformers model, GPT-2 weights for the bundled GPT, or None for a new bundled GPT.
@@ -72,19 +79,36 @@ class Options(NamedTuple):
     tensor: int = 1
     fsdp: int = 1
     activation_checkpointing: bool = False
+    format: str | None = None
+    column: str | None = None
+    prompt_column: tuple[str, ...] = ()
+    completion_column: str | None = None
+    role: tuple[str, ...] = ()
+    chat_template: str | None = None
+    packing: str | None = None
+    skip_broken: bool = False
+    legacy_tokens: bool = False
+    """Whether the run began before tables and beginning-of-text tokens were supported."""
 
     def facts(self) -> dict[str, Any]:
         """Return the options in JSON-serializable form."""
-        return {**self._asdict(), "data": [as_submitted(path) for path in self.data]}
+        lists = {"prompt_column": [*self.prompt_column], "role": [*self.role]}
+        return {**self._asdict(), **lists, "data": [as_submitted(path) for path in self.data]}
+
+    def reading(self) -> PackOptions:
+        """Return the options for the readers, which are those of ``hpc-dl data pack``."""
+        shared = {k: x for k, x in self._asdict().items() if k in PackOptions.__annotations__}
+        column = () if self.column is None else (self.column,)
+        return PackOptions(**{**shared, "column": column, "length": self.context})
 
 
-def open_model(own: Options, run: Path | None = None) -> Source:
+def open_model(own: Options, run: Path | None = None, lora: bool = False) -> Source:
     """Read the model's configuration and tokenizer, but no weights; ``run`` may be resumed."""
     from hpc_dl.jobs.training.causal_lm import CausalLM, saved_by_transformers, shared_folder
     from hpc_dl.jobs.training.gpt2_files import is_bundled_gpt, open_pretrained
     from hpc_dl.jobs.training.texts import one_first
 
-    needs_transformers = own.tensor > 1 or own.fsdp > 1 or own.activation_checkpointing
+    needs_transformers = own.tensor > 1 or own.fsdp > 1 or own.activation_checkpointing or lora
     if own.config is not None and own.pretrained is not None:
         raise OptionError("--config starts from random weights; remove it or --pretrained")
     if own.config is not None:
@@ -94,11 +118,12 @@ def open_model(own: Options, run: Path | None = None) -> Source:
         was_transformers = None if run is None else saved_by_transformers(run)
         if needs_transformers and was_transformers is False:
             raise OptionError(
-                f"the checkpoints in {run} are not of a Transformers model, which --tensor, --fsdp "
-                "and --activation-checkpointing need; remove these options, or start a new run "
-                "with --pretrained from the result of `hpc-dl checkpoint export --format "
-                "transformers`"
+                f"the checkpoints in {run} are not of a Transformers model, which --lora, "
+                "--tensor, --fsdp and --activation-checkpointing need; remove these options, or "
+                "start a new run with --pretrained from the result of `hpc-dl checkpoint export "
+                "--format transformers`"
             )
+        needs_transformers |= own.chat_template is not None or own.packing in ("isolated", "none")
         if not (needs_transformers or was_transformers) and is_bundled_gpt(shared_folder(name)):
             return one_first(lambda: open_pretrained(name))
         return CausalLM(name, pretrained=True)
@@ -126,11 +151,20 @@ def follow_model(
             f"--{fixed.pop()} applies only to new models, and {name} has its own sizes; remove one "
             "of the options"
         )
-    if own.context > sizes.context:
-        raise OptionError(f"--context {own.context}: {name} takes at most {sizes.context} tokens")
     if own.pretrained is not None and "lr" not in given:
-        common = common._replace(lr=PRETRAINED_LR)
+        common = common._replace(lr=LORA_LR if "lora" in given else PRETRAINED_LR)
     return common, own._replace(layers=sizes.layers, width=sizes.width, heads=sizes.heads)
+
+
+def check_context(own: Options, source: Source) -> None:
+    """Reject sequences that are too long for the model."""
+    if source is None or getattr(source, "is_model_type", False):
+        return
+    if own.context > source.sizes.context:
+        raise OptionError(
+            f"--context {own.context}: {own.pretrained or own.config} takes at most "
+            f"{source.sizes.context} tokens"
+        )
 
 
 def arrange_ranks(
@@ -191,33 +225,38 @@ def load_data(
     tokenizer: Tokenizer,
     mesh: world.Mesh | None,
     is_transformers: bool,
-) -> tuple[Corpus, TrainingPlan]:
+) -> tuple["TrainingText", TrainingPlan]:
     """Load the text, and plan this rank's batches."""
-    from hpc_dl.jobs.training.texts import FirstWindows, load_corpus
+    from hpc_dl.jobs.training.texts import load_text
 
     rank, size = (world.rank(), world.size()) if mesh is None else (mesh.data_rank, mesh.data_size)
     batch, parts = common.batch_size, microbatches(own, common.batch_size)
-    most_tested = None if own.steps is None else own.steps * batch
-    is_parallel = is_transformers and mesh is not None
-    if is_parallel:  # A step of the model accumulates over all of its micro-batches.
+    most_tested = max(1, MOST_TESTED // own.context)
+    if own.steps is not None:  # The global batch is the same under every layout.
+        most_tested = min(
+            most_tested, own.steps * batch * accumulate * membership.planned_size(size)
+        )
+    if is_transformers and mesh is not None:  # Its step accumulates over all micro-batches.
         batch, parts, accumulate = batch * accumulate, parts * accumulate, 1
-        most_tested = max(most_tested or MOST_TESTED // own.context, size * parts)
     elif mesh is None:
         batch, parts, accumulate = batch // parts, 1, accumulate * parts
     texts = [Path(path) for path in own.data]
-    corpus = load_corpus(texts, own.encoding, tokenizer, own.context, common.seed, most_tested)
-    test = corpus.test
-    if is_parallel:  # Every forward pass is collective, so all ranks need equally many.
-        test = FirstWindows(test, len(test) - len(test) % (size * parts))
+    text = load_text(texts, own.reading(), tokenizer, common.seed, most_tested, own.skip_broken)
+    corpus = text.corpus
+    if text.packing != "joined" and not is_transformers:
+        raise OptionError(
+            "conversations and --packing isolated need a Transformers model; add --config llama "
+            "for a new one, or --pretrained NAME (for GPT-2, also --packing isolated)"
+        )
     if parts > 1 and len(corpus.train) < size * parts * accumulate:
         raise DataError(
             f"the text has {len(corpus.train)} sequences of {own.context} tokens, fewer than the "
             f"{size * parts * accumulate} micro-batches of a step; use more text or a shorter "
             "--context"
         )
-    return corpus, TrainingPlan(
+    return text, TrainingPlan(
         corpus.train,
-        test if len(test) else None,
+        corpus.test if len(corpus.test) else None,
         rank,
         size,
         common.epochs,
@@ -230,6 +269,7 @@ def load_data(
         balance=common.shares,
         parts=parts,
         accumulate=accumulate,
+        pads_test=mesh is not None,
     )
 
 
@@ -262,7 +302,7 @@ def build(
     if isinstance(source, CausalLM):
         loss, flops = None, flops_per_token(source.skeleton, source.sizes, own.context)
         if mesh is None:
-            model = source.replicate(device, own.activation_checkpointing)
+            model = source.replicate(device, own.activation_checkpointing, compute.precision)
         else:
             parallel = source.parallelize(
                 mesh,
@@ -298,7 +338,7 @@ def build(
     set_flops(flops * plan.step_size * own.context * plan.size / world.size())
 
     # Apply weight decay to matrices, but not to biases and normalization parameters.
-    parameters = list((parallel or model).parameters())
+    parameters = [p for p in (parallel or model).parameters() if p.requires_grad]
     groups: list[dict[str, Any]] = [
         {"params": [p for p in parameters if p.ndim > 1]},
         {"params": [p for p in parameters if p.ndim <= 1], "weight_decay": 0.0},
@@ -325,6 +365,25 @@ def build(
     return Learner(
         model, optimizer, schedule, loss, clip_norm, pipeline, compute.precision, parallel
     )
+
+
+def mask_loss(
+    learner: "Learner", common: JobOptions, text: "TrainingText", plan: TrainingPlan
+) -> "Learner":
+    """Make the loss the mean over the trained tokens, and check that the model can be packed."""
+    from hpc_dl.jobs.training.torch_loop import isolates_examples
+
+    if text.packing == "joined":
+        return learner
+    shares_batch = make(common.strategy).name == "allreduce"
+    learner = learner._replace(is_masked=True, shares_batch=shares_batch)
+    if text.packing == "isolated" and not isolates_examples(learner, plan):
+        raise OptionError(
+            "this model lets packed examples attend to each other, as recurrent layers and "
+            "older versions of Transformers do; pass --packing "
+            + ("joined" if text.chat is None else "none")
+        )
+    return learner
 
 
 def train(learner: "Learner", plan: TrainingPlan, running: Session) -> dict[str, Any]:
@@ -357,7 +416,7 @@ def save(
     model: Any = learner.model.eval()
     mesh = None if learner.pipeline is None else learner.pipeline.mesh
     if learner.parallel is not None:
-        save_parallel(learner.parallel, folder, step)
+        save_parallel(learner.parallel, folder, step, source.merges)
         return Decoder(learner.parallel, source.sizes, tokenizer)
     if (world.rank() if mesh is None else mesh.data_rank) != 0:
         return None
@@ -377,8 +436,14 @@ def generate_later(folder: Path, prompt: str, length: int) -> None:
     if is_bundled_gpt(folder / MODEL):
         found = open_pretrained(str(folder / MODEL))
         write_sample(folder, load_model(found), found.tokenizer, prompt, length)
+        return
+    decoder, tokenizer = load_decoder(folder / MODEL)
+    if (template := json.loads((folder / SUMMARY).read_bytes()).get("prompt_format")) is None:
+        write_sample(folder, decoder, tokenizer, prompt, length)
     else:
-        write_sample(folder, *load_decoder(folder / MODEL), prompt, length)
+        given = None if template == "chat" else NO_TEMPLATE
+        chat = chat_encoder(getattr(tokenizer, "path", None), tokenizer.end, given, "the prompt")
+        write_sample(folder, decoder, tokenizer, chat.prompt(prompt), length)
 
 
 def _check_encoding(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
@@ -396,9 +461,28 @@ def _check_encoding(ctx: click.Context, parameter: click.Parameter, value: str) 
     "--data",
     multiple=True,
     metavar="FILE|DIR",
-    help="Text or JSON Lines files, optionally compressed, or directories of them (repeatable); or "
-    "one dataset from `hpc-dl data pack --tokenizer`. Default: Python's built-in help.",
+    help="Text files, tables of documents or conversations, or directories of them (repeatable); "
+    "or one dataset from `hpc-dl data pack --tokenizer`. Default: Python's built-in help.",
 )
+@click.option(
+    "--format",
+    type=click.Choice(["text", "jsonl", "csv", "parquet", "arrow"]),
+    help="Format of all files; jsonl includes JSON. Default: that of each file's extension.",
+)
+@click.option(
+    "--column",
+    metavar="NAME",
+    help="Column with the documents or conversations. Default: text, messages, conversations, or "
+    "prompt and completion.",
+)
+@conversation_options
+@click.option(
+    "--packing",
+    type=click.Choice(["isolated", "joined", "none"]),
+    help="How examples share a sequence: without attention between them (isolated, the default for "
+    "conversations), with it (joined, the default for documents), or not at all.",
+)
+@click.option("--skip-broken", is_flag=True, help="Drop rows that cannot be trained on.")
 @click.option(
     "--encoding",
     default="utf-8",
@@ -535,6 +619,7 @@ def _check_encoding(ctx: click.Context, parameter: click.Parameter, value: str) 
     show_default=True,
     help="Maximum number of tokens to generate.",
 )
+@lora_options
 @job_options(
     epochs=5,
     batch_size=32,
@@ -542,7 +627,7 @@ def _check_encoding(ctx: click.Context, parameter: click.Parameter, value: str) 
     samples="texts",
     frameworks=["torch"],
     lr_help="Peak learning rate, independent of the number of ranks. With --pretrained, the "
-    f"default is {PRETRAINED_LR:g}.",
+    f"default is {PRETRAINED_LR:g}, and with --lora {LORA_LR:g}.",
 )
 @compute_options
 def main(generate: str | None, generate_tokens: int, **given: object) -> None:
@@ -557,21 +642,27 @@ def main(generate: str | None, generate_tokens: int, **given: object) -> None:
     Examples:
       hpc-dl launch -n 2 jobs/language.py                          on Python's own help
       hpc-dl launch -n 2 jobs/language.py --data book.txt --data notes/
-      hpc-dl launch -n 2 jobs/language.py --pretrained HuggingFaceTB/SmolLM2-135M-Instruct --fsdp 2
+      hpc-dl launch -n 2 jobs/language.py --pretrained base/ --data chats.jsonl --context 1024
       hpc-dl launch -n 8 jobs/language.py --config llama --pipeline 2 --tensor 2 --fsdp 2
       hpc-dl launch -n 2 jobs/language.py --run-dir try            resumes when run again
       python jobs/language.py --run-dir try --generate "The with"  from the trained model
     """
     common = JobOptions(**{k: v for k, v in given.items() if k in JobOptions._fields})  # type: ignore[arg-type]
     own = Options(**{k: v for k, v in given.items() if k in Options._fields})  # type: ignore[arg-type]
-    compute = ComputeOptions.of(given)
+    compute, lora = ComputeOptions.of(given), LoraOptions.of(given)
     if own.config is None and own.pretrained is None:
         check_pipeline(own, compute)
     adapter(common.framework).init(comm=common.comm)
     from hpc_dl.jobs.models.gpt_torch import Sizes
     from hpc_dl.jobs.training.causal_lm import CausalLM
     from hpc_dl.jobs.training.gpt2_files import save_description
-    from hpc_dl.jobs.training.texts import fit_to_data, unseen_text, write_sample
+    from hpc_dl.jobs.training.texts import (
+        announce,
+        choose_prompt,
+        fit_to_data,
+        save_template,
+        write_sample,
+    )
 
     def continue_text(folder: Path) -> None:
         generate_later(folder, generate or "", generate_tokens)
@@ -587,35 +678,49 @@ def main(generate: str | None, generate_tokens: int, **given: object) -> None:
 
     # Whatever can be wrong with the model or the layout is refused before data or weights are read.
     defaults = compute.defaults()
-    source = open_model(own, common.run_dir)
+    source = open_model(own, common.run_dir, lora is not None)
     common, own = follow_model(common, own, source, chosen)
     texts = [Path(path) for path in own.data]
-    tokenizer, context = fit_to_data(texts, source.tokenizer if source else None, own.context)
+    pretrained = source.tokenizer if source else None
+    tokenizer, context = fit_to_data(texts, pretrained, own.context, "context" not in chosen)
     own = own._replace(context=context)
+    check_context(own, source)
     causal = source if isinstance(source, CausalLM) else None
     if causal is not None:
         sizes = Sizes(tokenizer.size, context, own.layers, own.width, own.heads, not own.untied)
-        causal.configure(tokenizer, sizes, own.dropout)
+        causal.configure(tokenizer, sizes, own.dropout, lora)
     mesh = arrange_ranks(common, own, compute, causal)
-    corpus, plan = load_data(common, own, compute.accumulate, tokenizer, mesh, causal is not None)
 
     options = {**own.facts(), **common.facts(), **compute.facts()}
+    options |= lora.facts() if lora else {}
+    resume = "never" if common.saving.every == 0 and not common.run_dir else common.saving.resume
+    reads_anew = chosen & {"format", "column", "prompt_column", "role", "chat_template"}
+    if not reads_anew and resumes_with(
+        "legacy_tokens", "language", options, common.run_dir, resume, defaults
+    ):
+        own, options["legacy_tokens"] = own._replace(legacy_tokens=True), True
+    text, plan = load_data(common, own, compute.accumulate, tokenizer, mesh, causal is not None)
     again = continue_text if generate is not None else None
     with session(
         "language", options, plan, common.run_dir, common.saving, again, defaults=defaults
     ) as running:
         assert running.folder is not None
+        announce(text, tokenizer)
         learner = build(common, own, compute.for_session(running), source, tokenizer, mesh, plan)
+        learner = mask_loss(learner, common, text, plan)
         if world.rank() == 0:  # `hpc-dl checkpoint export` needs these before the run is complete.
             if causal is not None:
                 causal.save_tokenizer(running.folder / MODEL)
+                save_template(text, running.folder / MODEL)
             else:
                 save_description(running.folder / MODEL, learner.model.sizes, tokenizer)  # type: ignore[arg-type]
         summary = train(learner, plan, running)
         step = None if common.checkpoint_every == 0 else plan.done
         if (decoder := save(learner, source, tokenizer, running.folder, step)) is not None:
-            prompt = unseen_text(corpus) if generate is None else generate
+            prompt = choose_prompt(text, generate)
             write_sample(running.folder, decoder, tokenizer, prompt, generate_tokens)
+        if text.chat is not None:
+            summary["prompt_format"] = "plain" if text.chat.template is None else "chat"
         running.run.finish(summary)
 
 

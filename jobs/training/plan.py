@@ -64,6 +64,8 @@ class TrainingPlan:
         blocks: The shard layout of ``train`` if it is packed. Each node then reads its own shards.
         accumulate: The number of batches of ``batch_size`` per optimizer step. They are yielded as
             one batch, which the training loop splits into `passes` micro-batches.
+        pads_test: Whether the training loop pads test batches to a multiple of ``parts``. No test
+            sample is dropped then, and all ranks get equally many batches, which may be empty.
     """
 
     train: Images
@@ -83,6 +85,7 @@ class TrainingPlan:
     balance: str | None = None
     blocks: Blocks | None = None
     accumulate: int = 1
+    pads_test: bool = False
 
     def __post_init__(self) -> None:
         if len(self.train) < self.size:
@@ -234,8 +237,12 @@ class TrainingPlan:
             own = shard_indices(count, rank, size, shuffle=False)
         else:  # Use a contiguous range, which spans few shards.
             own = np.arange(count * rank // size, count * (rank + 1) // size)
-        own = own[: len(own) // self.parts * self.parts]
-        return read(self.test, split_indices(own, self.batch_size), 0, self.ahead)
+        if self.pads_test:
+            begins = range(0, -(-count // size), self.batch_size)
+            batches = [own[begin : begin + self.batch_size] for begin in begins]
+        else:
+            batches = split_indices(own[: len(own) // self.parts * self.parts], self.batch_size)
+        return read(self.test, batches, 0, self.ahead)
 
     def test_all(self, test: Callable[[Iterator[Any]], Any], read: Reader = read_batches) -> Any:
         """Evaluate the test set across all ranks, and return the metric sums.

@@ -34,8 +34,11 @@ log = logging.getLogger("hpc_dl")
 #: The run's options file and its checkpoint directory.
 OPTIONS, CHECKPOINTS = "options.json", "checkpoints"
 #: The values to assume for runs that predate these options.
-FORMER_VALUES = {"precision": "fp32", "accumulate": 1, "compile": False}
+FORMER_VALUES: dict[str, Any] = {"precision": "fp32", "accumulate": 1, "compile": False}
 FORMER_VALUES |= {"config": None, "tensor": 1, "fsdp": 1, "activation_checkpointing": False}
+FORMER_VALUES |= {"format": None, "column": None, "prompt_column": [], "completion_column": None}
+FORMER_VALUES |= {"role": [], "chat_template": None, "packing": None, "skip_broken": False}
+FORMER_VALUES |= {"legacy_tokens": True}
 #: Options that affect only speed, and are ignored when matching runs.
 SPEED_ONLY = frozenset({"workers"})
 NO_OPTIONS: Mapping[str, Any] = MappingProxyType({})
@@ -469,6 +472,25 @@ def find_run_folder(
     if changed:
         log.warning("%s resumes with %s", folder, changed)
     return RunFolder(folder, complete=False, options=options)
+
+
+def resumes_with(
+    name: str,
+    job: str,
+    options: Mapping[str, Any],
+    given: Path | None,
+    resume: str,
+    defaults: Mapping[str, Any],
+) -> bool:
+    """Return whether a run that has the flag ``name`` set would be resumed, before it is opened.
+
+    Collective: every rank must call it. For the other arguments, see `find_run_folder`.
+    """
+    found, options = False, {**options, name: True}
+    if membership.present(world.rank(), world.size())[0] == 0 and resume != "never":
+        folder = given or _find_unfinished(job, options, defaults)
+        found = folder is not None and bool(_read_options(folder, options).get(name))
+    return bool(world.broadcast_object(found))
 
 
 def _with_defaults(

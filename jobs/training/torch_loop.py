@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 import hpc_dl.torch as hvd
 from hpc_dl.core import resources
+from hpc_dl.data.text.sequences import IGNORED, INPUTS
 from hpc_dl.jobs.training.compute_torch import MixedPrecision
 from hpc_dl.jobs.training.device_batches import DeviceReader, TensorBatch
 from hpc_dl.jobs.training.plan import Outcome, TrainingPlan
@@ -22,6 +23,7 @@ from hpc_dl.jobs.training.rank_state import Array, RankSums, SentBytes, StepStat
 from hpc_dl.jobs.training.schedule import Schedule
 from hpc_dl.jobs.training.session import Session
 from hpc_dl.observe import weights_digest
+from hpc_dl.torch.parallel.chunked_loss import chunked_loss
 
 #: Steps between two reports of the loss to the compression guard.
 REPORT_EVERY = 10
@@ -46,6 +48,12 @@ class Learner(NamedTuple):
     """``"fp32"``, ``"tf32"``, ``"bf16"`` or ``"fp16"``; a pipeline does not support fp16."""
     parallel: Any = None
     """The result of ``hvd.parallelize``, if ``model`` is its ``module``."""
+    is_masked: bool = False
+    """Whether the batches have the format of `hpc_dl.data.text.sequences`, in which only some
+    tokens have labels. The loss is then the mean over those."""
+    shares_batch: bool = True
+    """Whether every step averages the gradients of all ranks. If not, a masked loss is the mean
+    over this rank's batch, so that the rank waits for no other."""
 
 
 def own_device() -> torch.device:
@@ -87,6 +95,25 @@ def fit(learner: Learner, plan: TrainingPlan, session: Session) -> Outcome:
         sent.bytes_dense,
         _digest(learner),
     )
+
+
+def isolates_examples(learner: Learner, plan: TrainingPlan) -> bool:
+    """Return whether a Transformers model keeps packed examples apart by their positions.
+
+    Recurrent layers and older attention code ignore the boundaries. Swapping two examples that
+    have no labels shows this, and leaves the load of experts, and so their rounding, as it is.
+    Collective: every rank must call it.
+    """
+    loop, device = _Loop(learner, plan), next(learner.model.parameters()).device
+    tokens = (torch.arange(1, 9) * (plan.train.classes - 1) // 9).view(4, 2)
+    labels = torch.where(torch.arange(8) % 4 == 3, tokens.flatten(), IGNORED)
+    losses = []
+    with _evaluating(learner):
+        for order in ([0, 1, 2, 3], [2, 1, 0, 3]):
+            inputs = torch.stack([tokens[order].flatten(), torch.arange(8) % 2])
+            batch = (x.to(device).repeat(plan.parts, *[1] * x.ndim) for x in (inputs, labels))
+            losses.append(loop.forward(*batch)[0].item())
+    return not abs(losses[0] - losses[1]) > 1e-6 * abs(losses[0])  # NaN is reported later.
 
 
 def _train_epochs(
@@ -142,7 +169,9 @@ class _Loop:
         self.precision = MixedPrecision(learner.precision, self._device)
         self._no_count = self._zero_sums()[1]
         self.sums = self._zero_sums()
-        """[sum of losses, correct predictions, samples] of this rank in the current epoch."""
+        """[sum of losses, correct predictions, samples] of this rank in the current epoch. With
+        masked batches, losses are summed over the labels, whose number replaces the predictions.
+        """
 
     def train(self, session: Session, statistics: StepStatistics) -> None:
         """Take the remaining steps of the epoch."""
@@ -171,8 +200,18 @@ class _Loop:
         passes = plan.passes(samples)
         if plan.accumulate > 1:
             self._learner.optimizer.set_backward_passes_per_step(passes)
+        weighs_labels = self._learner.is_masked and self._learner.parallel is None
+        per_rank = _label_count(batch.labels) if weighs_labels else None
+        if per_rank is not None and self._learner.shares_batch and plan.size > 1:
+            per_rank = hvd.allreduce(per_rank, op=hvd.Average, name="labels")
         for images, labels in zip(*(x.tensor_split(passes) for x in batch), strict=True):
-            loss, right = self._learn(images, labels, len(labels) / samples)
+            if per_rank is None:
+                loss, right = self._learn(images, labels, len(labels) / samples)
+            else:
+                # Averaged over the ranks, these gradients are those of the global batch's mean.
+                loss, right = self.forward(images, labels)
+                self.precision.backward(loss * (_label_count(labels) / per_rank).nan_to_num())
+                loss = loss.detach()
             self._add_batch(self.sums, loss, right, labels)
             losses.append(loss)
         return losses
@@ -185,22 +224,35 @@ class _Loop:
         """
         pipeline, parallel = self._learner.pipeline, self._learner.parallel
         if parallel is not None:  # It splits the batch into micro-batches itself.
-            return parallel.step(_text_batch(images), scaler=self.precision.scaler), self._no_count
+            batch = self._text_batch(images, labels)
+            return parallel.step(batch, scaler=self.precision.scaler), self._no_count
         if pipeline is not None:
             return self._through(pipeline.step, images, labels, share)
-        loss, right = self._forward(images, labels)
+        loss, right = self.forward(images, labels)
         # The sampler's weight is 1 unless ranks have batches of different sizes.
         self.precision.backward(loss * (share * self._plan.sampler.weight))
         return loss.detach(), right
 
-    def _forward(self, images: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
-        if self._learner.parallel is not None:
-            return self._learner.parallel.evaluate(_text_batch(images)), self._no_count
+    def forward(self, images: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the mean loss and the correct predictions; on a mesh, without gradients."""
+        learner = self._learner
+        if learner.parallel is not None:
+            return learner.parallel.evaluate(self._text_batch(images, labels)), self._no_count
         with self.precision.autocast():
-            if self._learner.loss is None:
-                output = self._learner.model(**_text_batch(images), use_cache=False)
-                return output.loss, self._no_count
-            return self._score(self._learner.model(images), labels)
+            if learner.loss is not None:
+                return self._score(learner.model(images), labels)
+            with chunked_loss(learner.model):
+                loss = learner.model(**self._text_batch(images, labels), use_cache=False).loss
+        if learner.is_masked:  # The mean over no labels is NaN.
+            loss = torch.where(_label_count(labels) > 0, loss, 0.0)
+        return loss, self._no_count
+
+    def _text_batch(self, images: Tensor, labels: Tensor) -> dict[str, Tensor]:
+        """Return the inputs of a Transformers model, which shifts the labels itself."""
+        if not self._learner.is_masked:
+            return {"input_ids": images, "labels": torch.where(labels == IGNORED, labels, images)}
+        inputs = zip(INPUTS, images.unbind(1), strict=False)
+        return {**{name: x.contiguous() for name, x in inputs}, "labels": labels}
 
     def _score(self, logits: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
         """Return the mean loss and the correct predictions; a text counts as one sample."""
@@ -234,24 +286,35 @@ class _Loop:
         sums, pipeline = self._zero_sums(), self._learner.pipeline
         with _evaluating(self._learner):
             for images, labels in batches:
+                batch = images, labels
+                if self._plan.pads_test:
+                    batch = _padded(images, labels, self._plan.parts)
                 if pipeline is None:
-                    loss, right = self._forward(images, labels)
+                    loss, right = self.forward(*batch)
                 else:
-                    loss, right = self._through(pipeline.evaluate, images, labels)
+                    loss, right = self._through(pipeline.evaluate, *batch)
                 self._add_batch(sums, loss, right, labels)
         return hvd.allreduce(sums, op=hvd.Sum, name="test")
 
     def _add_batch(self, sums: Tensor, loss: Tensor, right: Tensor, labels: Tensor) -> None:
         # Pipeline and tensor-parallel ranks have the same batch, so each counts its share.
         split = self._learner.parallel or self._learner.pipeline
-        samples = len(labels) / (split.mesh.pipeline_size * split.mesh.tensor_size if split else 1)
-        sums[0].add_(loss * samples)
-        sums[1].add_(right)
+        ranks = split.mesh.pipeline_size * split.mesh.tensor_size if split else 1
+        samples = len(labels) / ranks
+        if self._learner.is_masked:
+            count = _label_count(labels).double() / ranks
+            sums[0].add_(torch.where(count > 0, loss * count, 0.0))
+            sums[1].add_(count)
+        elif samples:
+            sums[0].add_(loss * samples)
+            sums[1].add_(right)
         sums[2].add_(samples)
 
     def means(self, sums: Tensor) -> dict[str, float]:
         """Return the metrics that follow from `sums`, or from their total over all ranks."""
         loss, right, count = sums.tolist()
+        if self._learner.is_masked:
+            return {"loss": loss / max(right, 1)}
         accuracy = {} if self._learner.loss is None else {"accuracy": right / count}
         return {"loss": loss / count, **accuracy}
 
@@ -302,12 +365,15 @@ class _LossReporter:
 def _digest(learner: Learner) -> str:
     """Return a digest of the weights; for a pipeline or a mesh, of those of a whole replica."""
     if learner.parallel is not None:
-        shards = (getattr(p, "to_local", p.detach)() for p in learner.parallel.parameters())
+        trained = (p for p in learner.parallel.parameters() if p.requires_grad)
+        shards = (getattr(p, "to_local", p.detach)() for p in trained)
         every = hvd.allgather_object(weights_digest(("", x.detach().cpu().numpy()) for x in shards))
         replica = learner.parallel.mesh.ranks[learner.parallel.mesh.replica_rank]
         return hashlib.sha256("".join(every[rank] for rank in replica.flat).encode()).hexdigest()
     named = learner.model.named_parameters()
-    digest = weights_digest((name, p.detach().cpu().numpy()) for name, p in named)
+    digest = weights_digest(
+        (name, p.detach().cpu().numpy()) for name, p in named if p.requires_grad
+    )
     if learner.pipeline is None:
         return digest
     every = hvd.allgather_object(digest, process_set=learner.pipeline.mesh.pipeline)
@@ -349,6 +415,14 @@ def _evaluating(learner: Learner) -> Iterator[None]:
     model.train()
 
 
-def _text_batch(tokens: Tensor) -> dict[str, Tensor]:
-    """Return the inputs of a Transformers model, which shifts the labels itself."""
-    return {"input_ids": tokens, "labels": tokens}
+def _label_count(labels: Tensor) -> Tensor:
+    return (labels != IGNORED).sum(dtype=torch.float32)
+
+
+def _padded(tokens: Tensor, labels: Tensor, parts: int) -> tuple[Tensor, Tensor]:
+    """Add sequences without labels to a batch, until it splits into ``parts`` micro-batches."""
+    missing = -len(labels) % parts if len(labels) else parts
+    return (
+        torch.cat([tokens, tokens.new_zeros(missing, *tokens.shape[1:])]),
+        torch.cat([labels, labels.new_full((missing, *labels.shape[1:]), IGNORED)]),
+    )

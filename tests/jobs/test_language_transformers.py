@@ -102,7 +102,7 @@ def test_the_reported_loss_is_that_of_the_saved_model(trained: Runs) -> None:
     words = TokenizerFile(run.folder / "model/tokenizer.json", 20, tokenizer.eos_token_id)
     text = load_tokens([run.folder.parent / "text.txt"], "utf-8", words, run.folder)
     tested = split_text(text, CONTEXT, words.size, seed=1, most_tested=STEPS * 8).test
-    tokens = torch.from_numpy(tested.batch(np.arange(len(tested) // 4 * 4)).images)
+    tokens = torch.from_numpy(tested.batch(np.arange(len(tested))).images)
     with torch.no_grad():
         loss = reload(run.folder / "model")(tokens, labels=tokens).loss
     assert loss.item() == pytest.approx(run.summary["test_loss"], rel=1e-5)

@@ -212,6 +212,8 @@ def _messages(value: Any, column: str, roles: Mapping[str, str]) -> list[Message
                 f"{', '.join(ROLES)}"
             )
         content = _content(message.pop(keys[1], ""), f"message {number}")
+        if role == "user" and not content.strip():
+            raise RowError(f"has no text in message {number}, which is the user's")
         for call in message.get("tool_calls") or ():
             # OpenAI's format has the arguments as a string, which templates would quote again.
             function = call.get("function") if isinstance(call, dict) else None

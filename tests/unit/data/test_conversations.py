@@ -181,6 +181,7 @@ SYSTEM = {"role": "system", "content": "Be brief"}
     [
         ([{"from": "bot", "value": "a"}], TEMPLATE, "unknown role 'bot'; pass --role bot=ROLE"),
         (turns("a"), TEMPLATE, "nothing to train on"),
+        (turns("", "b"), TEMPLATE, "no text in message 1"),
         (turns("a", " "), TEMPLATE, "nothing to train on"),
         ([{"role": "user", "text": "a"}], TEMPLATE, "the fields role, text"),
         ([{"role": "user", "content": [{"type": "image"}]}], TEMPLATE, "instead of text"),
