@@ -3,14 +3,15 @@
 The script must not notice. Steps and models come from torch's global hooks, and file operations
 from Python's audit hook. Data loaders and native checkpoint I/O have no hook, so a function
 *inside* the public one is wrapped: ``torch.save`` and the like remain the original objects, with
-their signatures, stack levels and meaning for TorchScript and Dynamo. The wrappers only read
-clocks, and remove themselves from tracebacks.
+their signatures, stack levels and meaning for TorchScript and Dynamo. The wrappers change no
+result, and remove themselves from tracebacks.
 
 Each hook is installed when the script imports its module. They are tested on torch 2.6 to 2.16, and
 a function that a version lacks is not observed.
 """
 
 import os
+import signal
 import sys
 import threading
 import time
@@ -332,7 +333,26 @@ def _hook_loaders(module: Any) -> None:
     hook(base)
     base.__init_subclass__ = classmethod(init_subclass)  # torchdata has iterators of its own.
     _wrap(module.DataLoader, "_get_iterator", starting)
+    _wrap(module.DataLoader, "_get_iterator", _shielding_workers)
     _wrap(module._MultiProcessingDataLoaderIter, "_reset", starting)
+
+
+@contextmanager
+def _shielding_workers(loader: Any, /, *_: object, **__: object) -> Iterator[None]:
+    """Start a loader's workers with SIGUSR1 blocked, unless they inherit the rank's handler.
+
+    Some launchers send the request to save to all of a rank's children. A spawned worker would die
+    of it, and fail the rank before it has saved.
+    """
+    context = getattr(loader, "multiprocessing_context", None) or sys.modules["multiprocessing"]
+    if not getattr(loader, "num_workers", 0) or context.get_start_method() == "fork":
+        yield
+        return
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def _batch_size(batches: object, kind: type) -> int:
