@@ -20,6 +20,8 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Partial, Placement, Replicate, Shard
 
+from hpc_dl.torch.parallel.chunked_loss import DeferredLogits
+
 _COLUMNS, _ROWS, _EXPERTS, _VOCABULARY = "colwise", "rowwise", "experts", "vocabulary"
 _GATHERED, _SPLIT = "colwise_gather_output", "rowwise_split_input"
 _PARTIAL, _LATENT, _WHOLE = "replicated_with_grad_allreduce", "mla_kv_a_proj", "replicate"
@@ -246,6 +248,9 @@ class TensorParallel:
         own: torch.Tensor = torch.ops.aten._unsafe_view(y.contiguous(), y.shape)
         return own
 
+    def _gather(self, x: torch.Tensor) -> torch.Tensor:
+        return self._move(x, Shard(x.ndim - 1), Replicate())
+
     def _sum_gradient(self, x: torch.Tensor) -> torch.Tensor:
         """Return ``x``, whose gradient is all-reduced during backward."""
         if not x.requires_grad:
@@ -258,11 +263,15 @@ class TensorParallel:
         if hasattr(base, "nf") and style in (_COLUMNS, _GATHERED):
             base.nf //= self._size  # Conv1D reshapes its output to this width.
 
-        def columns(x: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+        def columns(x: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
             if id(x) not in self._inputs:  # Query, key and value share one all-reduce.
                 self._inputs[id(x)] = x, self._sum_gradient(x)
-            y: torch.Tensor = forward(self._inputs[id(x)][1], *args, **kwargs)
-            return self._move(y, Shard(y.ndim - 1), Replicate()) if style == _GATHERED else y
+            y = forward(self._inputs[id(x)][1], *args, **kwargs)
+            if style != _GATHERED:
+                return y
+            if isinstance(y, DeferredLogits):
+                return y.gathered(self._gather, self._rank, self._size)
+            return self._gather(y)
 
         def rows(x: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
             if style == _SPLIT:
