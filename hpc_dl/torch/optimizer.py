@@ -174,7 +174,7 @@ class _Distributed(SharedParamGroups):
         elif synchronizer.waits_in_step or synchronizer.has_gradients():
             if not synchronizer.synchronized or synchronizer.has_gradients():
                 self.synchronize()
-            else:
+            elif not synchronizer.synchronized_for_clipping:
                 warnings.warn(
                     "step() was called after synchronize(), which has already reduced the "
                     "gradients; write `with optimizer.skip_synchronize(): optimizer.step()`",

@@ -148,6 +148,20 @@ def _local_parameter(p: Any) -> Any:
     return shard
 
 
+@cache
+def observe_clipping(observer: Callable[[list[torch.Tensor]], None]) -> None:
+    """Show a function the gradients in each call of ``torch.nn.utils.clip_grad_norm_``."""
+    module: Any = torch.nn.utils.clip_grad
+    total_norm = module._get_total_norm  # Scripts may have imported clip_grad_norm_ by name.
+
+    def observed(tensors: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(tensors, list) and not torch.compiler.is_compiling():
+            observer(tensors)
+        return total_norm(tensors, *args, **kwargs)
+
+    module._get_total_norm = observed
+
+
 def live_optimizers() -> list[torch.optim.Optimizer]:
     """Return all optimizers in this process; torch keeps no registry of them."""
     return [x for x in gc.get_objects() if issubclass(type(x), torch.optim.Optimizer)]

@@ -1,5 +1,6 @@
 """Models whose layers lie on different ranks; true for any number of them."""
 
+import copy
 import time
 import weakref
 
@@ -300,6 +301,41 @@ def test_bad_steps_are_refused_on_all_ranks():
         with pytest.raises(HpcDlError, match="call the pipeline instead of the model"):
             stage.module(x)
     assert stage.step(x, x, loss) > 0
+
+
+def test_clipping_with_the_function_of_torch_warns_once(caplog):
+    size, x = hvd.size(), torch.ones(hvd.size(), WIDTH)
+    layers = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(size)))
+    stage, other = hvd.pipeline(layers, microbatches=size, example_inputs=x), nn.Linear(WIDTH, 1)
+    stage.step(x, x, nn.functional.mse_loss)
+    other(x).sum().backward()
+    nn.utils.clip_grad_norm_(other.parameters(), 0.1)
+    assert "clip_grad_norm_" not in caplog.text
+    for _ in range(2):
+        nn.utils.clip_grad_norm_(stage.parameters(), 0.1)
+    assert caplog.text.count("model.clip_grad_norm_") == (size > 1)
+
+
+@pytest.mark.parametrize("shard", [None, "gradients"])
+@pytest.mark.parametrize("schedule", ["interleaved", "zero-bubble", "zbv"])
+def test_replicas_are_reduced_before_clipping_under_every_schedule(schedule, shard):
+    torch.manual_seed(0)
+    alone, loss = linears(), nn.functional.mse_loss
+    x, target = torch.randn(2, hvd.size(), 4, WIDTH)
+    mesh, own = hvd.mesh(pipeline=1), (x[hvd.rank()], target[hvd.rank()])
+    stage = hvd.pipeline(copy.deepcopy(alone), ["2"], 2, schedule, example_inputs=x[0], mesh=mesh)
+    plain, optimizer = (torch.optim.SGD(net.parameters(), 0.5) for net in (alone, stage))
+    options = {"process_set": mesh.data} | ({"shard": shard} if shard else {})
+    optimizer = hvd.DistributedOptimizer(optimizer, stage.named_parameters(), **options)
+    for _ in range(3):
+        loss(alone(x), target).backward()
+        stage.step(*own, loss)
+        expected = nn.utils.clip_grad_norm_(alone.parameters(), 0.1)
+        torch.testing.assert_close(stage.clip_grad_norm_(0.1), expected)
+        for each in (plain, optimizer):
+            each.step()
+            each.zero_grad()
+    torch.testing.assert_close(stage.state_dict(), alone.state_dict())
 
 
 def test_gradients_are_clipped_by_the_norm_of_all_stages(device):

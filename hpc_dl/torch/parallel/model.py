@@ -1,6 +1,8 @@
 """`ParallelModel`, which scripts train with the same loop under every layout."""
 
-from collections.abc import Iterator, Mapping
+import logging
+import os
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, Self
@@ -10,12 +12,16 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
+from torch.nn.modules.batchnorm import _BatchNorm
 
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.ddp.comm_hook import CommHookState
+from hpc_dl.torch.parallel.chunked_loss import chunked_loss
 from hpc_dl.torch.parallel.initialization import seeded
+from hpc_dl.torch.parallel.saving import save_pretrained
 from hpc_dl.torch.pipelining.runtime import Pipeline
 
+log = logging.getLogger("hpc_dl")
 Batch = Mapping[str, Any]
 
 
@@ -53,12 +59,14 @@ class ParallelModel:
         self._modules = list(self.module.modules())
         # FSDP puts unsharded parameters into the modules while they are in use.
         self._named = list(pipeline.named_parameters())
+        self._checks_batch_norm = pipeline.microbatches * self.mesh.data_size > 1
 
     def step(self, batch: Batch, scaler: torch.amp.GradScaler | None = None) -> torch.Tensor:
         """Run forward and backward on this rank's batch, and accumulate the reduced gradients.
 
         Micro-batches and data-parallel ranks are weighted by their numbers of labels, so the
-        gradients are those of the mean loss over the global batch.
+        gradients are those of the mean loss over the global batch. A rank's batch may have any
+        number of samples, even none.
 
         Args:
             batch: the model's keyword inputs, such as ``input_ids`` and ``labels``, on any device.
@@ -69,17 +77,39 @@ class ParallelModel:
             The unscaled loss of the global batch, as a scalar on the device.
 
         Raises:
-            OptionError: the batch cannot be split into micro-batches, or the model returns no loss.
+            OptionError: no rank has a sample, or the model returns no loss.
         """
         inputs = self._inputs(batch)
-        with self._same_dropout():
+        if self._checks_batch_norm:
+            self._checks_batch_norm = False
+            self._warn_of_batch_norm()
+        with self._same_dropout(), chunked_loss(self.module):
             return self._pipeline.step(inputs, scaler=scaler)
 
-    def evaluate(self, batch: Batch) -> torch.Tensor:
-        """Return the loss of the global batch, in evaluation mode and without gradients."""
+    def _warn_of_batch_norm(self) -> None:
+        norms = [m for m in self._modules if isinstance(m, _BatchNorm) and m.training]
+        if self._pipeline.microbatches == 1:
+            norms = [m for m in norms if "Sync" not in type(m).__name__]
+        if norms and self.mesh.data_rank == 0:
+            log.warning(
+                "%s normalizes each micro-batch of each rank separately, so the gradients differ "
+                "from those of one process. LayerNorm and GroupNorm do not depend on the layout",
+                type(norms[0]).__name__,
+            )
+
+    def evaluate(self, batch: Batch | Iterable[Batch]) -> torch.Tensor:
+        """Return the loss of the global batch, in evaluation mode and without gradients.
+
+        Args:
+            batch: one batch, or an iterable of batches such as a ``DataLoader``, whose length may
+                differ between data-parallel ranks. The batches are weighted by their labels.
+        """
         modes = [module.training for module in self._modules]
         try:
-            return self._pipeline.eval().evaluate(self._inputs(batch))
+            with chunked_loss(self._pipeline.eval().module):
+                if isinstance(batch, Mapping) or not isinstance(batch, Iterable):
+                    return self._pipeline.evaluate(self._inputs(batch))
+                return self._pipeline._evaluate_all(map(self._inputs, batch))
         finally:
             for module, mode in zip(self._modules, modes, strict=True):
                 module.training = mode
@@ -94,6 +124,7 @@ class ParallelModel:
             if self.mesh.pipeline_size > 1:
                 return self._pipeline(self._inputs(args or kwargs))  # type: ignore[arg-type]
             if torch.is_grad_enabled():
+                self._pipeline.note_unfrozen()
                 return self.module(*args, **self._without_cache(kwargs))
             output = self.module(*args, **kwargs)
         if isinstance(self.module, FSDPModule):
@@ -126,6 +157,32 @@ class ParallelModel:
     def clip_grad_norm_(self, max_norm: float) -> torch.Tensor:
         """Clip the gradients by their 2-norm over the full model, and return that norm."""
         return self._pipeline.clip_grad_norm_(max_norm)
+
+    def save_pretrained(
+        self,
+        path: str | os.PathLike[str],
+        *,
+        tokenizer: Any = None,
+        merge: bool = False,
+        dtype: torch.dtype | None = None,
+        max_shard_size: int | str = "5GB",
+    ) -> None:
+        """Write a directory that ``from_pretrained`` opens. No rank holds the whole model.
+
+        Collective: every rank must call it, with a path on a file system that all nodes share.
+
+        Args:
+            path: the directory, which is created if necessary.
+            tokenizer: the tokenizer or processor to save; by default that of the pretrained model.
+            merge: for a peft model, merge the adapter into the weights instead of writing it alone.
+            dtype: the dtype of the weights; by default the one in which they are trained.
+            max_shard_size: the size limit of a weight file.
+
+        Raises:
+            CheckpointError: the files cannot be written.
+            UnsupportedError: the model is not one of Transformers.
+        """
+        save_pretrained(self, Path(path), tokenizer, merge, dtype, max_shard_size)
 
     def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
         """Yield this rank's parameters, with their names in the full model."""

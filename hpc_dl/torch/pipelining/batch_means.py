@@ -4,15 +4,18 @@ Averaging the micro-batches' losses is right only if they all have the same deno
 not with ignored labels, class weights or a loss mask. The batch's denominator is needed before the
 first backward pass, when the other micro-batches have not run yet. So the operations that derive
 the labels from the batch (shifting, flattening, masking) are recorded, and replayed on the other
-micro-batches. Nothing is read from the device.
+micro-batches.
 
-Data-parallel replicas also add up their counts for the first cross-entropy of a step. They make
-exactly one all-reduce per step, whatever their losses compute, so that none can wait for another.
+Data-parallel replicas also add up their counts, with one all-reduce per mean. So that none can wait
+for another, they make a fixed number of these in a step, whatever their losses compute. On a mesh
+they agree on that number in the first step. The replicas of ``hvd.pipeline`` share only the count
+of the first cross-entropy. Nothing is read from the device.
 """
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import compress
 from typing import Any, NamedTuple
 
 import torch
@@ -101,19 +104,27 @@ class _Op(NamedTuple):
 class BatchMeans(TorchFunctionMode):
     """Reweights label losses, ``total / mask.sum()`` and means of ``x[mask]`` in micro-batches."""
 
-    def __init__(self, device: torch.device, replicas: int, weights_values: bool):
+    def __init__(self, device: torch.device, replicas: int, is_global: bool):
         """Start without a batch.
 
         Args:
-            weights_values: whether a replica's loss is weighted by its share of all replicas'
-                labels, or only the gradient of the loss.
+            is_global: whether a replica's loss is weighted by its share of all replicas' labels,
+                or only the gradient of its first cross-entropy.
         """
         super().__init__()
-        self._device, self._replicas, self._weights_values = device, replicas, weights_values
+        self._device, self._replicas, self._is_global = device, replicas, is_global
         self._sum: Count | None = None
         """Sums a tensor over the replicas; None once that has been done in this step."""
-        self._average: dict[int, torch.Tensor] = {}
-        """The replicas' average count, by the number of the mean within a micro-batch."""
+        self._rounds: dict[bool, int] = {} if is_global else {True: 1, False: 1}
+        """The number of all-reduces in a step, with and without gradients."""
+        self._round = 0
+        """The number of all-reduces so far in this step."""
+        self._of_all: dict[int, torch.Tensor] = {}
+        """The count of all replicas, by the number of the mean within a micro-batch."""
+        self._weights: Sequence[float] = ()
+        self._weight, self._ranks = 1.0, 1
+        self.count: torch.Tensor | None = None
+        """The denominator of the first mean for the whole batch, if there is one."""
         self._is_alone = self._is_last = True
         self.is_enabled = True
         """False once the loss function has been seen to weight the micro-batches itself."""
@@ -143,14 +154,28 @@ class BatchMeans(TorchFunctionMode):
         """Whether a loss that cannot be weighted has been reported."""
         return bool(self._warned)
 
-    def begin(self, batch: Sequence[Sequence[torch.Tensor]], total: Count | None = None) -> None:
+    def begin(
+        self,
+        batch: Sequence[Sequence[torch.Tensor]],
+        total: Count | None = None,
+        weights: Sequence[float] | None = None,
+    ) -> None:
         """Start a batch, given the input and target tensors of each of its micro-batches.
 
         Args:
             total: sums a tensor over the replicas.
+            weights: the factors by which the caller multiplies the micro-batches' losses. A
+                reweighted mean is divided by its factor, and those with 0 are not counted.
         """
-        self._batch, self._totals, self._sum, self._average = batch, {}, total, {}
-        self._is_alone = len(batch) == 1 and total is None
+        self._batch, self._totals, self._sum = batch, {}, total
+        self._of_all, self._round = {}, 0
+        self._weights = weights or [1.0] * len(batch)
+        self._ranks = 1 if total is None else self._replicas
+        # To combine several batches, evaluation needs the count even of a single micro-batch.
+        needs_count = self._is_global and not torch.is_grad_enabled()
+        self._is_alone = len(batch) == 1 and total is None and not needs_count
+        if batch:
+            self.count = None
         self._reset(())
 
     @contextmanager
@@ -162,15 +187,36 @@ class BatchMeans(TorchFunctionMode):
         """
         self._reset(self._batch[number])
         total, self._sum = self._sum, self._sum if is_last else None
-        self._is_last = is_last
+        self._is_last, self._weight = is_last, self._weights[number]
         try:
             with self:
                 yield
         finally:
             self._tape = []
-            if self._sum is not None:  # The other replicas may have found a cross-entropy.
-                self._sum(torch.zeros(2, device=self._device))
+            if self._sum is not None:
+                self._finish_rounds(self._sum)
             self._sum = None if is_last else total
+
+    def _finish_rounds(self, total: Count) -> None:
+        """Make the remaining all-reduces of a step: other replicas may have found more means."""
+        while self._has_round(total, (False, False)):
+            total(torch.zeros(3, device=self._device))
+
+    def _has_round(self, total: Count, kinds: tuple[bool, bool]) -> bool:
+        """Return whether the replicas make another all-reduce in this step.
+
+        Args:
+            kinds: whether this replica has arrived at a label loss, or at another mean.
+        """
+        self._round += 1
+        if self._is_training in self._rounds:
+            return self._round <= self._rounds[self._is_training]
+        arrived = int(total(torch.tensor(kinds, dtype=torch.int64, device="cpu")).max())
+        if 0 < arrived < self._ranks:
+            self.warn("the ranks' losses consist of different means")
+        if not arrived:
+            self._rounds[self._is_training] = max(self._round - 1, 1)
+        return arrived > 0
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -221,7 +267,7 @@ class BatchMeans(TorchFunctionMode):
                 return torch.sum(kept)
             return torch.sum(weight.detach().float()[labels.long() * kept] * kept)
 
-        return self._weighted(loss, labels, count, is_shared=self._is_last)
+        return self._weighted(loss, labels, count, is_label_loss=True)
 
     def _selected(self, op: _Op, result: Any) -> Any:
         """Follow the rows that a mask selects, and reweight their mean."""
@@ -264,29 +310,48 @@ class BatchMeans(TorchFunctionMode):
                 self._inexact[x] = _FROM_MODEL
 
     def _weighted(
-        self, loss: torch.Tensor, labels: torch.Tensor, count: Count, is_shared: bool = False
+        self, loss: torch.Tensor, labels: torch.Tensor, count: Count, is_label_loss: bool = False
     ) -> torch.Tensor:
-        """Multiply a mean by its count over the average count of the micro-batches.
-
-        Args:
-            is_shared: also include the micro-batches of the other replicas, if they can be.
-        """
+        """Multiply a mean by its count over the average count of the micro-batches."""
         if (total := self._total(labels, count)) is None:
             return loss
-        if is_shared and self._sum is not None:
-            found = self._sum(torch.stack([total.float(), torch.ones_like(total).float()]))
-            is_complete, self._sum = found[1] == self._replicas, None
-            self._average[self._means] = torch.where(is_complete, found[0] / found[1], total)
-        average = self._average.get(self._means, total) if is_shared else total
+        of_all, ranks = self._with_replicas(total, is_label_loss)
         # Activation checkpointing must not see these operations: it recomputes without them.
         with torch.autograd.graph.saved_tensors_hooks(lambda x: x, lambda x: x):
             dtype = torch.promote_types(loss.dtype, torch.float32)
             own = count(labels).to(dtype)
-            term = torch.where(own != 0, loss, 0.0).mul(own * len(self._batch))
-            weighted = term / average
-            if average is not total and not self._weights_values:
+            term = torch.where(own != 0, loss, 0.0)
+            if not self._weight:
+                return term
+            term = term.mul(own * (len(self._batch) / self._weight))
+            weighted = term / (of_all.to(dtype) / ranks)
+            if ranks > 1 and not self._is_global:
                 weighted = weighted + torch.where(total != 0, term / total - weighted, 0.0).detach()
             return weighted.to(loss.dtype)
+
+    def _with_replicas(self, total: torch.Tensor, is_label_loss: bool) -> tuple[torch.Tensor, int]:
+        """Return the count of the current mean on several replicas, and their number."""
+        found, ranks = total, 1
+        if self._ranks > 1 and self._is_last and (is_label_loss or self._is_global):
+            if self._means not in self._of_all:
+                self._of_all[self._means] = self._exchange(total.float(), is_label_loss)
+            found, ranks = self._of_all[self._means], self._ranks
+        if self.count is None:
+            self.count = found
+        return found, ranks
+
+    def _exchange(self, total: torch.Tensor, is_label_loss: bool) -> torch.Tensor:
+        # Without the other counts, the replicas are weighted by their numbers of samples.
+        share = sum(self._weights) / len(self._weights) / self._ranks
+        estimate = total / (share or 1.0)
+        kinds = is_label_loss, not is_label_loss
+        if self._sum is None or not self._has_round(self._sum, kinds):
+            if self._is_global:
+                self.warn("a loss has a mean that it did not have in the first micro-batch")
+            return estimate
+        # The other entries count the replicas that have arrived at a mean of each kind.
+        found = self._sum(torch.stack([total, *(torch.full_like(total, x) for x in kinds)]))
+        return torch.where(found[1 if is_label_loss else 2] == self._ranks, found[0], estimate)
 
     def _scaled(self, name: str, args: Any) -> Any:
         """Return the operands of a product or quotient, with the batch's count as a divisor."""
@@ -300,7 +365,7 @@ class BatchMeans(TorchFunctionMode):
         if name in _DIVISIONS:
             if is_count and (parts := self._denominator(factor)) is not None:
                 whole = self._whole(factor, *parts)
-                return args if whole is None else (loss, whole / len(self._batch))
+                return args if whole is None else (loss, whole)
             if isinstance(factor, torch.Tensor) and not factor.ndim and factor in self._inexact:
                 self.warn(self._inexact[factor])
             elif is_number and self._has_read_size and factor in self._selected_sums.get(loss, ()):
@@ -328,13 +393,20 @@ class BatchMeans(TorchFunctionMode):
         return (counts[::-1], guards[::-1]) if counts else None
 
     def _whole(self, x: torch.Tensor, counts: list[_Op], guards: list[_Op]) -> torch.Tensor | None:
-        """Return the value that a denominator has for the full batch, if it is known."""
-        values = {}
+        """Return this micro-batch's share of the full batch's denominator, if that is known."""
+        values, ranks = {}, 1
         for op in counts:
             if (total := self._total(op.inputs[0], op.applied_to)) is None:
                 return None
-            values[id(op.outputs[0])] = total.clone()
-        return _replay(guards, values)[id(x)]
+            of_all, ranks = self._with_replicas(total, is_label_loss=False)
+            if of_all.dtype != total.dtype:
+                of_all = of_all if total.is_floating_point() else of_all.round()
+                # The sum over the ranks may be too large for a 16-bit type.
+                of_all = of_all.to(total.dtype) if total.element_size() > 2 else of_all
+            values[id(op.outputs[0])] = of_all.clone()
+        if not self._weight:
+            return torch.ones_like(x)
+        return _replay(guards, values)[id(x)] / (len(self._batch) * ranks / self._weight)
 
     def _total(self, x: torch.Tensor, count: Count) -> torch.Tensor | None:
         """Return the sum of ``count(x)`` over all micro-batches, or None if it is not known."""
@@ -352,11 +424,14 @@ class BatchMeans(TorchFunctionMode):
             return None
         # A loss function may skip means, such as those of the classes that a micro-batch lacks.
         self._means += 1
+        if not self._weight:
+            self.is_reweighted = True
+            return torch.zeros_like(count(x))
         key = self._means, _signature(x, ops, self._leaves)
         if key not in self._totals:
             counts = []
             try:
-                for other in self._batch:
+                for other in compress(self._batch, self._weights):
                     # Cloned, because the operations may modify them.
                     values = {id(self._leaves[i]): other[i].clone() for i in leaves}
                     counts.append(count(_replay(ops, values)[id(x)]))
@@ -369,8 +444,17 @@ class BatchMeans(TorchFunctionMode):
 
     def warn(self, reason: str) -> None:
         """Report once that a loss cannot be weighted."""
-        if reason not in self._warned and len(self._batch) > 1:
-            self._warned.add(reason)
+        is_split = len(self._batch) > 1 or (self._is_global and self._ranks > 1)
+        if reason in self._warned or not is_split:
+            return
+        self._warned.add(reason)
+        if self._is_global:
+            log.warning(
+                "parallelize: %s, so ranks and micro-batches are weighted by their numbers of "
+                "samples, not of labels. That is exact only for a mean over samples of one size",
+                reason,
+            )
+        else:
             log.warning(
                 "pipeline: %s, so the micro-batches' losses are averaged without weighting them by "
                 "their numbers of labels",
@@ -448,6 +532,9 @@ def _replay(ops: Sequence[_Op], values: Values) -> Values:
     for op in ops:
         values |= {id(x): x.clone() for x in op.mutated if id(x) not in values}
         args, kwargs = tree_map_only(torch.Tensor, current, (op.args, op.kwargs))
+        if op.name in ("view", "reshape") and args[0].numel() != op.inputs[0].numel():
+            # This micro-batch has another number of samples than the recorded shape.
+            args, kwargs = (args[0], (-1, *op.outputs[0].shape[1:])), {}
         outputs = tensors_of(op.func(*args, **kwargs))
         values.update(zip(map(id, op.outputs), outputs, strict=False))
     return values

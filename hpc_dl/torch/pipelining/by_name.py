@@ -22,6 +22,7 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflat
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.torch.pipelining.forward_pass import Inputs
 from hpc_dl.torch.pipelining.layout import StageLayout
+from hpc_dl.torch.pipelining.microbatches import LONGEST
 from hpc_dl.torch.pipelining.outputs import Unavailable, all_tensors, entries, with_entries
 from hpc_dl.torch.pipelining.partition import (
     Cost,
@@ -310,7 +311,9 @@ class ModelSplit(Splitter):
             return _WholeModel(self)
         config = getattr(self.model, "config", None)
         flags = [x for key, x in vars(config).items() if "output_" in key] if config else []
-        given = dict(microbatch) if isinstance(microbatch, Mapping) else microbatch
+        given = microbatch
+        if isinstance(microbatch, Mapping):  # The longest sequence differs in every batch.
+            given = {key: x for key, x in microbatch.items() if key not in LONGEST}
         described = tree_map(
             lambda x: x if x is None or isinstance(x, int | str) else type(x), given
         )

@@ -89,16 +89,25 @@ def has_label_count(batch: Any) -> bool:
     return isinstance(batch, Mapping) and batch.get(_LABEL_COUNT) is not None
 
 
+def with_share_of_count(batch: Any, parts: float) -> Any:
+    """Divide a batch's number of labels, since the micro-batches' losses are averaged."""
+    if not has_label_count(batch):
+        return batch
+    return with_entries(batch, {_LABEL_COUNT: batch[_LABEL_COUNT] / parts})
+
+
 def _without_count(batch: Any) -> Any:
     if isinstance(batch, Mapping) and _LABEL_COUNT in batch:
         return {key: x for key, x in batch.items() if key != _LABEL_COUNT}
     return batch
 
 
-def _map_tensors(function: Callable[[torch.Tensor], torch.Tensor], batch: Any) -> Any:
+def map_tensors(function: Callable[[torch.Tensor], torch.Tensor], batch: Any) -> Any:
+    """Apply a function to the tensors in nested tuples, lists and mappings."""
+
     def visit(leaf: Any) -> Any:
         if isinstance(leaf, Mapping):  # pytree does not know it: BatchEncoding, for example
-            return with_entries(leaf, _map_tensors(function, dict(leaf)))
+            return with_entries(leaf, map_tensors(function, dict(leaf)))
         return function(leaf) if isinstance(leaf, torch.Tensor) else leaf
 
     return tree_map(visit, batch)
@@ -133,31 +142,29 @@ def divide(batch: Any, microbatches: int) -> list[Any]:
     """
     if batch is None:
         return [None] * microbatches
+    if microbatches == 1 and tensors_in(batch):
+        return [batch]
     size = batch_size(batch)
     if size % microbatches:
         raise OptionError(
             f"a batch of {size} samples cannot be divided into {microbatches} equal "
-            f"micro-batches; use a batch size that is a multiple of {microbatches} "
-            "(drop_last=True drops a smaller last batch), or change microbatches="
+            f"micro-batches; use a batch size that is a multiple of {microbatches}, or change "
+            "microbatches=. To leave out a short last batch, give a ShardedSampler draws= with a "
+            "multiple of the global batch size, or a DataLoader drop_last=True"
         )
     rows = size // microbatches
 
     def part(start: int) -> Any:
-        found = _map_tensors(lambda x: x[start : start + rows] if x.ndim else x, batch)
-        if has_label_count(found):
-            # The losses of the micro-batches are averaged, not summed.
-            return with_entries(found, {_LABEL_COUNT: found[_LABEL_COUNT] / microbatches})
-        return found
+        found = map_tensors(lambda x: x[start : start + rows] if x.ndim else x, batch)
+        return with_share_of_count(found, microbatches)
 
     return [part(start) for start in range(0, size, rows)]
 
 
 def first_microbatches(batch: Any, count: int, microbatches: int) -> Any:
     """Return the first ``count`` micro-batches of a batch as one batch."""
-    found = _map_tensors(lambda x: x[: len(x) // microbatches * count] if x.ndim else x, batch)
-    if has_label_count(found):
-        return with_entries(found, {_LABEL_COUNT: found[_LABEL_COUNT] * count / microbatches})
-    return found
+    found = map_tensors(lambda x: x[: len(x) // microbatches * count] if x.ndim else x, batch)
+    return with_share_of_count(found, microbatches / count)
 
 
 def check_target(x: Any, target: Any) -> None:

@@ -57,6 +57,8 @@ class RouterLoss:
         self._microbatches, self._replicas, self._is_counted = 1, 1, False
         self.is_counting = False
         """Whether the current pass only counts the choices."""
+        self.weight = 1.0
+        """The factor by which the current micro-batch's loss will be multiplied."""
 
     def is_used(self, inputs: Any) -> bool:
         """Return whether the model computes the loss for a batch."""
@@ -83,13 +85,14 @@ class RouterLoss:
                 "the model computes a load-balancing loss that neither its config nor the batch "
                 "asks for; set output_router_logits=True in one of them"
             )
-        choices = sums[0].detach()
+        choices = sums[0].detach() * bool(self.weight)  # The tokens of a filler do not count.
         if self.is_counting or self._choices is None:
             self._choices = choices if self._choices is None else self._choices + choices
         if not (self.is_counting or self._is_counted):
             self._is_counted = True
             self._choices = self._choices if self._sum is None else self._sum(self._choices)
-        return self._microbatches * self._replicas * loss_term(sums[1], self._choices, top_k)
+        scale = self._microbatches * self._replicas / (self.weight or 1.0)
+        return scale * loss_term(sums[1], self._choices, top_k)
 
     @contextmanager
     def replaced(self, replacement: Replacement) -> Iterator[None]:

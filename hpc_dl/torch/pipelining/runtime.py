@@ -1,10 +1,12 @@
 """The `Pipeline` object that scripts train, evaluate and save, and its process group."""
 
 import gc
+import logging
 import math
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
@@ -28,16 +30,34 @@ from hpc_dl.errors import (
 from hpc_dl.torch.backend.default_group import make_default_group
 from hpc_dl.torch.collectives import allreduce
 from hpc_dl.torch.parameters import MICROBATCHES
-from hpc_dl.torch.patches import share_overflows, shares_overflows
-from hpc_dl.torch.pipelining.layout import batch_size, check_target, divide, tensors_in
+from hpc_dl.torch.patches import observe_clipping, share_overflows, shares_overflows
+from hpc_dl.torch.pipelining.layout import batch_size, check_target, divide, map_tensors, tensors_in
 from hpc_dl.torch.pipelining.loss_check import Loss
+from hpc_dl.torch.pipelining.microbatches import (
+    Batch,
+    Microbatches,
+    count_samples,
+    filler,
+    split,
+    why_indivisible,
+)
 from hpc_dl.torch.pipelining.outputs import computed, join
 from hpc_dl.torch.pipelining.placeholders import is_placeholder
 from hpc_dl.torch.pipelining.shards import local, squared_norm
 from hpc_dl.torch.pipelining.side_effects import ObjectSnapshot
-from hpc_dl.torch.pipelining.stages import Program, Splitter, Stages, own_loss
+from hpc_dl.torch.pipelining.stages import Program, Splitter, Stages, own_loss, weighted
 from hpc_dl.torch.pipelining.transfers import Groups
+from hpc_dl.torch.sync.synchronizer import GradientSynchronizer
 from hpc_dl.world import Mesh, allgather_object, broadcast_object, current
+
+log = logging.getLogger("hpc_dl")
+_EQUALLY_OFTEN = (
+    "All ranks must call step() and evaluate() equally often: give a ShardedSampler "
+    "remainder='drop' or 'pad', or pass an empty batch on a rank that has no more. "
+    "evaluate(loader) takes any number of batches on each rank"
+)
+#: The pipelines of several ranks that have not yet warned of torch's ``clip_grad_norm_``.
+_unwarned: "weakref.WeakSet[Pipeline]" = weakref.WeakSet()
 
 
 class Pipeline:
@@ -80,6 +100,9 @@ class Pipeline:
                 if self.mesh.pipeline_size > 1:
                     setattr(p, NAME_IN_MODEL, weight.names[0])
         self._is_sharded = any(is_dtensor(p) for _, p, _ in self._trainable)
+        if self.mesh.pipeline_size > 1:
+            _unwarned.add(self)
+            observe_clipping(_warn_of_clipping)
 
     # --- training and evaluation ----------------------------------------------------------
 
@@ -113,9 +136,38 @@ class Pipeline:
         check_target(x, target)
         if scaler is not None:
             self._share_overflows(scaler)
-        microbatch, loss_fn = divide(x, self.microbatches)[0], loss_fn or own_loss
-        with self._pass(microbatch, self.microbatches, loss_fn) as program:
-            return self._loss_of(self._stages.train(program, x, target, loss_fn, scaler))
+        if self._is_global and target is None and loss_fn is None:
+            batch = self._of_any_size(x, "step")
+        else:
+            batch = Microbatches.equal(divide(x, self.microbatches))
+        loss_fn = loss_fn or own_loss
+        with self._pass(batch, loss_fn) as program:
+            return self._loss_of(self._stages.train(program, batch, x, target, loss_fn, scaler))
+
+    def _of_any_size(self, x: Batch, method: str) -> Microbatches:
+        """Split a batch that may differ in size from those of the other data-parallel ranks."""
+        inputs, sizes = split(x, self.microbatches)
+        if not (average := self._average_samples(sum(sizes), method)):
+            raise OptionError(f"{method}() got a batch without samples on every rank; skip it")
+        return Microbatches.weighted(inputs, sizes, average)
+
+    def _average_samples(self, samples: int, method: str) -> float:
+        """Return the average number of samples of the data-parallel ranks.
+
+        This runs on the host and precedes FSDP's collectives, so a rank that makes another call
+        causes an error instead of a deadlock.
+        """
+        if self.mesh.data_size == 1:
+            return samples
+        own = torch.tensor([samples, 1], device="cpu")
+        try:
+            total = allreduce(own, name=f"model.{method}", op=Op.SUM, process_set=self.mesh.data)
+        except MismatchError as error:
+            error.add_note(_EQUALLY_OFTEN)
+            raise
+        if total[1] != self.mesh.data_size:
+            raise MismatchError(f"a mesh does not support hvd.join(). {_EQUALLY_OFTEN}")
+        return int(total[0]) / self.mesh.data_size
 
     def _share_overflows(self, scaler: torch.amp.GradScaler) -> None:
         # The ranks that shard a stage see different parts of its gradients, too.
@@ -137,16 +189,16 @@ class Pipeline:
         self._share_overflows(found[0])
 
     @contextmanager
-    def _pass(self, microbatch: Any, count: int, loss_fn: Loss | None = None) -> Iterator[Program]:
+    def _pass(self, batch: Microbatches, loss_fn: Loss | None = None) -> Iterator[Program]:
         """Yield the program for a batch, and keep the ranks consistent before and after it."""
-        stages, kind = self._stages, self._device.type
+        stages, kind, microbatch = self._stages, self._device.type, batch.inputs[0]
         changed = {name: not was for name, p, was in self._trainable if p.requires_grad != was}
         shapes = [tuple(x.shape) for x in tensors_in(microbatch)]
         autocast = torch.is_autocast_enabled(kind) and str(torch.get_autocast_dtype(kind))
-        found = self._from_all(((count, shapes, autocast), changed))
-        if any(batch != found[0][0] for batch, _ in found):
+        found = self._from_all(((batch.weights, shapes, autocast), changed))
+        if any(other != found[0][0] for other, _ in found):
             ranks = zip(self.mesh.pipeline.ranks, found, strict=True)
-            each = "; ".join(f"rank {r}: {n} of {shape}" for r, ((n, shape, _), _) in ranks)
+            each = "; ".join(f"rank {r}: {len(n)} of {shape}" for r, ((n, shape, _), _) in ranks)
             raise MismatchError(
                 f"the ranks of a pipeline have different micro-batches ({each}), or differ in "
                 "autocast. All of them need the same batch: give the sampler mesh.data_rank and "
@@ -155,8 +207,8 @@ class Pipeline:
         if changed := {name: flag for _, part in found for name, flag in part.items()}:
             self._splitter.follow(changed)
             stages.ties.follow(changed)
-            stages.fsdp.note_unfrozen()
             self._trainable = [(name, p, p.requires_grad) for name, p, _ in self._trainable]
+        self.note_unfrozen()
         program, streams = self.prepare(microbatch), stages.rank.streams
         stages.refusal = stages.scaler_in_loss = None
         with naming_lost_ranks(self.mesh), streams.forked():
@@ -170,6 +222,10 @@ class Pipeline:
             raise refusal or error(message)
         if any(is_new for _, is_new, _ in ends):
             self._adopt_scaler(scaler, loss_fn)
+
+    def note_unfrozen(self) -> None:
+        """Prepare FSDP for the gradients of parameters that were frozen; ``step`` does this."""
+        self._stages.fsdp.note_unfrozen()
 
     def _from_all(self, value: Any) -> list[Any]:
         """Exchange a small object within the pipeline, on the host."""
@@ -190,9 +246,10 @@ class Pipeline:
 
     @contextmanager
     def _predicting(self, x: Any, keep: Callable[[Any], Any], is_loss: bool) -> Iterator[Any]:
-        batches = divide(x, self._parts_of(batch_size(x)))
-        with self._pass(batches[0], len(batches)) as program:
-            outputs = self._stages.predict(program, batches, keep, is_loss)
+        is_whole = self.microbatches == 1 or (isinstance(x, Mapping) and _is_padding_free(x))
+        batch = Microbatches.equal(divide(x, self._parts_of(1 if is_whole else batch_size(x))))
+        with self._pass(batch) as program:
+            outputs = self._stages.predict(program, batch, keep, is_loss)
             yield join(outputs) if self.has_result else None
 
     def _parts_of(self, samples: int) -> int:
@@ -218,6 +275,10 @@ class Pipeline:
             is_unused = metric is None and isinstance(output, Mapping)
             return {"loss": output.get("loss")} if is_unused else output
 
+        if self._is_global and target is None and metric is None:
+            loss = self._own_loss(self._of_any_size(x, "evaluate"))
+            with naming_lost_ranks(self.mesh):
+                return self._loss_of(loss)
         value = torch.zeros(1, device=self._device)
         with self._predicting(x, keep, is_loss=True) as output:
             if self.has_result:
@@ -229,15 +290,63 @@ class Pipeline:
         with naming_lost_ranks(self.mesh):
             return self._loss_of(torch.as_tensor(value).to(self._device, torch.float32))
 
+    def _own_loss(self, batch: Microbatches) -> torch.Tensor:
+        """Return this data-parallel rank's term of the model's loss; zero before the last stage."""
+        stages, zero = self._stages, torch.zeros(1, device=self._device)
+
+        def keep(output: Any) -> torch.Tensor:
+            try:
+                return computed(own_loss(output, None), "the model").float().reshape(1)  # type: ignore[no-any-return]
+            except (OptionError, UnsupportedError) as error:
+                stages.refusal = error
+                return zero
+
+        with self._pass(batch) as program:
+            losses = stages.predict(program, batch, keep, is_loss=True)
+        return sum(map(weighted, losses, batch.weights), zero) / len(batch.weights)
+
+    @torch.no_grad()
+    def _evaluate_all(self, batches: Iterable[Batch]) -> torch.Tensor:
+        """Return the model's loss on all batches of all ranks, which may have different numbers."""
+        remaining = filter(count_samples, batches)
+        x = next(remaining, None)
+        fillers = [self._any_filler(x)] * self.microbatches, [0] * self.microbatches
+        total, counts = torch.zeros(2, 1, device=self._device)
+        while True:
+            inputs, sizes = fillers if x is None else split(x, self.microbatches)
+            if not (average := self._average_samples(sum(sizes), "evaluate")):
+                break
+            loss = self._own_loss(Microbatches.weighted(inputs, sizes, average))
+            count = self._stages.rank.means.count
+            count = torch.full_like(loss, average * self.mesh.data_size) if count is None else count
+            total, counts = total + torch.where(count != 0, loss, 0.0) * count, counts + count
+            x = next(remaining, None)
+        with naming_lost_ranks(self.mesh):
+            return self._loss_of(total) / self._loss_of(counts)
+
+    def _any_filler(self, x: Batch | None) -> Batch:
+        """Return a filler for a batch; a rank without any batch gets that of another rank."""
+        found, data = None if x is None else filler(x), self.mesh.data
+        own = torch.tensor([-1 if x is None else current().comm.rank, x is None], device="cpu")
+        if self.mesh.data_size > 1:
+            own = allreduce(own, name="model.evaluate(loader)", op=Op.MAX, process_set=data)
+        root, is_lacking = own.tolist()
+        if root < 0:
+            raise OptionError("evaluate() got no samples on any rank; pass at least one batch")
+        if is_lacking:
+            found = broadcast_object(map_tensors(torch.Tensor.cpu, found), root, process_set=data)
+            found = map_tensors(lambda y: y.to(self._device), found)
+        assert found is not None
+        return found
+
     def clip_grad_norm_(self, max_norm: float) -> torch.Tensor:
         """Clip the gradients by their 2-norm over the full model, across all stages.
-
-        Call ``optimizer.synchronize()`` first if a rank has several stages, or if the schedule
-        computes weight gradients separately (``interleaved``, ``zero-bubble``, ``zbv``).
 
         Returns:
             The norm before clipping, on every rank of the pipeline.
         """
+        if self._layout.schedule.stages_per_rank != 1:
+            self._finish_reductions()
         gradients = [p.grad for p in self.parameters() if p.grad is not None]
         squares = squared_norm(gradients, self._device)
         if self.mesh.pipeline_size > 1:
@@ -250,6 +359,19 @@ class Pipeline:
             if not is_dtensor(gradient):
                 gradient.mul_(factor)
         return norm
+
+    def _finish_reductions(self) -> None:
+        """Let each ``DistributedOptimizer`` of these parameters reduce its gradients now.
+
+        With several stages on a rank, or separate weight gradients, it cannot tell which backward
+        pass is the last, and waits for its ``step``.
+        """
+        owners = [x for x in current().optimizers if isinstance(x, GradientSynchronizer)]
+        by_parameter = {id(p): owner for owner in owners for _, p in owner.named}
+        # The order of the parameters is the same on all replicas.
+        for owner in dict.fromkeys(by_parameter.get(id(p)) for p in self.parameters()):
+            if owner is not None:
+                owner.synchronize_for_clipping()
 
     @property
     def has_result(self) -> bool:
@@ -344,6 +466,22 @@ class Pipeline:
     def eval(self) -> "Pipeline":
         """Set the model to evaluation mode."""
         return self.train(False)
+
+
+def _is_padding_free(batch: Batch) -> bool:
+    return "input_ids" in batch and why_indivisible(batch) is not None
+
+
+def _warn_of_clipping(gradients: list[torch.Tensor]) -> None:
+    """Warn once if torch's ``clip_grad_norm_`` is called with the gradients of a pipeline."""
+    for pipeline in list(_unwarned):
+        if not {id(p.grad) for p in pipeline.parameters()}.isdisjoint(map(id, gradients)):
+            _unwarned.discard(pipeline)
+            log.warning(
+                "torch.nn.utils.clip_grad_norm_ sees only this rank's stages of the pipeline, so "
+                "each rank clips by a different norm than one process would. Call "
+                "model.clip_grad_norm_(max_norm) of the pipeline instead"
+            )
 
 
 def _scalers(objects: list[Any]) -> list[torch.amp.GradScaler]:

@@ -94,6 +94,11 @@ class FullySharded:
             module.reshard()
 
     def note_unfrozen(self) -> None:
-        """Let FSDP choose the gradients' dtype again; it has none for a module that was frozen."""
+        """Let FSDP choose the gradients' dtype for the modules that were frozen when it did so.
+
+        That includes adapters that were disabled in the first forward pass.
+        """
         for group in self._groups:
-            group._init_mp_dtypes()
+            is_unset = getattr(group, "_orig_dtype", None) is None
+            if is_unset and any(p.sharded_param.requires_grad for p in group.fsdp_params):
+                group._init_mp_dtypes()

@@ -15,6 +15,7 @@ from hpc_dl.torch.pipelining.batch_means import BatchMeans
 from hpc_dl.torch.pipelining.forward_pass import ForwardPass, ForwardTrace
 from hpc_dl.torch.pipelining.layout import StageLayout, divide, has_label_count, tensors_in
 from hpc_dl.torch.pipelining.loss_check import Loss, LossCheck
+from hpc_dl.torch.pipelining.microbatches import Microbatches
 from hpc_dl.torch.pipelining.outputs import computed
 from hpc_dl.torch.pipelining.router_loss import RouterLoss
 from hpc_dl.torch.pipelining.schedules import Action, forward_order
@@ -140,7 +141,7 @@ class Stages:
         model, layout = splitter.model, splitter.layout
         self._layout, self._groups, self._device = layout, groups, device
         self._is_global = is_global
-        means = BatchMeans(device, layout.mesh.data_size, weights_values=is_global)
+        means = BatchMeans(device, layout.mesh.data_size, is_global)
         check = LossCheck(model, splitter.forward, means, device, layout.microbatches)
         if splitter.example is not None:
             check.plan(splitter.example)
@@ -159,8 +160,9 @@ class Stages:
         self.scaler_in_loss: torch.amp.GradScaler | None = None
         """The scaler that the loss function has called in the latest step."""
         self._program = Program()
-        self._transfers = Transfers(layout, groups, device, 0)
+        self._transfers = Transfers(layout, groups, device, ())
         self._inputs: list[Any] = []
+        self._weights: Sequence[float] = ()
         self._targets: list[Any] = []
         self._loss_fn: Loss = own_loss
         self._scaler: torch.amp.GradScaler | None = None
@@ -186,12 +188,13 @@ class Stages:
 
     @contextmanager
     def _batch(
-        self, program: Program, inputs: list[Any], targets: list[Any], with_replicas: bool
+        self, program: Program, batch: Microbatches, targets: list[Any], with_replicas: bool
     ) -> Iterator[None]:
         """Prepare a pass over some micro-batches, and free its state afterwards."""
         mesh, means = self._layout.mesh, self.rank.means
         replicas = mesh.data_size if with_replicas else 1
         total = partial(allreduce, op=Op.SUM, process_set=mesh.data) if replicas > 1 else None
+        inputs, self._weights = batch
         self._program, self._inputs, self._targets = program, inputs, targets
         self.ties.begin()
         try:
@@ -200,7 +203,8 @@ class Stages:
                 if len(inputs) > 1 and router.is_used(inputs[0]):
                     self._count_choices(router)
             parts = zip(inputs, targets, strict=True)
-            means.begin([tensors_in(x) + tensors_in(target) for x, target in parts], total)
+            leaves = [tensors_in(x) + tensors_in(target) for x, target in parts]
+            means.begin(leaves, total, self._weights)
             yield
             self.ties.end()
             self.fsdp.reshard()
@@ -219,6 +223,8 @@ class Stages:
             torch.clear_autocast_cache()  # It holds copies of the weights without gradients.
 
     def _run(self, stage: int, number: int, received: Message) -> Any:
+        if self._program.router is not None:
+            self._program.router.weight = self._weights[number]
         output = self._program.run(stage, number, received, self._inputs[number], self.rank)
         self.rank.streams.note_use()
         return output
@@ -234,22 +240,27 @@ class Stages:
     def train(
         self,
         program: Program,
+        batch: Microbatches,
         x: Any,
         target: Any,
         loss_fn: Loss,
         scaler: torch.amp.GradScaler | None,
     ) -> torch.Tensor:
-        """Compute the gradients of a batch; return its loss on the last stage, and else zero."""
+        """Compute the gradients of a batch; return its loss on the last stage, and else zero.
+
+        Args:
+            batch: the micro-batches of ``x``.
+        """
         layout, count = self._layout, self._layout.microbatches
         is_early = layout.schedule.stages_per_rank == 1 and self._device.type == "cpu"
         losses = self._losses = []
         numbers = torch.arange(count, device="cpu")
         # A script's loss function may weight the replicas itself, and they need not step together.
         with_replicas = self._is_global or loss_fn is own_loss
-        with self._batch(program, divide(x, count), divide(target, count), with_replicas):
+        with self._batch(program, batch, divide(target, count), with_replicas):
             self._loss_fn, self._scaler = loss_fn, scaler
             self.rank.check.begin(loss_fn)
-            self._transfers = Transfers(layout, self._groups, self._device, count, is_early)
+            self._transfers = Transfers(layout, self._groups, self._device, batch.inputs, is_early)
             for stage in self._stages:
                 stage.transfers = self._transfers
             try:
@@ -282,7 +293,8 @@ class Stages:
             is_final = stage == 0 and number == len(self._inputs) - 1
             return self.ties.attach(token) if is_final else token
         try:
-            loss = self._loss(number, received).reshape(1) / len(self._inputs)
+            loss = weighted(self._loss(number, received), self._weights[number])
+            loss = loss.reshape(1) / len(self._inputs)
         except (OptionError, UnsupportedError) as error:
             # Finish the schedule, so that no rank is left waiting. Then all ranks raise this.
             self.refusal = self.refusal or error
@@ -310,9 +322,11 @@ class Stages:
                 f"loss_fn returns {_describe(loss)}; a pipeline needs the average loss of a "
                 "micro-batch, a tensor with one value"
             )
-        if trace is None and loss is not getattr(output, "loss", None):
+        is_exact = means.is_reweighted or has_label_count(self._inputs[number])
+        is_own = loss is getattr(output, "loss", None)
+        if trace is None and not (is_own or (self._is_global and self._loss_fn is own_loss)):
             check.record(number, None, output)
-        elif trace is None and not (means.is_reweighted or has_label_count(self._inputs[number])):
+        elif trace is None and not is_exact and self._layout.mesh.data_rank == 0:
             means.warn("the model's loss is not a mean that cross_entropy computes")
         return loss
 
@@ -344,19 +358,19 @@ class Stages:
     # --- forward only ---------------------------------------------------------------------
 
     def predict(
-        self, program: Program, batches: list[Any], keep: Callable[[Any], Any], is_loss: bool
+        self, program: Program, batch: Microbatches, keep: Callable[[Any], Any], is_loss: bool
     ) -> list[Any]:
         """Return ``keep(output)`` of each micro-batch on the last stage's rank, and else nothing.
 
         Args:
             is_loss: whether the outputs are for a loss, which all replicas compute together.
         """
-        with self._batch(program, batches, [None] * len(batches), is_loss and self._is_global):
+        with self._batch(program, batch, [None] * len(batch.inputs), is_loss and self._is_global):
             return self._forward_only(keep, is_weighted=True)
 
     def _forward_only(self, keep: Callable[[Any], Any], is_weighted: bool) -> list[Any]:
         layout, count = self._layout, len(self._inputs)
-        transfers = Transfers(layout, self._groups, self._device, count)
+        transfers = Transfers(layout, self._groups, self._device, self._inputs)
         owners = [layout.rank_of(stage) for stage in range(len(layout.starts))]
         outputs = []
         for action, stage, number in forward_order(owners, count, layout.mesh.pipeline_rank):
@@ -406,6 +420,13 @@ def own_loss(output: Any, target: Any) -> torch.Tensor:
             "the model's output has no loss; add labels to the batch, or pass a loss function"
         )
     return loss  # type: ignore[no-any-return]
+
+
+def weighted(loss: torch.Tensor, weight: float) -> torch.Tensor:
+    """Multiply the loss of a micro-batch by its weight; that of a filler may be NaN."""
+    if not weight:
+        return torch.where(torch.zeros_like(loss, dtype=torch.bool), loss, 0.0)
+    return loss if weight == 1 else loss * weight
 
 
 def _computed_loss(loss: torch.Tensor, target: torch.Tensor) -> torch.Tensor:

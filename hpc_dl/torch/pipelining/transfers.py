@@ -3,13 +3,15 @@
 Torch's ``PipelineStage`` needs fixed shapes and keeps receive buffers for a full batch. So torch's
 stages exchange only a token of one element, which is never sent and merely connects the autograd
 graphs. The real tensors replace it in the operations that the stages hand to torch's schedule.
-Their shapes travel ahead of the first micro-batch, on the host, so nothing waits for the device.
+Their shapes travel ahead of them on the host, so nothing waits for the device. They are sent for
+the first micro-batch, and again whenever the shapes of the inputs change.
 """
 
 import pickle
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any, NamedTuple
 
 import torch
@@ -17,7 +19,7 @@ from torch.distributed.pipelining import PipelineStage
 
 from hpc_dl.comm.torch.store import dist
 from hpc_dl.errors import UnsupportedError
-from hpc_dl.torch.pipelining.layout import StageLayout
+from hpc_dl.torch.pipelining.layout import StageLayout, tensors_in
 
 #: The point-to-point operations that a stage returns to its schedule.
 Ops = list[Any]
@@ -37,7 +39,7 @@ class Message(NamedTuple):
 
     tensors: Sequence[torch.Tensor] = ()
     note: Any = None
-    """A small object, of which only that of the first micro-batch is sent."""
+    """A small object, which is sent only together with the shapes."""
 
 
 @dataclass(frozen=True)
@@ -103,6 +105,7 @@ class Transfers:
     """The transfers of one pass. All dictionaries are keyed by the stage that sends activations.
 
     Args:
+        inputs: the micro-batches, which all ranks of the pipeline have.
         is_early: start each transfer as soon as its shape is known, to overlap it with compute.
             Torch's schedules post a receive when they need its tensors, and Gloo sends nothing
             before that. This requires a single stage per rank, so that neighbors send tensors of
@@ -115,12 +118,16 @@ class Transfers:
         layout: StageLayout,
         groups: Groups,
         device: torch.device,
-        microbatches: int,
+        inputs: Sequence[Any],
         is_early: bool = False,
     ):
         self._layout, self._groups, self._device = layout, groups, device
-        self._microbatches, self._is_early = microbatches, is_early
-        self._headers: dict[int, tuple[list[TensorSpec], Any]] = {}
+        self._is_early = is_early
+        self._leaders: list[int] = []
+        """For each micro-batch, the first of the consecutive ones that have its shapes."""
+        for _, same in groupby(inputs, lambda batch: [x.shape for x in tensors_in(batch)]):
+            self._leaders += [len(self._leaders)] * len(list(same))
+        self._headers: dict[tuple[int, int], tuple[list[TensorSpec], Any]] = {}
         self._values: dict[tuple[int, int], list[torch.Tensor]] = {}
         self._gradients: dict[tuple[int, int], Gradients] = {}
         self._receives: dict[tuple[int, int], Ops] = {}
@@ -132,13 +139,13 @@ class Transfers:
         """Take a stage's outputs for a micro-batch, and return the token that stands for them.
 
         Raises:
-            UnsupportedError: their shapes differ from those of the first micro-batch.
+            UnsupportedError: their shapes differ from those for earlier inputs of the same shapes.
         """
         tensors = message.tensors
-        if number == 0:
-            self._headers[stage] = list(map(TensorSpec.of, tensors)), message.note
-            self._send_header(stage)
-        specs = self._headers[stage][0]
+        if number == self._leaders[number]:
+            self._headers[stage, number] = list(map(TensorSpec.of, tensors)), message.note
+            self._send_header(stage, number)
+        specs = self._header(stage, number)[0]
         if len(specs) != len(tensors) or not all(map(TensorSpec.fits, specs, tensors)):
             raise UnsupportedError(
                 f"stage {stage} sends {list(map(TensorSpec.of, tensors))} for micro-batch "
@@ -162,7 +169,7 @@ class Transfers:
             return Message()
         key = stage - 1, number
         self.wait(*key)
-        tensors, (specs, note) = self._values.pop(key), self._headers[stage - 1]
+        tensors, (specs, note) = self._values.pop(key), self._header(*key)
         if token is None:
             return Message(tensors, note)
         gradients = self._gradients.setdefault(key, {})
@@ -187,11 +194,12 @@ class Transfers:
 
     def receive_activations(self, stage: int, number: int, now: bool = False) -> Ops:
         """Return the receives of a stage's outputs, unless they are started here."""
-        if number == 0:
-            self._receive_header(stage)
+        if number == self._leaders[number]:
+            self._receive_header(stage, number)
         if self._is_early:
-            for other in range(self._microbatches) if number == 0 else ():
-                self._receives[stage, other] = start(self._activation_receives(stage, other))
+            for other, leader in enumerate(self._leaders):
+                if leader == number:
+                    self._receives[stage, other] = start(self._activation_receives(stage, other))
         elif now:
             self._receives[stage, number] = start(self._activation_receives(stage, number))
         else:
@@ -211,17 +219,18 @@ class Transfers:
         found = self._gradients.pop((stage, number))
         tensors = [
             found[i].contiguous() if i in found else self._empty(spec).zero_()
-            for i, spec in enumerate(self._headers[stage][0])
+            for i, spec in enumerate(self._header(stage, number)[0])
             if spec.requires_grad
         ]
         return self._send(tensors, stage, now=False)
 
     def _activation_receives(self, stage: int, number: int) -> Ops:
-        tensors = self._values[stage, number] = list(map(self._empty, self._headers[stage][0]))
+        specs = self._header(stage, number)[0]
+        tensors = self._values[stage, number] = list(map(self._empty, specs))
         return self._ops(dist.irecv, tensors, stage)
 
     def _gradient_receives(self, stage: int, number: int) -> Ops:
-        gradients, specs = self._gradients.pop((stage, number)), self._headers[stage][0]
+        gradients, specs = self._gradients.pop((stage, number)), self._header(stage, number)[0]
         gradients.update(
             {i: self._empty(spec) for i, spec in enumerate(specs) if spec.requires_grad}
         )
@@ -248,21 +257,25 @@ class Transfers:
 
     # --- the shapes -----------------------------------------------------------------------
 
-    def _send_header(self, stage: int) -> None:
+    def _header(self, stage: int, number: int) -> tuple[list[TensorSpec], Any]:
+        return self._headers[stage, self._leaders[number]]
+
+    def _send_header(self, stage: int, number: int) -> None:
         if self._is_local(stage):
             return
-        data = torch.frombuffer(bytearray(pickle.dumps(self._headers[stage])), dtype=torch.uint8)
+        header = pickle.dumps(self._headers[stage, number])
+        data = torch.frombuffer(bytearray(header), dtype=torch.uint8)
         for x in (torch.tensor([len(data)], device="cpu"), data):
             # Tag 0 is that of the tensors, which on CPUs use the same group.
             work = dist.isend(x, self._peer(stage + 1), self._groups.host, stage + 1)
             self._sends.append((work, x))
 
-    def _receive_header(self, stage: int) -> None:
+    def _receive_header(self, stage: int, number: int) -> None:
         size = torch.empty(1, dtype=torch.int64, device="cpu")
         dist.recv(size, self._peer(stage), self._groups.host, stage + 1)
         data = torch.empty(int(size), dtype=torch.uint8, device="cpu")
         dist.recv(data, self._peer(stage), self._groups.host, stage + 1)
-        self._headers[stage] = pickle.loads(data.numpy().tobytes())
+        self._headers[stage, number] = pickle.loads(data.numpy().tobytes())
 
 
 def start(ops: Ops) -> Ops:
