@@ -17,6 +17,9 @@ from types import FrameType
 POLL_INTERVAL, READS_PER_SECOND = 2.0, 250
 #: Seconds that Slurm's own signal gets to arrive, before the rank signals itself.
 SIGNAL_TIMEOUT = 5.0
+#: Set for the programs of a submitted shell script, which inherit an ignored SIGUSR1 so that the
+#: request to save does not kill those without a handler.
+SHELL_IGNORES = "HPC_DL_SHELL_IGNORES_USR1"
 
 #: Signals that a handler of this package has received in place of the script.
 intercepted: set[int] = set()
@@ -44,6 +47,12 @@ def defer_signal(number: int) -> None:
     """Install a `DeferredSignal`, unless the signal is handled or ignored already."""
     if signal.getsignal(number) is signal.SIG_DFL:
         signal.signal(number, DeferredSignal())
+
+
+def is_ignored_by_user(number: int) -> bool:
+    """Return whether the user has chosen to ignore a signal, as with ``nohup``."""
+    is_ours = number == signal.SIGUSR1 and SHELL_IGNORES in os.environ
+    return signal.getsignal(number) is signal.SIG_IGN and not is_ours
 
 
 def note_final_save() -> None:

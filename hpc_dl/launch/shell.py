@@ -14,7 +14,7 @@ from contextlib import suppress
 from shlex import quote
 from types import FrameType
 
-from hpc_dl.core.stop_requests import defer_signal
+from hpc_dl.core.stop_requests import SHELL_IGNORES, defer_signal
 from hpc_dl.health.processes import descendants
 from hpc_dl.launch import keeper, outcome, snapshot_reader
 
@@ -49,6 +49,7 @@ def main(arguments: Sequence[str]) -> int:
     signal.signal(signal.SIGTERM, note)
     if forwards:
         signal.signal(signal.SIGUSR1, note)
+        os.environ[SHELL_IGNORES] = "1"
     else:
         defer_signal(signal.SIGUSR1)
     # The job script starts this step in the background, for which bash ignores these signals.
