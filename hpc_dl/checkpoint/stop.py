@@ -80,7 +80,7 @@ class StopWatcher:
             return self
         for number in SIGNALS:
             previous = signal.getsignal(number)
-            if previous is signal.SIG_IGN:
+            if stop_requests.is_ignored_by_user(number):
                 continue
             if previous is None:
                 log.warning(
