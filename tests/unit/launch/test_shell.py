@@ -57,3 +57,17 @@ def test_the_request_to_save_reaches_ranks_in_sessions_of_their_own(tmp_path: Pa
     )
     text = f"'{sys.executable}' ~/rank.py $PPID\nexit\n"
     assert run(tmp_path, text, *RUNNER, "--forward") == (0, "True\n")
+
+
+def test_the_request_to_save_reaches_a_checkpointer(tmp_path: Path) -> None:
+    """It leaves other ignored signals alone."""
+    (tmp_path / "rank.py").write_text(
+        "import signal\n"
+        "from hpc_dl.checkpoint.stop import StopWatcher\n"
+        "with StopWatcher() as watcher:\n"
+        "    for number in (signal.SIGHUP, signal.SIGUSR1):\n"
+        "        signal.raise_signal(number)\n"
+        "        print(watcher.reason_to_stop(0))\n"
+    )
+    text = f"trap '' HUP\n'{sys.executable}' ~/rank.py\n"
+    assert run(tmp_path, text, *RUNNER, "--forward") == (0, "None\non SIGUSR1\n")
