@@ -8,7 +8,7 @@ import shlex
 import socket
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -89,14 +89,16 @@ def job_statuses(run: Path) -> list[JobStatus]:
         # Slurm may have forgotten the job.
         return [_job_status(run, False, SlurmJob(jobs.ids(submitted.jobs[-1:]), ""))]
     found: list[SlurmJob] = []
-    for one in submitted.jobs:
+    earlier: list[str] = []
+    for number, one in enumerate(submitted.jobs):
+        earlier = [jobs.ids([job]) for job in submitted.jobs[:number]]
         # A chain's current job is the first that has not ended.
         found = jobs.find(one) or [SlurmJob(jobs.ids([one]), "")]
         if not all(job.ended for job in found) and found[0].state:
             break
     if submitted.template == "array":
         found = _add_forgotten_tasks(run, jobs.ids(submitted.jobs[-1:]), found)
-    return [_job_status(run, submitted.template == "array", job) for job in found]
+    return [_job_status(run, submitted.template == "array", job, earlier) for job in found]
 
 
 def _add_forgotten_tasks(run: Path, number: str, known: list[SlurmJob]) -> list[SlurmJob]:
@@ -109,7 +111,8 @@ def _add_forgotten_tasks(run: Path, number: str, known: list[SlurmJob]) -> list[
     return sorted(tasks.values(), key=lambda job: int(re.findall(r"\d+", job.number)[1])) or known
 
 
-def _job_status(run: Path, array: bool, job: SlurmJob) -> JobStatus:
+def _job_status(run: Path, array: bool, job: SlurmJob, earlier: Collection[str] = ()) -> JobStatus:
+    """Return the status of one job or task. ``earlier`` holds the IDs of the run's earlier jobs."""
     task = job.number.partition("_")[2]
     folder = run / task if array and task.isdigit() else run
     events = record.history(folder)
@@ -125,7 +128,8 @@ def _job_status(run: Path, array: bool, job: SlurmJob) -> JobStatus:
         code = (job.code or 1) if ended else None
     message = explain_reason(job.reason) if job.state == "PENDING" else last
     if job.state == "RUNNING":
-        message = _describe_running(folder) or message
+        has_logged = not events or events[-1].job not in earlier
+        message = (_describe_running(folder) or message) if has_logged else ""
     if code:
         resume = f"`hpc-dl resume {shlex.quote(str(run))}` continues it"
         if ending is None and last.startswith("started on "):

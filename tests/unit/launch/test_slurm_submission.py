@@ -430,6 +430,16 @@ def test_a_job_that_slurm_cuts_off_can_be_resumed(here: Path) -> None:
     assert status.message.endswith(f"`hpc-dl resume {here}/run` continues it")
 
 
+def test_a_resumed_job_is_not_described_by_the_error_of_the_one_before(here: Path) -> None:
+    hpc_dl("submit", "train.py", "--run-dir", "run")
+    write_history(here / "run", "", "failed with exit code 1")
+    (here / "101").write_text("FAILED\n")
+    assert hpc_dl("resume", "run").exit_code == 0
+    (here / "102").write_text("RUNNING\n")
+    (status,) = watch.job_statuses(here / "run")
+    assert (status.job, status.state, status.message) == ("102", "running", "")
+
+
 def test_a_sweep_is_one_array(here: Path) -> None:
     grid = ("--grid", "lr=1,2", "--grid", "seed=1,2,3", "--max-parallel", "4")
     done = hpc_dl("sweep", "train.py", *grid, "--run-dir", "study")
