@@ -1,5 +1,6 @@
 """Tiny Transformers models and a tokenizer for them, which need no download."""
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -41,3 +42,36 @@ def save_tokenizer(folder: Path) -> None:
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=words, eos_token=END)
     tokenizer.chat_template = "{{ messages[0].content }}"
     tokenizer.save_pretrained(folder)
+
+
+CUSTOM_CODE = """
+from transformers import LlamaConfig, LlamaForCausalLM
+
+from .scaling import FACTOR
+
+
+class ScaledConfig(LlamaConfig):
+    model_type = "scaled"
+
+
+class ScaledForCausalLM(LlamaForCausalLM):
+    config_class = ScaledConfig
+
+    def __init__(self, config):
+        super().__init__(config)
+        self.model.norm.register_forward_hook(lambda module, inputs, output: output * FACTOR)
+"""
+
+
+def save_custom_model(folder: Path) -> None:
+    """Write a model that needs ``trust_remote_code=True``, with its code in two modules."""
+    tiny_model().save_pretrained(folder)
+    (folder / "modeling.py").write_text(CUSTOM_CODE)
+    (folder / "scaling.py").write_text("FACTOR = 2\n")
+    config = json.loads((folder / "config.json").read_text())
+    config |= {"model_type": "scaled", "architectures": ["ScaledForCausalLM"]}
+    config["auto_map"] = {
+        "AutoConfig": "modeling.ScaledConfig",
+        "AutoModelForCausalLM": "modeling.ScaledForCausalLM",
+    }
+    (folder / "config.json").write_text(json.dumps(config))

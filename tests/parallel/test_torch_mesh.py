@@ -225,6 +225,37 @@ def test_a_model_on_meta_gets_the_same_weights_under_every_layout(device):
     assert drawn.abs().max() <= 5**-0.5  # nn.Linear's bound
 
 
+@pytest.mark.parametrize("dtype", [torch.bool, torch.int64, torch.float32])
+def test_a_buffer_on_meta_is_initialized_or_refused(dtype):
+    class Masked(Net):
+        sets_mask = False
+
+        def _init_weights(self, module):
+            if module is self and self.sets_mask:
+                self.mask.copy_(torch.eye(3))
+
+    with torch.device("meta"):
+        nets = Masked(), Masked()
+        for net in nets:
+            net.register_buffer("mask", torch.eye(3, dtype=dtype), persistent=False)
+            net.norm = nn.BatchNorm1d(5)  # Only reset_parameters() sets its count.
+    for net in nets:
+        net.shift = torch.zeros(5)
+    with pytest.raises(OptionError, match="'mask' is on the device 'meta'"):
+        hvd.parallelize(nets[0], device="cpu")
+    nets[1].sets_mask = True
+    module = hvd.parallelize(nets[1], device="cpu").module
+    assert torch.equal(module.mask, torch.eye(3, dtype=dtype))
+    assert module.norm.num_batches_tracked == 0
+
+
+def test_parameters_that_share_memory_are_refused():
+    net = Net()
+    net.blocks[1][2].weight = nn.Parameter(net.blocks[1][0].weight.detach().T)
+    with pytest.raises(OptionError, match=r"'blocks.1.2.weight' and 'blocks.1.0.weight' .* share"):
+        hvd.parallelize(net)
+
+
 def test_bad_input_is_explained():
     size = hvd.size()
     with torch.device("meta"):

@@ -11,7 +11,7 @@ from torch import nn
 from hpc_dl.checkpoint.export.weights import ComputedTensor, Weights
 from hpc_dl.checkpoint.format.tensors import Array
 from hpc_dl.checkpoint.format.tree import tensor_of
-from hpc_dl.core.arrays import StoredTensor, host_view
+from hpc_dl.core.arrays import host_view
 from hpc_dl.errors import CheckpointError, MissingComponentError, OptionError, UnsupportedError
 
 #: What a ``PeftModel`` puts before the names of its base model.
@@ -60,10 +60,9 @@ class Adapted:
         config.base_model_name_or_path = None
         model = copy.deepcopy(model)
         origins = {p: name for name, p in model.named_parameters()}
-        with torch.device("meta"):
+        with torch.device("meta"), torch.no_grad():  # Tensors with a graph cannot be copied.
             self._model: Any = peft.get_peft_model(model, config, self._name)
-        # Transformers' own `add_adapter` adds no prefix.
-        self._weights = {PREFIX + name.removeprefix(PREFIX): x for name, x in weights.items()}
+        self._weights = {_prefixed(name): x for name, x in weights.items()}
         self._placeholders = self._model.state_dict(keep_vars=True)
         saved = {id(x): name for name, x in self._placeholders.items() if name in self._weights}
         for name, x in self._placeholders.items():
@@ -93,7 +92,7 @@ class Adapted:
         )
         included = set(map(id, chosen.values()))
         for name in unfrozen:
-            if id(self._placeholders[PREFIX + name.removeprefix(PREFIX)]) not in included:
+            if id(self._placeholders[_prefixed(name)]) not in included:
                 raise OptionError(
                     f"{name!r} was trained, but is not part of the adapter; merge the adapter, or "
                     "train with that module in modules_to_save"
@@ -101,16 +100,21 @@ class Adapted:
         return {name: self._weights[names[id(x)]] for name, x in chosen.items()}
 
     def merged_weights(self) -> Weights:
-        """Return the weights of the base model with the adapter merged into them."""
-        merged: dict[str, StoredTensor] = dict(self._weights)
+        """Return the weights of the base model with the adapter merged into them.
+
+        Raises:
+            UnsupportedError: This kind of adapter cannot be merged a layer at a time.
+        """
+        # The others are tensors that the adapter's layers share, such as VeRA's projections.
+        merged = {name: x for name, x in self._weights.items() if name.startswith(PREFIX)}
         merge, outer = lru_cache(1)(self._merge), None
         for path, layer in self._model.named_modules():
             is_inner = outer is not None and path.startswith(f"{outer}.")
-            if is_inner or not {"base_layer", "original_module"} & layer._modules.keys():
+            if is_inner or (base := _innermost(layer)) is layer:
                 continue
-            outer, base = path, layer
-            while inner := [k for k in ("base_layer", "original_module") if k in base._modules]:
-                base = base._modules[inner[0]]
+            if outer is None:
+                merge(path)  # Fail before any file is written.
+            outer = path
             names = [f"{path}.{name}" for name in layer.state_dict()]
             dtype = merged[names[0]].dtype
             for name in names:
@@ -127,12 +131,46 @@ class Adapted:
             for name in layer.state_dict()
         }
         layer.load_state_dict(saved, assign=True)
-        if hasattr(layer, "unload_and_optionally_merge_module"):
-            layer = layer.unload_and_optionally_merge_module(True, False, None)
-        else:
-            layer.merge()
-            layer = layer.get_base_layer()
+        if _lacks_values(layer):
+            raise UnsupportedError(
+                f"{self.config.peft_type.value} adapters have tensors that no checkpoint holds, so "
+                "they cannot be merged here; write only the adapter (--adapter), and merge it with "
+                "peft's merge_and_unload()"
+            )
+        try:
+            if hasattr(layer, "unload_and_optionally_merge_module"):
+                layer = layer.unload_and_optionally_merge_module(True, False, None)
+            else:
+                layer.merge()
+                layer = layer.get_base_layer()
+        except NotImplementedError as error:
+            raise UnsupportedError(
+                f"peft cannot merge this adapter ({error}); write only the adapter (--adapter)"
+            ) from error
         return {name: host_view(x) for name, x in layer.state_dict().items()}
+
+
+def _prefixed(name: str) -> str:
+    """Return a weight's name in a ``PeftModel``. Transformers' ``add_adapter`` adds no prefix."""
+    return name if name.startswith("base_model.") else PREFIX + name
+
+
+def _innermost(layer: nn.Module) -> nn.Module:
+    """Return the layer of the base model inside peft's wrappers."""
+    for name in ("base_layer", "original_module", "token_adapter"):
+        if (inner := layer._modules.get(name)) is not None:
+            return _innermost(inner)
+    return layer
+
+
+def _lacks_values(layer: nn.Module) -> bool:
+    """Return whether an adapter has a tensor on the meta device, which merging may ignore."""
+    # Only unmerging needs the original values of trainable tokens.
+    own = {m for name, m in layer.named_modules() if not name.endswith("_tokens_original")}
+    own -= set(_innermost(layer).modules())
+    values = [value for module in own for value in vars(module).values()]
+    values += [x for value in values if isinstance(value, dict) for x in value.values()]
+    return any(isinstance(x, torch.Tensor) and x.is_meta for x in values)
 
 
 def _entry(merge: Callable[[str], Mapping[str, Array]], path: str, name: str) -> Array:

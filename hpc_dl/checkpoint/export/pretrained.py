@@ -163,10 +163,12 @@ def custom_class(description: ModelDescription) -> type:
     from transformers.dynamic_module_utils import get_class_from_dynamic_module
 
     entries = json.loads(description.config)
-    name = description.architecture or (entries.get("architectures") or [""])[0]
-    found = [x for x in entries.get("auto_map", {}).values() if str(x).endswith(f".{name}")]
+    classes = {str(x).rpartition(".")[2]: x for x in entries.get("auto_map", {}).values()}
+    # For a class that derives from one of Transformers, the description names that one.
+    names = description.architecture, *(entries.get("architectures") or ())
+    found = [classes[name] for name in names if name in classes]
     if not found:
-        raise OptionError(f"--trust-remote-code: {name} has no custom code; remove the option")
+        raise OptionError("--trust-remote-code: the model has no custom code; remove the option")
     try:
         kind: type = get_class_from_dynamic_module(found[0], description.source)
     except Exception as error:  # The code may raise anything.

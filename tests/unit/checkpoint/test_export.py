@@ -3,7 +3,9 @@
 import json
 import os
 import pickle
+import shutil
 import tracemalloc
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +13,7 @@ import pytest
 import torch
 from click.testing import CliRunner, Result
 from safetensors.torch import load_file
-from tiny_language_models import SENTENCE, save_tokenizer, tiny_model
+from tiny_language_models import SENTENCE, save_custom_model, save_tokenizer, tiny_model
 from torch.distributed import checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
@@ -122,24 +124,122 @@ def test_embeddings_that_were_trained_apart_are_untied(tmp_path: Path) -> None:
     assert_same_logits(reload(tmp_path / "out"), model)
 
 
-@pytest.mark.parametrize(
-    "options",
-    [
-        {"target_modules": "all-linear"},
-        {"target_modules": ["q_proj"], "use_dora": True, "modules_to_save": ["lm_head"]},
-    ],
-)
-def test_lora_is_merged_or_written_as_an_adapter(options: dict[str, Any], tmp_path: Path) -> None:
+QUERIES, EMBEDDINGS = {"target_modules": ["q_proj"]}, ["embed_tokens", "lm_head"]
+TIED = {"tie_word_embeddings": True}
+#: The method of peft and its options, and the model with its settings.
+ADAPTERS = {
+    "all-linear": ("LORA", {"target_modules": "all-linear"}, "llama", TIED),
+    "dora": ("LORA", {**QUERIES, "use_dora": True, "modules_to_save": ["lm_head"]}, "llama", {}),
+    "ranks": ("LORA", {"use_rslora": True, "rank_pattern": {"v_proj": 3}}, "llama", {}),
+    "biases": ("LORA", {"bias": "all", "lora_bias": True}, "qwen2", {}),
+    "conv1d": ("LORA", {"target_modules": "all-linear", "fan_in_fan_out": True}, "gpt2", {}),
+    "experts": ("LORA", {"target_modules": "all-linear"}, "mixtral", {"num_local_experts": 3}),
+    "embeddings": ("LORA", {"target_modules": EMBEDDINGS}, "llama", TIED),
+    "tied": ("LORA", {"target_modules": EMBEDDINGS, "ensure_weight_tying": True}, "llama", TIED),
+    "head": ("LORA", {"target_modules": ["lm_head"]}, "llama", TIED),
+    "copies": ("LORA", {"modules_to_save": EMBEDDINGS}, "llama", TIED),
+    "tied-copies": (
+        "LORA",
+        {"modules_to_save": EMBEDDINGS, "ensure_weight_tying": True},
+        "llama",
+        TIED,
+    ),
+    "scaled-embedding": ("LORA", {"target_modules": ["embed_tokens"]}, "gemma2", {"head_dim": 8}),
+    "tokens": ("LORA", {"trainable_token_indices": [1, 2]}, "llama", TIED),
+    "pissa": ("LORA", {"init_lora_weights": "pissa"}, "llama", {}),
+    "olora": ("LORA", {"init_lora_weights": "olora"}, "llama", {}),
+    "replicated": ("LORA", {"layer_replication": [(0, 2), (1, 2)]}, "llama", {}),
+    "activated": ("LORA", {"alora_invocation_tokens": [2, 3]}, "llama", {}),
+    "adalora": ("ADALORA", {"total_step": 10}, "llama", {}),
+    "ia3": ("IA3", {}, "llama", {}),
+    "loha": ("LOHA", QUERIES, "llama", {}),
+    "lokr": ("LOKR", QUERIES, "llama", {}),
+    "oft": ("OFT", {**QUERIES, "oft_block_size": 4}, "llama", {}),
+    "vera": ("VERA", QUERIES, "llama", {}),
+    "fourier": ("FOURIERFT", {**QUERIES, "n_frequency": 8}, "llama", {}),
+    "norms": ("LN_TUNING", {}, "llama", {}),
+}
+NOT_MERGED = ("activated", "oft", "fourier")
+
+
+def adapted(base: Path, method: str, **options: Any) -> Any:
+    """Return a model with an adapter that has been trained for a few large steps."""
     peft = pytest.importorskip("peft")
-    model = peft.get_peft_model(tiny_model(), peft.LoraConfig(r=2, **options))
-    with torch.no_grad():
-        for p in filter(lambda p: p.requires_grad, model.parameters()):
-            p.normal_(0, 0.1)
+    config = peft.get_peft_config({"peft_type": method, "task_type": "CAUSAL_LM", **options})
+    model = peft.get_peft_model(reload(base), config)
+    optimizer = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], 0.05)
+    for _ in range(3):
+        train_step(model, optimizer)
+    return model.eval()
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning:peft")
+@pytest.mark.parametrize("name", ADAPTERS)
+def test_an_adapter_is_merged_or_written_alone(name: str, tmp_path: Path) -> None:
+    peft = pytest.importorskip("peft")
+    method, options, kind, settings = ADAPTERS[name]
+    base, folder = tmp_path / "base", ("--format", "transformers")
+    tiny_model(kind, **settings).save_pretrained(base)
+    model = adapted(base, method, **options)
     run = save(tmp_path, model=model)
-    export(run, tmp_path / "merged", "--format", "transformers")
-    assert_same_logits(reload(tmp_path / "merged"), model)
-    export(run, tmp_path / "adapter", "--format", "transformers", "--adapter")
-    assert_same_logits(peft.PeftModel.from_pretrained(tiny_model(), tmp_path / "adapter"), model)
+    export(run, tmp_path / "adapter", *folder, "--adapter")
+    assert_same_logits(peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter"), model)
+    if name in NOT_MERGED:
+        assert "(--adapter)" in export(run, tmp_path / "merged", *folder, code=1).stderr
+        assert not (tmp_path / "merged").exists()
+    else:
+        export(run, tmp_path / "merged", *folder)
+        assert_same_logits(reload(tmp_path / "merged"), model)
+
+
+def test_an_adapter_that_lacks_trained_weights_is_refused(tmp_path: Path) -> None:
+    tiny_model().save_pretrained(tmp_path / "base")
+    model = adapted(tmp_path / "base", "LORA")
+    model.base_model.model.model.norm.requires_grad_()
+    options = ("--format", "transformers", "--adapter")
+    said = export(save(tmp_path, model=model), tmp_path / "out", *options, code=2).stderr
+    assert "norm.weight' was trained, but is not part of the adapter" in " ".join(said.split())
+
+
+@pytest.mark.parametrize("change", ["none", "vocabulary", "end"])
+def test_a_tokenizer_that_may_be_outdated_is_reported(change: str, tmp_path: Path) -> None:
+    tiny_model().save_pretrained(tmp_path / "base")
+    save_tokenizer(tmp_path / "base")
+    model = reload(tmp_path / "base")
+    if change == "vocabulary":
+        model.resize_token_embeddings(50, mean_resizing=False)
+    elif change == "end":
+        model.config.eos_token_id = 30
+    said = export(save(tmp_path, model=model), tmp_path / "out", "--format", "transformers").stderr
+    assert "pass --tokenizer" in said
+    assert ("Warning" in said) == (change != "none")
+
+
+def test_a_processor_is_copied_with_the_tokenizer(tmp_path: Path) -> None:
+    base, out = tmp_path / "base", tmp_path / "out"
+    tiny_model().save_pretrained(base)
+    save_tokenizer(base)
+    for name in ("preprocessor_config.json", "processor_config.json", "train.py"):
+        (base / name).write_text("{}")
+    export(save(tmp_path, model=reload(base)), out, "--format", "transformers")
+    assert set(os.listdir(base)) - set(os.listdir(out)) == {"train.py"}
+
+
+def test_custom_code_is_run_on_request_and_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "m"))
+    monkeypatch.syspath_prepend(tmp_path / "m")
+    base, out, folder = tmp_path / "base", tmp_path / "out", ("--format", "transformers")
+    save_custom_model(base)
+    load = partial(transformers.AutoModelForCausalLM.from_pretrained, trust_remote_code=True)
+    model = load(base)
+    trained(model)
+    run = save(tmp_path, model=model)
+    assert "--trust-remote-code" in export(run, out, *folder, code=2).stderr
+    export(run, out, *folder, "--trust-remote-code")
+    shutil.rmtree(base)
+    assert_same_logits(load(out), model)
 
 
 @pytest.mark.parametrize("kind", ["transformers", "dcp"])
