@@ -5,6 +5,7 @@ share one launch of two ranks.
 """
 
 import argparse
+import copy
 import math
 import random
 import subprocess
@@ -44,6 +45,9 @@ class Setup(NamedTuple):
     fp16: bool = False
     steps: int = 120
     wrapper: str = WRAPPERS[0]
+    objective: str = "cross entropy"
+    penalty_from: int | None = None
+    """The step at which a large penalty on the weights is added to the loss."""
 
 
 class Fault(NamedTuple):
@@ -57,13 +61,13 @@ class Fault(NamedTuple):
 HEALTHY = (
     Setup(batch_size=4, steps=1500),
     Setup(batch_size=8, rate=0.02, steps=1000),
-    Setup(batch_size=64, steps=1000),
-    Setup(batch_size=8, rate=0.05, optimizer="SGD", steps=1000),
+    Setup(batch_size=32, rate=1e-3, steps=1000, objective="GAN"),
+    Setup(batch_size=2, steps=1000, objective="policy gradient"),
+    Setup(batch_size=64, steps=1000, penalty_from=400),
     Setup(batch_size=8, label_noise=0.1, steps=1000),
     Setup(batch_size=32, rate=0.1, optimizer="SGD", label_noise=0.01, steps=1000),
     Setup(batch_size=16, fp16=True, steps=500),
     Setup("text", 4, steps=500),
-    Setup("text", 16, rate=0.02, steps=500),
     Setup("text", 8, rate=0.3, optimizer="SGD", steps=500),
 )
 
@@ -80,7 +84,9 @@ def load(task: str) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 class Training:
-    """A model with its optimizer, schedule and data."""
+    """A classifier with its optimizer, schedule and data."""
+
+    tracked: tuple[str, ...] = ("model", "optimizer", "schedule", "scaler", "sampler")
 
     def __init__(self, setup: Setup, seed: int):
         torch.manual_seed(seed)
@@ -112,6 +118,13 @@ class Training:
         self.overflows = 0
         torch.manual_seed(seed + 1 + hvd.rank())
 
+    def loss(self, logits: torch.Tensor, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        """Return the loss of a batch."""
+        loss = nn.functional.cross_entropy(logits, y)
+        if self.schedule.last_epoch + 1 >= (self.setup.penalty_from or math.inf):
+            loss = loss + self.last.weight.square().sum()
+        return loss
+
     def learn(self, indices: list[int], fault: str | None) -> torch.Tensor:
         """Take a step, and return its loss."""
         x = self.x[indices]
@@ -124,7 +137,7 @@ class Training:
             logits = self.model(x)
         if fault == "NaN gradient":
             logits.register_hook(lambda gradient: gradient * math.nan)
-        loss = nn.functional.cross_entropy(logits.float(), self.y[indices])
+        loss = self.loss(logits.float(), x, self.y[indices])
         loss = 1000 * loss if fault == "loss x 1000" else loss
         scale = self.scaler.get_scale()
         self.scaler.scale(loss).backward()
@@ -158,13 +171,60 @@ class Training:
     def run(self, folder: Path, fault: Fault | None, every: int) -> None:
         """Train with rollbacks."""
         with Checkpointer(folder, every_steps=every, on_divergence="rollback") as checkpoint:
-            tracked = ("model", "optimizer", "schedule", "scaler", "sampler")
-            checkpoint.track(**{name: getattr(self, name) for name in tracked})
+            checkpoint.track(**{name: getattr(self, name) for name in self.tracked})
             checkpoint.run(lambda step: self.train(checkpoint, step, fault))
 
     def weights(self) -> list[Any]:
         """Return this rank's part of the parameters."""
         return [getattr(p.detach(), "_local_tensor", p.detach()) for p in self.model.parameters()]
+
+
+class PolicyGradient(Training):
+    """GRPO, with a reward for guessing the digit. The advantages cancel, so the loss is near 0."""
+
+    def __init__(self, setup: Setup, seed: int):
+        super().__init__(setup, seed)
+        self.reference = copy.deepcopy(self.model.eval()).requires_grad_(False)
+
+    def loss(self, logits: torch.Tensor, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        """Return the surrogate loss of four guesses for each image, with a KL penalty."""
+        guesses = torch.distributions.Categorical(logits=logits).sample((4,)).T
+        rewards = (guesses == y[:, None]).float()
+        advantages = (rewards - rewards.mean(1, True)) / (rewards.std(1, keepdim=True) + 1e-4)
+        own = logits.log_softmax(1).gather(1, guesses)
+        shift = self.reference(x).log_softmax(1).gather(1, guesses) - own
+        return (1e-3 * (shift.exp() - shift - 1) - (own - own.detach()).exp() * advantages).mean()
+
+
+class Gan(Training):
+    """A generator of digits, for which the classifier's first logit is the discriminator."""
+
+    tracked = (*Training.tracked, "generator", "generator_optimizer")
+
+    def __init__(self, setup: Setup, seed: int):
+        super().__init__(setup, seed)
+        self.generator = nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 64))
+        hvd.broadcast_parameters(self.generator.state_dict(), 0)
+        adam = torch.optim.Adam(self.generator.parameters(), setup.rate, (0.5, 0.999))
+        self.generator_optimizer = hvd.DistributedOptimizer(adam, self.generator.named_parameters())
+
+    def learn(self, indices: list[int], fault: str | None) -> torch.Tensor:
+        """Take a step with each network, and return the sum of their losses."""
+        fake = self.generator(torch.randn(len(indices), 16))
+        softplus = nn.functional.softplus
+        self.optimizer.zero_grad()
+        real, forged = self.model(torch.cat([self.x[indices], fake.detach()]))[:, 0].chunk(2)
+        first = (softplus(-real) + softplus(forged)).mean()
+        first.backward()
+        self.optimizer.step()
+        self.generator_optimizer.zero_grad()
+        second = softplus(-self.model(fake)[:, 0]).mean()
+        second.backward(inputs=list(self.generator.parameters()))
+        self.generator_optimizer.step()
+        return first + second
+
+
+OBJECTIVES = {"cross entropy": Training, "policy gradient": PolicyGradient, "GAN": Gan}
 
 
 def say(text: str) -> None:
@@ -215,7 +275,7 @@ def main(seed: int, faults: int, healthy: int) -> None:
         false_alarms = 0
         for number in range(healthy):
             setup, folder = HEALTHY[number % len(HEALTHY)], root / f"healthy{number}"
-            training = Training(setup, dice.randrange(2**31))
+            training = OBJECTIVES[setup.objective](setup, dice.randrange(2**31))
             training.run(folder, None, every=200)
             records = read_rollbacks(folder)
             false_alarms += len(records)

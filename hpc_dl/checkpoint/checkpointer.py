@@ -6,7 +6,7 @@ import operator
 import os
 import socket
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -29,13 +29,20 @@ from hpc_dl.checkpoint.node_local.nodes import open_level
 from hpc_dl.checkpoint.ownership import own_directory, owner_facts
 from hpc_dl.checkpoint.planner import Planner
 from hpc_dl.checkpoint.restore import restore
-from hpc_dl.checkpoint.rollback import RollbackLog, RolledBack
+from hpc_dl.checkpoint.rollback import (
+    Meeting,
+    RollbackLog,
+    RolledBack,
+    may_follow_divergence,
+    meet_after_error,
+)
 from hpc_dl.checkpoint.save import Destination, Retention
 from hpc_dl.checkpoint.save_scheduler import NODE_FAILURE_SECONDS, Interval, SaveScheduler
 from hpc_dl.checkpoint.state_transfer import StateReceiver, send_state
 from hpc_dl.checkpoint.stop import Reason, StopWatcher, exit_after_save
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.checkpoint.tracked import TrackedObjects, known_to_some_rank
+from hpc_dl.checkpoint.unsaved_state import UnsavedState, reset_sharded_models
 from hpc_dl.checkpoint.writer import Writer
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.mailbox import PeerFailedError
@@ -57,6 +64,8 @@ log = logging.getLogger("hpc_dl.checkpoint")
 
 
 T = TypeVar("T")
+#: The number of recent checkpoints whose `UnsavedState` is kept.
+_UNSAVED_STATES = 3
 
 
 class Checkpointer:
@@ -70,9 +79,9 @@ class Checkpointer:
     for its admission, and receives the tracked state from the others. Within ``hvd.elastic.run``,
     that decorator changes the membership instead.
 
-    If the parameters stop being finite, the log names the step and the rank where it began. Later
-    checkpoints are marked as diverged: they never displace finite ones, and ``restore`` skips them.
-    With ``on_divergence``, the run stops or rolls back instead; see `run`.
+    If parameters or buffers stop being finite, the log names the step and the rank where it began.
+    Later checkpoints are marked as diverged: they never displace finite ones, and ``restore`` skips
+    them. With ``on_divergence``, the run stops or rolls back instead; see `run`.
 
     >>> checkpoint = Checkpointer("run/checkpoints")  # doctest: +SKIP
     >>> checkpoint.track(model=model, optimizer=optimizer)  # doctest: +SKIP
@@ -123,7 +132,8 @@ class Checkpointer:
                 which returns to the last checkpoint before that step and skips its batches.
             max_rollbacks: Stop instead after this many rollbacks, counted over all restarts.
             spike_factor: A loss is a spike if it is this many times the largest of the last 100
-                steps, and above the run's initial loss. None disables spike detection.
+                steps, is above the run's initial loss, and does not last. None disables spike
+                detection.
 
         Raises:
             OptionError: A number is out of range, or the redundancy is unknown or needs more nodes.
@@ -152,6 +162,7 @@ class Checkpointer:
             [self._folder.root],
             self.policy,
             self._tracked.objects,
+            self._tracked.buffer_slots,
         )
         """Watches the tracked parameters, their gradients and the losses."""
         self._rollbacks = RollbackLog(self._folder.root, self.monitor)
@@ -168,6 +179,11 @@ class Checkpointer:
         """The last step that the monitor has seen."""
         self._offending_step: int | None = None
         """Set from a rollback until its checkpoint is loaded."""
+        self._unsaved: dict[int, UnsavedState] = {}
+        """What the latest checkpoints leave out, by step."""
+        self._undecided_saves: set[int] = set()
+        """The steps that were saved before it was known whether a jump was a spike."""
+        self._checked_error: int | None = None
         #: Arguments of `_step` for an epoch's last step, which waits until the next epoch begins.
         self._deferred: tuple[int, bool] | None = None
         self._closed, self._last_step = False, 0
@@ -321,7 +337,7 @@ class Checkpointer:
             if agreed.failed:
                 self._finish_save()
             if agreed.save:  # A background save would need memory for its snapshot.
-                self.check(step)
+                self._check_before_save(step)
                 self._scheduler.save_begins()
                 self._finish_save()
                 start = time.monotonic()
@@ -344,6 +360,10 @@ class Checkpointer:
         after a restart. Without this method, a rollback ends the process with code 75, and takes
         effect at the next start.
 
+        A rollback also undoes what the script has changed in the tracked torch modules and
+        optimizers since the checkpoint, such as ``requires_grad`` and added parameter groups. If
+        ``train`` raises after a divergence, the run rolls back too.
+
         >>> def train(done):
         ...     for step in range(done + 1, steps + 1):
         ...         if not checkpoint.skips(step):
@@ -357,11 +377,16 @@ class Checkpointer:
             TrainingDivergedError: There have been ``max_rollbacks`` rollbacks already.
         """
         step = self._checked_step if self._has_restored else self.restore()
+        self.remember_unsaved(step or 0)
         self.can_rewind = True
         try:
             while True:
                 with suppress(RolledBack):
-                    result = train(step or 0)
+                    try:
+                        result = train(step or 0)
+                    except Exception as error:
+                        self.check_error(error)
+                        raise
                     if not self._closed:
                         self.check(self._last_step)
                     return result
@@ -383,19 +408,86 @@ class Checkpointer:
     def check(self, step: int, loss: Any = None) -> None:
         """Apply ``on_divergence`` now instead of within a second, waiting for the device.
 
-        Every save does this. Call it before you use the weights in another way, such as an export.
+        Call it before you export the weights. A jump in the last three steps counts as a spike,
+        although later steps might have shown it to be a change of level.
 
         Args:
             step: The number of completed steps.
             loss: The loss of that step, unless `step` has received it.
         """
+        self._check(step, loss, is_final=True)
+
+    def _check_before_save(self, step: int) -> None:
+        self._check(step, None, is_final=False)
+        self.remember_unsaved(step)
+        if self.monitor.is_undecided:
+            self._undecided_saves.add(step)
+
+    def _check(self, step: int, loss: Any, is_final: bool) -> None:
         if self.policy.acts and self._membership.have_opened:
             self._last_step = step
             if step != self._checked_step or loss is not None:
                 self._observe(step, loss)
-            self._react(self.monitor.agree(step))
+            self._react(self.monitor.agree(step, is_final))
             if self._ranks.rank == 0:
                 self._rollbacks.save_levels()
+
+    def check_error(self, error: BaseException) -> None:
+        """Roll back if an exception of training has followed a divergence, and otherwise return.
+
+        Many models refuse NaN before the ranks have agreed on a divergence. `run` and the ``with``
+        block call this; the other ranks need not have raised. Without
+        ``on_divergence="rollback"``, the exception only gets a note.
+        """
+        if self._closed or not self._membership.have_opened or not may_follow_divergence(error):
+            return
+        if id(error) == self._checked_error:
+            return
+        assert isinstance(error, Exception)
+        self._checked_error = id(error)
+        if not (self.policy.rolls_back and self._has_restored):
+            if (found := self.monitor.suspicion) is not None:
+                error.add_note(f"Training had diverged before this error: {found}")
+            return
+
+        def barrier() -> None:
+            with suppress(CheckpointError):
+                self._finish_save()
+            self._ranks.run_and_reduce("meeting after an error", lambda: None)
+
+        self._last_step = step = self._rollbacks.interrupt(self._checked_step)
+        is_suspect, is_concurrent = self.monitor.suspicion is not None, self._ranks.concurrent
+        met = meet_after_error(error, is_suspect, self._group, barrier if is_concurrent else None)
+        if met is Meeting.TIMED_OUT:
+            self._rollbacks.add_alone(error, step, self._last_good)
+        elif (found := self.monitor.agree(step)) is not None:
+            if self._ranks.rank == 0:
+                log.warning("training raised %s after it had diverged", type(error).__name__)
+            self._checked_error = None
+            if met is Meeting.INTERRUPTED:
+                self._react(found, "only some ranks have raised")
+            elif not reset_sharded_models(self._tracked.objects()):
+                self._react(found, "an error has interrupted a sharded model")
+            else:
+                self._react(found)
+
+    def remember_unsaved(self, step: int) -> None:
+        """Copy what a checkpoint of this step leaves out, so that a rollback can return to it.
+
+        Saves do this. A callback that sets up the model after `restore` calls it again.
+        """
+        if self.policy.rolls_back:
+            earlier = sorted(saved for saved in self._unsaved if saved < step)
+            if not self.monitor.is_undecided:
+                earlier = earlier[1 - _UNSAVED_STATES :]
+            self._unsaved = {saved: self._unsaved[saved] for saved in earlier}
+            self._unsaved[step] = self._tracked.unsaved_state()
+
+    @property
+    def _unsaved_target(self) -> UnsavedState | None:
+        """The copy for the latest rollback's checkpoint, or else the oldest one after it."""
+        later = [saved for saved in self._unsaved if saved >= self.rollbacks[-1].to_step]
+        return self._unsaved[min(later)] if later else None
 
     def _observe(self, step: int, loss: Any) -> None:
         if self.policy.rolls_back:
@@ -404,12 +496,19 @@ class Checkpointer:
                     "on_divergence='rollback' needs a checkpoint from before the first step; train "
                     "within checkpoint.run(), or call restore() before the loop"
                 )
-            self._rollbacks.end_step(self._checked_step, step)
+            things = self._tracked.by_name.items()
+            idle = [name for name, x in things if getattr(x, "at_epoch_end", False) is None]
+            self._rollbacks.end_step(self._checked_step, step, idle)
         self._checked_step = step
         self.monitor.step(step, loss)
 
-    def _react(self, divergence: Divergence | None) -> None:
-        """Stop or roll back if the ranks have agreed on a divergence, and the policy says so."""
+    def _react(self, divergence: Divergence | None, obstacle: str = "") -> None:
+        """Stop or roll back if the ranks have agreed on a divergence, and the policy says so.
+
+        Args:
+            divergence: The ranks' agreed finding.
+            obstacle: The reason why a rollback needs a restart, if there is one.
+        """
         if divergence is None or not self.policy.acts:
             return
         self._deferred = None
@@ -418,6 +517,7 @@ class Checkpointer:
         except CheckpointError as error:
             log.warning("%s", error)
         if not self.policy.rolls_back:
+            self._discard({step for step in self._undecided_saves if step >= divergence.step})
             self._end_with(diverged_error(divergence, self._folder.root))
         count = len(self._rollbacks.records)
         try:
@@ -425,13 +525,18 @@ class Checkpointer:
                 pass
         except TrainingDivergedError as error:
             self._end_with(error)
-        if self.can_rewind:
+        unsaved = self._unsaved_target
+        if not self.can_rewind:
+            obstacle = "the loop is not inside checkpoint.run()"
+        elif unsaved is not None and not unsaved.can_restore:
+            obstacle = "a sharded optimizer cannot give up a parameter group"
+        if not obstacle:
             self._offending_step = divergence.step
             raise RolledBack
         self._watcher.ignore_signals()
         message = (
-            f"run the same command again to roll back to step {self.rollbacks[-1].to_step}; within "
-            "checkpoint.run(), a rollback needs no restart"
+            f"run the same command again to roll back to step {self.rollbacks[-1].to_step}; it "
+            f"takes a restart because {obstacle}"
         )
         if self._ranks.rank == 0:
             log.warning("%s", message)
@@ -440,19 +545,26 @@ class Checkpointer:
     def _record(self, count: int, divergence: Divergence) -> None:
         """Remove the checkpoints that include the offending step, and record the rollback."""
         self._reopen_if_membership_changed()
+        self._discard(range(divergence.step, self._last_step + 1), shared=False)
+        last_good = partial(self._last_good, divergence.step)
+        self._rollbacks.add(count, divergence, self._last_step, last_good, self._ranks)
+
+    def _discard(self, steps: Container[int], shared: bool = True) -> None:
+        """Remove the newest checkpoints of these steps from the directories of this rank."""
         store, ranks, _, level, _ = self._writer.destination
-        tainted = range(divergence.step, self._last_step + 1)
         if level is not None and level.nodes.leads(ranks.rank):
-            level.store.discard_newest(tainted)
+            level.store.discard_newest(steps)
+        if shared and ranks.rank == 0:
+            store.discard_newest(steps)
 
-        def last_good() -> int:
-            store.discard_newest(tainted)
-            for entry in store.entries():
-                if entry.step < divergence.step and entry.manifest.divergence is None:
-                    return entry.step
-            raise CheckpointError(f"{store.root} has no checkpoint before step {divergence.step}")
-
-        self._rollbacks.add(count, divergence, self._last_step, last_good, ranks)
+    def _last_good(self, offending: int) -> int:
+        """Remove the shared checkpoints that include a step, and return the step of the last."""
+        store = self._writer.destination.store
+        store.discard_newest(range(offending, self._last_step + 1))
+        for entry in store.entries():
+            if entry.step < offending and entry.manifest.divergence is None:
+                return entry.step
+        raise CheckpointError(f"{store.root} has no checkpoint before step {offending}")
 
     def _end_with(self, error: BaseException) -> NoReturn:
         """Close on all ranks, and then raise: the first rank that exits ends the others."""
@@ -475,7 +587,7 @@ class Checkpointer:
         self._deferred, self._last_step = None, step
         with clock.saving():
             self._reopen_if_membership_changed()
-            self.check(step)
+            self._check_before_save(step)
             self._membership.reshard(self._tracked)
             self._scheduler.save_begins()
             self._finish_save()
@@ -619,6 +731,8 @@ class Checkpointer:
             self._finish_save()
         except CheckpointError as error:  # Earlier checkpoints are intact.
             log.warning("%s", error)
+        if self._offending_step is not None and self._unsaved_target is not None:
+            self._tracked.restore_unsaved(self._unsaved_target)
         while True:  # If a rank fails meanwhile, the survivors start over.
             with suppress(_RankLostError), clock.saving():
                 done = self._restore(step)
@@ -700,6 +814,8 @@ class Checkpointer:
         self._scheduler.start(step)
         self._rollbacks.return_to_checkpoint()
         self._checked_step = step
+        if step not in self._unsaved:
+            self.remember_unsaved(step)
         if self.policy.acts:
             self._last_step = step
 
@@ -806,6 +922,7 @@ class Checkpointer:
         """Release the directory without involving the other ranks."""
         self._closed = True
         self.monitor.close()
+        self._unsaved.clear()
         lock = self._folder.lock
         if lock is not None and not self._writer.busy:  # Otherwise it is released at exit.
             lock.release()
@@ -822,8 +939,13 @@ class Checkpointer:
         if error is None:
             self.close()
         elif not self._closed:  # the other ranks may never call close
-            self._release()
-            self._watcher.__exit__(kind, error, trace)
+            self.can_rewind = False
+            try:
+                self.check_error(error)
+            finally:
+                if not self._closed:
+                    self._release()
+                    self._watcher.__exit__(kind, error, trace)
 
     # --- membership changes ---------------------------------------------------------------
 

@@ -5,12 +5,14 @@ Nothing here waits for the accelerator in a healthy step, and the ranks agree on
 
 import logging
 import math
+import operator
 import os
 import socket
 import sys
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
@@ -18,9 +20,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpc_dl.checkpoint.buffers import BufferSlot
 from hpc_dl.checkpoint.coordination import all_maxima
 from hpc_dl.checkpoint.local_gradients import BATCH_BYTES, LocalGradients
-from hpc_dl.checkpoint.spikes import SpikeDetector
+from hpc_dl.checkpoint.spikes import Jump, SpikeDetector
 from hpc_dl.core.arrays import gpu_module, host_view, is_device_tensor
 from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR
 from hpc_dl.errors import OptionError, TrainingDivergedError
@@ -42,6 +45,8 @@ ACTIONS = ("warn", "stop", "rollback")
 MAX_ROLLBACKS, SPIKE_FACTOR = 10, 5.0
 #: Gradient norms vary much more than losses, so their spikes must be this many times larger.
 _GRADIENT_MARGIN = 20
+#: A loss that starts below this is zero but for rounding, as that of a policy gradient is.
+_NEAR_ZERO = 1e-3
 #: Stands for a missing number in a maximum over the ranks.
 _ABSENT = -float(2**53)
 
@@ -88,6 +93,7 @@ class LocalParameter(NamedTuple):
 
     name: str
     trainable: bool
+    """Whether infinity counts as a divergence. It also does for normalization statistics."""
     values: Any
     """A plain torch tensor, or an object that `host_view` accepts."""
 
@@ -170,6 +176,39 @@ class NonFiniteParameter(NamedTuple):
     """False if it only holds infinities."""
 
 
+class ScanPlan:
+    """Parameters grouped for a `Scan`. It stays valid for as long as their memory does."""
+
+    def __init__(self, parameters: Sequence[LocalParameter]):
+        self.seconds = scan_seconds(parameters)
+        self.singly: list[LocalParameter] = []
+        self.fused = defaultdict[Any, tuple[list[tuple[str, bool]], list[Any]]](lambda: ([], []))
+        """The names and the tensors for each accelerator and dtype."""
+        for parameter in parameters:
+            name, trainable, values = parameter
+            if getattr(values, "is_cpu", True):
+                self.singly.append(parameter)
+            else:
+                names, tensors = self.fused[values.device, values.dtype]
+                names.append((name, trainable))
+                tensors.append(values)
+
+
+def _fingerprint(tensors: Sequence[Any]) -> list[int] | None:
+    """Return numbers that change whenever a `ScanPlan` must, or None unless all tensors are plain.
+
+    This makes no Python call per tensor.
+    """
+    torch = sys.modules.get("torch")
+    if torch is None or not set(map(type, tensors)) <= {torch.Tensor, torch.nn.Parameter}:
+        return None
+    try:
+        addresses = list(map(torch.Tensor.data_ptr, tensors))
+    except RuntimeError:  # A sparse tensor has none.
+        return None
+    return [*addresses, *map(id, tensors), *map(operator.attrgetter("requires_grad"), tensors)]
+
+
 class Scan:
     """One pass over some parameters.
 
@@ -177,30 +216,25 @@ class Scan:
     stream and copied to pinned memory, so later updates of the parameters do not affect them.
     """
 
-    def __init__(self, parameters: Iterable[LocalParameter]):
+    def __init__(self, plan: ScanPlan):
         self._findings: list[NonFiniteParameter] = []
         self._copies: list[tuple[list[tuple[str, bool]], Any, Any]] = []
         self._tf_sums: list[tuple[tuple[str, bool], Any]] = []
-        on_device = defaultdict[Any, list[LocalParameter]](list)
-        for parameter in parameters:
-            name, trainable, values = parameter
-            if not getattr(values, "is_cpu", True):
-                on_device[values.device, values.dtype].append(parameter)
-            elif _is_on_tf_device(values) and values.dtype.is_floating:
+        for name, trainable, values in plan.singly:
+            if _is_on_tf_device(values) and values.dtype.is_floating:
                 tf = sys.modules["tensorflow"]
                 total = tf.reduce_sum(tf.abs(tf.cast(values, tf.float32)))
                 self._tf_sums.append(((name, trainable), total))
             elif not _is_finite(values):
-                has_nan = bool(np.isnan(host_view(values)).any())
-                self._findings.append(NonFiniteParameter(name, trainable, has_nan))
-        for (device, dtype), group in on_device.items():
+                self._findings.append(NonFiniteParameter(name, trainable, _has_nan(values)))
+        for (device, dtype), (names, tensors) in plan.fused.items():
             torch = sys.modules["torch"]
             with torch.no_grad():
-                norms = torch.stack(torch._foreach_norm([p.values for p in group], math.inf))
-            host = torch.empty(len(group), dtype=dtype, device="cpu", pin_memory=True)
+                norms = torch.stack(torch._foreach_norm(tensors, math.inf))
+            host = torch.empty(len(names), dtype=dtype, device="cpu", pin_memory=True)
             host.copy_(norms, non_blocking=True)
             copied = gpu_module(device).current_stream(device).record_event()
-            self._copies.append(([p[:2] for p in group], host, copied))
+            self._copies.append((names, host, copied))
 
     @property
     def is_ready(self) -> bool:
@@ -222,7 +256,10 @@ class Scan:
         for names, host, copied in self._copies:
             if not copied.query():
                 copied.synchronize()
-            for (name, trainable), norm in zip(names, host.tolist(), strict=True):
+            norms = host.tolist()
+            if math.isfinite(sum(norms)):
+                continue
+            for (name, trainable), norm in zip(names, norms, strict=True):
                 if not math.isfinite(norm):
                     found.append(NonFiniteParameter(name, trainable, math.isnan(norm)))
         return found
@@ -235,6 +272,13 @@ def _is_finite(values: Any) -> bool:
         return math.isfinite(values.detach().sum().item()) or bool(values.isfinite().all())
     array = host_view(values)
     return array.dtype.kind in "OSU" or bool(np.isfinite(array).all())
+
+
+def _has_nan(values: Any) -> bool:
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(values, torch.Tensor):
+        return bool(values.isnan().any())  # After a NumPy view, FSDP could not free its memory.
+    return bool(np.isnan(host_view(values)).any())
 
 
 class Reading:
@@ -289,12 +333,13 @@ class ParameterHealth(IntEnum):
 
 
 class DivergenceMonitor:
-    """Watches the parameters, losses and local gradients of one rank.
+    """Watches the parameters, buffers, losses and local gradients of one rank.
 
-    NaN counts as divergence in any parameter, and infinity in a trainable one. Values that a model
-    starts with on purpose do not count: infinities, such as the forbidden transitions of a CRF, and
-    NaN in a frozen parameter. A non-finite gradient only tells where a divergence began, because
-    a ``GradScaler`` produces and discards such gradients routinely.
+    NaN counts as divergence in any parameter or saved buffer, and infinity in a trainable parameter
+    or a normalization statistic. Values that a model starts with on purpose do not count:
+    infinities, such as the forbidden transitions of a CRF, and NaN in a frozen parameter or a
+    buffer. A non-finite gradient only tells where a divergence began, because a ``GradScaler``
+    produces and discards such gradients routinely.
 
     Args:
         parameters: Returns the named parameters. It is called again and again, because frameworks
@@ -303,6 +348,7 @@ class DivergenceMonitor:
         folders: The directories to mark as diverged, besides the launcher's run directory.
         policy: Unless it only warns, a non-finite loss or a spike counts as a divergence too.
         models: Returns the models, which are searched for FSDP units.
+        buffers: Returns the buffers of the models.
     """
 
     def __init__(
@@ -312,8 +358,12 @@ class DivergenceMonitor:
         folders: Iterable[Path] = (),
         policy: DivergencePolicy | None = None,
         models: Callable[[], Iterable[Any]] = tuple,
+        buffers: Callable[[], Iterable[BufferSlot]] = tuple,
     ):
         self._parameters, self._group, self._models = parameters, group, models
+        self._buffers, self._known_buffers = buffers, list[BufferSlot]()
+        self._plan: tuple[list[int], ScanPlan] | None = None
+        """The plan of the last scan between saves, and the `_fingerprint` of its tensors."""
         self.policy = policy or DivergencePolicy()
         self.detectors: dict[str, SpikeDetector] = {}
         if (factor := self.policy.spike_factor) is not None:
@@ -323,7 +373,9 @@ class DivergenceMonitor:
                 self.detectors["gradient norm"] = SpikeDetector(factor, above_initial=factor)
         # Horovod reduces large gradients in place.
         self._gradients = LocalGradients(
-            0 if group.comm.negotiates else BATCH_BYTES, has_budget=not self.policy.acts
+            0 if group.comm.negotiates else BATCH_BYTES,
+            has_budget=not self.policy.acts,
+            is_exact=self.policy.acts,
         )
         self._known: list[tuple[str, Any]] = []
         """The parameters, if all are in optimizers that reveal a change. Walking through a model
@@ -333,6 +385,13 @@ class DivergenceMonitor:
         self._anomaly: Divergence | None = None
         """This rank's first non-finite loss or spike that the ranks have not dealt with."""
         self._was_anomalous = False
+        self._jumps: list[tuple[str, Jump]] = []
+        """The jumps that may yet turn out to be spikes, by the name of their detector."""
+        self.is_undecided = False
+        """Whether any rank had such a jump at the last `agree`."""
+        self.is_signed = False
+        """Whether a loss has been zero or negative. Its terms then cancel, as those of a policy
+        gradient do, and a small loss or gradient does not mean that the next one will be small."""
         run = os.environ.get(RUN_DIR) or os.environ.get(NEW_RUN_DIR)
         self.folders = [*folders, *([Path(run)] if run else [])]
         self.local: Divergence | None = None
@@ -350,6 +409,7 @@ class DivergenceMonitor:
         self._pending.clear()
         self.local = self.agreed = self._anomaly = None
         self._bad_gradients, self._was_anomalous = [], False
+        self._jumps, self.is_undecided = [], False
         for detector in self.detectors.values():
             detector.return_to(step)
         self._gradients.take()
@@ -365,11 +425,16 @@ class DivergenceMonitor:
         named = list(self._parameters())
         self._gradients.watch([p for _, p in named], self._models())
         self._known = named if self._gradients.observes_all else []
+        self._known_buffers, self._plan = list(self._buffers()), None
+
+    def count_gradients(self) -> int:
+        """Return a number that grows with each backward pass of torch."""
+        return self._gradients.count
 
     def close(self) -> None:
         """Remove the hooks from the parameters."""
         self._gradients.close()
-        self._known = []
+        self._known, self._known_buffers, self._plan = [], [], None
 
     def step(self, step: int, loss: Any = None) -> None:
         """Record a training step, and scan if that is affordable. This never waits for torch."""
@@ -395,15 +460,54 @@ class DivergenceMonitor:
             self._evaluate(*self._pending.popleft())
         return self.local
 
+    @property
+    def suspicion(self) -> Divergence | None:
+        """This rank's earliest sign of a divergence, including a jump that is still undecided."""
+        jumps = [_anomaly(jump.step, jump.symptom) for _, jump in self._jumps]
+        signs = filter(None, [self.local, self._anomaly, *jumps])
+        return min(signs, key=lambda sign: sign.step, default=None)
+
+    def interrupt(self, step: int) -> None:
+        """Check a step that an exception has cut short, and wait for the result.
+
+        No later step can excuse a jump or a non-finite gradient now, so both count.
+        """
+        # After a failed assertion in a kernel, every call to the device raises.
+        with suppress(RuntimeError):
+            self._pending.append((step, reading := Reading(None, self._gradients.take())))
+            self.check(step)
+            if (norm := reading.values()[1]) is not None and not math.isfinite(norm):
+                self._bad_gradients.append(step)
+                self._note(step, f"the gradient norm was {norm}")
+        for _, jump in self._jumps:
+            self._note(jump.step, jump.symptom)
+
+    def _plan_scan(self, blocking: bool) -> ScanPlan | None:
+        named = self._known if self._known and not blocking else list(self._parameters())
+        slots = list(self._buffers()) if blocking else self._known_buffers
+        slots = [slot for slot in slots if slot.key in slot.holder]
+        buffers = [holder[key] for _, holder, key in slots]
+        tensors = [*map(operator.itemgetter(1), named), *buffers]
+        fingerprint = None if blocking else _fingerprint(tensors)
+        if self._plan is not None and fingerprint == self._plan[0]:
+            return self._plan[1]
+        parameters = local_parameters(named, blocking)
+        if parameters is None:
+            return None
+        for slot, buffer in zip(slots, buffers, strict=True):
+            found = [] if buffer is None else local_parameters([(slot.name, buffer)], blocking)
+            parameters += [x._replace(trainable=slot.must_be_finite) for x in found or ()]
+        plan = ScanPlan(parameters)
+        self._plan = None if fingerprint is None else (fingerprint, plan)
+        return plan
+
     def _scan(self, blocking: bool) -> Scan | None:
         try:
-            named = self._known if self._known and not blocking else self._parameters()
-            parameters = local_parameters(named, blocking)
-            if parameters is None:
+            if (plan := self._plan_scan(blocking)) is None:
                 return None
-            if not blocking and (seconds := scan_seconds(parameters)) > NEGLIGIBLE_SECONDS:
-                self._next_scan = time.monotonic() + seconds / SCAN_OVERHEAD
-            return Scan(parameters)
+            if not blocking and plan.seconds > NEGLIGIBLE_SECONDS:
+                self._next_scan = time.monotonic() + plan.seconds / SCAN_OVERHEAD
+            return Scan(plan)
         except (RuntimeError, TypeError, ValueError) as error:
             # Raising on one rank would leave the others waiting in a save.
             if not self._has_failed:
@@ -432,16 +536,40 @@ class DivergenceMonitor:
         """Look for a non-finite loss, a non-finite gradient, and spikes."""
         if norm is not None and not math.isfinite(norm) and len(self._bad_gradients) < 64:
             self._bad_gradients.append(step)
-        symptom = "" if loss is None or math.isfinite(loss) else f"the loss was {loss}"
-        for name, value in (("loss", loss), ("gradient norm", norm)):
-            if name in self.detectors and value is not None and math.isfinite(value):
-                level = self.detectors[name].judge(step, value)
-                if level is not None and not symptom:
-                    symptom = f"the {name} spiked from {level:.3g} to {value:.3g}"
-        if symptom and self._anomaly is None and not self._was_anomalous:
-            self._anomaly = Divergence(step, step, "")
-            self._anomaly.symptom = symptom
-        self._was_anomalous = bool(symptom)  # Consecutive steps get one warning.
+        is_anomalous = loss is not None and not math.isfinite(loss)
+        if is_anomalous and not self._was_anomalous:  # Consecutive steps get one warning.
+            self._note(step, f"the loss was {loss}")
+        self._was_anomalous = is_anomalous
+        values = {
+            "loss": None if is_anomalous else loss,
+            "gradient norm": norm if norm and math.isfinite(norm) else None,
+        }
+        self.is_signed |= not is_anomalous and loss is not None and loss <= 0
+        if self._jumps:
+            self._jumps = [(n, jump) for n, jump in self._jumps if self._follow(n, jump, values[n])]
+        for name, detector in self.detectors.items():
+            if (value := values[name]) is None:
+                continue
+            is_near_zero = name == "loss" and (detector.initial or 0.0) < _NEAR_ZERO
+            level = detector.judge(step, value, floor=float(self.is_signed or is_near_zero))
+            if level is not None:
+                assert self.policy.spike_factor is not None
+                symptom = f"the {name} spiked from {level:.3g} to {value:.3g}"
+                self._jumps.append((name, Jump(step, value, self.policy.spike_factor, symptom)))
+
+    def _follow(self, name: str, jump: Jump, value: float | None) -> bool:
+        """Show a later value to a jump, and return whether it is still undecided."""
+        is_spike = jump.follow(value)
+        if is_spike:
+            self._note(jump.step, jump.symptom)
+        elif is_spike is not None and self._group.comm.rank == 0:
+            log.info("the %s rose at step %d and has stayed high: not a spike", name, jump.step)
+        return is_spike is None
+
+    def _note(self, step: int, symptom: str) -> None:
+        """Record a non-finite loss or a spike, unless there is an earlier one."""
+        if self._anomaly is None or step < self._anomaly.step:
+            self._anomaly = _anomaly(step, symptom)
 
     def _is_intended(self, found: NonFiniteParameter) -> bool:
         # Fine-tuning may have unfrozen the parameter since the start.
@@ -459,21 +587,37 @@ class DivergenceMonitor:
         if not self._known:
             self.watch_gradients()
         if health == ParameterHealth.NEWLY_DIVERGED:
-            self.agree(step)
+            self.agree(step, is_final=False)
         elif health == ParameterHealth.FINITE:
             self.agreed = None
             self.report(None)
 
-    def agree(self, step: int) -> Divergence | None:
+    def agree(self, step: int, is_final: bool = True) -> Divergence | None:
         """Check all ranks now, waiting for their devices. Collective: every rank must call it.
 
         One all-reduce suffices if all ranks are healthy.
+
+        Args:
+            step: The number of completed steps.
+            is_final: Whether a jump in the last steps counts as a spike. Otherwise it sets
+                `is_undecided`, and later steps decide.
         """
-        own, anomaly = self.check(step), self._anomaly
+        own = self.check(step)
+        if is_final:
+            for _, jump in self._jumps:
+                if jump.is_recent:
+                    self._note(jump.step, jump.symptom)
+            self._jumps = [(name, jump) for name, jump in self._jumps if not jump.is_recent]
         row: list[float] = [_ABSENT] * 2 if own is None else [-own.step, -own.earliest]
-        row.append(_ABSENT if anomaly is None else -anomaly.step)
-        first, earliest, anomalous = (-int(x) for x in self._maxima("divergence", row))
-        found, is_first = None, False
+        row.append(_ABSENT if self._anomaly is None else -self._anomaly.step)
+        row.append(-self._jumps[0][1].step if self._jumps else _ABSENT)
+        first, earliest, anomalous, jumped = (-int(x) for x in self._maxima("divergence", row))
+        self.is_undecided = jumped != -_ABSENT
+        if self.policy.acts and jumped < min(first, anomalous) < -_ABSENT:
+            anomalous = jumped  # The divergence that has followed shows that it was harmful.
+            for _, jump in self._jumps:
+                self._note(jump.step, jump.symptom)
+        found, is_first, anomaly = None, False, self._anomaly
         if first != -_ABSENT and (first <= anomalous or not self.policy.acts):
             is_first = own is not None and own.step == first
             found = Divergence(
@@ -483,7 +627,7 @@ class DivergenceMonitor:
             found = Divergence(anomalous, anomalous, "")
             symptom = anomaly.symptom if anomaly and anomaly.step == anomalous else ""
             found.symptom = self._lowest(symptom)[2] or "the loss was not finite or spiked"
-        else:
+        elif not self.is_undecided:
             for detector in self.detectors.values():
                 detector.accept()
         if found is not None and self._group.comm.size > 1:
@@ -536,6 +680,12 @@ class DivergenceMonitor:
         for folder in self.folders:
             if folder.is_dir():
                 record_divergence(folder, divergence)
+
+
+def _anomaly(step: int, symptom: str) -> Divergence:
+    found = Divergence(step, step, "")
+    found.symptom = symptom
+    return found
 
 
 def diverged_error(divergence: Divergence, checkpoints: Path | None) -> TrainingDivergedError:

@@ -37,6 +37,8 @@ class LocalGradients:
         has_budget: Unhook parameters if the hooks would slow training down. The norm then covers
             only some gradients, but a NaN in the forward or backward pass still reaches them.
         clock: Returns the time in seconds.
+        is_exact: Sum the squares in float64 on an accelerator. In float32, the norm of gradients
+            above 1e19 is infinite, and cannot be told from the overflows of a ``GradScaler``.
     """
 
     def __init__(
@@ -44,7 +46,11 @@ class LocalGradients:
         batch_bytes: int = BATCH_BYTES,
         has_budget: bool = False,
         clock: Callable[[], float] = time.monotonic,
+        is_exact: bool = False,
     ):
+        self._is_exact = is_exact
+        self.count = 0
+        """The number of times that gradients have been seen."""
         self._batch_bytes, self._has_budget, self._clock = batch_bytes, has_budget, clock
         self._costs: dict[tuple[int, int], float] = {}
         """The estimated seconds in this period by handle and tensor ID, in backward order."""
@@ -118,13 +124,14 @@ class LocalGradients:
     def _observe(self, gradients: list[Any]) -> None:
         """Take the norms of gradients or buckets that are about to be reduced in place."""
         torch, by_type = sys.modules["torch"], defaultdict[Any, list[Any]](list)
+        self.count += 1
         for values in gradients:
             by_type[values.device, values.dtype].append(values)
         for (device, dtype), group in by_type.items():
             if dtype.itemsize == 1:  # float8 has no reductions.
                 continue
             with torch.no_grad():
-                norms = torch._foreach_norm(group, 2, dtype=_wide(dtype))
+                norms = torch._foreach_norm(group, 2, dtype=self._sum_type(device, dtype))
             bandwidth = _HOST_BANDWIDTH if is_host_device(device) else _DEVICE_BANDWIDTH
             self._observing_seconds += _CALL_SECONDS + sum([x.nbytes for x in group]) / bandwidth
             if is_host_device(device):
@@ -133,6 +140,11 @@ class LocalGradients:
                 self._norms += norms
         if len(self._norms) > _MOST_NORMS:
             self._norms = [self._total_on_device()]
+
+    def _sum_type(self, device: Any, dtype: Any) -> Any:
+        if self._is_exact and device.type != "mps":  # Apple's GPUs have no float64.
+            return _double(dtype)
+        return _wide(dtype)
 
     def _hook_unsharded(self, unit: Any, _inputs: Any) -> None:
         """Hook the parameters that FSDP has just all-gathered; it reuses them in every step."""
@@ -164,6 +176,7 @@ class LocalGradients:
     def _add(self, gradient: Any, key: tuple[int, int]) -> None:
         if gradient is None:
             return
+        self.count += 1
         torch = sys.modules["torch"]
         # A reference to the gradient itself would make autograd copy it into ``p.grad``.
         values = getattr(gradient, "_local_tensor", gradient).detach()
@@ -181,6 +194,8 @@ class LocalGradients:
             self._costs[key] = self._costs.get(key, 0.0) + _CALL_SECONDS + seconds
         if not on_device:
             norm = torch.linalg.vector_norm(values, dtype=_wide(values.dtype)).item()
+            if norm == math.inf:  # The values may be finite. On a CPU, float64 costs a copy.
+                norm = torch.linalg.vector_norm(values, dtype=_double(values.dtype)).item()
             self._squares += norm * norm
             return
         stream = gpu_module(values.device).current_stream(values.device)
@@ -207,7 +222,8 @@ class LocalGradients:
         stream = module.current_stream(waiting[0].device)
         with module.stream(self._stream):
             for dtype, group in by_type.items():
-                self._norms += torch._foreach_norm(group, 2, dtype=_wide(dtype))
+                wide = self._sum_type(group[0].device, dtype)
+                self._norms += torch._foreach_norm(group, 2, dtype=wide)
         if stream != self._stream:
             stream.wait_stream(self._stream)
         if len(self._norms) > _MOST_NORMS:
@@ -264,6 +280,11 @@ def _tensors(parameters: Iterable[Any]) -> list[Any]:
     lazy = torch.nn.parameter.UninitializedTensorMixin
     found = [x if isinstance(x, torch.Tensor) else getattr(x, "_value", None) for x in parameters]
     return [x for x in found if isinstance(x, torch.Tensor) and not isinstance(x, lazy)]
+
+
+def _double(dtype: Any) -> Any:
+    torch = sys.modules["torch"]
+    return torch.complex128 if dtype.is_complex else torch.float64
 
 
 def _wide(dtype: Any) -> Any:

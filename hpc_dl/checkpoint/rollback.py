@@ -5,19 +5,28 @@ Rank 0 writes the record before a checkpoint is loaded, so a restarted job skips
 
 import json
 import logging
+import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
-from hpc_dl.checkpoint.coordination import Ranks
+from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
 from hpc_dl.checkpoint.divergence import DivergenceMonitor
 from hpc_dl.checkpoint.format.files import disk_error, make_folder, write_durably
 from hpc_dl.core.skip_list import CountedBatch, SkipList, Span
-from hpc_dl.errors import CheckpointError, OptionError, TrainingDivergedError
+from hpc_dl.errors import (
+    CheckpointError,
+    HpcDlError,
+    MismatchError,
+    OptionError,
+    TrainingDivergedError,
+)
 from hpc_dl.observe.divergence import ROLLBACKS, Divergence, Rollback
+from hpc_dl.world import CallSignature, Group
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
@@ -27,6 +36,8 @@ LEVELS = "initial_levels.json"
 _REMEMBERED_STEPS = 1 << 16
 #: A loop that skips the same step this often in a row does not count skipped steps.
 _MOST_REPEATS = 256
+#: Seconds for which a rank whose training has raised waits for the others to raise too.
+ERROR_TIMEOUT = 10.0
 
 
 class RolledBack(BaseException):
@@ -48,11 +59,12 @@ class RollbackLog:
         self._folder, self._monitor = folder, monitor
         self.records: list[Rollback] = []
         """The rollbacks so far, without their sample indices."""
-        self.skip_list = SkipList()
+        self.skip_list = SkipList(monitor.count_gradients)
         self._steps: set[int] = set()
         self._history = deque[tuple[int, int, list[CountedBatch]]](maxlen=_REMEMBERED_STEPS)
         """For each report, the previous step, the step, and the batches between them."""
-        self._was_asked = False
+        self._asked: int | None = None
+        """The last step about which the loop has called `skips`."""
         self._saved_levels: dict[str, float] = {}
         self._repeated = (0, 0)
 
@@ -69,6 +81,7 @@ class RollbackLog:
         self._use(records)
         if isinstance(levels, dict):
             self._saved_levels = levels
+            self._monitor.is_signed |= bool(levels.get("signed"))
             for name, detector in self._monitor.detectors.items():
                 detector.initial = levels.get(name, detector.initial)
                 detector.highest = max(detector.highest, levels.get(f"highest {name}", 0.0))
@@ -94,7 +107,9 @@ class RollbackLog:
 
     def save_levels(self) -> None:
         """On rank 0, record the run's initial and highest levels if they have changed."""
-        known = dict(self._saved_levels)
+        if self._monitor.is_undecided:  # They may include a spike.
+            return
+        known = self._saved_levels | ({"signed": 1.0} if self._monitor.is_signed else {})
         for name, detector in self._monitor.detectors.items():
             if detector.initial is not None:
                 known |= {name: detector.initial, f"highest {name}": detector.highest}
@@ -105,7 +120,7 @@ class RollbackLog:
 
     def skips(self, step: int) -> bool:
         """Return whether the loop must skip a step; see ``Checkpointer.skips``."""
-        self._was_asked = True
+        self._asked = step
         if step not in self._steps:
             return False
         self._repeated = step, self._repeated[1] + 1 if self._repeated[0] == step else 1
@@ -116,13 +131,18 @@ class RollbackLog:
             )
         return True
 
-    def end_step(self, previous: int, step: int) -> None:
+    def end_step(self, previous: int, step: int, idle: Collection[str] = ()) -> None:
         """Attribute the batches since the last call to ``step``.
+
+        Args:
+            previous: The step of the last call.
+            step: The step that has just ended.
+            idle: The sources over which no loop is running, such as a validation sampler.
 
         Raises:
             OptionError: The loop could not skip a batch.
         """
-        if not (self._was_asked or self.skip_list.is_consulted):
+        if self._asked is None and not self.skip_list.is_consulted:
             raise OptionError(
                 "on_divergence='rollback', but this loop cannot skip a batch. Track a "
                 "ShardedSampler and iterate over sampler.count(loader), or begin each step with "
@@ -130,11 +150,39 @@ class RollbackLog:
             )
         counted, self.skip_list.counted = self.skip_list.counted, []
         self._history.append((previous, step, counted))
+        self.skip_list.training.update(x.span.source for x in counted if x.span.source not in idle)
         self._repeated = (0, 0)
+
+    def interrupt(self, previous: int) -> int:
+        """Check the step after ``previous``, which an exception has cut short, and return it."""
+        step = max(previous + 1, self._asked or 0)
+        counted, self.skip_list.counted = self.skip_list.counted, []
+        self._history.append((previous, step, counted))
+        self._monitor.interrupt(step)
+        return step
+
+    def add_alone(self, error: Exception, detected: int, last_good: Callable[[int], int]) -> None:
+        """Record this rank's own finding for the next start, because the others do not respond.
+
+        Args:
+            error: The exception, which gets a note.
+            detected: The last step that was trained.
+            last_good: Returns the step of the last checkpoint before a step.
+        """
+        found, count = self._monitor.suspicion, len(self.records)
+        if found is None:
+            return
+        note = f"Training had diverged before this error: {found}"
+        with suppress(TrainingDivergedError):
+            alone = RanksOverMessages(None)
+            self.add(count, found, detected, lambda: last_good(found.step), alone)
+            note += ". Not all ranks have raised; run the same command again to roll back"
+        error.add_note(note)
 
     def return_to_checkpoint(self) -> None:
         """Forget the batches of the steps that are undone."""
         self._history.clear()
+        self._asked = None if self._asked is None else 0
         self.skip_list.counted = []
 
     def add(
@@ -193,7 +241,11 @@ class RollbackLog:
         first = min((previous + 1 for previous, _, _ in reports), default=divergence.step)
         steps = sorted({*range(first, divergence.step)} - self._steps | {divergence.step})
         batches = [batch for _, _, counted in reports for batch in counted]
-        by_position = self.skip_list.is_consulted
+        trained = [batch for batch in batches if batch.span.source in self.skip_list.training]
+        # A loop that reports its steps after its epoch has ended shows no source to be training.
+        if trained or (self._asked is not None and self.skip_list.is_consulted):
+            batches = trained
+        by_position = self.skip_list.is_consulted and bool(batches)
 
         def samples(rank: int | None) -> list[int]:
             return [i for batch in batches if batch.samples for i in batch.samples(rank)]
@@ -211,6 +263,73 @@ class RollbackLog:
             samples(None),
             [] if divergence.rank is None else samples(divergence.rank),
         )
+
+
+def may_follow_divergence(error: BaseException) -> bool:
+    """Return whether NaN may have caused an exception, here or on the rank of a mismatch."""
+    is_ours = isinstance(error, HpcDlError) and not isinstance(error, MismatchError)
+    return isinstance(error, Exception) and not is_ours
+
+
+class Meeting(Enum):
+    """The result of `meet_after_error`."""
+
+    TIMED_OUT = auto()
+    ALL_RAISED = auto()
+    INTERRUPTED = auto()
+    """Some ranks were pulled out of a collective. All can agree, but cannot train on."""
+
+
+def meet_after_error(
+    error: Exception, is_suspect: bool, group: Group, barrier: Callable[[], object] | None = None
+) -> Meeting:
+    """Wait a limited time for the training of all ranks to raise.
+
+    The other ranks may be blocked in a collective that this rank will never join. If it is one of
+    ``group``, the call here makes it raise ``MismatchError``, which brings them here too. That is
+    justified only by a divergence: in other cases, their errors would hide this rank's.
+
+    Args:
+        error: This rank's exception.
+        is_suspect: Whether this rank has seen a sign of divergence.
+        group: The ranks of the job.
+        barrier: A barrier that another thread may run, and that disturbs no other collective.
+    """
+    if group.comm.size == 1:
+        return Meeting.ALL_RAISED
+    result = Meeting.INTERRUPTED if isinstance(error, MismatchError) else Meeting.ALL_RAISED
+    passed = threading.Event()
+
+    def wait() -> None:
+        try:
+            if barrier is not None:
+                barrier()
+        except Exception as failure:
+            log.debug("the ranks did not meet after an error: %s", failure)
+        passed.set()
+
+    threading.Thread(target=wait, name="hpc_dl.rollback", daemon=True).start()
+    may_interrupt = is_suspect or isinstance(error, MismatchError)
+    # The longer wait lets a rank with a finding record it before this one ends the job.
+    if not may_interrupt and (barrier is None or not passed.wait(1.2 * ERROR_TIMEOUT)):
+        return Meeting.TIMED_OUT
+    deadline = time.monotonic() + ERROR_TIMEOUT
+    while time.monotonic() < deadline:
+        work = group.start(CallSignature("checkpoint", "error"), group.comm.barrier)
+        while not work.done():
+            if time.monotonic() > deadline:
+                return Meeting.TIMED_OUT
+            time.sleep(0.01)
+        try:
+            work.wait()
+        except MismatchError:
+            result = Meeting.INTERRUPTED
+            continue
+        except HpcDlError:
+            break
+        passed.wait()  # Every rank has entered the barrier by now.
+        return result
+    return Meeting.TIMED_OUT
 
 
 def _without_samples(record: Rollback) -> Rollback:

@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Protocol, runtime_checkable
 
+from hpc_dl.checkpoint.buffers import BufferSlot, buffer_slots
 from hpc_dl.checkpoint.collective_read import Needs
 from hpc_dl.checkpoint.format.reader import TensorInFiles, WantedBox, restored
 from hpc_dl.checkpoint.format.tree import GENERATORS, OF_RANK, flatten
@@ -17,6 +18,7 @@ from hpc_dl.checkpoint.parts.base import (
     replicated_objects,
     state_for_new_rank,
 )
+from hpc_dl.checkpoint.unsaved_state import UnsavedState
 from hpc_dl.errors import OptionError, UnsupportedError
 
 
@@ -47,6 +49,24 @@ class TrackedObjects:
         for prefix, part in self._leaves:
             for name, parameter in getattr(part, "named_parameters", tuple)():
                 yield f"{prefix}/{name}", parameter
+
+    def buffer_slots(self) -> Iterator[BufferSlot]:
+        """Yield the buffers of all models, prefixed with the model's name."""
+        for (name, part), thing in zip(self._leaves, self.objects(), strict=True):
+            if hasattr(part, "buffer_slots"):
+                yield from part.buffer_slots(f"{name}/")
+            else:
+                yield from buffer_slots(thing, f"{name}/")
+
+    def unsaved_state(self) -> UnsavedState:
+        """Copy the set of tracked objects, and what `state` leaves out of them."""
+        things = [getattr(thing, "tracked_model", thing) for thing in self.objects()]
+        return UnsavedState(things, self.by_name)
+
+    def restore_unsaved(self, state: UnsavedState) -> None:
+        """Return to a result of `unsaved_state`. Collective: every rank must call it."""
+        state.restore()
+        self.add({})
 
     def objects(self) -> list[Any]:
         """Return the models, optimizers and other objects, also those inside dicts and lists."""

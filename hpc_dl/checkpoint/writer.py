@@ -113,7 +113,7 @@ class Writer:
             return
         start = time.monotonic()
         destination, transfer = self.destination, Transfer(self._pinned.copy)
-        divergence = self._check(step)
+        divergence, retention = self._check(step), self._current_retention()
         copy = _defer_error(lambda: self._snapshot(state(), transfer))
         self.stall_seconds, self._has_reserved = time.monotonic() - start, True
 
@@ -124,7 +124,7 @@ class Writer:
                 transfer.cancel()
             self.write_seconds = max(0.0, time.monotonic() - start - self.stall_seconds)
             self._record(saved)
-            destination.remove_old(saved, self._retention)
+            destination.remove_old(saved, retention)
 
         self._task, self._began_with = SaveTask(step, write), destination
         if transfer.is_needed:
@@ -133,6 +133,13 @@ class Writer:
 
     def _check(self, step: int) -> Divergence | None:
         return None if self._monitor is None else self._monitor.check(step)
+
+    def _current_retention(self) -> Retention:
+        """Return the retention; a checkpoint that may contain a spike displaces no other."""
+        monitor = self._monitor
+        if monitor is not None and monitor.policy.acts and monitor.is_undecided:
+            return self._retention._replace(newest=None)
+        return self._retention
 
     def _snapshot(self, state: Any, transfer: Transfer | None) -> Flat:
         """Flatten a state for saving; with ``transfer``, for saving in the background."""
@@ -165,7 +172,7 @@ class Writer:
         self.stall_seconds, self.write_seconds = time.monotonic() - start, 0.0
         self._record(saved)
         if tidy:
-            self.destination.remove_old(saved, self._retention)
+            self.destination.remove_old(saved, self._current_retention())
 
     def reserve(self, state: Callable[[], Any]) -> None:
         """Allocate the memory for a copy, so that the first save does not wait for it."""

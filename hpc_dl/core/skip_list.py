@@ -33,7 +33,12 @@ class CountedBatch(NamedTuple):
 class SkipList:
     """Tells the sources of data which batches to drop, and collects those that they deliver."""
 
-    def __init__(self) -> None:
+    def __init__(self, count_gradients: Callable[[], int] = int) -> None:
+        """Create an empty list; ``count_gradients`` grows with each backward pass."""
+        self._count_gradients = count_gradients
+        self._last: tuple[Span, int] | None = None
+        self.training: set[str] = set()
+        """The sources that are known to feed training, and not only validation."""
         self.spans: list[Span] = []
         """The batches to drop."""
         self.counted: list[CountedBatch] = []
@@ -44,4 +49,7 @@ class SkipList:
     def drops(self, span: Span) -> bool:
         """Return whether to drop a batch."""
         self.is_consulted = True
+        last, self._last = self._last, (span, self._count_gradients())
+        if last is not None and last[0][:2] == span[:2] and last[1] != self._last[1]:
+            self.training.add(span.source)  # Its previous batch has led to gradients.
         return any(map(span.overlaps, self.spans))

@@ -67,6 +67,15 @@ def test_a_rollback_names_the_rank_and_is_exact(tmp_path, device):
     torch.testing.assert_close(model.state_dict(), clean[0].state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_norm_of_huge_gradients_does_not_overflow(device, dtype):
+    weight = nn.Parameter(torch.ones(4, device=device, dtype=dtype))
+    gradients = LocalGradients(is_exact=True)
+    gradients.watch([weight])
+    (weight * 2.0**100).sum().backward()
+    assert list(map(float, gradients.take())) == [2.0**101]
+
+
 @pytest.mark.parametrize(
     "options",
     [

@@ -1,6 +1,7 @@
 """All ranks roll back together, and name the one on which the divergence began."""
 
 import math
+import signal
 
 import pytest
 import torch
@@ -8,8 +9,10 @@ import torch.distributed as dist
 from torch import nn
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint import Checkpointer, Interrupted, rollback, save_scheduler
+from hpc_dl.checkpoint.stop import SIGNALS
 from hpc_dl.errors import TrainingDivergedError
+from hpc_dl.world import current
 
 STEPS = 16
 slow = pytest.mark.slow
@@ -49,6 +52,7 @@ class Training:
     def __init__(self, how: str):
         torch.manual_seed(0)
         self.how, self.model = how, network()
+        self.refuses_nan = False
         if how == "ddp":
             self.model = nn.parallel.DistributedDataParallel(self.model)
         elif how == "fsdp":
@@ -60,7 +64,7 @@ class Training:
         elif how == "pipeline":
             self.model = hvd.pipeline(network, microbatches=2, example_inputs=torch.ones(2, 6))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), 0.01)
-        if how not in ("ddp", "fsdp", "pipeline"):
+        if "=" in how:
             options = dict([how.split("=", 1)])
             named = self.model.named_parameters()
             self.optimizer = hvd.DistributedOptimizer(self.optimizer, named, **options)
@@ -72,6 +76,8 @@ class Training:
         x = torch.randn(4, 6, generator=torch.Generator().manual_seed(seed))
 
         def loss_of(output, target):
+            if self.refuses_nan:
+                torch.distributions.Normal(output, 1.0)
             output = Poison.apply(output, math.nan if fault == "gradient" else 1.0)
             return (output - target).square().mean() * (1e3 if fault == "spike" else 1)
 
@@ -127,6 +133,75 @@ def test_all_ranks_end_as_if_they_had_never_seen_the_batches(folder, how):
     for step in sorted({*range(1, STEPS + 1)} - {*faults}):
         clean.step(step, {})
     torch.testing.assert_close(training.weights(), clean.weights(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("how", "on_all_ranks"),
+    [
+        ("compression=none", True),
+        ("compression=none", False),
+        ("ddp", True),
+        pytest.param("shard=gradients", True, marks=slow),
+        pytest.param("shard=gradients", False, marks=slow),
+        pytest.param("fsdp", True, marks=slow),
+    ],
+)
+def test_an_error_after_a_divergence_causes_a_rollback(folder, monkeypatch, how, on_all_ranks):
+    if hvd.size() > 2 and how == "ddp":
+        pytest.skip("DDP's first step sums in another order")
+    if not on_all_ranks and current().comm.negotiates:
+        pytest.skip("Horovod waits for a collective that another rank does not call")
+    monkeypatch.setattr(save_scheduler, "steps_to_next_exchange", lambda *_: 1000)
+    monkeypatch.setattr(rollback, "ERROR_TIMEOUT", 300.0)
+    if not on_all_ranks and hvd.size() > 1:
+        first, handlers = Training(how), {number: signal.getsignal(number) for number in SIGNALS}
+        first.refuses_nan = hvd.rank() == 0
+        try:
+            with pytest.raises(Interrupted, match="75"):
+                first.run(folder / "run", {6: "gradient"}, "rollback")
+        finally:
+            Interrupted.raised = False
+            for number, handler in handlers.items():
+                signal.signal(number, handler)
+    training = Training(how)
+    training.refuses_nan = True
+    records = training.run(folder / "run", {6: "gradient"}, "rollback").rollbacks
+    assert [(r.step, r.to_step) for r in records] == [(6, 4)]
+    clean = Training(how)
+    for step in sorted({*range(1, STEPS + 1)} - {6}):
+        clean.step(step, {})
+    torch.testing.assert_close(training.weights(), clean.weights(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("options", [{}, {"compression": "int8"}], ids=str)
+def test_a_rollback_removes_a_parameter_group_from_the_reduction(folder, options):
+    def run(checkpoint):
+        training = Training("plain")
+        model = training.model
+        model[0].requires_grad_(False)
+        optimizer = torch.optim.AdamW(model[1:].parameters(), 0.01)
+        training.optimizer = hvd.DistributedOptimizer(optimizer, **options)
+
+        def train(done):
+            for step in range(done + 1, 10):
+                if step == 6:
+                    group = {"params": model[0].requires_grad_().parameters()}
+                    training.optimizer.add_param_group(group)
+                if checkpoint is None and step != 7:
+                    training.step(step, {})
+                elif checkpoint is not None and not checkpoint.skips(step):
+                    checkpoint.step(step, loss=training.step(step, {7: "gradient"}))
+
+        if checkpoint is None:
+            train(0)
+        else:
+            checkpoint.track(model=model, optimizer=training.optimizer).run(train)
+        return training.weights()
+
+    with Checkpointer(folder / "run", every_steps=4, on_divergence="rollback") as checkpoint:
+        found = run(checkpoint)
+    assert [(r.step, r.to_step) for r in checkpoint.rollbacks] == [(7, 4)]
+    torch.testing.assert_close(found, run(None), rtol=0, atol=0)
 
 
 def test_warn_and_stop_name_the_rank_too(folder):

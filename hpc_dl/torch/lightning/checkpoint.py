@@ -76,7 +76,9 @@ class CheckpointCallback(Callback):
         self._fit = _CheckpointedFit(trainer, self, checkpoint, self._replay)
         self._fit.start()
 
-    def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, *_: Any) -> None:
+    def on_train_batch_end(
+        self, trainer: Any, pl_module: Any, outputs: Any, batch: Any = None, batch_idx: int = 0
+    ) -> None:
         """Collect the loss, in which the checkpointer looks for spikes."""
         loss: Any = outputs.get("loss") if isinstance(outputs, dict) else outputs
         # With manual optimization, a step may return a tensor of any shape.
@@ -149,11 +151,15 @@ class _CheckpointedFit:
         self._checkpoint.can_rewind = True
         while True:
             with suppress(RolledBack):
-                original()
+                try:
+                    original()
+                except Exception as error:
+                    self._checkpoint.check_error(error)
+                    raise
                 return
-            self._part.rewind()
             with self._part.reading():
                 self._checkpoint.restore()
+            self._part.rewind()
             self._part.restore_modules()
 
     def add_loss(self, loss: Any) -> None:
@@ -163,6 +169,8 @@ class _CheckpointedFit:
     def _start_training(self, original: Callable[[], None]) -> None:
         self._part.start_training(original)
         self._step, self._loss = self._trainer.global_step, None
+        if not self._has_trained:  # The checkpoint was read before the strategy set up the model.
+            self._checkpoint.remember_unsaved(self._step)
 
     def _start_epoch(self, original: Callable[[], None]) -> None:
         self._report_step(between_epochs=True)
@@ -195,9 +203,13 @@ class _CheckpointedFit:
         span = Span("trainer", trainer.current_epoch, start, start + trainer.world_size)
         if skip_list.drops(span):
             self._part.loaders.advance(self._drop_batch, fetcher)
-        else:
+            return
+        skip_list.counted.append(CountedBatch(span))  # First, since the batch may raise.
+        try:
             self._part.loaders.advance(original, fetcher)
-            skip_list.counted.append(CountedBatch(span))
+        except StopIteration:  # The epoch had no further batch.
+            skip_list.counted.pop()
+            raise
 
     def _drop_batch(self, fetcher: Any) -> None:
         """Fetch and count a batch, without calling its hooks or stepping anything."""

@@ -16,7 +16,9 @@ from typing import Any
 
 import torch
 
+from hpc_dl.checkpoint.buffers import BufferSlot, buffer_slots
 from hpc_dl.checkpoint.parts import Part, generators, part_of
+from hpc_dl.checkpoint.unsaved_state import remove_param_groups
 from hpc_dl.torch.lightning.hidden_state import LIBRARIES
 from hpc_dl.torch.lightning.loaders import TrainLoaders
 from hpc_dl.torch.lightning.metrics import EpochMetrics
@@ -115,11 +117,28 @@ class TrainerPart:
 
     # --- saving ---------------------------------------------------------------------------
 
+    @property
+    def tracked_model(self) -> torch.nn.Module:
+        """The module whose attributes a rollback restores."""
+        module: torch.nn.Module = self._trainer.lightning_module
+        return module
+
+    def _weights_being_read(self) -> Mapping[str, Any]:
+        is_read = self._is_reading and self.saved
+        return self.saved["lightning"].get("state_dict", {}) if is_read else {}
+
+    def buffer_slots(self, prefix: str) -> Iterator[BufferSlot]:
+        """Yield the buffers to check for NaN; while a checkpoint is read, its own values."""
+        saved = self._weights_being_read()
+        for name, holder, key in buffer_slots(self.tracked_model):
+            if isinstance(saved.get(name), torch.Tensor):
+                yield BufferSlot(prefix + name, saved, name)
+            else:
+                yield BufferSlot(prefix + name, holder, key)
+
     def named_parameters(self) -> Iterator[tuple[str, Any]]:
         """Yield the parameters to check for NaN; while a checkpoint is read, its own values."""
-        saved = (
-            self.saved["lightning"].get("state_dict", {}) if self._is_reading and self.saved else {}
-        )
+        saved = self._weights_being_read()
         for name, p in self._trainer.lightning_module.named_parameters():
             value: Any = saved.get(name)
             is_saved = isinstance(value, torch.Tensor) and value.is_floating_point()
@@ -288,8 +307,10 @@ class TrainerPart:
         for key, owner, name in self._modes():
             setattr(owner, name, self._initial_modes.get(key, getattr(owner, name)))
         for optimizer, count in zip(trainer.optimizers, self._initial_groups, strict=False):
+            if hasattr(optimizer, "_synchronizer"):  # An exception may have interrupted its step.
+                optimizer._synchronizer.discard_step()
             optimizer.zero_grad()
-            del optimizer.param_groups[count:]
+            remove_param_groups(optimizer, count)
 
     def restore_modules(self) -> None:
         """Restore the model, data module and callbacks, where Lightning does for ``ckpt_path``."""

@@ -11,6 +11,7 @@ from typing import Any
 from transformers import TrainerCallback
 
 import hpc_dl.torch as hvd
+from hpc_dl.checkpoint.buffers import buffer_slots
 from hpc_dl.checkpoint.coordination import RanksOverCollectives
 from hpc_dl.checkpoint.divergence import (
     MAX_ROLLBACKS,
@@ -19,9 +20,16 @@ from hpc_dl.checkpoint.divergence import (
     DivergencePolicy,
     diverged_error,
 )
-from hpc_dl.checkpoint.rollback import RollbackLog, RolledBack
+from hpc_dl.checkpoint.rollback import (
+    Meeting,
+    RollbackLog,
+    RolledBack,
+    may_follow_divergence,
+    meet_after_error,
+)
 from hpc_dl.checkpoint.save_scheduler import Interval, SaveScheduler
 from hpc_dl.checkpoint.stop import Reason, StopWatcher, exit_after_save
+from hpc_dl.checkpoint.unsaved_state import UnsavedState
 from hpc_dl.core.launcher_env import find_deadline
 from hpc_dl.core.step_clock import clock
 from hpc_dl.core.sweep_task import current_task
@@ -62,6 +70,8 @@ class CheckpointCallback(TrainerCallback):
         self._steps: TrainerSteps | None = None
         self._last_good: tuple[int, str] | None = None
         """The step and directory of the checkpoint that a rollback would return to."""
+        self._unsaved: UnsavedState | None = None
+        """What that checkpoint leaves out."""
         self._can_rewind = self._is_rewinding = False
         self._reason: Reason | None = None
         self._save_seconds = 0.0
@@ -83,11 +93,36 @@ class CheckpointCallback(TrainerCallback):
         try:
             while True:
                 with suppress(RolledBack):
-                    return train(resume_from_checkpoint, *args, **kw)
+                    try:
+                        return train(resume_from_checkpoint, *args, **kw)
+                    except Exception as error:
+                        self._check_error(error)
+                        raise
                 assert self._last_good is not None
+                assert self._unsaved is not None
+                self._unsaved.restore()
                 resume_from_checkpoint, self._is_rewinding = self._last_good[1], True
         finally:
             self._can_rewind = self._is_rewinding = False
+            self._unsaved = None
+
+    def _check_error(self, error: Exception) -> None:
+        """Roll back if an exception has followed a divergence; see ``Checkpointer.check_error``."""
+        if self._steps is None or self._last_good is None or not may_follow_divergence(error):
+            return
+        step = self._rollbacks.interrupt(self._trainer.state.global_step)
+        met = meet_after_error(error, self._monitor.suspicion is not None, current().group)
+        if met is Meeting.TIMED_OUT:
+            self._rollbacks.add_alone(error, step, lambda _: self._last_good_step())
+        else:
+            self._can_rewind = met is Meeting.ALL_RAISED
+            self._react(self._monitor.agree(step), step)
+
+    def _remember(self, step: int, checkpoint: Path) -> None:
+        """Make a checkpoint the one that a rollback returns to."""
+        self._last_good = step, str(checkpoint)
+        if self._can_rewind:
+            self._unsaved = UnsavedState([self._trainer.model, self._trainer.optimizer])
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Complete the Trainer's resume, and start watching for stop signals.
@@ -111,8 +146,9 @@ class CheckpointCallback(TrainerCallback):
         self._steps = TrainerSteps(trainer)
         self._monitor.reset(state.global_step)
         self._rollbacks.return_to_checkpoint()
-        self._last_good = None if checkpoint is None else (state.global_step, str(checkpoint))
+        self._last_good = None
         if checkpoint is not None:
+            self._remember(state.global_step, checkpoint)
             clock.restored(state.global_step)
         self._scheduler = SaveScheduler(Interval(), nodes=1)
         self._scheduler.start(state.global_step)
@@ -130,6 +166,7 @@ class CheckpointCallback(TrainerCallback):
             [folder],
             self._policy,
             lambda: [self._trainer.model],
+            lambda: buffer_slots(self._trainer.model),
         )
         self._rollbacks = RollbackLog(folder, self._monitor)
         if self._policy.acts:
@@ -255,12 +292,17 @@ class CheckpointCallback(TrainerCallback):
         control.should_save |= is_urgent
         # With save_strategy="best", an evaluation may lead to a save.
         may_save = control.should_save or (self._policy.acts and control.should_evaluate)
-        if may_save and (divergence := self._monitor.agree(state.global_step)):
+        # Only a save whose step does not matter can wait to see whether a jump was a spike.
+        keeps_best = args.load_best_model_at_end or args.save_strategy == "best"
+        is_final = self._is_stopping or control.should_training_stop or keeps_best
+        if may_save and (divergence := self._monitor.agree(state.global_step, is_final)):
             self._react(divergence, state.global_step)
             control.should_save = False  # save_total_limit would delete the finite checkpoints.
             if self._is_stopping:
                 hvd.barrier()
                 raise diverged_error(divergence, Path(args.output_dir))
+        if control.should_save and self._policy.acts and self._monitor.is_undecided:
+            control.should_save, self._is_save_requested = is_final, not is_final
         if is_urgent and control.should_save and args.save_strategy == "best":
             # Otherwise the evaluation's result would decide whether to save.
             args.save_strategy = type(args.save_strategy)("steps")
@@ -302,7 +344,7 @@ class CheckpointCallback(TrainerCallback):
         """Add the position in the data to the checkpoint that the Trainer has just written."""
         checkpoint = Path(self._trainer._get_output_dir(self._trainer._trial), f"checkpoint-{step}")
         self._run.save(checkpoint)
-        self._last_good = step, str(checkpoint)
+        self._remember(step, checkpoint)
         clock.saved(step)
         if self._policy.acts and hvd.rank() == 0:
             self._rollbacks.save_levels()

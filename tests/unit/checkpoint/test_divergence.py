@@ -135,6 +135,21 @@ def test_intended_infinities_are_not_a_divergence(tmp_path, caplog):
     assert checkpoint.divergence == Divergence(2, 2, "model/transitions")
 
 
+@pytest.mark.parametrize(("name", "value"), [("running_var", INF), ("codebook", NAN)])
+def test_a_checkpoint_with_broken_buffers_displaces_no_other(tmp_path, name, value):
+    model = nn.BatchNorm1d(2)
+    model.register_buffer("codebook", torch.zeros(2))
+    model.register_buffer("lowest", torch.zeros(2))
+    model.register_buffer("scratch", torch.zeros(2), persistent=False)
+    with Checkpointer(tmp_path, keep=1, every_steps=2).track(model=model) as checkpoint:
+        model.lowest.fill_(INF)
+        model.scratch.fill_(NAN)
+        train(checkpoint, getattr(model, name), 12, bad=5, value=value)
+        assert checkpoint.divergence == Divergence(5, 5, f"model/{name}")
+        assert checkpoint.restore() == 4
+    assert saved_steps(tmp_path) == {12: False, 4: True}
+
+
 def test_a_run_that_recovers_is_no_longer_marked(tmp_path, monkeypatch):
     monkeypatch.setenv("HPC_DL_RUN_DIR", str(tmp_path))
     folder = tmp_path / "elsewhere"

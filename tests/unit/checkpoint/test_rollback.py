@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
+from torch.nn.utils import prune
 from torch.utils.data import DataLoader
 
-from hpc_dl.checkpoint import Checkpointer, CheckpointError, Interrupted, Store
+from hpc_dl.checkpoint import Checkpointer, CheckpointError, Interrupted, Store, save_scheduler
 from hpc_dl.checkpoint.local_gradients import LocalGradients
 from hpc_dl.checkpoint.spikes import SpikeDetector
 from hpc_dl.checkpoint.stop import SIGNALS
@@ -71,7 +72,8 @@ class Training:
         self.batches[number] = indices.tolist()
         loss = (self.model(x * math.nan if fault == "data" else x) - x[:, :1]).square().mean()
         loss = loss * 1000 if fault == "spike" else loss
-        (loss * {"gradient": math.nan, "large gradient": 1e6}.get(fault, 1)).backward()
+        factors = {"gradient": math.nan, "large gradient": 1e6, "huge gradient": 1e30}
+        (loss * factors.get(fault, 1)).backward()
         self.optimizer.step()
         self.schedulers[0].step()
         if fault == "weights":
@@ -275,3 +277,231 @@ def test_a_loss_that_has_grown_slowly_is_no_spike_after_a_restore(tmp_path, inte
 
             saver.track(model=nn.Linear(1, 1)).run(train)
     assert [r.step for r in saver.rollbacks] == [219] * (interruption == "rollback")
+
+
+def rolled_back_steps(folder: Path, losses: list[float], **options: Any) -> list[int]:
+    """Report these losses, and return the offending steps."""
+    options = {"every_steps": 10, "async_save": False, "on_divergence": "rollback", **options}
+    with Checkpointer(folder, **options) as checkpoint:
+
+        def train(done: int) -> None:
+            for step, loss in enumerate(losses[done:], done + 1):
+                if not checkpoint.skips(step):
+                    checkpoint.step(step, loss=loss)
+
+        checkpoint.track(model=nn.Linear(1, 1)).run(train)
+    return [record.step for record in checkpoint.rollbacks]
+
+
+CALM = [1.0] * 19
+LOSSES = {
+    "rounding noise": ([5.13e-7] * 19 + [2.9e-6] + [4e-7] * 9, []),
+    "advantages that do not cancel": ([1e-8, -1e-8] * 9 + [0.3] + [1e-8] * 9, []),
+    "a signed loss": ([0.01, -0.02] * 9 + [0.9] + [0.01] * 9, []),
+    "a spike in a signed loss": ([0.01, -0.02] * 9 + [90.0] + [0.01] * 9, [19]),
+    "a new term, at a save": (CALM + [40.0] * 15, []),
+    "a new term near the end": (CALM + [40.0] * 4, []),
+    "a new term that is learned": (CALM + [1 + 40 * 0.7**n for n in range(15)], []),
+    "a new term that ramps up": (CALM + [10.0 * n for n in range(1, 15)], []),
+    "a spike after a new term": (CALM + [40.0] * 12 + [900.0] + [40.0] * 5, [32]),
+    "a burst": (CALM + [40.0] * 5 + CALM, [20, 21, 22, 23, 24]),
+    "a spike that leaves damage": (CALM + [900.0] + [4.0] * 9, [20]),
+    "an overflow in the first steps": ([1.0, 1.0, 1e30, *CALM], [3]),
+}
+
+
+@pytest.mark.parametrize("name", LOSSES)
+def test_only_spikes_cause_a_rollback(tmp_path, name):
+    losses, expected = LOSSES[name]
+    assert rolled_back_steps(tmp_path, losses) == expected
+
+
+def test_a_jump_that_explodes_or_ends_in_nan_is_blamed(tmp_path):
+    for number, after in enumerate(([1e2, 1e3, 1e4, 1e5], [10.0, 10.0, 10.0, math.nan])):
+        with pytest.raises(TrainingDivergedError, match=r"from 1 to 10 at step 20"):
+            rolled_back_steps(tmp_path / str(number), [*CALM, 10.0, *after, *CALM], max_rollbacks=0)
+
+
+def test_saves_before_a_spike_is_confirmed_displace_no_checkpoint(tmp_path):
+    losses = CALM + [40.0] * 3 + CALM
+    assert rolled_back_steps(tmp_path, losses, every_steps=1, keep=2) == [20, 21, 22]
+    assert [record.to_step for record in read_rollbacks(tmp_path)] == [19] * 3
+    assert len(Store(tmp_path).entries()) == 2
+
+
+@pytest.mark.parametrize("step", [3, 30])
+def test_a_gradient_whose_norm_overflows_is_a_spike(tmp_path, step):
+    Training({step: "huge gradient"}).run(tmp_path).assert_never_saw([step])
+
+
+def scale_gradient(gradient: torch.Tensor) -> torch.Tensor:
+    return gradient / 2
+
+
+def add_group(model: nn.Sequential, optimizer: torch.optim.Optimizer) -> None:
+    optimizer.add_param_group({"params": model[0].requires_grad_().parameters()})
+
+
+def add_layer(model: nn.Sequential, optimizer: torch.optim.Optimizer) -> None:
+    optimizer.add_param_group({"params": model.append(nn.Linear(1, 1))[-1].parameters()})
+
+
+CHANGES = {
+    "unfreeze": lambda model, _: model[0].requires_grad_(),
+    "freeze": lambda model, _: model[3].bias.requires_grad_(False),
+    "group": add_group,
+    "layer": add_layer,
+    "eval": lambda model, _: model[1].eval(),
+    "dropout": lambda model, _: setattr(model[2], "p", model[2].p / 2),
+    "replace": lambda model, _: model.__setitem__(2, nn.Tanh()),
+    "hook": lambda model, _: model[0].register_forward_hook(lambda m, x, y: y / 2),
+    "tensor hook": lambda model, _: model[3].weight.register_hook(scale_gradient),
+    "buffer": lambda model, _: model.gain.mul_(0.5),
+    "parametrize": lambda model, _: nn.utils.parametrize.register_parametrization(
+        model[3], "weight", nn.Tanh()
+    ),
+    "prune": lambda model, _: prune.l1_unstructured(model[3], "weight", 0.5),
+}
+
+
+@pytest.mark.parametrize("changed_at", [3, 7], ids=["before the save", "after the save"])
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_rollback_undoes_what_the_script_has_changed_since_the_save(tmp_path, change, changed_at):
+    def run(checkpoint: Checkpointer | None) -> dict[str, torch.Tensor]:
+        training = Training()
+        model = training.model
+        model.register_buffer("gain", torch.ones(()), persistent=False)
+        model[0].requires_grad_(False)
+        optimizer = torch.optim.AdamW((model[1:] if change == "group" else model).parameters())
+
+        def train(done: int) -> None:
+            for step in range(done + 1, 12):
+                if step == changed_at:
+                    CHANGES[change](model, optimizer)
+                if checkpoint.skips(step) if checkpoint else step == 9:
+                    continue
+                x = training.x[4 * step :][:4] * (math.nan if step == 9 else model.gain)
+                model(x).square().mean().backward()
+                optimizer.step()
+                if checkpoint:
+                    checkpoint.step(step)
+                model.zero_grad()
+
+        if checkpoint:
+            checkpoint.track(model=model, optimizer=optimizer).run(train)
+        else:
+            train(0)
+        return model.state_dict()
+
+    with Checkpointer(tmp_path, every_steps=5, on_divergence="rollback") as checkpoint:
+        found = run(checkpoint)
+    assert [(record.step, record.to_step) for record in checkpoint.rollbacks] == [(9, 5)]
+    torch.testing.assert_close(found, run(None), rtol=0, atol=0)
+
+
+def test_a_rollback_forgets_objects_that_were_tracked_after_the_save(tmp_path):
+    with Checkpointer(tmp_path, every_steps=5, on_divergence="rollback") as checkpoint:
+
+        def train(done: int) -> None:
+            for step in range(done + 1, 12):
+                if step == 7:
+                    checkpoint.track(average=nn.Linear(1, 1))
+                if not checkpoint.skips(step):
+                    checkpoint.step(step, loss=math.nan if step == 9 else 1.0)
+
+        checkpoint.track(model=nn.Linear(1, 1)).run(train)
+    assert [record.step for record in checkpoint.rollbacks] == [9]
+
+
+@pytest.mark.parametrize("feeds_training", ["sampler", "steps"])
+def test_a_rollback_drops_no_validation_batch(tmp_path, feeds_training):
+    training, validation = Training({STEPS + 1: "data"}), ShardedSampler(8, 0, 1, BATCH)
+    validated = []
+
+    def validate() -> None:
+        validated.append(len(list(validation.count(validation.batches))))
+
+    def over_sampler(step: int) -> None:
+        while training.sampler.epoch < 2:
+            for indices in training.sampler.count(training.loader):
+                number, step = training.sampler.epoch * STEPS + training.sampler.step, step + 1
+                checkpoint.step(step, loss=training.learn(number, indices))
+            validate()
+
+    def over_steps(done: int) -> None:
+        for step in range(done + 1, 2 * STEPS + 1):
+            if not checkpoint.skips(step):
+                checkpoint.step(step, loss=training.learn(step, torch.arange(BATCH)))
+            if step % STEPS == 0:
+                validate()
+
+    with training.open(tmp_path).track(validation=validation) as checkpoint:
+        checkpoint.run(over_sampler if feeds_training == "sampler" else over_steps)
+    assert [record.step for record in checkpoint.rollbacks] == [STEPS + 1]
+    assert set(validated) == {2}
+
+
+class Strict(Training):
+    """A run that raises when it meets NaN, before the checkpointer has reacted."""
+
+    def __init__(self, faults: Mapping[int, str], refuses: str):
+        super().__init__(faults)
+
+        def check_output(module: nn.Module, inputs: Any, output: torch.Tensor) -> None:
+            torch.distributions.Normal(output, 1.0)
+
+        def check_gradients(*_: Any) -> None:
+            nn.utils.clip_grad_norm_(self.model.parameters(), math.inf, error_if_nonfinite=True)
+
+        if refuses == "output":
+            self.model.register_forward_hook(check_output)
+        else:
+            self.optimizer.register_step_pre_hook(check_gradients)
+
+
+@pytest.fixture
+def late_exchanges(monkeypatch):
+    """Let the ranks exchange their status only at saves, as they do when steps are short."""
+    monkeypatch.setattr(save_scheduler, "steps_to_next_exchange", lambda *_: 1000)
+
+
+@pytest.mark.usefixtures("late_exchanges")
+@pytest.mark.parametrize("refuses", ["output", "gradients"])
+def test_an_error_after_a_divergence_causes_a_rollback(tmp_path, refuses):
+    Strict({17: "gradient"}, refuses).run(tmp_path).assert_never_saw([17])
+    assert [(r.step, r.to_step) for r in read_rollbacks(tmp_path)] == [(17, 15)]
+
+
+@pytest.mark.usefixtures("late_exchanges")
+def test_an_error_outside_run_is_rolled_back_by_the_next_start(tmp_path):
+    for ending in (pytest.raises(Interrupted, match="75"), nullcontext()):
+        training = Strict({17: "gradient"}, "output")
+        with ending, training.open(tmp_path) as checkpoint:
+            training.train(checkpoint, checkpoint.restore() or 0)
+    training.assert_never_saw([17])
+
+
+@pytest.mark.usefixtures("late_exchanges")
+def test_other_errors_pass_and_name_an_earlier_divergence(tmp_path):
+    with pytest.raises(ValueError, match="to satisfy the constraint") as raised:
+        Strict({17: "gradient"}, "output").run(tmp_path / "warn", on_divergence="warn")
+    assert "stopped being finite at step 17" in raised.value.__notes__[0]
+    with pytest.raises(ZeroDivisionError) as other, Training().open(tmp_path) as checkpoint:
+        checkpoint.run(lambda done: 1 / done)
+    assert not checkpoint.rollbacks
+    assert not hasattr(other.value, "__notes__")
+
+
+def test_nan_in_a_replaced_buffer_is_blamed_on_its_step(tmp_path):
+    model = nn.Linear(1, 1)
+    model.register_buffer("average", torch.zeros(()))
+    with Checkpointer(tmp_path, every_steps=5, on_divergence="rollback") as checkpoint:
+
+        def train(done: int) -> None:
+            for step in range(done + 1, 12):
+                if not checkpoint.skips(step):
+                    model.average = model.average + (math.nan if step == 7 else 1)
+                    checkpoint.step(step)
+
+        checkpoint.track(model=model).run(train)
+    assert model.average == 10

@@ -1,5 +1,6 @@
 """Lightning and Transformers roll back within ``fit`` and ``train``, bit for bit."""
 
+import inspect
 import math
 from collections.abc import Iterator
 
@@ -9,6 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import save_scheduler
 from hpc_dl.errors import TrainingDivergedError
 from hpc_dl.observe.divergence import read_rollbacks
 
@@ -30,7 +32,15 @@ def network() -> nn.Module:
     return nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 1))
 
 
-def fit_lightning(folder, faults, drop=(), **options):
+def eventful(net: nn.Module, step: int, output: torch.Tensor) -> None:
+    """Refuse NaN as many losses do, and change the model in the middle of the run."""
+    torch.distributions.Normal(output, 1.0)
+    if step >= 10:
+        net[2].p = 0.1
+        net[0].bias.requires_grad_(False)
+
+
+def fit_lightning(folder, faults, drop=(), watch=lambda *_: None, **options):
     """Train with gradient accumulation; the steps in ``drop`` have no effect."""
     import lightning
 
@@ -45,7 +55,8 @@ def fit_lightning(folder, faults, drop=(), **options):
             self.number = 6 * self.current_epoch + index // 2 + 1
             if self.number in drop:
                 return None
-            loss = (self.net(x) - x[:, :1]).square().mean()
+            watch(self.net, self.number, output := self.net(x))
+            loss = (output - x[:, :1]).square().mean()
             self.log("loss", loss, on_epoch=True)
             return loss * faults.get(self.number, 1)
 
@@ -78,7 +89,7 @@ def fit_lightning(folder, faults, drop=(), **options):
     return module.net.state_dict()
 
 
-def train_transformers(folder, faults, drop=(), **options):
+def train_transformers(folder, faults, drop=(), watch=lambda *_: None, **options):
     """Train with gradient accumulation; the steps in ``drop`` only advance the schedule."""
     import transformers
 
@@ -93,7 +104,8 @@ def train_transformers(folder, faults, drop=(), **options):
             step = trainer.state.global_step + 1
             if step in drop:
                 return {"loss": torch.zeros((), requires_grad=True)}
-            return {"loss": (self.net(x) - x[:, :1]).square().mean() * faults.get(step, 1)}
+            watch(self.net, step, output := self.net(x))
+            return {"loss": (output - x[:, :1]).square().mean() * faults.get(step, 1)}
 
     arguments = transformers.TrainingArguments(
         folder,
@@ -131,6 +143,34 @@ def test_stop_and_the_limit_end_the_run(tmp_path, train):
         train(tmp_path / "stop", {14: 1e3}, on_divergence="stop")
     with pytest.raises(TrainingDivergedError, match="after 1 rollback "):
         train(tmp_path / "limit", FAULTS[2], on_divergence="rollback", max_rollbacks=1)
+
+
+@pytest.mark.parametrize("train", [fit_lightning, train_transformers])
+def test_a_model_that_changes_and_raises_is_rolled_back(tmp_path, monkeypatch, train):
+    monkeypatch.setattr(save_scheduler, "steps_to_next_exchange", lambda *_: 1000)
+    found = train(tmp_path / "run", {11: math.nan}, watch=eventful, on_divergence="rollback")
+    assert [(r.step, r.to_step) for r in read_rollbacks(tmp_path / "run")] == [(11, 8)]
+    torch.testing.assert_close(found, train(tmp_path / "clean", {}, [11], eventful), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("train", [fit_lightning, train_transformers])
+def test_a_lasting_change_of_the_loss_is_not_rolled_back(tmp_path, train):
+    factors = dict.fromkeys(range(12, 19), 50.0)
+    found = train(tmp_path / "run", factors, on_divergence="rollback")
+    assert not read_rollbacks(tmp_path / "run")
+    torch.testing.assert_close(found, train(tmp_path / "clean", factors), rtol=0, atol=0)
+
+
+def test_overridden_hooks_accept_the_keywords_of_lightning():
+    import hpc_dl.lightning as ours
+
+    for kind in (ours.CheckpointCallback, ours.ReportLogger, ours.HpcDlStrategy):
+        theirs = next(k for k in kind.__mro__ if k.__module__.startswith("lightning."))
+        for name, method in inspect.getmembers(theirs, inspect.isfunction):
+            if not name.startswith("_"):
+                parameters = inspect.signature(method).parameters.values()
+                names = [p.name for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD]
+                inspect.signature(getattr(kind, name)).bind(**dict.fromkeys(names))
 
 
 def test_weights_that_transformers_renames_when_saving_are_restored(tmp_path):
