@@ -144,6 +144,53 @@ class WithStateDict(stock.Callback):
         self.factors = iter(state["rest"])
 
 
+class Wrapper(stock.Callback):
+    """Drives other callbacks, as those do that delay or combine them."""
+
+    def __init__(self, *inner):
+        super().__init__()
+        self.inner = inner
+
+    def on_train_begin(self, logs=None):
+        for callback in self.inner:
+            callback.set_model(self.model)
+            callback.on_train_begin(logs)
+
+    def on_epoch_end(self, epoch, logs=None):
+        for callback in self.inner:
+            callback.on_epoch_end(epoch, logs)
+
+
+class Curriculum(stock.Callback):
+    """Changes in place an array that the script also reads, and replaces another one."""
+
+    def __init__(self, shared):
+        super().__init__()
+        self.shared = shared
+        self.first = self.latest = np.ones(1)
+
+    def on_train_batch_end(self, batch, logs=None):
+        self.latest = self.latest * 0.9
+        self.shared *= self.latest / self.first
+
+
+def curriculum(folder):
+    shared = np.full(1, 0.2)
+    return [Curriculum(shared), stock.LearningRateScheduler(lambda epoch, rate: float(shared[0]))]
+
+
+class WithModule(stock.Callback):
+    def __init__(self):
+        import tensorflow as tf
+
+        super().__init__()
+        self.module = tf.Module()
+        self.module.factor = tf.Variable(1.0)
+
+    def on_train_batch_end(self, batch, logs=None):
+        scale_rate(self.model, self.module.factor.assign_sub(0.1).numpy())
+
+
 class StopInEpoch(stock.Callback):
     def on_epoch_begin(self, epoch, logs=None):
         self.epoch = epoch
@@ -266,6 +313,13 @@ CASES = {
         kinds=KERAS3,
     ),
     "attributes": Case(lambda _: [Attributes()]),
+    "nested callbacks": Case(
+        lambda f: [Wrapper(Wrapper(*plateau(f)), *on_first_rank(f))],
+        lambda: validated(batch_size=3),
+        epochs=4,
+    ),
+    "shared array": Case(curriculum),
+    "tf.Module": Case(lambda _: [WithModule()], kinds=TENSORFLOW),
     "state_dict": Case(lambda _: [WithStateDict()]),
     "dropout and batch norm": Case(
         model=lambda: net(layers.Dropout(0.5), layers.BatchNormalization())

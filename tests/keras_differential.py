@@ -44,7 +44,11 @@ from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.callbacks.resume import completed_fits
 
 EVERY_STEP = {"every_steps": 1, "async_save": False}
-QUICK = ("attributes", "fine-tuning") if KIND == "torch" else ("metrics", "repeated dataset")
+QUICK = (
+    ("attributes", "fine-tuning", "nested callbacks", "shared array")
+    if KIND == "torch"
+    else ("metrics", "repeated dataset")
+)
 
 
 class CrashError(Exception):
@@ -175,6 +179,9 @@ def losses_are_logged():
     class Forgetful(stock.Callback):
         def on_train_begin(self, logs=None):
             self.tracker, self.path, self.act = Tracker(), Path("x"), print
+            self.late = stock.EarlyStopping()
+            if KIND != "torch":
+                self.average = sys.modules["tensorflow"].train.ExponentialMovingAverage(0.9)
 
     def unseeded():
         while True:
@@ -183,7 +190,9 @@ def losses_are_logged():
     case = Case(lambda _: [Forgetful()], lambda: {"x": unseeded(), "steps_per_epoch": 2})
     with scratch() as (folder, messages):
         assert start(case, folder, 0) is None
-        assert said(messages, "callback Forgetful") == said(messages, "'tracker'") == 1
+        lost = ["'tracker'", "'late'", *([] if KIND == "torch" else ["'average'"])]
+        assert said(messages, "callback Forgetful") == len(lost)
+        assert all(said(messages, name) == 1 for name in lost)
         start(case, folder, 3)
         assert said(messages, "not reproducible") == 0
         assert start(case, folder, 1)["fits"][0][0] == [0, 1]
@@ -202,6 +211,26 @@ def a_rollback_skips_the_offending_batch():
         found = start(case, folder / "poisoned")["fits"][0]
         expected = start(Case(data=lambda: data(False)), folder / "clean")["fits"][0]
         np.testing.assert_equal([found[0], found[2]], [expected[0], expected[2]])
+
+
+def an_error_after_a_divergence_rolls_back():
+    """A callback refuses NaN before the checkpointer has seen the step."""
+
+    def refuse_nan(batch, logs):
+        if not np.isfinite(to_numpy(model.weights[0])).all():
+            raise ValueError("Input contains NaN")
+
+    x, y = rows(8)
+    y[4:6] *= np.nan
+    model = Case().compile(net())
+    with scratch() as (folder, _):
+        callbacks = [
+            ours.BroadcastGlobalVariablesCallback(0),
+            stock.LambdaCallback(on_batch_end=refuse_nan),
+            ours.CheckpointCallback(folder, on_divergence="rollback", **EVERY_STEP),
+        ]
+        model.fit(x, y, 2, shuffle=False, verbose=0, callbacks=callbacks)
+    assert int(to_numpy(model.optimizer.iterations)) == 3
 
 
 def a_script_may_restore_by_itself():
@@ -254,6 +283,7 @@ CHECKS = (
     more_epochs_continue_the_training,
     the_callback_does_not_change_the_training,
     a_rollback_skips_the_offending_batch,
+    an_error_after_a_divergence_rolls_back,
     a_script_may_restore_by_itself,
 )
 

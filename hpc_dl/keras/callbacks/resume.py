@@ -39,7 +39,7 @@ from hpc_dl.keras.callbacks.broadcast import BroadcastGlobalVariablesCallback, i
 from hpc_dl.keras.callbacks.divergence import BatchLosses, skip_next_batch
 from hpc_dl.keras.callbacks.metrics import model_metrics
 from hpc_dl.keras.callbacks.replay import DataPosition
-from hpc_dl.keras.callbacks.state import CallbackStates, States
+from hpc_dl.keras.callbacks.state import CallbackStates, States, with_nested
 from hpc_dl.keras.optimizer import is_distributed
 from hpc_dl.world import global_process_set, is_initialized, rank
 from hpc_dl.world.collectives import allreduce_now
@@ -125,7 +125,7 @@ class ResumableFit:
         with checkpoint:
             while True:
                 try:
-                    history = fit()
+                    history = self._fit_or_roll_back(fit)
                     break
                 except RolledBack:
                     continue
@@ -136,6 +136,14 @@ class ResumableFit:
                     self._detach()
         completed_fits[self._key] = self._position.number + 1, self._position.step
         return history
+
+    def _fit_or_roll_back(self, fit: Callable[[], Any]) -> Any:
+        """Call ``fit``. An exception that follows a divergence becomes ``RolledBack``."""
+        try:
+            return fit()
+        except Exception as error:
+            self._checkpoint.check_error(error)
+            raise
 
     def attach(self, callbacks: Any, source: Any) -> None:
         """Wrap the hooks of a ``CallbackList``, whose ``fit`` takes its batches from ``source``."""
@@ -422,7 +430,7 @@ def skip_broadcasts(callbacks: list[Any]) -> None:
 def append_to_logs(callbacks: list[Any], model: Any) -> list[Any]:
     """Make each ``CSVLogger`` keep the earlier epochs, and return those that were changed."""
     kind = keras_of(model).callbacks.CSVLogger
-    loggers = [x for x in callbacks if isinstance(x, kind) and not x.append]
+    loggers = [x for x in with_nested(callbacks) if isinstance(x, kind) and not x.append]
     for logger in loggers:
         logger.append = True
     return loggers

@@ -2,7 +2,7 @@
 
 A callback with ``state_dict`` and ``load_state_dict`` uses them. Of any other, the attributes that
 have changed since its first ``fit`` began are saved. The remaining ones are its options, which a
-restarted script may therefore change.
+restarted script may therefore change. Callbacks in the attributes of others are saved likewise.
 """
 
 import copy
@@ -52,10 +52,14 @@ class _UnsupportedTypeError(Exception):
 class _Changes:
     """Tells a callback's state from its options."""
 
-    def __init__(self, initial: Mapping[str, Encoded]):
+    def __init__(self, callback: Any, initial: Mapping[str, Encoded]):
         self._digests = {name: _digest(value) for name, value in initial.items()}
         self.names: set[str] = set()
         """The attributes that have differed from their initial values at some point."""
+        self.arrays = {
+            name: getattr(callback, name) for name in initial if initial[name][0] == "array"
+        }
+        """The initial arrays, which the script or its data source may share with the callback."""
 
     def select(self, values: Mapping[str, Encoded]) -> list[tuple[str, Encoded]]:
         """Return those of the current attributes that are state."""
@@ -74,15 +78,16 @@ class CallbackStates:
         self._model, self._warned = model, set[tuple[str, str]]()
         self._callbacks: dict[str, Any] = {}
         counts = Counter[str]()
-        for callback in filter(_has_state, callbacks):
+        for callback in filter(_has_state, with_nested(callbacks)):
             # A best value applies only to its metric, and to the file that holds that model.
             options = (getattr(callback, name, None) for name in ("monitor", "filepath"))
             key = " ".join([type(callback).__name__, *(x for x in options if isinstance(x, str))])
             counts[key] += 1
             key = key if counts[key] == 1 else f"{key} #{counts[key]}"
             self._callbacks[key] = callback
+        for key, callback in self._callbacks.items():
             if not hasattr(callback, _CHANGES):
-                setattr(callback, _CHANGES, _Changes(self._attributes(key)))
+                setattr(callback, _CHANGES, _Changes(callback, self._attributes(key)))
 
     def read(self) -> States:
         """Return the state, and warn once of each attribute that cannot be saved."""
@@ -101,24 +106,30 @@ class CallbackStates:
         A callback without a saved state is left as it is.
         """
         for key, callback in self._callbacks.items():
+            changes = getattr(callback, _CHANGES)
             for name, value in states.get(key, ()):
                 if is_saved:
-                    getattr(callback, _CHANGES).names.add(name)
+                    changes.names.add(name)
                 if name == _STATE_DICT:
                     self._decode(value, callback, key)
                 else:
                     current = getattr(callback, name, None)
-                    loaded = self._decode(value, current, f"{key}.{name}")
+                    target = changes.arrays.get(name) if value[0] == "array" else current
+                    loaded = self._decode(value, target, f"{key}.{name}")
                     if loaded is not current:
                         setattr(callback, name, loaded)
 
     def _attributes(self, key: str) -> dict[str, Encoded]:
         callback, found = self._callbacks[key], {}
         values = {_STATE_DICT: callback} if _has_state_dict(callback) else vars(callback)
+        changes = getattr(callback, _CHANGES, None)
         for name, value in values.items():
             try:
                 if name not in _IGNORED and (encoded := self._encode(value)) is not _REFERENCE:
-                    found[name] = encoded
+                    # Writing into an array that has been replaced would corrupt its other users.
+                    is_initial = changes is None or changes.arrays.get(name) is value
+                    in_place = is_initial and type(value) is np.ndarray and value.flags.writeable
+                    found[name] = ("array", value) if in_place else encoded
             except (_UnsupportedTypeError, CheckpointError, RecursionError) as error:
                 self._warn(key, name, error)
         return found
@@ -159,6 +170,11 @@ class CallbackStates:
         # Keras chooses this comparison in the first epoch, and then also resets `best`.
         if callable(x) and getattr(x, "__name__", "") in ("less", "greater"):
             return "comparison", (x.__name__, isinstance(x, np.ufunc))
+        if _is_callback(x):
+            known = {id(callback) for callback in self._callbacks.values()}
+            if all(id(each) in known for each in filter(_has_state, with_nested([x]))):
+                return _REFERENCE
+            raise _UnsupportedTypeError(f"it holds a {type(x).__name__} that was created in fit()")
         if _is_reference(x):
             return _REFERENCE
         raise _UnsupportedTypeError(f"it holds a {type(x).__name__}")
@@ -167,11 +183,12 @@ class CallbackStates:
         """Return the variables of an object that are not saved with the model, if it has any."""
         if x is self._model or x is self._model.optimizer:
             return []
+        tf = sys.modules.get("tensorflow")
         if is_layer(x):
             variables = model_variables(x)
         elif is_optimizer(x):
             variables = optimizer_variables(x)
-        elif isinstance(x, keras.metrics.Metric):
+        elif isinstance(x, keras.metrics.Metric) or (tf is not None and isinstance(x, tf.Module)):
             variables = x.variables
         elif hasattr(x, "assign_add"):
             variables = [x]
@@ -183,7 +200,10 @@ class CallbackStates:
     def _decode(self, encoded: Encoded, current: Any, where: str) -> Any:
         """Return a saved value. Others may refer to ``current``, so it is updated in place."""
         kind, saved = encoded
-        if kind == "value":
+        if kind == "array" and current is not None and current.shape == saved.shape:
+            current[...] = saved
+            return current
+        if kind in ("value", "array"):
             return copy.copy(saved)
         if kind == "tensor":
             return keras.ops.convert_to_tensor(np.array(saved))
@@ -227,6 +247,32 @@ class CallbackStates:
         return current
 
 
+def with_nested(callbacks: Iterable[Any]) -> list[Any]:
+    """Return the callbacks, followed by those in their attributes, without ``CallbackList``s."""
+    found: dict[int, Any] = {}
+    seen, pending = set[int](), deque(callbacks)
+    while pending:
+        if id(x := pending.popleft()) in seen:
+            continue
+        if isinstance(x, dict | list | tuple):
+            pending.extend(x.values() if isinstance(x, dict) else x)
+        elif not _is_callback(x):
+            continue
+        elif any(kind.__name__ == "CallbackList" for kind in type(x).__mro__):
+            pending.extend(x.callbacks)
+        else:
+            found[id(x)] = x
+            if _has_state(x) and not _has_state_dict(x):
+                pending.extend(value for name, value in vars(x).items() if name not in _IGNORED)
+        seen.add(id(x))
+    return list(found.values())
+
+
+def _is_callback(x: Any) -> bool:
+    # Keras also accepts callbacks that do not derive from its class.
+    return hasattr(type(x), "on_train_begin") and hasattr(type(x), "set_model")
+
+
 def _has_state(callback: Any) -> bool:
     if _has_state_dict(callback):
         return True
@@ -249,6 +295,9 @@ def _is_reference(x: Any) -> bool:
     if isinstance(x, Iterator | SimpleNamespace):
         return isinstance(x, io.IOBase)
     kinds = type(x).__mro__
+    # Its variables appear during training, so a restarted script would have none to restore.
+    if any(kind.__name__ == "ExponentialMovingAverage" for kind in kinds):
+        return False
     return _package(kinds[0]) in sys.stdlib_module_names or any(
         _package(kind) in _FRAMEWORKS for kind in kinds
     )
