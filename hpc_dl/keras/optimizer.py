@@ -28,6 +28,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import keras
 
@@ -42,6 +43,7 @@ from hpc_dl.core.keras_api import (
     optimized_variables,
     optimizer_variables,
 )
+from hpc_dl.core.launcher_env import runs_as_horovod
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.keras.accumulation import Accumulation, AccumulationState, ApplyStep, BackwardPasses
 from hpc_dl.keras.backend import (
@@ -80,6 +82,9 @@ from hpc_dl.sync.options import (
 )
 from hpc_dl.sync.parameters import LocalVariables, local_weights
 from hpc_dl.world import ProcessSet, current, global_process_set
+
+#: Under ``--as-horovod``, the learning rate that each optimizer had when it was wrapped.
+_wrapped_rates: WeakKeyDictionary[Any, float | None] = WeakKeyDictionary()
 
 
 def DistributedOptimizer(  # noqa: N802  (Horovod's name)
@@ -138,7 +143,8 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             also shards the gradients (ZeRO-2).
 
     Returns:
-        The same optimizer.
+        The same optimizer. Under ``--as-horovod``, wrapping it again returns a new one with its
+        configuration, as Horovod does each time.
 
     Raises:
         OptionError: The optimizer is not a Keras optimizer or is already distributed, or an
@@ -153,6 +159,8 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     True
     >>> hvd.shutdown()
     """
+    if is_distributed(optimizer) and optimizer in _wrapped_rates:
+        optimizer = _copy_for_horovod(optimizer)
     _check_optimizer(optimizer)
     if backward_passes_per_step < 1:
         raise OptionError(f"backward_passes_per_step={backward_passes_per_step}; valid: 1 or more")
@@ -205,6 +213,8 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             )
         sharded = shard_optimizer(optimizer, options, local, shard, label)
     OptimizerWrapper(optimizer, options, passes, local, label, chosen, sharded)
+    if runs_as_horovod():
+        _wrapped_rates[optimizer] = _read_rate(optimizer)
     return optimizer
 
 
@@ -665,6 +675,28 @@ def _describe(optimizer: Any) -> compatibility.OptimizerTraits:
     )
 
 
+def _read_rate(optimizer: Any) -> float | None:
+    with outside_graph():
+        rate = learning_rate_variable(optimizer)
+        return None if rate is None else float(to_numpy(rate))
+
+
+def _copy_for_horovod(optimizer: Any) -> Any:
+    """Return a new optimizer, for a Horovod script that uses one as the template of several.
+
+    Raises:
+        OptionError: The learning rate has changed. Horovod would keep a change by the script, but
+            not one by a callback.
+    """
+    before, now = _wrapped_rates[optimizer], _read_rate(optimizer)
+    if before != now:
+        raise OptionError(
+            f"this optimizer is already distributed, and its learning rate has since changed from "
+            f"{before} to {now}; create a new optimizer for each DistributedOptimizer()"
+        )
+    return type(optimizer).from_config(optimizer.get_config())
+
+
 def _check_optimizer(optimizer: Any) -> None:
     if not is_optimizer(optimizer):
         raise OptionError(
@@ -675,7 +707,10 @@ def _check_optimizer(optimizer: Any) -> None:
     # The inner optimizer of a distributed LossScaleOptimizer has only the hooks.
     hooks = getattr(getattr(optimizer, "apply_gradients", None), "__self__", None)
     if is_distributed(optimizer) or isinstance(hooks, OptimizerHooks):
-        raise OptionError("this optimizer is already distributed; wrap it only once")
+        raise OptionError(
+            "this optimizer is already distributed; wrap it only once, and create another "
+            "optimizer for another model"
+        )
     inner = getattr(optimizer, "inner_optimizer", None)
     if is_distributed(inner):
         raise OptionError(

@@ -9,6 +9,7 @@ import pytest
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.core.keras_api import build_optimizer, keras_version, optimizer_variables
+from hpc_dl.core.launcher_env import AS_HOROVOD
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 
 if os.environ.get("KERAS_BACKEND", "tensorflow") != "tensorflow":
@@ -320,6 +321,19 @@ def test_an_optimizer_is_distributed_only_once():
     for optimizer in (outer, outer.inner_optimizer):
         with pytest.raises(OptionError, match="already distributed"):
             hvd.DistributedOptimizer(optimizer)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_horovod_script_may_wrap_one_optimizer_for_each_model(kind, monkeypatch):
+    monkeypatch.setenv(AS_HOROVOD, "1")
+    template = KINDS[kind].Adam(0.05)
+    nets = [fit(model(hvd.DistributedOptimizer(template), run_eagerly=True)) for _ in range(2)]
+    assert nets[0].optimizer is not nets[1].optimizer
+    assert_equal(*map(state, nets))
+    assert_trained_like(nets[1], alone(KINDS[kind].Adam(0.05)))
+    template.learning_rate.assign(0.5)
+    with pytest.raises(OptionError, match=r"learning rate has since changed .* to 0\.5"):
+        hvd.DistributedOptimizer(template)
 
 
 def test_an_optimizer_refuses_the_variables_of_keras_3():
