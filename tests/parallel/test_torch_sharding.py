@@ -486,6 +486,26 @@ def test_states_of_whole_optimizers_go_in_and_out(device):
     assert_equal(whole, resumed)
 
 
+class OwnLoading(torch.optim.AdamW):
+    def load_state_dict(self, state_dict):
+        super().load_state_dict(state_dict)
+
+
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, OwnLoading])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64])
+def test_a_loaded_state_is_cast_to_the_dtype_of_the_parameters(kind, dtype):
+    saved, net = hvd.broadcast_object(train_alone(model())), model().to(dtype)
+    plain = kind(net.parameters())
+    sharded = hvd.DistributedOptimizer(kind(net.parameters()), shard="optimizer")
+    for optimizer in (plain, sharded):
+        optimizer.load_state_dict(copy.deepcopy(saved))
+    sharded.consolidate_state_dict()
+    if hvd.rank() == 0:
+        torch.testing.assert_close(
+            sharded.state_dict()["state"], plain.state_dict()["state"], rtol=0, atol=0
+        )
+
+
 class ScheduleFree(torch.optim.SGD):
     """Has other weights for evaluation."""
 

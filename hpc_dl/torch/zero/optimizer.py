@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
+from torch.utils._pytree import tree_map
 
 from hpc_dl.comm.kernels import share_bounds
 from hpc_dl.comm.protocol import Array
@@ -316,6 +317,8 @@ class ShardedOptimizer(torch.optim.Optimizer):
     def load_state_dict(self, state_dict: State) -> None:
         """Load this rank's shard of a full optimizer state. Collective: every rank must call it.
 
+        As in torch, the state is cast to the dtype of its parameter; scalar counters are not.
+
         Args:
             state_dict: The state dict of an unsharded optimizer, or one from a checkpoint, whose
                 tensors are read lazily. On a rank that enters an elastic job, its ``state`` is
@@ -324,6 +327,13 @@ class ShardedOptimizer(torch.optim.Optimizer):
         Raises:
             OptionError: The state belongs to an optimizer with other parameter groups.
         """
+        self._load_shards(state_dict, casts=True)
+
+    def load_sharded_state(self, state_dict: State) -> None:
+        """Load a state like ``load_state_dict``, but keep its dtypes, as a checkpoint requires."""
+        self._load_shards(state_dict, casts=False)
+
+    def _load_shards(self, state_dict: State, casts: bool) -> None:
         saved, own = state_dict["param_groups"], self._sharded.wholes
         if [len(group["params"]) for group in saved] != [len(group) for group in own]:
             raise OptionError(
@@ -350,9 +360,14 @@ class ShardedOptimizer(torch.optim.Optimizer):
                     }
         if state is not None and self._overrides("load_state_dict"):
             extras = {k: v for k, v in state_dict.items() if k not in ("state", "param_groups")}
-            self._load_locally(loaded(extras))
+            self._load_locally(loaded(extras), casts)
+        elif state is not None and casts:
+            for _, piece in self._held():
+                entry = self.state.get(piece.values, {})
+                for key, value in entry.items():
+                    entry[key] = value if key == "step" else _cast(value, piece.values)
 
-    def _load_locally(self, extras: State) -> None:
+    def _load_locally(self, extras: State, casts: bool) -> None:
         """Pass this rank's shard of a loaded state through the user's ``load_state_dict``."""
         state, groups = self.state, self.param_groups
         exact = dict(state)
@@ -373,10 +388,10 @@ class ShardedOptimizer(torch.optim.Optimizer):
                 cast = results[piece.values].get(key)
                 if type(cast) is not torch.Tensor or type(value) is not torch.Tensor:
                     continue
+                if casts and _follows_dtype(value, piece.values):
+                    continue
                 if (cast.dtype, cast.shape) == (piece.values.dtype, value.shape):
                     results[piece.values][key] = value.to(cast.device)
-
-    load_sharded_state = load_state_dict
 
     def follow_ranks(self, leaving: Collection[int] = ()) -> None:
         """Reshard the state if an elastic job's ranks have changed. Every rank must call it.
@@ -617,6 +632,16 @@ def _shard(value: Any, p: torch.Tensor, piece: ParameterShard) -> Any:
         offsets = (piece.rows.start, *(0 for _ in p.shape[1:]))
         return TensorShard(value, offsets, tuple(p.shape))
     return value
+
+
+def _follows_dtype(value: Any, p: torch.Tensor) -> bool:
+    """Return whether a value in the state of ``p`` is a tensor that must have its dtype."""
+    is_float = type(value) is torch.Tensor and value.is_floating_point() and p.is_floating_point()
+    return is_float and (value.ndim > 0 or p.ndim == 0)
+
+
+def _cast(value: Any, p: torch.Tensor) -> Any:
+    return tree_map(lambda x: x.to(p.dtype) if _follows_dtype(x, p) else x, value)
 
 
 def _moved(value: Any, piece: ParameterShard, moves: Any) -> Any:
