@@ -38,7 +38,14 @@ def tiny():
 
 @pytest.fixture
 def warned(caplog):
-    return lambda: " ".join(hvd.allgather_object(caplog.text)).strip()
+    """Return a function that collects all ranks' warnings about batches and losses."""
+
+    def warned():
+        sources = ("batch_means", "loss_check", "microbatches", "model")
+        own = [record.getMessage() for record in caplog.records if record.module in sources]
+        return " ".join(itertools.chain(*hvd.allgather_object(own)))
+
+    return warned
 
 
 def token_losses(logits, labels):
