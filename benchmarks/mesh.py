@@ -3,18 +3,22 @@
     hpc-dl launch -n 2 benchmarks/mesh.py load [--model NAME]
     hpc-dl launch -n 2 benchmarks/mesh.py step [--steps 40]
     python benchmarks/mesh.py meta
+    hpc-dl launch -n 2 benchmarks/mesh.py loss
 
 ``load`` reports how far a rank's resident memory rises while it loads a pretrained model. ``step``
 alternates between two copies of a Llama, one on plain FSDP2. ``meta`` builds single ranks of a
 512-GPU job on the meta device, with a fake process group; the training state is the float32
-weights, their gradients and Adam's moments.
+weights, their gradients and Adam's moments. ``loss`` needs GPUs, and reports how far their
+allocated memory rises from the start of the output layer to the end of its backward pass.
 """
 
 import argparse
 import ctypes
+import functools
 import gc
 import statistics
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +31,7 @@ from torch.distributed.fsdp import fully_shard
 
 import hpc_dl.torch as hvd
 from hpc_dl.errors import OptionError
+from hpc_dl.torch.parallel import chunked_loss
 from hpc_dl.torch.parallel.blueprint import Blueprint
 from hpc_dl.torch.parallel.build import Settings, check_model, distribute
 from hpc_dl.torch.parallel.sharding import PIPELINE, REPLICATE, SHARD, TENSOR, make_device_mesh
@@ -147,16 +152,64 @@ def meta() -> printing.Results:
     return printing.Results(f"Llama with {total / 1e9:.1f}B parameters on 512 ranks", columns, rows)
 
 
+def loss_bytes(head: torch.nn.Module, step: Callable[[], Any]) -> int:
+    """Return the peak memory of the output layer and the loss, including the layer's gradients."""
+    marks = []
+
+    def begin(module: torch.nn.Module, args: Any) -> None:
+        torch.accelerator.reset_peak_memory_stats()
+        marks.append(torch.accelerator.memory_allocated())
+        args[0].register_hook(lambda _: marks.append(torch.accelerator.max_memory_allocated()))
+
+    with head.register_forward_pre_hook(begin):
+        step()
+    return marks[1] - marks[0]
+
+
+def loss() -> printing.Results:
+    """Compare the memory of the loss with whole logits and in chunks, in bfloat16."""
+    config = llama(1, 2048, 2, 2, 64, 128_000)
+    config.tie_word_embeddings = True
+    tokens = torch.zeros(8, 1024, dtype=torch.int64, device=hvd.device())
+    batch = {"input_ids": tokens, "labels": tokens}
+
+    def autocast_step() -> None:
+        with torch.autocast(tokens.device.type, torch.bfloat16), chunked_loss.chunked_loss(model):
+            found = model(**batch, use_cache=False).loss
+        found.backward()
+
+    rows, threshold = [], chunked_loss.MOST_WHOLE
+    for layout in ("autocast", "shard", "tensor"):
+        if layout == "autocast":
+            with hvd.device():
+                model = transformers.LlamaForCausalLM(config)
+            head, step = model.lm_head, autocast_step
+        else:
+            model = hvd.parallelize(config, hvd.mesh(**{layout: hvd.size()}), dtype=torch.bfloat16)
+            head, step = model.module.lm_head, functools.partial(model.step, batch)
+        sizes = []
+        for most_whole in (1 << 62, threshold):
+            chunked_loss.MOST_WHOLE = most_whole
+            sizes.append(loss_bytes(head, step))
+            model.zero_grad()
+        name = layout if layout == "autocast" else f"{layout}={hvd.size()}"
+        rows.append([name, *(f"{x / 1e9:.2f}" for x in sizes), f"{sizes[1] / sizes[0]:.3f}"])
+    title = "The loss of 8,192 tokens, with a vocabulary of 128,000 and a width of 2,048"
+    return printing.Results(title, ("layout", "whole logits, GB", "in chunks, GB", "ratio"), rows)
+
+
 def main() -> None:
     """Run one measurement."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("what", choices=("load", "step", "meta"))
+    parser.add_argument("what", choices=("load", "step", "meta", "loss"))
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--steps", type=int, default=40)
     options = parser.parse_args()
     hvd.init()
     if options.what == "load":
         results = load(options.model)
+    elif options.what == "loss":
+        results = loss()
     else:
         results = step(options.steps) if options.what == "step" else meta()
     if hvd.rank() == 0:
