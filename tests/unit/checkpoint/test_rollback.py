@@ -4,6 +4,7 @@ import math
 import signal
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import nullcontext
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -505,3 +506,19 @@ def test_nan_in_a_replaced_buffer_is_blamed_on_its_step(tmp_path):
 
         checkpoint.track(model=model).run(train)
     assert model.average == 10
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+@pytest.mark.parametrize(
+    "wrap", [torch.jit.script, torch.fx.symbolic_trace, partial(torch.compile, backend="eager")]
+)
+def test_wrapped_models_are_rolled_back(tmp_path, wrap):
+    def training(faults: Mapping[int, str]) -> Training:
+        made = Training(faults)
+        made.model = wrap(made.model)
+        return made
+
+    clean = training({})
+    clean.train(None, 0, [7])
+    found = training({7: "data"}).run(tmp_path, every_steps=None)
+    torch.testing.assert_close(found.model.state_dict(), clean.model.state_dict(), rtol=0, atol=0)
