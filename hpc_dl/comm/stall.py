@@ -115,8 +115,9 @@ class StallWatchdog:
 
     def _check(self, last: "_Observation") -> None:
         """Warn or abort if the collective of the last observation is still running."""
-        current, now = self._current, time.monotonic()
-        if current is None or current is not last.call:
+        # Not `_current` itself, which would keep a tensor in device memory until the next check.
+        current, now = None if self._current is None else self._calls, time.monotonic()
+        if current is None or current != last.call:
             last.call, last.since, last.next_warning = current, now, self.warn_seconds
             return
         waited = now - last.since
@@ -192,9 +193,9 @@ def leave_all() -> None:
 
 
 class _Observation:
-    """The last observed collective, when it was first seen, and the wait for the next warning."""
+    """The last observed collective's number, when it was first seen, and the next warning."""
 
-    call: tuple[str, Any] | None = None
+    call: int | None = None
     since = next_warning = 0.0
 
 

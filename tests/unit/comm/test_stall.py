@@ -3,6 +3,7 @@
 import gc
 import logging
 import threading
+import weakref
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any
@@ -217,3 +218,14 @@ def test_an_unclosed_communicator_leaves_no_thread() -> None:
     before = set(threading.enumerate())
     run_threads(3, main)
     assert wait_until(lambda: gc.collect() >= 0 and set(threading.enumerate()) <= before, 60)
+
+
+def test_the_watchdog_does_not_keep_the_tensor_of_a_finished_collective() -> None:
+    watchdog, last, x = StallWatchdog("test", 0, 2), stall._Observation(), np.zeros(1)
+    reference = weakref.ref(x)
+    watchdog.begin("allgather", x)
+    watchdog.close()  # This test takes the place of its thread.
+    watchdog._check(last)
+    watchdog.end()
+    del x
+    assert reference() is None
