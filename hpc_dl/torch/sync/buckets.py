@@ -406,8 +406,8 @@ class BucketReduction(GradientReduction):
         """Parameters whose gradients of this step are in their buckets."""
         self._in_place: set[torch.Tensor] = set()
         """Parameters whose gradients are reduced in their own memory, instead of a bucket."""
-        self._copied: list[torch.Tensor] = []
-        """Parameters whose gradients are copied back from the buckets after the reduction."""
+        self._copied: list[tuple[torch.Tensor, GradientSlot]] = []
+        """The gradients that are copied back from their slots after the reduction."""
         self._outdated = False
         self._slots: dict[torch.Tensor, GradientSlot] = {}
         self._batches: list[int] = []
@@ -462,14 +462,15 @@ class BucketReduction(GradientReduction):
             # Ranks may send buckets before or after the script has changed the learning rates.
             self._compression.rates = self._options.rates()
         filled: list[GradientSlot] = []
+        slots, moved = self._slots, self._moved
         # Grouped by dtype, because older versions of torch mix up dtypes on GPUs (pytorch #173383).
         views = defaultdict[torch.dtype, list[torch.Tensor]](list)
         grads = defaultdict[torch.dtype, list[torch.Tensor]](list)
         for p in parameters:
-            slot, grad = self._slots.get(p), p.grad
+            slot, grad = slots.get(p), p.grad
             if slot is None:
                 continue
-            self._moved.append(p)
+            moved.append(p)
             shared = slot.share(p)
             if shared is None and slot.is_outdated(p):
                 self._outdated = True
@@ -483,7 +484,7 @@ class BucketReduction(GradientReduction):
                 views[dtype].append(slot.view)
                 grads[dtype].append(to_dense(grad) if is_sparse else grad)
                 if shared is None or (is_sparse and not self._options.sparse_as_dense):
-                    self._copied.append(p)
+                    self._copied.append((p, slot))
                 else:
                     p.grad = shared
             filled.append(slot)
@@ -631,12 +632,12 @@ class BucketReduction(GradientReduction):
         """
         # A fused copy needs one pair of dtypes, and equal strides.
         fused = defaultdict[object, list[tuple[torch.Tensor, torch.Tensor]]](list)
-        for p in self._copied:
-            view, grad = self._slots[p].view, p.grad
+        for p, slot in self._copied:
+            view, grad = slot.view, p.grad
             assert grad is not None
             if not grad.is_sparse:
-                kind = grad.device, grad.dtype, view.device, view.dtype
-                fused[kind, grad.stride() == view.stride()].append((grad, view))
+                fits = grad.stride() == view.stride()
+                fused[grad.get_device(), grad.dtype, slot.bucket_type, fits].append((grad, view))
             elif self._options.sparse_as_dense:
                 p.grad = torch.empty_like(p).copy_(view)
             else:

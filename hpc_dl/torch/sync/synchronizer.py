@@ -68,15 +68,17 @@ class ReadyGradients(list[torch.Tensor]):
         self.batch: float = 1
         self._streams: dict[torch.device, Any] = {}
         """For each accelerator, a stream that is ordered after all its gradients of this step."""
-        self._probed: dict[torch.device, int] = {}
-        """The result of ``stream_probe`` in each of these streams."""
+        self._probes: dict[int, tuple[Callable[[], int], int]] = {}
+        """By device index, its ``stream_probe`` and the result of that in its last gradient."""
         self._on_batch = weakref.WeakMethod(on_batch)
         weakref.finalize(on_batch.__self__, self.reset)  # type: ignore[attr-defined]
 
     def add(self, p: torch.Tensor) -> None:
         """Queue a parameter; this is its post-accumulate hook."""
-        if not p.is_cpu and stream_probe(device := p.device)() != self._probed.get(device):
-            self._follow_stream(device)
+        # `p.device` would create an object, which costs as much as the rest of this hook.
+        probe, stream = self._probes.get(p.get_device(), (int, None))
+        if probe() != stream:
+            self._follow_stream(p.device)
         self.append(p)
         if len(self) >= self.batch:
             on_batch = self._on_batch()
@@ -87,8 +89,9 @@ class ReadyGradients(list[torch.Tensor]):
 
     def take(self) -> list[torch.Tensor]:
         """Remove and return all queued parameters."""
-        for device, probed in list(self._probed.items()):
-            if stream_probe(device)() != probed:
+        for device in list(self._streams):
+            probe, stream = self._probes[device.index]
+            if probe() != stream:
                 self._follow_stream(device)
         taken = self[:]
         del self[: len(taken)]  # Autograd has a thread for each device.
@@ -100,7 +103,8 @@ class ReadyGradients(list[torch.Tensor]):
         Autograd runs a hook in the stream of its layer's forward pass. If a model uses several
         streams, a bucket is filled and sent from one that has not computed all of its gradients.
         """
-        self._probed[device] = stream_probe(device)()
+        probe = stream_probe(device)
+        self._probes[-1 if device.index is None else device.index] = probe, probe()
         if not has_streams(device):
             return
         stream = gpu_module(device).current_stream(device)
@@ -116,7 +120,7 @@ class ReadyGradients(list[torch.Tensor]):
         """Empty the queue, and call back on the next gradient."""
         self.clear()
         self._streams.clear()
-        self._probed.clear()
+        self._probes.clear()
         self.batch = 1
 
 

@@ -145,7 +145,7 @@ def _for_each(
         return None
     norms: list[torch.Tensor] = owner.norms_of(parameters, float(args[0] if args else 2))
     dtypes = [options.get("dtype") or p.dtype for p in parameters]
-    if dtypes == [norm.dtype for norm in norms]:
+    if {*dtypes} == {norms[0].dtype}:  # All norms have the same.
         return norms
     if len({*dtypes}) == len({p.device for p in parameters}) == 1:
         return list(torch.stack(norms).to(dtypes[0]).unbind())
@@ -180,6 +180,8 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
         """
         super().__init__((p, ShardedGradient(p, self)) for p in parameters)
         self.by_id = {id(p): p for p in parameters}
+        self.proxies = {id(p): proxy for p, proxy in self.items()}
+        """The proxies by their parameter's ID, whose hash takes no Python call."""
         self._has_several_devices = len({p.device for p in parameters}) > 1
         self._is_double = any(p.dtype in (torch.float64, torch.complex128) for p in parameters)
         self.is_pending = False

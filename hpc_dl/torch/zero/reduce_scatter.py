@@ -111,6 +111,8 @@ class _Buffers(NamedTuple):
     """The views of these shards in ``total``."""
     results: list[torch.Tensor]
     """The gradients of these shards, which the optimizer reads."""
+    are_alike: bool
+    """Whether ``results`` and ``sums`` have the same strides, so that one kernel copies all."""
 
 
 def can_scatter_on_device(
@@ -186,7 +188,8 @@ class DeviceExchange:
             self._sharded.gradient_rows(b.parameter, slice(b.first, b.first + b.rows)) for b in own
         ]
         sums = [block.within(flat, layout.chunk) for block in own]
-        return _Buffers(flat, places, total, [block.parameter for block in own], sums, results)
+        alike = [x.stride() for x in results] == [x.stride() for x in sums]
+        return _Buffers(flat, places, total, [b.parameter for b in own], sums, results, alike)
 
     @torch.no_grad()
     def load(self, number: int, gradients: Mapping[torch.Tensor, torch.Tensor]) -> None:
@@ -212,7 +215,8 @@ class DeviceExchange:
         else:
             self._comm.allreduce(buffers.flat, Op.SUM, self._after)
         if not added:
-            copy_all(buffers.results, buffers.sums)
+            copy = torch._foreach_copy_ if buffers.own and buffers.are_alike else copy_all
+            copy(buffers.results, buffers.sums)
             return
         for is_added in (False, True):
             shards = zip(buffers.own, buffers.results, buffers.sums, strict=True)

@@ -116,7 +116,8 @@ class ShardedReduction(GradientReduction):
         self._next = 0
         """The first bucket that has not been sent."""
         self._calls = OrderedCalls()
-        self._complete: dict[torch.Tensor, None] = {}
+        self._complete: dict[int, None] = {}
+        """The IDs of the parameters whose gradients are complete, in that order."""
         self._present = set[torch.Tensor]()
         """The parameters for which this rank has sent a gradient."""
 
@@ -173,17 +174,18 @@ class ShardedReduction(GradientReduction):
         """Record gradients that backward has completed, and send the buckets that are full."""
         if not self._complete:
             self._begin()
+        complete, missing = self._complete, self._missing
         for p in parameters:
-            if p in self._complete:
+            if id(p) in complete:
                 raise UnsupportedError(
                     f"another backward pass computed the gradient of {self._names[p]!r} before "
                     "the previous one was reduced (shard='gradients'). Activation checkpointing "
                     "with use_reentrant=True does this if some parameters are unused; pass "
                     "use_reentrant=False"
                 )
-            self._complete[p] = None
+            complete[id(p)] = None
             for number in self._numbers.get(p, ()):
-                self._missing[number] -= 1
+                missing[number] -= 1
         while self._overlap and self._next < len(self._buckets) and not self._missing[self._next]:
             self._count_waiting(self._send())
 
@@ -298,8 +300,9 @@ class ShardedReduction(GradientReduction):
         any_incomplete = self._agree_on_flags(incomplete)
         self._waited += time.perf_counter() - begin
         self._visible.is_pending = False
+        proxies, added = self._visible.proxies, {*map(id, self._added)}
         for p in learning:
-            p.grad = self._visible[p] if p in self._added else None
+            p.grad = proxies[id(p)] if id(p) in added else None
         self._steps += 1
         self._adopt_order()
         self._begin_pass()
@@ -333,7 +336,10 @@ class ShardedReduction(GradientReduction):
             Whether any rank is incomplete.
         """
         comm = self._group.comm
-        flags = np.array([p in present for p in self._numbers], np.int64)
+        if len(present) == len(self._numbers):
+            flags = np.ones(len(present), np.int64)
+        else:
+            flags = np.array([p in present for p in self._numbers], np.int64)
         digest = xxhash.xxh3_64_intdigest(flags.tobytes()) >> 1
         row = np.array([digest, -digest, incomplete, joins], np.int64)
         if self._flags_differed:  # They probably differ again, as with a mixture of experts.
@@ -377,8 +383,8 @@ class ShardedReduction(GradientReduction):
         """After the first pass, reorder the buckets as rank 0 received its gradients."""
         if not self._has_order:
             self._has_order = True
-            seen = {p: number for number, p in enumerate(self._complete)}
-            order = np.array([seen.get(p, len(seen)) for p in self._order], np.int64)
+            seen = {key: number for number, key in enumerate(self._complete)}
+            order = np.array([seen.get(id(p), len(seen)) for p in self._order], np.int64)
             call = CallSignature("gather", f"{self._label}.order")
             comm = self._group.comm
             agreed = self._group.run(call, lambda: max_over_ranks(comm, from_rank_0(comm, order)))
