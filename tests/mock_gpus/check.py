@@ -29,7 +29,8 @@ refuses(lambda: torch.empty(2**34, device=device), "CUDA out of memory")
 
 # DDP on the GPUs trains like one process on the CPU.
 torch.manual_seed(0)
-plain = nn.Sequential(nn.Conv2d(1, 2, 3), nn.Flatten(), nn.LayerNorm(8), nn.GELU(), nn.Linear(8, 2))
+plain = nn.Sequential(nn.Conv2d(1, 2, 3), nn.Flatten(), nn.LayerNorm(8), nn.GELU())
+plain.extend([nn.RMSNorm(8), nn.Linear(8, 2)])
 ddp = nn.parallel.DistributedDataParallel(copy.deepcopy(plain).to(device))
 batches = torch.randn(5, size * 4, 1, 4, 4)
 for model, data in (plain, batches), (ddp, batches[:, rank::size].to(device)):
@@ -39,6 +40,11 @@ for model, data in (plain, batches), (ddp, batches[:, rank::size].to(device)):
         model(batch).square().mean().backward()
         optimizer.step()
 torch.testing.assert_close(ddp.module.state_dict(), plain.state_dict(), check_device=False)
+
+# Only CUDA takes the softmax of float16 in float32, as autocast asks it to.
+logits = x.half().requires_grad_()
+logits.log_softmax(1, torch.float32)[0, 0].backward()
+assert logits.grad.tolist() == [[0.5, -0.5], [0, 0]]
 
 # Subgroups are split from the world, and messages arrive.
 dist.all_reduce(x, dist.ReduceOp.AVG, dist.new_group(list(range(size))))

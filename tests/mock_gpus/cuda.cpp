@@ -43,7 +43,7 @@ struct CUevent_st {
 
 namespace {
 
-constexpr size_t ARENA = size_t{1} << 36, PAGE = 4096;
+constexpr size_t ARENA = size_t{1} << 42, PAGE = 4096;
 constexpr int MOST_DEVICES = 16;
 struct Block {
   size_t size;
@@ -235,6 +235,9 @@ long mock::setting(const char* name, long fallback) {
   const char* value = getenv(name);
   return value && *value ? atol(value) : fallback;
 }
+size_t mock::moved(size_t size) {
+  return size > size_t(setting("MOCK_GPU_LARGEST_COPY", -1)) ? 0 : size;
+}
 void mock::say(const char* format, ...) {
   char line[1024];
   va_list arguments;
@@ -414,6 +417,7 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyK
   int source = owner(from), target = owner(to);
   if (mock::rehearsing()) return target < 0 && memset(to, 0, size), cudaSuccess;
   mock::count(target < 0 ? "bytes to host" : source < 0 ? "bytes to device" : "bytes on device", size);
+  if (source >= 0 && target >= 0) size = mock::moved(size);
   char *out = mock::bytes(to), *in = mock::bytes(from);
   if (source == -2)  // Pageable memory is read during the call.
     mock::enqueue(stream, [out, copy = std::string(in, size)] { copy.copy(out, copy.size()); });
@@ -431,7 +435,7 @@ cudaError_t cudaMemcpyPeerAsync(void* to, int, const void* from, int, size_t siz
 }
 cudaError_t cudaMemsetAsync(void* to, int value, size_t size, cudaStream_t stream) {
   CHECK(enter());
-  if (!mock::rehearsing()) mock::enqueue(stream, [=] { memset(mock::bytes(to), value, size); });
+  if (!mock::rehearsing()) mock::enqueue(stream, [=] { memset(mock::bytes(to), value, mock::moved(size)); });
   return cudaSuccess;
 }
 cudaError_t cudaMemset(void* to, int value, size_t size) { return cudaMemsetAsync(to, value, size, 0); }

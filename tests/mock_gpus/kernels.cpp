@@ -102,7 +102,7 @@ struct Replacement : c10::OperatorKernel {
       auto alias = [&](auto& x) { return aliases.emplace_back(x, on_host(x)).second; };
       arguments.push_back(value.isDevice() ? c10::Device(at::kCPU) : value.isGenerator() ? IValue() : map(value, alias));
     }
-    widen(schema, arguments);
+    auto narrow = widen(schema, arguments);
     c10::impl::ExcludeDispatchKeyGuard below(c10::autograd_dispatch_keyset_with_ADInplaceOrView |
                                              c10::autocast_dispatch_keyset);
     bool sparse = std::ranges::any_of(aliases, [](auto& pair) { return pair.first.is_sparse(); });
@@ -119,7 +119,7 @@ struct Replacement : c10::OperatorKernel {
       stack->push_back(map(result, [&](const Tensor& y) {
         for (auto& [x, alias] : aliases)
           if (y.is_same(alias)) return x;
-        return on_device(y, stream.device());
+        return on_device(narrow ? y.to(*narrow) : y, stream.device());
       }));
   }
 
@@ -132,10 +132,12 @@ struct Replacement : c10::OperatorKernel {
             from.is_contiguous() && to.is_conj() == from.is_conj() && to.is_neg() == from.is_neg());
   }
 
-  // Arguments that only CUDA's kernels accept.
-  static void widen(const c10::FunctionSchema& schema, torch::jit::Stack& arguments) {
+  // Replace arguments that only CUDA's kernels accept, and return the type of the result if it changes.
+  static std::optional<at::ScalarType> widen(const c10::FunctionSchema& schema, torch::jit::Stack& arguments) {
     if (auto i = schema.argumentIndexWithName("half_to_float"); i && arguments[*i].toBool())
       arguments[0] = arguments[0].toTensor().to(at::kFloat), arguments[*i] = false;
+    if (!schema.name().ends_with("softmax_backward_data")) return {};
+    return std::exchange(arguments[3], IValue(arguments[0].toTensor().scalar_type())).toScalarType();
   }
 
   // Random numbers come from the CPU's generator, seeded with the state of the GPU's.
@@ -170,8 +172,8 @@ struct Named : c10::OperatorKernel {
   }
 };
 
-// CPU kernels for the operators of SyncBatchNorm, which torch has only for CUDA.
-void add_batch_norm() {
+// CPU kernels for the operators of SyncBatchNorm and RMSNorm, which torch has only for CUDA.
+void add_normalizations() {
   using Maybe = const std::optional<Tensor>&;
   using In = const Tensor&;
   static auto wide = [](In x) { return x.to(c10::promoteTypes(x.scalar_type(), at::kFloat)); };
@@ -208,6 +210,13 @@ void add_batch_norm() {
     auto dx = wide(dy).sub(slope.add(by_channel(sum, x)).div(count.sum()));
     return dx.mul(by_channel(given(weight) ? invstd.mul(*weight) : invstd, x)).to(x.scalar_type());
   });
+  cpu->impl("_fused_rms_norm_backward", [](In dy, In x, at::IntArrayRef shape, In rstd, Maybe weight,
+                                           std::array<bool, 2> wanted) {
+    auto factor = rstd.reshape({-1, 1}), y = wide(x).reshape({factor.size(0), -1}).mul(factor);
+    auto outer = wide(dy).reshape(y.sizes()), inner = given(weight) ? outer.mul(weight->flatten()) : outer;
+    auto dx = inner.sub(y.mul(inner.mul(y).mean(1, true))).mul(factor).view(x.sizes()).to(x.scalar_type());
+    return std::tuple(dx, wanted[1] ? outer.mul(y).sum(0).view(shape).to(weight->scalar_type()) : Tensor());
+  });
 }
 
 struct Quiet : c10::WarningHandler {
@@ -242,7 +251,7 @@ void replace_all(DispatchKey key, DispatchKey cpu_key) {
 const bool installed = [] {
   Quiet quiet;  // about overriding kernels
   c10::WarningUtils::WarningHandlerGuard guard(&quiet);
-  add_batch_norm();
+  add_normalizations();
   replace_all(DispatchKey::CUDA, DispatchKey::CPU);
   replace_all(DispatchKey::SparseCUDA, DispatchKey::SparseCPU);
   // The fused attention kernels and cuDNN have no CPU counterparts.
