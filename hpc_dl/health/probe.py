@@ -15,8 +15,8 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any
 
@@ -207,16 +207,26 @@ def _take_samples() -> dict[str, Any]:
     return found
 
 
-def _current_frames() -> dict[int, FrameType]:
-    # In Python 3.11, a garbage collection inside this call can deadlock (CPython issue 106883).
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Keep Python 3.11 from collecting garbage while it creates the frame objects of a thread.
+
+    A finalizer may release the GIL there. That deadlocks ``sys._current_frames`` (CPython issue
+    106883), and crashes ``f_back`` if the thread returns from the call meanwhile.
+    """
     pause = sys.version_info < (3, 12) and gc.isenabled()
     if pause:
         gc.disable()
     try:
-        return sys._current_frames()
+        yield
     finally:
         if pause:
             gc.enable()
+
+
+def _current_frames() -> dict[int, FrameType]:
+    with _without_garbage_collection():
+        return sys._current_frames()
 
 
 def _other_frames() -> dict[int, FrameType]:
@@ -232,9 +242,10 @@ def _other_frames() -> dict[int, FrameType]:
 
 def _chain(frame: FrameType | None) -> list[FrameType]:
     chain: list[FrameType] = []
-    while frame is not None and len(chain) < _MAX_FRAMES:
-        chain.append(frame)
-        frame = frame.f_back
+    with _without_garbage_collection():
+        while frame is not None and len(chain) < _MAX_FRAMES:
+            chain.append(frame)
+            frame = frame.f_back
     return chain
 
 

@@ -2,6 +2,7 @@
 
 import gc
 import os
+import sys
 import threading
 import time
 import weakref
@@ -9,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from hpc_dl.health.probe import Probe
+from hpc_dl.health.probe import Probe, _chain
 
 
 class Activation:
@@ -34,3 +35,18 @@ def test_a_sampled_call_frees_its_tensors_without_the_garbage_collector(look):
         assert forward()() is None
     finally:
         gc.enable()
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="it collects only between bytecodes")
+def test_no_garbage_is_collected_while_a_stack_is_walked():
+    """A finalizer could let the thread leave the frame that ``f_back`` is reading."""
+    collections = []
+
+    class Frame:
+        @property
+        def f_back(self):
+            collections.append(gc.isenabled())
+
+    _chain(Frame())
+    assert collections == [False]
+    assert gc.isenabled()
