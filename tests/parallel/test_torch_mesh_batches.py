@@ -282,6 +282,8 @@ def test_packed_examples_give_the_loss_of_separate_ones(form, tiny, device, warn
         if form == "packed":
             own = {key: x.view(-1, 8) for key, x in own.items()}
         assert_like_one_process(model, alone, own, separately())
+        loader = [own] * (1 if model.mesh.data_rank else 2)
+        assert model.evaluate(loader).item() == pytest.approx(separately().item(), rel=1e-4)
         with torch.no_grad():
             output = model(**{k: x.to(device) if torch.is_tensor(x) else x for k, x in own.items()})
         assert output is None or output.logits.shape[:2] == own["input_ids"].shape

@@ -67,7 +67,7 @@ def _output_layer(model: Any) -> Any:
 
     Other code may pass the logits to a compiler or an autograd function, which need a real tensor.
     """
-    base = model.get_base_model() if hasattr(model, "peft_config") else model
+    base = model.get_base_model() if hasattr(model, "get_base_model") else model  # of peft
     if not hasattr(base, "get_output_embeddings"):
         return None
     head = base.get_output_embeddings()
@@ -95,7 +95,7 @@ class _DeferLinear(TorchFunctionMode):
         self.is_done = True
         if kwargs or not all(x is None or type(x) in (Tensor, nn.Parameter) for x in args):
             return func(*args, **(kwargs or {}))
-        hidden, weight, bias = (*args, None)[:3]
+        hidden, weight, bias = args[0], args[1], args[2] if len(args) > 2 else None
         dtype = None
         if torch.is_autocast_enabled(hidden.device.type) and hidden.dtype != torch.float64:
             dtype = torch.get_autocast_dtype(hidden.device.type)
