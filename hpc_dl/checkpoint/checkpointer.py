@@ -419,7 +419,7 @@ class Checkpointer:
 
     def _check_before_save(self, step: int) -> None:
         self._check(step, None, is_final=False)
-        self.remember_unsaved(step)
+        self.remember_unsaved(step, is_start=False)
         if self.monitor.is_undecided:
             self._undecided_saves.add(step)
 
@@ -471,17 +471,23 @@ class Checkpointer:
             else:
                 self._react(found)
 
-    def remember_unsaved(self, step: int) -> None:
+    def remember_unsaved(self, step: int, is_start: bool = True) -> None:
         """Copy what a checkpoint of this step leaves out, so that a rollback can return to it.
 
         Saves do this. A callback that sets up the model after `restore` calls it again.
+
+        Args:
+            step: The number of completed steps.
+            is_start: Whether training is about to start, as opposed to being under way.
         """
         if self.policy.rolls_back:
+            last = max((saved for saved in self._unsaved if saved <= step), default=None)
+            previous = None if is_start or last is None else self._unsaved[last]
             earlier = sorted(saved for saved in self._unsaved if saved < step)
             if not self.monitor.is_undecided:
                 earlier = earlier[1 - _UNSAVED_STATES :]
             self._unsaved = {saved: self._unsaved[saved] for saved in earlier}
-            self._unsaved[step] = self._tracked.unsaved_state()
+            self._unsaved[step] = self._tracked.unsaved_state(previous)
 
     @property
     def _unsaved_target(self) -> UnsavedState | None:

@@ -58,10 +58,10 @@ class TrackedObjects:
             else:
                 yield from buffer_slots(thing, f"{name}/")
 
-    def unsaved_state(self) -> UnsavedState:
+    def unsaved_state(self, earlier: UnsavedState | None = None) -> UnsavedState:
         """Copy the set of tracked objects, and what `state` leaves out of them."""
         things = [getattr(thing, "tracked_model", thing) for thing in self.objects()]
-        return UnsavedState(things, self.by_name)
+        return UnsavedState(things, self.by_name, earlier)
 
     def restore_unsaved(self, state: UnsavedState) -> None:
         """Return to a result of `unsaved_state`. Collective: every rank must call it."""

@@ -29,9 +29,13 @@ class UnsavedState:
     Args:
         things: Models and optimizers; other objects are ignored.
         container: A nested dict or list, whose entries are restored too.
+        earlier: The previous copy of the same run, unless training is about to start.
     """
 
-    def __init__(self, things: Iterable[Any], container: Any = None):
+    def __init__(
+        self, things: Iterable[Any], container: Any = None, earlier: "UnsavedState | None" = None
+    ):
+        self._modes: dict[Any, bool] = {}
         self._containers: list[tuple[Any, Any]] = []
         self._attributes: list[tuple[Any, str, Any]] = []
         self._hooks: list[tuple[Any, dict[int, Any]]] = []
@@ -45,10 +49,18 @@ class UnsavedState:
                 self._attributes += [(x, "trainable", x.trainable) for x in thing._flatten_layers()]
             elif torch is not None and isinstance(thing, torch.nn.Module):
                 self._copy_model(thing)
+                # Scripts often save between `eval()` and `train()`, and continue from the top.
+                modes = earlier._modes if earlier is not None and not thing.training else {}
+                self._modes |= {m: modes.get(m, m.training) for m in thing.modules()}
             elif hasattr(thing, "whole_parameters") or hasattr(thing, "param_groups"):
                 groups = _groups_of(thing)
                 self._optimizers.append((thing, groups))
                 self._copy_parameters(p for group in groups for p in group)
+        self._initial_hooks: set[int] = (
+            {key for _, hooks in self._hooks for key in hooks}
+            if earlier is None
+            else earlier._initial_hooks
+        )
 
     def _copy_nested(self, container: Any) -> None:
         if type(container) in _CONTAINERS:
@@ -91,7 +103,7 @@ class UnsavedState:
                 elif type(value) in _CONTAINERS and "_hooks_" not in name:
                     self._containers.append((value, copy.copy(value)))
             for name in module._non_persistent_buffers_set:
-                buffer = getattr(module, name, None)
+                buffer: Any = getattr(module, name, None)
                 if type(buffer) is torch.Tensor and not (buffer.is_meta or buffer.is_sparse):
                     self._buffers.append((buffer, buffer.detach().to("cpu", copy=True)))
 
@@ -115,8 +127,11 @@ class UnsavedState:
         for owner, name, value in self._attributes:
             if getattr(owner, name, None) is not value:
                 setattr(owner, name, value)
-        for owner, hooks in self._hooks:
-            _restore_hooks(owner if isinstance(owner, dict) else owner._backward_hooks, hooks)
+        for module, mode in self._modes.items():
+            module.training = mode
+        for owner, saved in self._hooks:
+            hooks = owner if isinstance(owner, dict) else owner._backward_hooks
+            _restore_hooks(hooks, saved, self._initial_hooks)
         for p, (requires_grad, dtype, shape) in self._parameters.items():
             p.grad = None
             if (p.dtype, p.shape) != (dtype, shape) and type(p).__name__ == "Parameter":
@@ -182,8 +197,14 @@ def _is_from(thing: object, packages: str | tuple[str, ...]) -> bool:
     return any(f"{kind.__module__}.".startswith(packages) for kind in type(thing).__mro__)
 
 
-def _restore_hooks(hooks: dict[int, Any] | None, saved: Mapping[int, Any]) -> None:
-    """Remove the script's newer hooks, and put back those that it has removed."""
+def _restore_hooks(
+    hooks: dict[int, Any] | None, saved: Mapping[int, Any], initial: set[int]
+) -> None:
+    """Remove the script's newer hooks, and put back removed ones that it will not register again.
+
+    These are the ``initial`` ones, and those of torch's pruning and weight normalization. Others
+    may have been removed by a ``finally`` that the rollback itself has run.
+    """
 
     def is_scripts(hook: Any) -> bool:
         function = getattr(hook, "func", hook)  # of a `functools.partial`
@@ -191,7 +212,13 @@ def _restore_hooks(hooks: dict[int, Any] | None, saved: Mapping[int, Any]) -> No
 
     if hooks is None:
         return
-    wanted = {key: hook for key, hook in saved.items() if key in hooks or is_scripts(hook)}
+    wanted = {
+        key: hook
+        for key, hook in saved.items()
+        if key in hooks
+        or _is_from(hook, "torch.nn.utils.")
+        or (key in initial and is_scripts(hook))
+    }
     wanted |= {key: hook for key, hook in hooks.items() if not is_scripts(hook)}
     if wanted.keys() != hooks.keys():
         hooks.clear()

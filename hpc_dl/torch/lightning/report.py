@@ -24,7 +24,7 @@ class ReportLogger(Logger):
         """An empty string: restarts of a run do not get numbered directories."""
         return ""
 
-    def log_graph(self, model: Any, input_array: Any = None) -> None:
+    def log_graph(self, model: Any, *args: Any, input_array: Any = None) -> None:
         """Remember the model's Trainer; Lightning calls this before the first step."""
         self._trainer = model.trainer
 

@@ -118,7 +118,7 @@ class CheckpointCallback(TrainerCallback):
             self._can_rewind = met is Meeting.ALL_RAISED
             self._react(self._monitor.agree(step), step)
 
-    def _remember(self, step: int, checkpoint: Path) -> None:
+    def _remember(self, step: int, checkpoint: Path | str) -> None:
         """Make a checkpoint the one that a rollback returns to."""
         self._last_good = step, str(checkpoint)
         if self._can_rewind:

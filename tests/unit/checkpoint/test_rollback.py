@@ -400,6 +400,27 @@ def test_a_rollback_undoes_what_the_script_has_changed_since_the_save(tmp_path, 
     torch.testing.assert_close(found, run(None), rtol=0, atol=0)
 
 
+def test_a_rollback_keeps_neither_the_eval_mode_of_a_save_nor_a_hook_that_train_removes(tmp_path):
+    model, seen = nn.Linear(1, 1), []
+    with Checkpointer(tmp_path, on_divergence="rollback") as checkpoint:
+
+        def train(done: int) -> None:
+            with model.register_forward_hook(lambda *_: None):
+                for step in range(done + 1, 12):
+                    seen.append((model.training, len(model._forward_hooks)))
+                    if not checkpoint.skips(step):
+                        checkpoint.step(step, loss=math.nan if step == 10 else 1.0)
+                    if step % 2 == 0:
+                        model.eval()
+                        checkpoint.save(step)
+                        model.train()
+
+        checkpoint.track(model=model).run(train)
+    assert [(record.step, record.to_step) for record in checkpoint.rollbacks] == [(10, 8)]
+    assert set(seen) == {(True, 1)}
+    assert not model._forward_hooks
+
+
 def test_a_rollback_forgets_objects_that_were_tracked_after_the_save(tmp_path):
     with Checkpointer(tmp_path, every_steps=5, on_divergence="rollback") as checkpoint:
 
