@@ -1,7 +1,7 @@
 """Benchmark what a training step costs the host and the GPU's memory, against torch's own tools.
 
     python benchmarks/host.py [--tables time,memory,launcher] [--rows plain,zero]
-                              [--tensors 292,3004] [--steps 60] [--markdown FILE]
+                              [--tensors 292,3004] [--steps 40] [--markdown FILE]
 
 It needs the CUDA build of torch and two GPUs. ``make bench-host`` runs it on mock GPUs whose
 kernels do nothing, so that a step takes as long as the host needs to issue it.
@@ -11,6 +11,7 @@ Every variant trains a transformer with fused AdamW and gradient clipping on 2 r
 time      The model has a width of 64. The variants take turns in the same processes, and each step
           starts with an idle device. Times are medians. CPU time is a mean, so it includes periodic
           work. It covers the main thread and autograd's, not those in which the mock moves data.
+          FSDP2's steps are five times as long, so its row has a job of its own, with fewer steps.
 memory    The model has 26 M parameters, and each variant has processes of its own. The figure is
           the allocator's peak over the steps after the warm-up, on the rank where it is highest.
 launcher  A DDP script runs under ``hpc-dl launch`` and under ``torchrun``. The jobs take turns.
@@ -41,6 +42,7 @@ from torch import nn
 RANKS, VOCABULARY, TOKENS = 2, 1000, 8
 #: DDP times its first ten steps, and the replica guard checks the tenth.
 WARM_UP = 11
+FSDP_WARM_UP = 2
 TIMEOUT_SECONDS = 1800
 DDP, DDP_FP16, ZERO, FSDP = "DDP", "DDP's fp16 hook", "ZeroRedundancyOptimizer", "FSDP2"
 LAUNCHERS = {
@@ -197,7 +199,7 @@ class Meter:
 
 
 def _summary(samples: Sequence[Sequence[float]]) -> list[float]:
-    wall, cpu, launches = zip(*samples[WARM_UP:], strict=True)
+    wall, cpu, launches = zip(*samples, strict=True)
     return [median(wall), mean(cpu), mean(launches)]
 
 
@@ -217,9 +219,10 @@ def run_rank(
             stack.callback(hvd.shutdown)
         if table == "time":
             made = {name: make_step(name, 64, layers, folder, stack) for name in variants}
-            meter = Meter()
-            turns = [[meter.measure(made[name]) for name in made] for _ in range(WARM_UP + steps)]
-            results = dict(zip(made, map(_summary, zip(*turns, strict=True)), strict=True))
+            meter, warm_up = Meter(), FSDP_WARM_UP if FSDP in made else WARM_UP
+            turns = [[meter.measure(made[name]) for name in made] for _ in range(warm_up + steps)]
+            samples = zip(*turns[warm_up:], strict=True)
+            results = dict(zip(made, map(_summary, samples), strict=True))
         elif table == "memory":
             results = _peak_bytes(make_step(variants[0], 512, layers, folder, stack), steps)
         else:
@@ -253,7 +256,7 @@ def _alternate_with_other_job(step: Step, steps: int, folder: Path, launcher: st
         samples.append(meter.measure(step))
         torch.cuda.synchronize()
         os.write(other, b".")
-    return _summary(samples)
+    return _summary(samples[WARM_UP:])
 
 
 # --- the tables -----------------------------------------------------------------------------
@@ -295,10 +298,12 @@ def _compared(peer: Sequence[Sequence[float]], own: Sequence[Sequence[float]]) -
 def time_table(rows: list[str], tensors: int, steps: int, with_launcher: bool) -> Results:
     """Time the rows, and optionally the launcher, with a model of about ``tensors`` tensors."""
     layers, lines = max(1, round((tensors - 4) / 12)), []
-    if rows:
-        variants = list(dict.fromkeys(name for row in rows for name in (ROWS[row].peer, row)))
-        ranks = run_jobs("time", variants, layers, steps)["hpc-dl"]
-        for row in rows:
+    for is_fsdp in sorted({ROWS[row].peer == FSDP for row in rows}):
+        chosen = [row for row in rows if (ROWS[row].peer == FSDP) == is_fsdp]
+        variants = list(dict.fromkeys(name for row in chosen for name in (ROWS[row].peer, row)))
+        timed = max(3, steps // 2) if is_fsdp else steps
+        ranks = run_jobs("time", variants, layers, timed)["hpc-dl"]
+        for row in chosen:
             title, peer, _ = ROWS[row]
             figures = _compared([rank[peer] for rank in ranks], [rank[row] for rank in ranks])
             lines.append([title, peer, *figures])
@@ -337,7 +342,7 @@ def main() -> None:
     parser.add_argument("--rows", default=",".join(ROWS), help="default: %(default)s")
     parser.add_argument("--tensors", default="292,3004")
     parser.add_argument(
-        "--steps", type=int, help="timed steps; default: 60, fewer if they are long"
+        "--steps", type=int, help="timed steps; default: 40, fewer if they are long"
     )
     parser.add_argument("--markdown", type=Path, help="also write the tables to this file")
     parser.add_argument("--task", type=json.loads, help=argparse.SUPPRESS)
@@ -353,7 +358,7 @@ def main() -> None:
     results = []
     if "time" in tables or "launcher" in tables:
         for tensors in map(int, args.tensors.split(",")):
-            steps = args.steps or max(9, min(60, 18_000 // tensors))
+            steps = args.steps or max(7, min(40, 12_000 // tensors))
             timed = rows if "time" in tables else []
             results.append(time_table(timed, tensors, steps, "launcher" in tables))
             show(results[-1], 140)
