@@ -67,6 +67,12 @@ MOST_MATRICES = 500
     "or its config.json. Only the config is read. Requires --memory.",
 )
 @click.option(
+    "--lora",
+    type=click.IntRange(min=1),
+    metavar="RANK",
+    help="With --model: freeze it, and train LoRA adapters of this rank on all linear layers.",
+)
+@click.option(
     "--params", type=parse_count, metavar="N", help="Number of model parameters, such as 25M or 7B."
 )
 @click.option(
@@ -153,6 +159,7 @@ def command(
     as_json: bool,
     model: str | None = None,
     tflops: float | None = None,
+    lora: int | None = None,
     **layout: Any,
 ) -> None:
     """Predict step time and memory use on a cluster, without running on it.
@@ -188,6 +195,8 @@ def command(
             raise OptionError("--model replaces --params and --from; pass only one of them")
         if layout["memory"] is None:
             raise OptionError("--model needs the memory of a rank, as in --memory 80GB")
+    elif lora is not None:
+        raise OptionError("--lora needs the layers of a model; pass --model")
     elif tflops is not None:
         raise OptionError("--tflops needs --model; otherwise pass the step time, --compute")
     if run is not None:
@@ -220,7 +229,7 @@ def command(
         cluster = Cluster(ranks or 0, per_node, bandwidth, latency, node_bandwidth)
         request = MeshRequest(options, cluster, compute, tflops, spec, _fraction_sent)
         if model is not None:
-            click.echo(request.for_model(model).show(as_json))
+            click.echo(request.for_model(model, lora).show(as_json))
             return
         assert params is not None
         scenario = Scenario(options.model(params, spec), cluster, load)

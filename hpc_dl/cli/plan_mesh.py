@@ -28,6 +28,8 @@ class MeshPlan(NamedTuple):
     name: str | None
     """The value of ``--model``, if it was given."""
     notes: list[str]
+    lora: int | None = None
+    """The value of ``--lora``, if it was given."""
 
     def show(self, as_json: bool) -> str:
         """Return the table and the command for the recommended layout, or JSON."""
@@ -49,6 +51,8 @@ class MeshPlan(NamedTuple):
         path = Path(self.name or "")
         is_config = self.name and path.exists() and not any(path.glob("*.safetensors"))
         options: list[Any] = ["--config" if is_config else "--pretrained", self.name or "MODEL"]
+        if self.lora is not None:  # An adapter needs the weights, too.
+            options = ["--pretrained", "MODEL" if is_config else self.name, "--lora", self.lora]
         for flag, degree in zip(("--pipeline", "--tensor"), layout.degrees, strict=False):
             options += [flag, degree] * (degree > 1)
         options += ["--fsdp", layout.degrees.shard]
@@ -72,8 +76,12 @@ class MeshPlan(NamedTuple):
         arguments = ["model", "mesh", *["activation_checkpointing=True"] * layout.checkpointing]
         arguments += ["dtype=torch.bfloat16"] * (self.training.element == 2)
         arguments += [f"microbatches={layout.microbatches}"] * (layout.microbatches > 1)
+        if self.lora is not None:
+            arguments += ["adapt=lambda m: peft.get_peft_model(m, lora)", "frozen_base=True"]
         arguments += [f"compression={self.training.compression!r}"] * self._compresses(layout)
+        lora = f'lora = peft.LoraConfig(r={self.lora}, target_modules="all-linear")'
         return [
+            *([] if self.lora is None else [lora]),
             f"mesh = hvd.mesh({layout.degrees})",
             f"model = hvd.parallelize({', '.join(arguments)})",
             f"model.step(batch)  # of {layout.sequences * layout.microbatches} sequence(s)",
@@ -100,8 +108,8 @@ class MeshRequest(NamedTuple):
     fraction_sent: Callable[[str], float]
     """Returns the fraction of the gradients' bytes that a compression leaves."""
 
-    def for_model(self, name: str) -> MeshPlan:
-        """Compare the meshes for a model of Transformers.
+    def for_model(self, name: str, lora: int | None = None) -> MeshPlan:
+        """Compare the meshes for a model of Transformers, or for LoRA of the rank ``lora`` on it.
 
         Raises:
             OptionError: The model cannot be read, or the options contradict it.
@@ -111,7 +119,7 @@ class MeshRequest(NamedTuple):
             raise OptionError(f"--{fixed[0]} follows from the config of --model; remove it")
         if "compute" in given and self.tflops is not None:
             raise OptionError("--tflops replaces --compute; pass only one of the two")
-        model = read_transformer(name)
+        model = read_transformer(name, lora)
         context = options.context or min(CONTEXT, model.context or CONTEXT)
         if model.context and context > model.context:
             raise OptionError(f"--context {context:g}: {name} takes at most {model.context} tokens")
@@ -136,13 +144,17 @@ class MeshRequest(NamedTuple):
             f"{model.params / 1e9:.3g}B" if model.params >= 999e6 else f"{model.params / 1e6:.3g}M"
         )
         notes = [f"{name}: {size} parameters in {model.layers} layers."]
+        if lora is not None:
+            trained = model.layers * model.adapter / 1e6
+            notes.append(f"LoRA of rank {lora} on all linear layers trains {trained:.3g}M.")
         if model.limits.no_tensor:
             notes.append(f"No tensor parallelism: {model.limits.no_tensor}.")
         if model.limits.no_pipeline:
             notes.append(f"No pipeline parallelism: {model.limits.no_pipeline}.")
         notes += [f"Assumed: {assumed}."] * bool(assumed)
         precision = options.precision if "precision" in given else "mixed"
-        return self._compare(model, batch, context, precision, compute, name, notes)
+        found = self._compare(model, batch, context, precision, compute, name, notes)
+        return found._replace(lora=lora)
 
     def for_size(self, size: ModelSize) -> MeshPlan:
         """Compare the meshes for a GPT that is known only by its size."""

@@ -14,8 +14,13 @@ from hpc_dl.world.layout import Layout, layouts
 MASTER = 4
 #: Bytes per logit when backward starts: the log-probabilities and two gradients, in float32.
 LOGIT_BYTES = 12
+#: As in ``torch.parallel.chunked_loss``: the most logits that are held at once, and the number in
+#: each chunk of a larger loss.
+MOST_WHOLE, CHUNK = 2**27, 2**25
 #: The share of a step's computation that is forward, which activation checkpointing repeats.
 FORWARD = 1 / 3
+#: That share with frozen weights, whose gradients are not computed.
+FROZEN_FORWARD = 1 / 2
 #: The number of layouts that a comparison lists.
 LISTED = 10
 
@@ -103,19 +108,43 @@ def _outer(model: Transformer, degrees: Layout, stage: int) -> float:
 
 def mesh_memory(training: Training, layout: MeshLayout) -> MemoryUse:
     """Return the peak memory of the fullest rank, which is in the first or the last stage."""
-    moments = (_moments(training, layout, stage) for stage in {0, layout.stages - 1})
+    moments = [_moments(training, layout, stage) for stage in {0, layout.stages - 1}]
+    if math.prod(layout.degrees[:3]) == 1:  # The language job then does without a mesh.
+        moments.append(_replicated_moments(training, layout))
     return max((use for uses in moments for use in uses), key=lambda use: use.total)
+
+
+def _loss_bytes(model: Transformer, tokens: float, tensor: int) -> float:
+    """Return the memory that the loss of a micro-batch needs when backward starts."""
+    logits = tokens * model.vocabulary
+    if logits <= MOST_WHOLE:
+        return LOGIT_BYTES * logits
+    # The gradient of the hidden states is summed in float32.
+    return LOGIT_BYTES * min(CHUNK, logits / tensor) + 2 * MASTER * tokens * model.width
+
+
+def _score_bytes(training: Training) -> tuple[float, float]:
+    """Return what unfused attention saves per token and block, and what its backward adds."""
+    model, element = training.model, training.element
+    scores = model.unfused_heads * training.context
+    # The softmax is computed in float32, and then cast.
+    saved = MASTER + element * (element != MASTER) + element * model.caps_scores
+    return scores * saved, scores * 2 * MASTER
 
 
 def _moments(training: Training, layout: MeshLayout, stage: int) -> Iterator[MemoryUse]:
     """Yield a rank's memory at the moments of backward at which it may peak."""
     model, degrees, element = training.model, layout.degrees, training.element
     layers, is_last = model.layers // degrees.pipeline, stage == degrees.pipeline - 1
-    block, outer = model.block / degrees.tensor, _outer(model, degrees, stage)
-    masters = MASTER * (layers * block + outer) / degrees.shard
+    block, outer = (model.block + model.adapter) / degrees.tensor, _outer(model, degrees, stage)
+    trained, trained_outer = (
+        (model.adapter / degrees.tensor, 0.0) if model.adapter else (block, outer)
+    )
+    masters = MASTER * (layers * trained + trained_outer) / degrees.shard
+    frozen = element * (layers * (block - trained) + outer - trained_outer) / degrees.shard
     # The first stage updates tied embeddings, and the last has only a copy.
     is_copy = model.is_tied and is_last and stage > 0
-    states = (masters - MASTER * outer / degrees.shard * is_copy) * training.states
+    states = (masters - MASTER * trained_outer / degrees.shard * is_copy) * training.states
     # Earlier micro-batches have left their gradients.
     early = masters if layout.microbatches > 1 else 0.0
     state = masters / MASTER * training.kept * (degrees.replicas > 1)
@@ -124,41 +153,69 @@ def _moments(training: Training, layout: MeshLayout, stage: int) -> Iterator[Mem
 
     tokens = layout.sequences * training.context
     # In float32, the input of a norm needs no copy, but it is saved all the same.
-    per_block = element * (model.replicated + model.split / degrees.tensor) + 4 * model.in_float32
+    per_block = (
+        element * (model.replicated + model.split_over(degrees.tensor)) + 4 * model.in_float32
+    )
+    scores, score_gradients = (nbytes / degrees.tensor for nbytes in _score_bytes(training))
+    per_block += scores
     saved = element * model.width if layout.checkpointing else per_block
     # Under 1F1B, a stage has started this many micro-batches when the first one returns.
     others = (min(degrees.pipeline - stage, layout.microbatches) - 1) * tokens * layers * saved
     all_saved = others + tokens * layers * saved
     # A block's backward needs its activations again, and the gradients of its widest ones.
-    working = tokens * (
-        per_block * layout.checkpointing + element * model.split / degrees.tensor / 3
-    )
+    widest = max(element * model.split_over(degrees.tensor) / 3, score_gradients)
+    working = tokens * (per_block * layout.checkpointing + widest)
 
     uses_fsdp = math.prod(degrees[1:]) > 1 or element != MASTER
     # A pipeline keeps its blocks gathered. Otherwise FSDP holds a block and prefetches the next.
     held = layers if degrees.pipeline > 1 else min(2, layers)
     gathered = element * (outer + held * block) * uses_fsdp
     # A unit's full gradients, and the float32 inputs of its reduce-scatter and the previous one.
-    reducing = (element + 2 * MASTER) * block if uses_fsdp else 0.0
+    reducing = (element + 2 * MASTER) * trained if uses_fsdp else 0.0
 
     def use(gradients: float, buffers: float, activations: float) -> MemoryUse:
-        return MemoryUse(masters, gradients, states, buffers + state, activations)
+        return MemoryUse(masters + frozen, gradients, states, buffers + state, activations)
 
     # The previous micro-batch's last reduce-scatter keeps its input until the next one starts.
-    previous = MASTER * outer * (uses_fsdp and layout.microbatches > 1)
-    head = element * model.head / degrees.tensor * is_last
+    previous = MASTER * trained_outer * (uses_fsdp and layout.microbatches > 1)
+    head = element * model.head / degrees.tensor * (is_last and not model.adapter)
     if is_last:
         before = element * (outer + (held if degrees.pipeline > 1 else 1) * block) * uses_fsdp
         final = tokens * (2 * element * model.width + 4 * model.in_float32 / 2)
-        yield use(
-            early, before + previous, all_saved + final + tokens * model.vocabulary * LOGIT_BYTES
-        )
+        loss = _loss_bytes(model, tokens, degrees.tensor)
+        yield use(early, before + previous, all_saved + final + loss)
     yield use(early, gathered + head + previous + reducing / 2, all_saved + working)
     yield use(masters, gathered + head + reducing, others)
     # The root is reduced last. Its result is added to the gradients of earlier micro-batches.
-    at_end = (element + MASTER) * outer + MASTER * block + previous / degrees.shard
+    at_end = (element + MASTER) * trained_outer + MASTER * trained + previous / degrees.shard
     at_end = at_end if uses_fsdp else head * model.is_tied
     yield use(masters, at_end + element * held * block * (degrees.pipeline > 1) * uses_fsdp, others)
+
+
+def _replicated_moments(training: Training, layout: MeshLayout) -> Iterator[MemoryUse]:
+    """Yield the memory of a model under autocast and ``DistributedOptimizer`` at its peaks."""
+    model, element = training.model, training.element
+    trained = model.layers * model.adapter or model.params
+    masters, is_cast = MASTER * trained, element != MASTER
+    weights = masters + element * model.params * bool(model.adapter)
+    # Backward needs the copies that autocast has made of the weights.
+    copies = element * (trained - model.embedding * (not model.adapter)) * is_cast
+    buffers = copies + trained * training.kept * (layout.degrees.replicas > 1)
+
+    tokens = layout.sequences * training.context
+    stream = element if model.adapter else MASTER  # The residuals have the embedding's dtype.
+    per_block = element * (model.replicated + model.split + model.copies * is_cast)
+    scores, score_gradients = _score_bytes(training)
+    per_block += (4 + stream - element) * model.in_float32 + scores
+    saved = tokens * model.layers * (stream * model.width if layout.checkpointing else per_block)
+    final = tokens * ((stream + element) * model.width + 4 * model.in_float32 / 2)
+    widest = max(element * model.split / 3, score_gradients)
+    working = tokens * (per_block * layout.checkpointing + widest)
+    # The gradients stay in their buckets, beside which backward produces new ones.
+    head = MASTER * model.head * (not model.adapter)
+    for extra, activations in ((head, final + _loss_bytes(model, tokens, 1)), (0.0, working)):
+        states = masters * training.states
+        yield MemoryUse(weights, masters, states, buffers + extra, saved + activations)
 
 
 def mesh_step(training: Training, layout: MeshLayout, cluster: Cluster) -> Prediction:
@@ -167,6 +224,7 @@ def mesh_step(training: Training, layout: MeshLayout, cluster: Cluster) -> Predi
     stages, tensor, shard, replicas = layout.degrees
     layers, tokens = model.layers // stages, count * layout.sequences * training.context
     params = layers * model.block / tensor + _outer(model, layout.degrees, stages - 1)
+    trained = layers * model.adapter / tensor or params
 
     def ring(nbytes: float, size: int, stride: int, calls: int) -> tuple[float, float]:
         """Return the bytes and seconds of all-gathers among ranks that are ``stride`` apart."""
@@ -178,19 +236,22 @@ def mesh_step(training: Training, layout: MeshLayout, cluster: Cluster) -> Predi
         return nbytes, nbytes / rate + calls * (nodes - 1) * cluster.latency
 
     # Two all-reduces per block and pass, each as costly as two all-gathers; and the logits.
-    activations = 4 * (3 if layout.checkpointing else 2) * layers * model.width + model.vocabulary
+    activations = 4 * (3 if layout.checkpointing else 2) * layers * model.width
+    if layout.sequences * training.context * model.vocabulary <= MOST_WHOLE:
+        activations += model.vocabulary
     in_layers = ring(tokens * activations * element, tensor, 1, 0)
     passed = 4 * tokens * model.width * element * (stages > 1)  # Halved by a ring of two.
     between = ring(passed, 2, tensor * shard * stages // 2 or 1, 2 * count * (stages > 1))
     gathers = 1 if stages > 1 else 2 * count
-    nbytes = params * (gathers * element + count * MASTER)
+    nbytes = params * gathers * element + trained * count * MASTER
     sharded = ring(nbytes, shard, tensor, (gathers + count) * layers)
-    nbytes = 2 * params / shard * MASTER * training.sent
+    nbytes = 2 * trained / shard * MASTER * training.sent
     averaged = ring(nbytes, replicas, tensor * shard * stages, 2 * layers)
 
-    busy = training.compute * (1 + FORWARD * layout.checkpointing) + in_layers[1] + between[1]
+    forward = FROZEN_FORWARD if model.adapter else FORWARD
+    busy = training.compute * (1 + forward * layout.checkpointing) + in_layers[1] + between[1]
     # Replicas exchange their gradients during the last backward pass.
-    exposed = max(0.0, averaged[1] - (1 - FORWARD) * busy / count)
+    exposed = max(0.0, averaged[1] - (1 - forward) * busy / count)
     step = max(busy + exposed, sharded[1] + averaged[1]) + busy * (stages - 1) / count
     sent, network = map(sum, zip(in_layers, between, sharded, averaged, strict=True))
     return Prediction(training.compression, sent, network, 0.0, step)
@@ -209,7 +270,8 @@ def compare_meshes(
         return found
 
     def fewest() -> int | None:
-        state = training.model.params * MASTER * (2 + training.states)
+        each = training.element if training.model.adapter else MASTER * (2 + training.states)
+        state = training.model.params * each
         nodes = max(1, math.ceil(state / memory / cluster.per_node))
         while nodes * cluster.per_node <= MOST_RANKS:
             there = cluster._replace(ranks=nodes * cluster.per_node)

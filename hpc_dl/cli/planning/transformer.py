@@ -1,5 +1,6 @@
 """The sizes of a transformer that determine its memory use, from a config or a parameter count."""
 
+import warnings
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -41,6 +42,20 @@ class Transformer(NamedTuple):
     limits: ModelLimits
     context: int | None = None
     """The longest sequence that the model accepts, if known."""
+    adapter: float = 0.0
+    """The parameters of a block's LoRA adapters. If there are any, all others are frozen."""
+    copies: float = 0.0
+    """The activations that are saved again under autocast, where each layer casts its input."""
+    unfused_heads: int = 0
+    """The attention heads, if the model has no fused attention and saves their scores."""
+    caps_scores: bool = False
+    """Whether the scores are soft-capped, which saves them once more."""
+    gathered: float = 0.0
+    """The part of ``split`` that stays whole, because the model's plan gathers it."""
+
+    def split_over(self, tensor: int) -> float:
+        """Return a tensor-parallel rank's share of ``split``."""
+        return self.gathered + (self.split - self.gathered) / tensor
 
     @property
     def params(self) -> float:
@@ -49,7 +64,8 @@ class Transformer(NamedTuple):
 
     def flops(self, context: float) -> float:
         """Return the FLOPs of forward and backward for one token."""
-        return 6 * (self.layers * (self.active + context * self.width) + self.head)
+        weights = (4 if self.adapter else 6) * (self.layers * self.active + self.head)
+        return weights + 6 * self.layers * (self.adapter + context * self.width)
 
 
 def generic(params: float, layers: int) -> Transformer:
@@ -64,10 +80,13 @@ def generic(params: float, layers: int) -> Transformer:
     return Transformer(*sizes, True, 4 * width, 12 * width, 0, limits)
 
 
-def read_transformer(name: str) -> Transformer:
+def read_transformer(name: str, lora: int | None = None) -> Transformer:
     """Describe a model on the Hugging Face Hub, in a directory or in a config file.
 
     Only the config is read, and the model is built on the ``meta`` device.
+
+    Args:
+        lora: The rank of LoRA adapters on all linear layers.
 
     Raises:
         OptionError: There is no such config, or it is not that of a causal language model.
@@ -93,11 +112,31 @@ def read_transformer(name: str) -> Transformer:
             f"({str(error).strip().partition(chr(10))[0]}); pass a name on the Hugging Face Hub, a "
             "model's directory or its config.json, or use --params"
         ) from error
-    return describe(model)
+    return describe(model, lora)
 
 
-def describe(model: Any) -> Transformer:
-    """Describe a causal language model of Transformers, which may be on the ``meta`` device."""
+def _with_lora(model: Any, rank: int) -> Any:
+    """Add adapters to a model on the ``meta`` device, as ``--lora`` of the language job does."""
+    import torch
+
+    try:
+        import peft
+    except ImportError as error:
+        raise MissingComponentError("--lora needs peft; run `pip install peft`") from error
+    with torch.device("meta"), warnings.catch_warnings(action="ignore"):
+        try:
+            return peft.get_peft_model(model, peft.LoraConfig(r=rank, target_modules="all-linear"))
+        except ValueError as error:
+            reason = str(error).splitlines()[0]
+            raise OptionError(f"--lora: peft cannot adapt this model ({reason})") from error
+
+
+def describe(model: Any, lora: int | None = None) -> Transformer:
+    """Describe a causal language model of Transformers, which may be on the ``meta`` device.
+
+    Args:
+        lora: The rank of the LoRA adapters to add to the model, in place.
+    """
     from hpc_dl.torch.parallel.build import model_limits  # loads torch
 
     config = model.config.get_text_config()
@@ -131,8 +170,15 @@ def describe(model: Any) -> Transformer:
         if (per_head := {"q_norm": queries, "k_norm": keys}.get(name.rpartition(".")[2])) is None:
             replicated += 2 * width  # Its output, and its input or the normalized input.
             in_float32 += width * ("RMS" in type(module).__name__)
+            if lora and "RMS" in type(module).__name__:
+                replicated -= width  # Only the gradient of its weight needs the normalized input.
         else:
             split += 2.5 * per_head
+
+    # A plan gathers the outputs of fused projections, and those that are normalized as a whole.
+    styles = (getattr(config, "base_model_tp_plan", None) or {}).items()
+    gathers = [name for name, style in styles if style in ("colwise_gather_output", "colwise_rep")]
+    gathered = split * any(name.endswith(("q_proj", "qkv_proj")) for name in gathers)
 
     experts = entry("num_local_experts", "num_experts", "n_routed_experts")
     chosen = entry("num_experts_per_tok", "moe_top_k") if experts else 0
@@ -148,7 +194,15 @@ def describe(model: Any) -> Transformer:
         routed = sum(p.numel() for name, p in blocks.named_parameters() if ".experts." in name)
         unused = routed * (1 - chosen / experts)
     split += saved * features
+    gathered += saved * features * any(name.endswith("gate_up_proj") for name in gathers)
 
+    # Query, key and value read one tensor, and so do the two halves of a gated MLP.
+    names = {name.rpartition(".")[2] for name, _ in blocks[-1].named_modules()}
+    copies = width * len(names & {"k_proj", "v_proj", "gate_proj"})
+    block, adapter = count(blocks) / layers, 0.0
+    if lora:
+        model = _with_lora(model, lora)
+        adapter = count(blocks) / layers - block
     limits = model_limits(model, MOST_REPLICATED)
     if experts:  # Experts that the ranks cannot split would be replicated.
         limits = limits._replace(widths={**limits.widths, "experts": experts})
@@ -156,8 +210,8 @@ def describe(model: Any) -> Transformer:
         layers,
         width,
         head.weight.shape[0],
-        count(blocks) / layers,
-        (count(blocks) - unused) / layers,
+        block,
+        block - unused / layers,
         outside,
         count(head),
         is_tied,
@@ -166,4 +220,9 @@ def describe(model: Any) -> Transformer:
         in_float32,
         limits,
         entry("max_position_embeddings") or None,
+        adapter,
+        copies,
+        heads * (config._attn_implementation == "eager" and bool(entry("num_attention_heads"))),
+        bool(entry("attn_logit_softcapping")),
+        gathered,
     )

@@ -9,9 +9,10 @@ import transformers
 from click.testing import CliRunner
 
 from hpc_dl.cli import main
+from hpc_dl.cli.planning import mesh
 from hpc_dl.cli.planning.transformer import describe
 from hpc_dl.jobs import language
-from hpc_dl.world.layout import check_layout, limits_of
+from hpc_dl.world.layout import Layout, check_layout, limits_of
 
 LLAMA_70B = {
     "model_type": "llama",
@@ -61,6 +62,30 @@ def test_the_job_accepts_the_printed_command_which_keeps_the_global_batch(config
     assert (layout.pipeline > 1) == (bandwidth == "100Gbit")
 
 
+def test_lora_needs_the_frozen_weights_in_16_bits_and_state_only_for_its_adapters(config):
+    pytest.importorskip("peft")
+    row = chosen("--model", config, "--memory", "80GB", "--ranks-per-node", "4", "--lora", "16")
+    adapters = 80 * 16 * (4 * 8192 + 2 * (8192 + 1024) + 3 * (8192 + 28672))
+    assert (row["ranks"], row["mesh"]["replicas"]) == (4, 1)
+    assert row["optimizer"] == pytest.approx(8 * adapters / 4)
+    assert row["weights"] == pytest.approx((2 * 70.55e9 + 4 * adapters) / 4, rel=0.02)
+    job = language.main.make_context("language", row["job_options"]).params
+    assert (job["lora"], job["config"]) == (16, None)
+    assert "--lora needs the layers" in plan("--params", "7B", *CLUSTER, "--lora", "8").stderr
+
+
+def test_the_loss_of_a_long_sequence_does_not_grow_with_the_vocabulary():
+    from hpc_dl.torch.parallel import chunked_loss
+
+    assert (mesh.MOST_WHOLE, mesh.CHUNK) == (chunked_loss.MOST_WHOLE, chunked_loss.CHUNK)
+    model, layout = described("llama"), mesh.MeshLayout(Layout(1, 1, 8, 1), False, 1, 1)
+    small, large = (
+        mesh.mesh_memory(mesh.Training(model._replace(vocabulary=size), 1, 8192), layout)
+        for size in (32_000, 128_000)
+    )
+    assert small == large
+
+
 def test_a_70b_model_fits_512_gpus_also_if_only_its_size_is_known():
     row = chosen("--params", "70B", *CLUSTER, "--batch", "4", "--context", "4096")
     assert (row["ranks"], row["fits"], row["activation_checkpointing"]) == (512, True, True)
@@ -88,6 +113,11 @@ def described(kind, **entries):
         return describe(transformers.AutoModelForCausalLM.from_config(config))
 
 
+def test_activations_that_a_plan_gathers_are_not_split():
+    llama, phi = described("llama"), described("phi3")
+    assert (llama.split_over(4), phi.split_over(4)) == (llama.split / 4, phi.split)
+
+
 def test_tensor_parallelism_is_not_planned_if_it_would_replicate_the_experts():
     assert "would replicate" in str(described("llama4_text").limits.no_tensor)
 
@@ -108,6 +138,7 @@ def test_the_probe_does_not_pad_its_tokens_to_the_chunks_of_a_state_space_layer(
     [
         ("llama", GROUPED),
         ("qwen3", {**GROUPED, "tie_word_embeddings": True}),
+        ("gemma2", GROUPED),  # has no fused attention
         ("gpt2", {**TINY, "attn_pdrop": 0.0, "resid_pdrop": 0.0, "bos_token_id": 0}),
     ],
 )
@@ -129,6 +160,7 @@ def test_a_block_saves_the_planned_activations(kind, sizes):
 
     (one, _), (two, shape) = saved_bytes(1), saved_bytes(2)
     planned = 32 * 4 * (shape.replicated + shape.split + shape.in_float32)
+    planned += 32 * mesh._score_bytes(mesh.Training(shape, 1, 32))[0]
     assert planned == pytest.approx(two - one, rel=0.06)
 
 
