@@ -21,7 +21,8 @@ def batch(step: int, factor: float = 1.0):
 
 def make():
     keras.utils.set_random_seed(0)
-    layers = [keras.layers.Dense(8), keras.layers.Dropout(0.2), keras.layers.Dense(1)]
+    # On torch, an unseeded Dropout uses the global RNG, from which each call of `fit` may draw.
+    layers = [keras.layers.Dense(8), keras.layers.Dropout(0.2, seed=1), keras.layers.Dense(1)]
     model = keras.Sequential([keras.Input((5,)), *layers])
     model.compile(hvd.DistributedOptimizer(keras.optimizers.Adam(0.01)), "mse")
     return model
