@@ -100,7 +100,7 @@ def compare_tokens(model: str, folder: Path, theirs: Any) -> str:
     tokenizer = find_tokenizer(str(model_folder(model)), None).load()
     found = TextLoader([folder / "chats.jsonl"], PackOptions(), tokenizer, folder).load(())
     assert isinstance(found, Examples)
-    ours = [found.example(number) for number in range(len(found.index))]
+    ours = [found.example(number) for number in range(len(found.ends))]
     pairs = [
         (x.tokens.tolist(), np.where(x.trained, x.tokens.astype(int), -100).tolist()) for x in ours
     ]

@@ -20,7 +20,7 @@ from hpc_dl.cli.data_pack import conversation_options
 from hpc_dl.core.step_clock import set_flops
 from hpc_dl.data import Tokenizer
 from hpc_dl.data.packing.options import PackOptions
-from hpc_dl.data.text.chat import NO_TEMPLATE, chat_encoder
+from hpc_dl.data.text.chat import NO_TEMPLATE, TEMPLATE_FILE, chat_encoder
 from hpc_dl.data.text.tokens import MOST_TESTED
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.jobs.training import Session, TrainingPlan, facts, membership, session
@@ -433,16 +433,17 @@ def generate_later(folder: Path, prompt: str, length: int) -> None:
     from hpc_dl.jobs.training.gpt2_files import is_bundled_gpt, load_model, open_pretrained
     from hpc_dl.jobs.training.texts import write_sample
 
+    decoder: Any
     if is_bundled_gpt(folder / MODEL):
         found = open_pretrained(str(folder / MODEL))
-        write_sample(folder, load_model(found), found.tokenizer, prompt, length)
-        return
-    decoder, tokenizer = load_decoder(folder / MODEL)
-    if (template := json.loads((folder / SUMMARY).read_bytes()).get("prompt_format")) is None:
+        decoder, tokenizer = load_model(found), found.tokenizer
+    else:
+        decoder, tokenizer = load_decoder(folder / MODEL)
+    if (form := json.loads((folder / SUMMARY).read_bytes()).get("prompt_format")) is None:
         write_sample(folder, decoder, tokenizer, prompt, length)
     else:
-        given = None if template == "chat" else NO_TEMPLATE
-        chat = chat_encoder(getattr(tokenizer, "path", None), tokenizer.end, given, "the prompt")
+        template = str(folder / MODEL / TEMPLATE_FILE) if form == "chat" else NO_TEMPLATE
+        chat = chat_encoder(getattr(tokenizer, "path", None), tokenizer.end, template, "the prompt")
         write_sample(folder, decoder, tokenizer, chat.prompt(prompt), length)
 
 

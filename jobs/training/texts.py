@@ -28,7 +28,7 @@ from hpc_dl.data.text.token_shards import (
     packed_corpus,
     packed_tokenizer,
 )
-from hpc_dl.data.text.tokens import Tokens
+from hpc_dl.data.text.tokens import MOST_TESTED, Tokens
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.jobs.models.gpt_torch import Extendable, continue_text
 
@@ -166,6 +166,12 @@ def load_text(
         corpus = split_examples(found, tokenizer, context, options.packs_examples, most_tested)
         chat, text = ChatEncoder(path, tokenizer.end, found.counts.template), "the data"
         report, packing = _report(found, corpus, context), packing or "isolated"
+        # A trained token is stored as twice its ID plus one.
+        if options.chat_template and 2 * tokenizer.end + 1 not in found.values[:MOST_TESTED]:
+            report += (
+                "\nWarning: this template does not end answers with the tokenizer's end-of-text "
+                "token, so generation may not stop; write {{ eos_token }} after each answer in it"
+            )
     else:
         corpus = split_text(found, context, tokenizer.size, seed, most_tested)
         text = f"a text of {len(found):,} tokens"

@@ -34,6 +34,8 @@ class Conversations(NamedTuple):
         """Return the examples in a row, or the reason why it is broken."""
         if isinstance(values, Skipped):
             return values
+        if self.options.format in ("parquet", "arrow"):
+            values = dict(_without_nulls(values))
         try:
             return self.encoder.encode(self.schema.conversation(values, self.options.roles))
         except RowError as error:
@@ -74,6 +76,13 @@ class Conversations(NamedTuple):
                 done = before + (group[-1].done - before) * (count + 1) // len(sequences)
                 yield Sample(f"{group[0].key}-{count}", members), done
             before = group[-1].done
+
+
+def _without_nulls(value: Any) -> Any:
+    """Remove the fields that a struct has only because other rows do, such as tools' arguments."""
+    if isinstance(value, Mapping):
+        return {key: _without_nulls(x) for key, x in value.items() if x is not None}
+    return [_without_nulls(x) for x in value] if isinstance(value, list) else value
 
 
 def describe_losses(details: Mapping[str, Any]) -> str:

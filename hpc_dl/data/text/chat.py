@@ -151,6 +151,9 @@ class ChatEncoder:
         changes: dict[str, tuple[list[Message], object]] = {}
         if chat.tools:
             changes["tools"] = messages, None
+        if messages[-1].get("reasoning_content"):  # That of earlier turns is dropped on purpose.
+            last = {key: x for key, x in messages[-1].items() if key != "reasoning_content"}
+            changes["reasoning_content"] = [*messages[:-1], last], chat.tools
         for number, message in enumerate(messages):
             if message.get("tool_calls"):
                 name = "tool calls"

@@ -67,14 +67,14 @@ class Examples(NamedTuple):
 
     values: NDArray[np.uint32]
     """Each token ID times two, plus one if the token is trained."""
-    index: NDArray[np.int64]
+    ends: NDArray[np.int64]
     """For each example, its end in ``values`` and the number of its row."""
     counts: Counts
 
     def example(self, number: int) -> Example:
         """Return an example."""
-        values = self.values[self.index[number - 1, 0] if number else 0 : self.index[number, 0]]
-        return Example(values >> 1, (values & 1).astype(bool))
+        values = self.values[self.ends[number - 1, 0] if number else 0 : self.ends[number, 0]]
+        return Example(values >> 1, (values & 1).astype(np.bool_))
 
 
 class ExampleSequences:
@@ -87,7 +87,7 @@ class ExampleSequences:
         self.classes, self.length, self.examples = tokenizer.size, length, len(chosen)
         self._source, self._end, self._packs = examples, tokenizer.end, packs
         self._order, sizes = chosen.copy(), [1] * (0 if packs else len(chosen))
-        lengths = np.diff(examples.index[:, 0], prepend=0)
+        lengths = np.diff(examples.ends[:, 0], prepend=0)
         for begin in range(0, len(chosen) if packs else 0, GROUP):
             group = chosen[begin : begin + GROUP]
             sequences = best_fit(lengths[group].tolist(), length)
@@ -114,7 +114,7 @@ def split_examples(
     """Hold out every tenth row, or fewer if that would exceed ``most_tested`` full sequences."""
     tokens = MOST_TESTED if most_tested is None else most_tested * length
     every = max(round(1 / TEST_PART), -(-len(examples.values) // tokens))
-    is_tested = examples.index[:, 1] % every == every - 1
+    is_tested = examples.ends[:, 1] % every == every - 1
     return Corpus(
         ExampleSequences(examples, np.flatnonzero(~is_tested), tokenizer, length, packs),
         ExampleSequences(examples, np.flatnonzero(is_tested), tokenizer, length, packs),
@@ -294,6 +294,7 @@ class TextLoader:
                 raise _mixed(file)
         for file in self._files:
             table, schema = self._table(file)
+            options = replace(options, format=self._formats[file])
             unused = table.found.keys() - {*schema.columns}
             counts.unused_columns = sorted({*counts.unused_columns, *unused})
             for row in self._rows(file):

@@ -25,7 +25,7 @@ _SPEAKERS = {"human": "user", "gpt": "assistant"}
 _OTHER_KINDS = {
     "role": "each row seems to be one message, not a conversation",
     "rejected": "it seems to hold preferences, which are not supported",
-    **dict.fromkeys(("image", "images"), "its images would be ignored"),
+    **dict.fromkeys(("image", "images", "videos", "audios"), "its media would be ignored"),
 }
 #: The start of a list of messages that is stored as a string, as in a CSV file.
 _SERIALIZED = re.compile(r"""\s*\[\s*\{\s*["'](role|content|from|value)["']\s*:""")
@@ -121,7 +121,8 @@ def find_schema(
         schema = Schema(text=next(iter(chosen or types)))
     else:
         schema = _by_convention(path, named)
-    if (name := schema.text) is not None and chosen.get(name) not in ("text", "tokens"):
+    if schema.text is not None and chosen.get(schema.text) not in ("text", "tokens"):
+        name = schema.text
         if name.lower() in _CHAT or _is_list_of_messages(first(name)):
             schema = Schema(messages=name)
         elif types[name] != "text":
@@ -144,8 +145,8 @@ def _by_convention(path: str, named: Mapping[str, str]) -> Schema:
     problems = [problem for name, problem in _OTHER_KINDS.items() if name in named]
     if "prompt" in named and "completion" in named:
         found.append(Schema(prompt=(named["prompt"],), completion=named["completion"]))
-        if "label" in named:
-            problems.append("its labels may mark completions as bad")
+    if "label" in named and any(each.text is None for each in found):
+        problems.append("its labels may mark answers as bad")
     if len(found) > 1:
         problems.append(f"{' and '.join(each.columns[-1] for each in found)} may each be meant")
     if len(found) == 1 and not problems:
@@ -211,6 +212,8 @@ def _messages(value: Any, column: str, roles: Mapping[str, str]) -> list[Message
                 f"has the unknown role {name!r}; pass --role {name}=ROLE, where ROLE is one of "
                 f"{', '.join(ROLES)}"
             )
+        if "function_call" in message:
+            raise RowError("has a function_call, which templates ignore; convert it to tool_calls")
         content = _content(message.pop(keys[1], ""), f"message {number}")
         if role == "user" and not content.strip():
             raise RowError(f"has no text in message {number}, which is the user's")

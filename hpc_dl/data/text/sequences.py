@@ -89,7 +89,7 @@ class IsolatedDocuments:
 
     def batch(self, indices: Indices, epoch: int = 0) -> Batch:
         """Return sequences with their positions and labels."""
-        tokens = self._windows.batch(indices, epoch).images
+        tokens = np.asarray(self._windows.batch(indices, epoch).images, np.int64)
         is_first = np.ones(tokens.shape, bool)
         is_first[:, 1:] = tokens[:, :-1] == self._end
         places = np.arange(tokens.shape[1])

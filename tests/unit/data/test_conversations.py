@@ -59,7 +59,7 @@ def marked(example: Example, words: Any) -> str:
 def through_job(source: Path, words: Any, **options: Any) -> list[str]:
     found = load(source, words, **options)
     assert isinstance(found, Examples)
-    return sorted(marked(found.example(n), words) for n in range(len(found.index)))
+    return sorted(marked(found.example(n), words) for n in range(len(found.ends)))
 
 
 def examples_in(tokens: Any, positions: Any, labels: Any, words: Any) -> list[str]:
@@ -172,6 +172,18 @@ def test_a_base_model_needs_a_template_or_none(read, words, tmp_path: Path) -> N
 
 
 CALL = {"role": "assistant", "content": None, "tool_calls": [{"function": {"name": "f"}}]}
+
+
+@BOTH
+def test_a_tool_call_in_parquet_has_only_its_own_arguments(read, words, tmp_path: Path) -> None:
+    calls = "{% for c in m.tool_calls %}{{ c.function.arguments | tojson }}{% endfor %}</s>"
+    template = write(tmp_path / "t.jinja", TEMPLATE.replace("</s>", calls))
+    answers = [{**CALL, "tool_calls": [{"function": {"arguments": {key: 1}}}]} for key in "xy"]
+    source = save(tmp_path / "a.parquet", [{"messages": [*turns("a"), m]} for m in answers])
+    expected = [f'<s>u:a</s>a:[[{{"{key}": 1}}</s>]]' for key in "xy"]
+    assert read(source, words, chat_template=str(template)) == expected
+
+
 SYSTEM = {"role": "system", "content": "Be brief"}
 
 
@@ -181,6 +193,12 @@ SYSTEM = {"role": "system", "content": "Be brief"}
     [
         ([{"from": "bot", "value": "a"}], TEMPLATE, "unknown role 'bot'; pass --role bot=ROLE"),
         (turns("a"), TEMPLATE, "nothing to train on"),
+        ([{**SYSTEM, "function_call": {"name": "f"}}], TEMPLATE, "convert it to tool_calls"),
+        (
+            [*turns("a"), {"role": "assistant", "content": "b", "reasoning_content": "c"}],
+            TEMPLATE,
+            "reasoning_content, which the chat template does not render",
+        ),
         (turns("", "b"), TEMPLATE, "no text in message 1"),
         (turns("a", " "), TEMPLATE, "nothing to train on"),
         ([{"role": "user", "text": "a"}], TEMPLATE, "the fields role, text"),
@@ -211,6 +229,7 @@ def test_a_bad_row_is_named(messages, template, said, read, words, tmp_path: Pat
         {"id": 1, "name": "a"},
         {"prompt": "a", "chosen": CHATS[0], "rejected": CHATS[1]},
         {"messages": CHATS[0], "chosen": CHATS[0], "rejected": CHATS[1]},
+        {"messages": CHATS[0], "label": False},
         {"instruction": "a", "output": "b"},
         {"text": "a", "messages": CHATS[0]},
         {"role": "user", "content": "a"},
