@@ -216,8 +216,8 @@ def chat_encoder(path: Path | None, end: int, template: str | None, data: str) -
     plain = f"--chat-template {NO_TEMPLATE} to concatenate each prompt and its completion"
     if path is None:
         raise OptionError(
-            f"{data} is a conversation, but the byte-level tokenizer takes no chat template; use "
-            f"the tokenizer of a pretrained model, or pass {plain}"
+            f"{data} is a conversation, but the byte-level tokenizer takes no chat template; train "
+            f"on conversations with the tokenizer of a pretrained model, or pass {plain}"
         )
     if template is not None and Path(template).is_file() and not template.endswith(".json"):
         return ChatEncoder(path, end, "".join(read_text(Path(template))))
