@@ -8,8 +8,19 @@ from features import OPTIONS, Cell, KerasTrainer, TorchTrainer, cells, outcome, 
 
 from hpc_dl import world
 from hpc_dl.comm import run_threads
+from hpc_dl.core.step_clock import clock
+from hpc_dl.data.sampling import speed
 
 pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+
+
+@pytest.fixture(autouse=True)
+def _time_in_reductions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let ``balance`` count reductions instead of seconds.
+
+    Ranks that are threads share one step clock, on which a step can take no time at all.
+    """
+    monkeypatch.setattr(speed, "compute_clock", lambda: float(clock.times().steps))
 
 
 def run(trainer_class: type, framework: str, features: set[str]) -> None:
