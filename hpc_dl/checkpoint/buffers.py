@@ -33,6 +33,8 @@ def buffer_slots(model: Any, prefix: str = "") -> Iterator[BufferSlot]:
     if keras_api.is_layer(model):  # On torch, it is a module too.
         with suppress(ValueError):  # Keras 2 refuses to list the variables of an unbuilt model.
             for variable in model.non_trainable_weights:
+                if not hasattr(variable, "name"):  # Keras 2 lists vocabularies too.
+                    continue
                 if (path := keras_api.variable_path(variable)).endswith(_STATISTICS):
                     yield BufferSlot(prefix + path, {path: variable}, path)
     elif torch is not None and isinstance(model, torch.nn.Module):
