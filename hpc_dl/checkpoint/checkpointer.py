@@ -180,7 +180,7 @@ class Checkpointer:
         self._offending_step: int | None = None
         """Set from a rollback until its checkpoint is loaded."""
         self._unsaved: dict[int, UnsavedState] = {}
-        """What the latest checkpoints leave out, by step."""
+        """The state that the latest checkpoints leave out, by step."""
         self._undecided_saves: set[int] = set()
         """The steps that were saved before it was known whether a jump was a spike."""
         self._checked_error: int | None = None

@@ -1,6 +1,6 @@
 """The state of models and optimizers that checkpoints leave out, but that a rollback must undo.
 
-A restarted process builds its objects anew. A rollback reuses them, with whatever the script has
+A restarted process builds new objects. A rollback reuses them, with whatever the script has
 changed since the checkpoint: unfrozen layers, added parameter groups, dropout rates, hooks. So each
 save also takes a shallow copy of these objects in memory.
 """

@@ -48,7 +48,7 @@ _READERS = {"csv": read_csv, "parquet": read_parquet, "arrow": read_arrow}
 
 @dataclass
 class Counts:
-    """What became of the rows of some conversations."""
+    """Counts of the conversations that were read, truncated and dropped."""
 
     truncated: int = 0
     dropped: int = 0

@@ -71,7 +71,7 @@ class CheckpointCallback(TrainerCallback):
         self._last_good: tuple[int, str] | None = None
         """The step and directory of the checkpoint that a rollback would return to."""
         self._unsaved: UnsavedState | None = None
-        """What that checkpoint leaves out."""
+        """The state that this checkpoint leaves out."""
         self._can_rewind = self._is_rewinding = False
         self._reason: Reason | None = None
         self._save_seconds = 0.0
