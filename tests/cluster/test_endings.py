@@ -153,7 +153,9 @@ def test_lightning_does_not_stop_for_a_checkpoint_that_it_would_ignore(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     source = LIGHTNING.replace("14, 4)))", "14, 4)), ckpt_path='last')").replace(
-        "0 < self.first < self.global_step", "os.path.exists('enough')"
+        "0 < self.first < self.global_step",
+        # Ranks that saw the file in different steps would hang.
+        "self.trainer.strategy.reduce_boolean_decision(os.path.exists('enough'))",
     )
     job = train(cluster, tmp_path, source)
     cluster.slurm("scancel", "--batch", "--signal=USR1", job)
