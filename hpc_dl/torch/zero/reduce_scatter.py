@@ -188,8 +188,8 @@ class DeviceExchange:
             self._sharded.gradient_rows(b.parameter, slice(b.first, b.first + b.rows)) for b in own
         ]
         sums = [block.within(flat, layout.chunk) for block in own]
-        alike = [x.stride() for x in results] == [x.stride() for x in sums]
-        return _Buffers(flat, places, total, [b.parameter for b in own], sums, results, alike)
+        fits = [x.stride() for x in results] == [x.stride() for x in sums]
+        return _Buffers(flat, places, total, [b.parameter for b in own], sums, results, fits)
 
     @torch.no_grad()
     def load(self, number: int, gradients: Mapping[torch.Tensor, torch.Tensor]) -> None:
