@@ -13,6 +13,8 @@ Both cases then run without a straggler, where balancing must cost nothing.
 The theoretical speedups are 2.5 and 3.25: the fast one of two ranks gets 4/5 of the samples, and
 each fast one of four gets 4/13. The two runs alternate after each epoch, because a machine's speed
 drifts. Computing the test loss is not timed. The command fails if a target is missed.
+
+The result of ``work`` varies by 10% between runs.
 """
 
 import argparse

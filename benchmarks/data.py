@@ -6,6 +6,9 @@ The readers use 1 and 2 workers on as many cores. The images are small or of Ima
 are cropped from scikit-learn's photos. Without decoding, the limit is reading: from the page cache,
 or for one epoch from disk. Further tables show the overhead of reading on top of decoding, and the
 time and memory needed to open a million samples.
+
+Each figure is the best of three short rounds. ``PackedLoader`` uses threads, which contend for the
+GIL when nothing is decoded.
 """
 
 import gc

@@ -15,6 +15,10 @@ time      The model has a width of 64. The variants take turns in the same proce
 memory    The model has 26 M parameters, and each variant has processes of its own. The figure is
           the allocator's peak over the steps after the warm-up, on the rank where it is highest.
 launcher  A DDP script runs under ``hpc-dl launch`` and under ``torchrun``. The jobs take turns.
+
+Step times include the mock's threads that move data, which share the cores. The checks that a
+``Checkpointer`` schedules by the clock fall into most of its steps when the variants take turns;
+``--rows checkpoint`` runs it beside DDP alone.
 """
 
 import argparse

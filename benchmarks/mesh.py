@@ -10,6 +10,9 @@ alternates between two copies of a Llama, one on plain FSDP2. ``meta`` builds si
 512-GPU job on the meta device, with a fake process group; the training state is the float32
 weights, their gradients and Adam's moments. ``loss`` needs GPUs, and reports how far their
 allocated memory rises from the start of the output layer to the end of its backward pass.
+
+With ``shard=2``, FSDP frees about 0.8 GB during ``loss``, which lowers both of its figures. To run
+``loss`` on mock GPUs, set the variables that ``test_loss_memory.py`` sets.
 """
 
 import argparse

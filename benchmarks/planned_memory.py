@@ -7,6 +7,10 @@ The ranks train with fused AdamW under each layout. The measured peak is the dev
 ``max_memory_allocated`` on the fullest rank. The simulated accelerator computes tiny models. The
 mock GPUs compute nothing, but run CUDA's caching allocator and the host code of its kernels, with
 eight layers of published models.
+
+The estimate was developed against the simulator's cases. Phi-3 mini, OLMo 2, SmolLM3 and StarCoder2
+were held out, until two of their 20 cases led to a correction for tensor parallelism. The allocator
+reserves more than it allocates while memory is plentiful, and frees its cache before it runs out.
 """
 
 import argparse

@@ -2,6 +2,10 @@
 
 Each injected run must end with the weights of a run that leaves out the corrupted batch. All runs
 share one launch of two ranks.
+
+Faults are injected under ``DistributedOptimizer``, DDP, ZeRO, compression and FSDP2. The healthy
+runs include a GAN, a GRPO-style policy gradient, float16 with loss scaling, and a loss term that is
+switched on in mid-run.
 """
 
 import argparse

@@ -2,6 +2,10 @@
 
 The cut link needs root. torchfrtrace needs `tabulate`. To compare with NVIDIA's heartbeats, install
 `nvidia-resiliency-ext`.
+
+hpc_dl diagnoses each kind five times, and the other tools once. In ``hpc_dl.torch``, skipped or
+mismatched collectives do not hang, but raise a ``MismatchError`` with the line. The recorded
+figures of hpc_dl and of the healthy runs are from ``--no-compare --no-overhead --jobs 3``.
 """
 
 import importlib.util
