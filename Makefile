@@ -37,7 +37,7 @@ HPC_DL := $(PYTHON) -m hpc_dl.cli
 CUDA_PYTHON := .venv-cuda/bin/python
 CUDA_PIP := $(CUDA_PYTHON) -m pip --disable-pip-version-check install -q --no-compile \
             -c .venv-cuda/constraints.txt $(PIP_ARGS)
-ON_MOCK_GPUS := tests/mock_gpus/run.sh $(CUDA_PYTHON)
+ON_MOCK_GPUS := tests/support/mock_gpus/run.sh $(CUDA_PYTHON)
 RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
 
 .DEFAULT_GOAL := help
@@ -146,7 +146,7 @@ horovod: .venv/stamp-all
 	$(HPC_DL) horovod build
 
 simulator: .venv/stamp-all
-	$(PYTHON) tests/simulator/build.py
+	$(PYTHON) tests/support/simulator/build.py
 
 # The mock is written for this version of torch.
 .venv-cuda/stamp: $(RECIPE)
@@ -157,7 +157,7 @@ simulator: .venv/stamp-all
 	@touch $@
 
 mock-gpus: .venv-cuda/stamp
-	PYTHON=$(CUDA_PYTHON) tests/mock_gpus/build.sh
+	PYTHON=$(CUDA_PYTHON) tests/support/mock_gpus/build.sh
 
 # --- commands ----------------------------------------------------------------------------------
 
@@ -167,7 +167,7 @@ demo: .venv/stamp-demo
 doctor: .venv/stamp-demo
 	$(HPC_DL) doctor
 
-PARTS = "$(PYTHON3)" tests/parts.py "$(MAKE)"
+PARTS = "$(PYTHON3)" tools/parts.py "$(MAKE)"
 
 # The tests on Slurm wait most of the time: they begin beside lint, whose types need one core.
 # The compiler takes the other.
@@ -190,13 +190,13 @@ lint: .venv/stamp-all
 
 # Unit tests that reach what has changed, the nearest first.
 test-near: .venv/stamp-all
-	$(PYTHON) tests/nearest.py 130 $(FILES)
+	$(PYTHON) tools/nearest.py 130 $(FILES)
 
 smoke: .venv/stamp-all
 	$(HPC_DL) launch -n 2 jobs/digits.py --epochs 1 --run-dir "$$(mktemp -d)/run"
 
 test-the-tests: horovod
-	$(PYTHON) tests/planted/run.py $(FAULT)
+	$(PYTHON) tools/planted/run.py $(FAULT)
 
 # Three processes for two cores: these tests also wait for disks and clocks. The order of the files
 # is that of tests/conftest.py.
@@ -209,23 +209,23 @@ test-scale: .venv/stamp-all
 	$(PYTHON) -m pytest -n 2 --dist loadfile tests/scale $(SELECTED) $(OR_NOTHING)
 
 test-jobs: horovod
-	$(PYTHON) -m pytest $(IN_PARALLEL) tests/jobs tests/examples tests/faults tests/launch \
+	$(PYTHON) -m pytest $(IN_PARALLEL) tests/integration/jobs tests/integration/examples tests/integration/faults tests/integration/launch \
 	    $(SELECTED) $(OR_NOTHING)
 
 test-parallel: horovod
-	$(PYTHON) tests/run_parallel.py --sizes '$(SIZES)' --comm '$(COMM)' $(if $(ALL),--all) \
+	$(PYTHON) tools/run_parallel.py --sizes '$(SIZES)' --comm '$(COMM)' $(if $(ALL),--all) \
 	    $(PYTEST_ARGS) $(OR_NOTHING)
 
 test-device: horovod
-	$(PYTHON) tests/run_parallel.py --device sim $(if $(ALL),--all) $(PYTEST_ARGS) $(OR_NOTHING)
+	$(PYTHON) tools/run_parallel.py --device sim $(if $(ALL),--all) $(PYTEST_ARGS) $(OR_NOTHING)
 
 test-faults: .venv/stamp-all
-	$(PYTHON) tests/faults/run.py
-	$(PYTHON) tests/faults/jobs.py
-	$(PYTHON) tests/faults/losses.py
+	$(PYTHON) tests/integration/faults/run.py
+	$(PYTHON) tests/integration/faults/jobs.py
+	$(PYTHON) tests/integration/faults/losses.py
 
 test-versions: .venv/stamp-all
-	$(PYTHON) tests/versions/run.py
+	$(PYTHON) tools/versions/run.py
 
 test-cluster: .venv/stamp-all
 	WITHOUT_SLURM="$$(tests/cluster/packages.sh)" \
@@ -233,18 +233,18 @@ test-cluster: .venv/stamp-all
 
 # With GPU_PYTHON nothing is installed: a GPU node may have no access to a package index.
 test-gpu: $(if $(GPU_PYTHON),,.venv/stamp-all)
-	$(if $(GPU_PYTHON),"$(GPU_PYTHON)",$(PYTHON)) tests/gpu/run.py $(if $(ALL),--all) $(PYTEST_ARGS)
+	$(if $(GPU_PYTHON),"$(GPU_PYTHON)",$(PYTHON)) tools/run_on_gpus.py $(if $(ALL),--all) $(PYTEST_ARGS)
 
 test-cuda test-cuda-quick: export MOCK_GPU_EXCLUSIVE = 1
 
 test-cuda: mock-gpus
 	WITHOUT_SLURM="$$(tests/cluster/packages.sh)" \
 	    $(ON_MOCK_GPUS) -m pytest tests/cuda_jobs $(PYTEST_ARGS) $(OR_NOTHING)
-	$(ON_MOCK_GPUS) tests/gpu/run.py $(if $(ALL),--all) $(PYTEST_ARGS)
+	$(ON_MOCK_GPUS) tools/run_on_gpus.py $(if $(ALL),--all) $(PYTEST_ARGS)
 
 test-cuda-quick: mock-gpus
 	$(ON_MOCK_GPUS) -m pytest tests/cuda_jobs -m 'not slow'
-	$(ON_MOCK_GPUS) tests/run_parallel.py --device gpu tests/device/test_torch_collectives.py
+	$(ON_MOCK_GPUS) tools/run_parallel.py --device gpu tests/device/test_torch_collectives.py
 
 coverage: horovod .venv/stamp-coverage
 	$(PYTHON) -m coverage erase
@@ -319,9 +319,9 @@ bench-prediction: .venv/stamp-all
 
 bench-mesh: .venv/stamp-all
 	$(PYTHON) benchmarks/fine_tuning.py
-	$(PYTHON) tests/run_parallel.py --all --sizes 4,8 --comm torch -s -k three_steps \
+	$(PYTHON) tools/run_parallel.py --all --sizes 4,8 --comm torch -s -k three_steps \
 	    tests/parallel/test_torch_mesh_models.py
-	HPC_DL_TEST_DEVICE_COUNT=8 $(PYTHON) tests/run_parallel.py --all --sizes 4,8 --device sim -s -k three_steps \
+	HPC_DL_TEST_DEVICE_COUNT=8 $(PYTHON) tools/run_parallel.py --all --sizes 4,8 --device sim -s -k three_steps \
 	    tests/parallel/test_torch_mesh_models.py
 	$(HPC_DL) launch -n 2 benchmarks/mesh.py load
 	$(HPC_DL) launch -n 2 benchmarks/mesh.py step
@@ -344,7 +344,7 @@ bench-data: .venv/stamp-all
 	$(PYTHON) benchmarks/data.py
 
 bench-scale: .venv/stamp-all
-	cd tests && ../$(PYTHON) -m scale.benchmark
+	$(PYTHON) benchmarks/scaling.py
 
 bench-health: .venv/stamp-all
 	$(PYTHON) benchmarks/health/hangs.py
@@ -360,4 +360,4 @@ clean:
 	find . -path './.venv*' -prune -o -name __pycache__ -type d -exec rm -rf {} +
 
 distclean: clean
-	rm -rf .venv .venv-cuda tests/mock_gpus/build
+	rm -rf .venv .venv-cuda tests/support/mock_gpus/build

@@ -16,7 +16,7 @@ from statistics import mean, median
 from printing import Results, markdown
 
 TESTS = Path(__file__).resolve().parents[1] / "tests"
-sys.path[:0] = [str(TESTS), str(TESTS / "jobs")]
+sys.path[:0] = [str(TESTS / "support"), str(TESTS / "integration" / "jobs")]
 
 import simulator  # noqa: E402
 from device_runs import (  # noqa: E402

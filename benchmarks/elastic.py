@@ -30,7 +30,7 @@ import click
 from printing import Results, show
 
 RANKS, LEAST = 4, 2
-TRAINING = Path(__file__).with_name("elastic_training.py")
+TRAINING = Path(__file__).parent / "workloads" / "elastic_training.py"
 #: The timeouts for the first step of all ranks, and for the end of a job.
 START_TIMEOUT, END_TIMEOUT = 120.0, 30.0
 

@@ -1,7 +1,7 @@
 """Compare the memory that ``hpc-dl plan --model`` predicts with the peak of real training steps.
 
     python benchmarks/planned_memory.py [--device sim|gpu] [--model llama ...] [--verbose]
-    tests/mock_gpus/run.sh .venv-cuda/bin/python benchmarks/planned_memory.py --device mock
+    tests/support/mock_gpus/run.sh .venv-cuda/bin/python benchmarks/planned_memory.py --device mock
 
 The ranks train with fused AdamW under each layout. The measured peak is the device allocator's
 ``max_memory_allocated`` on the fullest rank. The simulated accelerator computes tiny models. The
@@ -273,7 +273,7 @@ def main() -> None:
     if options.rank:
         compare(options)
         return
-    sys.path[:0] = [str(TESTS), str(TESTS / "jobs")]
+    sys.path[:0] = [str(TESTS / "support"), str(TESTS / "integration" / "jobs")]
     from device_runs import accelerator_environment
 
     ranks = "4" if options.device == "sim" else "2"

@@ -4,7 +4,7 @@
 
 Four nodes of the test cluster (as root; tests/cluster) mount the data and a Python environment from
 a fifth host by sshfs, each with a mount and a page cache of its own, which are empty for each job.
-All links have the same rate. The job is benchmarks/staging_training.py.
+All links have the same rate. The job is benchmarks/workloads/staging_training.py.
 """
 
 import argparse
@@ -28,7 +28,7 @@ from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packed.writing import shard_name, write_shard
 
 ROOT = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(ROOT / "tests"), str(ROOT / "tests" / "cluster")]
+sys.path[:0] = [str(ROOT / "tests" / "support"), str(ROOT / "tests" / "cluster")]
 
 from disturbances import log_of  # noqa: E402
 from slurm_cluster import MAIN, TIMEOUT, Cluster, unavailable  # noqa: E402
@@ -129,7 +129,7 @@ def measure(cluster: Cluster, shared: Path, name: str, run: Path) -> list[list[s
     with mounted(cluster, shared):
         before = served(cluster)
         cluster.submit(
-            *(run.parent, ROOT / "benchmarks" / "staging_training.py", "--nodes", MAIN),
+            *(run.parent, ROOT / "benchmarks/workloads/staging_training.py", "--nodes", MAIN),
             *("--run-dir", run, f"--set=activate={shared / 'env'}"),
             *(f"--set=scratch={cluster.local}", "--set=setup=export JOB_STARTED=$EPOCHREALTIME"),
             f"--set=environment.XDG_CACHE_HOME={shared / 'cache'}",

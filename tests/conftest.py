@@ -33,7 +33,7 @@ for _number in (signal.SIGINT, signal.SIGHUP, *([] if IS_RANK else [signal.SIGQU
 os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
 
 # What tests start finds a file there that makes torch's optimizers start in half the time.
-_path = [str(Path(__file__).parent / "quick_start"), os.environ.get("PYTHONPATH")]
+_path = [str(Path(__file__).parent / "support" / "quick_start"), os.environ.get("PYTHONPATH")]
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _path))
 
 # Containers often set this. Each rank would then compile the package, which takes half a second.

@@ -96,7 +96,7 @@ def run(folder: Path, seconds: float, seed: int, timeout: int, save: float) -> b
         at = seconds * (0.15 + 0.25 * number + generator.uniform(0, 0.15))
         plan[fault] = begin + at, generator.randrange(RANKS)
     (folder / "plan.json").write_text(json.dumps(plan))
-    script = Path(__file__).with_name("goodput_training.py")
+    script = Path(__file__).parents[1] / "workloads" / "goodput_training.py"
     options = (
         f"-n {RANKS} --elastic 1:{RANKS} --hang-timeout {timeout} --timeout {2 * seconds + 300}"
     )

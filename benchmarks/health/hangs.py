@@ -29,7 +29,7 @@ import click
 from hpc_dl.health.records import read_hangs
 from hpc_dl.testing.hosts import Hosts
 
-SCRIPT = Path(__file__).absolute().with_name("hangs_training.py")
+SCRIPT = Path(__file__).absolute().parents[1] / "workloads" / "hangs_training.py"
 KINDS = ("sleep", "gil", "sigstop", "loader", "read", "skipped", "mismatched", "link")
 PAUSES = ("loader validation", "plain validation", "computation", "save", "compiler")
 APIS = ("ddp", "hpc_dl")
@@ -39,7 +39,7 @@ HANG_TIMEOUT, PAUSE_SECONDS = 10, 22
 #: Seconds for a job to reach its fault, and then for an answer.
 START_LIMIT, ANSWER_LIMIT = 300.0, 40.0
 #: Halves the time that the ranks spend on importing torch.
-QUICK_START = SCRIPT.parents[2] / "tests" / "quick_start"
+QUICK_START = SCRIPT.parents[2] / "tests" / "support" / "quick_start"
 
 #: Times what the probe adds to each optimizer step and each batch.
 HOOKS = """\

@@ -53,7 +53,9 @@ def said(
         if launcher == "submit, mpirun":
             plan = in_turn.write_plan(scripts)
             mpirun = ("--set", "launcher=mpirun")
-            _cluster.submit(folder, ROOT / "tests" / "in_turn.py", *PLAIN, *mpirun, "--", plan)
+            _cluster.submit(
+                folder, ROOT / "tests" / "support" / "in_turn.py", *PLAIN, *mpirun, "--", plan
+            )
             wait_for_the_end(folder / "run")
             return in_turn.by_script(log_of(folder / "run"))
         if launcher == "launch":

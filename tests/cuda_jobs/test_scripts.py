@@ -23,7 +23,7 @@ def contexts(report):
 
 @SLOW
 def test_the_mock_itself(launch):
-    launch((ROOT / "tests/mock_gpus/check.py").read_text())
+    launch((ROOT / "tests/support/mock_gpus/check.py").read_text())
 
 
 @pytest.mark.parametrize(

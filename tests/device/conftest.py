@@ -19,4 +19,4 @@ from run_parallel import FAILURES
 @pytest.fixture(scope="session", autouse=True)
 def _needs_an_accelerator() -> None:
     if not (FAILURES in os.environ and os.environ.get(simulator.DEVICE)):
-        pytest.skip("needs an accelerator: python tests/run_parallel.py --device sim PATH")
+        pytest.skip("needs an accelerator: python tools/run_parallel.py --device sim PATH")

@@ -1,6 +1,6 @@
 """A model that is sharded inside nodes trains like one that each rank has whole.
 
-Two ranks count as a node where their number is even, else one: tests/launch starts four.
+Two ranks count as a node where their number is even, else one. An integration test starts four.
 """
 
 import copy

@@ -2,9 +2,9 @@
 
 import functools
 import json
+import os
 import subprocess
 import sys
-from pathlib import Path
 
 MODES = ("plain", "sharded", "compressed", "stochastic")
 
@@ -13,7 +13,7 @@ MODES = ("plain", "sharded", "compressed", "stochastic")
 def _all_figures():
     result = subprocess.run(
         [sys.executable, "-m", "scale.simulated_step"],
-        cwd=Path(__file__).parents[1],
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
         stdout=subprocess.PIPE,
         check=True,
         timeout=900,  # The first use compiles the simulator.

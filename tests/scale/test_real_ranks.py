@@ -29,7 +29,7 @@ def run(nodes, directory):
                 "MASTER_ADDR": hosts.address(0),
                 "MASTER_PORT": "29533",
                 "OMP_NUM_THREADS": "1",
-                "PYTHONPATH": f"{TESTS}:{TESTS / 'quick_start'}",
+                "PYTHONPATH": f"{TESTS}:{TESTS / 'support'}:{TESTS / 'support/quick_start'}",
             },
         )
         assert launch(request, sys.stdout.buffer, sys.stderr.buffer).code == 0

@@ -19,6 +19,7 @@ def folder(tmp_path: Path) -> Path:
     """Make a folder with what the recipes need, and programs that only note their arguments."""
     copy = tmp_path / "a copy of it"
     (copy / "tests").mkdir(parents=True)
+    (copy / "tools").mkdir()
     for name in ("Makefile", "setup.cfg", "pyproject.toml", "tests/constraints.txt"):
         shutil.copy(ROOT / name, copy / name)
     for name in ("pip", "hpc-dl", "python"):
@@ -93,13 +94,19 @@ def test_after_the_tests_the_demo_has_all_it_needs(folder: Path) -> None:
 def test_test_is_the_sum_of_its_parts(folder: Path) -> None:
     prepared(folder)
     assert make(folder, "venv").returncode == 0
-    shutil.copy(ROOT / "tests" / "parts.py", folder / "tests" / "parts.py")
+    shutil.copy(ROOT / "tools" / "parts.py", folder / "tools" / "parts.py")
     done = make(folder, "test", "PYTHON=sh python.sh", "WITHOUT_SLURM=1")
     assert done.returncode == 0, done.stdout + done.stderr
     run = (folder / "log").read_text()
-    for program in ("mypy", "tests/unit", "tests/jobs", "tests/run_parallel.py", "tests/cluster"):
+    for program in (
+        "mypy",
+        "tests/unit",
+        "tests/integration/jobs",
+        "tools/run_parallel.py",
+        "tests/cluster",
+    ):
         assert program in run
-    assert "tests/run_parallel.py --device sim" in run
+    assert "tools/run_parallel.py --device sim" in run
     for part in ("lint", "test-unit", "test-jobs", "test-parallel", "test-device", "test-cluster"):
         assert re.search(rf"^{part} +\d+ s$", done.stdout, re.MULTILINE), done.stdout
     log(folder)
@@ -111,11 +118,11 @@ def test_test_is_the_sum_of_its_parts(folder: Path) -> None:
 
 def test_the_quick_test_is_lint_what_is_near_and_a_job(folder: Path) -> None:
     prepared(folder)
-    shutil.copy(ROOT / "tests" / "parts.py", folder / "tests" / "parts.py")
+    shutil.copy(ROOT / "tools" / "parts.py", folder / "tools" / "parts.py")
     done = make(folder, "test-quick", "PYTHON=sh python.sh")
     assert done.returncode == 0, done.stdout + done.stderr
     run = (folder / "log").read_text()
-    for program in ("mypy", "tests/nearest.py", "launch -n 2 jobs/digits.py --epochs 1"):
+    for program in ("mypy", "tools/nearest.py", "launch -n 2 jobs/digits.py --epochs 1"):
         assert program in run
 
 
@@ -137,7 +144,7 @@ def test_the_gpu_tests_install_nothing_into_another_environment(folder: Path) ->
     (folder / "python.sh").chmod(0o755)
     done = make(folder, "test-gpu", f"GPU_PYTHON={folder / 'python.sh'}")
     assert done.returncode == 0, done.stderr
-    assert (folder / "log").read_text().split() == ["python", "tests/gpu/run.py"]
+    assert (folder / "log").read_text().split() == ["python", "tools/run_on_gpus.py"]
 
 
 def test_every_target_is_explained(folder: Path) -> None:

@@ -13,7 +13,7 @@ TESTS = sorted(Path(__file__).parent.rglob("test_*.py"))
     [
         ("hpc_dl/sync/replica_guard.py", "test_guard", "test_strategies"),
         ("hpc_dl/strategies/topology.py", "test_topology", None),
-        ("tests/run_parallel.py", "test_run_parallel", None),
+        ("tools/run_parallel.py", "test_run_parallel", None),
     ],
 )
 def test_the_nearest_comes_first(file: str, first: str, last: str | None) -> None:

@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-sys.path.append(str(ROOT / "tests" / "planted"))
+sys.path.append(str(ROOT / "tools" / "planted"))
 
 from faults import FAULTS  # noqa: E402
 

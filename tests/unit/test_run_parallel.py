@@ -223,7 +223,8 @@ def test_the_end_repeats_what_failed(
 ) -> None:
     """A log may be cut at its front."""
     tests = Path(HERE).parents[1]
-    monkeypatch.setenv("PYTHONPATH", f"{tests}{os.pathsep}{os.environ.get('PYTHONPATH', '')}")
+    folders = os.pathsep.join(map(str, (tests, tests / "support", tests.parent / "tools")))
+    monkeypatch.setenv("PYTHONPATH", folders, prepend=os.pathsep)
     script = tmp_path / "test_it.py"
     script.write_text(text)
     options = ["--sizes", "2", "--comm", "mpi", "-pparallel.conftest"]

@@ -48,7 +48,7 @@ def words(name: str) -> set[str]:
     return {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+", name)}
 
 
-@pytest.mark.parametrize("folder", ["hpc_dl", "jobs", "tests", "examples", "benchmarks"])
+@pytest.mark.parametrize("folder", ["hpc_dl", "jobs", "tests", "tools", "examples", "benchmarks"])
 def test_identifiers_have_the_terms_of_the_field(folder: str) -> None:
     found = [
         f"{path.relative_to(ROOT)}:{line}: {name}: say {TERMS[word]}"

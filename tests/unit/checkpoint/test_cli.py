@@ -8,9 +8,9 @@ import pytest
 import torch
 from checkpoints import RANKS, save
 from click.testing import CliRunner, Result
-from cluster import Cluster
 from safetensors import safe_open
 from safetensors.torch import load_file
+from thread_cluster import Cluster
 
 from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer, CheckpointError

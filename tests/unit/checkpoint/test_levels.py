@@ -15,9 +15,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import Cluster, check, straight
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from thread_cluster import Cluster, check, straight
 
 from hpc_dl.checkpoint import Checkpointer, CheckpointError, save
 from hpc_dl.checkpoint import checkpointer as run_folder

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parents[2] / "keras_resume.py"
+SCRIPT = Path(__file__).parents[2] / "support" / "keras_resume.py"
 
 
 @pytest.mark.slow  # tests/parallel/test_checkpoint_keras.py resumes on both backends, too.

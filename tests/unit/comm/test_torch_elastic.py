@@ -1,4 +1,4 @@
-"""Aborting device collectives; tests/launch/test_elastic_devices.py runs them on an accelerator."""
+"""Aborting device collectives; test_elastic_devices.py runs them on an accelerator."""
 
 import threading
 from types import SimpleNamespace

@@ -53,7 +53,7 @@ check(False, num_workers=1)
         [
             sys.executable,
             "-c",
-            f"import sys; sys.path[:0] = {[str(folder)]}{code}",
+            f"import sys; sys.path[:0] = {[str(folder), str(folder / 'support')]}{code}",
         ],
         stdin=subprocess.DEVNULL,
         capture_output=True,

@@ -28,7 +28,7 @@ def bash(text: str, **variables: str) -> str:
 
 @EACH
 def test_a_script_is_as_it_was(template: str, site: str) -> None:
-    """If the change is meant: `python tests/slurm_scripts.py`."""
+    """If the change is meant: `python tests/support/slurm_scripts.py`."""
     assert script_for(template, site) == kept(template, site).read_text()
 
 

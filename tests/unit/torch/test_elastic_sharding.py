@@ -210,7 +210,7 @@ def test_optimizers_of_keras(backend: str, tmp_path: Path) -> None:
     """They need a process of their own, which has one backend."""
     if importlib.util.find_spec("keras") is None or importlib.util.find_spec(backend) is None:
         pytest.skip("Keras or its backend is not installed")
-    script = Path(__file__).parents[2] / "keras_elastic_sharding.py"
+    script = Path(__file__).parents[2] / "support" / "keras_elastic_sharding.py"
     done = subprocess.run(
         [sys.executable, str(script), str(tmp_path)],
         env={**os.environ, "KERAS_BACKEND": backend},

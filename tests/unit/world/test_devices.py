@@ -1,4 +1,4 @@
-"""Which device ``hvd.init()`` selects; tests/launch/test_device_selection.py has real ranks."""
+"""Which device ``hvd.init()`` selects; test_device_selection.py has real ranks."""
 
 from types import SimpleNamespace
 

@@ -1,0 +1,300 @@
+"""Every command and every marked example of the documentation runs."""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+import in_turn
+import pytest
+from in_turn import Script
+
+from hpc_dl.cli import main
+
+ROOT = Path(__file__).parents[3]
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+#: Seconds for a launch, in which some thirty scripts may run in turn beside other tests.
+TIMEOUT = 600
+
+pytestmark = pytest.mark.timeout(TIMEOUT + 60)
+
+LANGUAGES = {"sh", "python", "text"}
+
+#: Commands that are run elsewhere, or that install or build for minutes: by what.
+ELSEWHERE = {
+    "make demo": "tests/unit/test_makefile.py (the recipe), test_digits.py (what it launches)",
+    "make docs": "test_site.py",
+    "make test": "continuous integration, which is this run",
+    "make test-quick": "tests/unit/test_makefile.py and test_nearest.py (its parts)",
+    "pip install '.[torch,mpi]'": "tests/unit/test_packaging.py (the built wheel)",
+    "pip install '.[mpi,horovod,torch]'": "tests/unit/test_packaging.py (the built wheel)",
+    "hpc-dl horovod build": "make test, before the tests on real ranks",
+    "hpc-dl launch -n 2 --servers 2 jobs/digits.py --epochs 3 "
+    "--strategy parameter_server:replicas=1": "tests/integration/jobs/test_servers.py, with faults",
+    "hpc-dl launch -n 2 --elastic 1:2 examples/elastic/digits.py": "test_examples_elastic.py",
+    "hpc-dl launch -n 2 benchmarks/keras_divergence.py": "test_examples_keras.py",
+    "hpc-dl launch -n 2 examples/scripts/train_ddp.py": "test_examples_torch.py",
+    **dict.fromkeys(
+        ("python jobs/digits.py", "hpc-dl launch -n 2 jobs/digits.py"),
+        "tests/integration/jobs/test_digits.py, with fewer epochs",
+    ),
+    **dict.fromkeys(
+        (
+            "hpc-dl launch --hosts node1:1,node2:1 examples/scripts/train_ddp.py",
+            "hpc-dl submit examples/scripts/train_ddp.py --nodes 2",
+            "hpc-dl submit train.py --site generic-gpu --nodes 2",
+            "hpc-dl submit jobs/digits.py --nodes 2",
+            "hpc-dl submit jobs/digits.py --nodes 2 --tasks-per-node 2 --time 00:10:00",
+            "hpc-dl status",
+            "hpc-dl logs -f",
+            "hpc-dl sweep report",
+            "hpc-dl sweep jobs/resnet50.py --grid batch-size=32,64 --grid lr=0.0125,0.025 "
+            "--max-parallel 2 --site generic-gpu --nodes 4 --time 12:00:00 "
+            "-- --data /data/imagenet --epochs 90",
+        ),
+        "tests/cluster (on a cluster without GPUs)",
+    ),
+}
+
+#: Commands that take long, and whose parts other tests run.
+SLOW = {"hpc-dl doctor", "python -m pytest -q test_ternary.py"}
+
+#: What a page's commands run, where the page does not show it itself.
+STAND_INS = {"train.py": "import hpc_dl\n", "my_project/train.py": "import hpc_dl\n"}
+
+
+class Example(NamedTuple):
+    page: str
+    ranks: int
+    saved_as: str
+    text: str
+
+
+MARK = r"<!-- run on (\d+) ranks?(?:, saved as (\S+))? -->\n```python\n"
+
+
+def name_of(page: Path) -> str:
+    """Return a page's name, which unlike its file name is unique."""
+    return page.relative_to(ROOT).as_posix()
+
+
+def examples() -> list[Example]:
+    pattern = re.compile(MARK + r"(.*?)```", re.DOTALL)
+    return [
+        Example(name_of(page), int(ranks), saved_as, text)
+        for page in PAGES
+        for ranks, saved_as, text in pattern.findall(page.read_text())
+    ]
+
+
+def saved_by(page: str) -> dict[str, str]:
+    """Return the files that a page tells its reader to save, by name."""
+    return {e.saved_as: e.text for e in examples() if e.page == page and e.saved_as}
+
+
+def fences(page: Path) -> Iterator[tuple[int, str]]:
+    """Yield (line, language) for every block of code in a page."""
+    inside = False
+    for number, line in enumerate(page.read_text().splitlines(), 1):
+        if line.lstrip().startswith(("```", "~~~")):
+            inside = not inside
+            if inside:
+                yield number, line.strip()[3:]
+    assert not inside, f"{page.name} has a block of code without an end"
+
+
+def commands(language: str = "sh") -> list[tuple[str, str]]:
+    blocks = re.compile(rf"```{language}\n(.*?)```", re.DOTALL)
+    found = [
+        (name_of(page), re.sub(r"\s+# .*", "", line.strip()))
+        for page in PAGES
+        for block in blocks.findall(page.read_text())
+        for line in re.sub(r" *\\\n *", " ", block).splitlines()
+        if line.strip() and not line.lstrip().startswith("#")
+    ]
+    return list(dict.fromkeys(found))
+
+
+def run(arguments: list[str], folder: Path, **variables: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        arguments,
+        cwd=folder,
+        env=os.environ
+        | {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+        | {"PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe"}
+        | variables,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+        check=False,
+    )
+
+
+def test_every_block_says_its_language():
+    """A block without one would neither be run nor missed."""
+    for page in PAGES:
+        for line, language in fences(page):
+            assert language in LANGUAGES, f"{page.name}:{line}: {language!r} is none of {LANGUAGES}"
+
+
+def test_every_exception_is_still_in_use():
+    assert {*ELSEWHERE, *SLOW} <= {command for _, command in commands()}
+
+
+def test_every_python_example_is_marked():
+    for page in PAGES:
+        text = page.read_text()
+        marked = len(re.findall(MARK, text))
+        assert text.count("```python\n") == marked, f"{page.name} has an example that is not run"
+
+
+class Run(NamedTuple):
+    """A script of a page, which may share a launch with others."""
+
+    page: str
+    ranks: int
+    words: tuple[str, ...]
+    text: str = ""
+    """Of the script, unless it is a file of the project."""
+
+    @property
+    def kind(self) -> tuple[int, bool]:
+        """What runs in one launch have in common: ranks, and whether they load TensorFlow."""
+        return self.ranks, "keras" in self.text or "tensorflow" in self.text
+
+
+def run_of(page: str, command: str) -> Run | None:
+    """Return the script that a command launches; None if more than a script is tried by it."""
+    match shlex.split(command):
+        case ["hpc-dl", "launch", "-n", ranks, script, *options] if script.endswith(".py"):
+            text = saved_by(page).get(script) or STAND_INS.get(script, "")
+            return Run(page, int(ranks), (script, *options), text)
+    return None
+
+
+def furnish(folder: Path, page: str) -> None:
+    """Put into a folder what a page's commands find where its reader calls them."""
+    for name in ("jobs", "examples", "benchmarks", "tests", "tools", "slurm"):
+        (folder / name).symlink_to(ROOT / name)
+    for name, text in (STAND_INS | saved_by(page)).items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(text)
+
+
+@pytest.fixture(scope="module")
+def said(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Callable[[Run], str | None]:
+    """Run the scripts that were chosen, those of one kind in one launch; return their output."""
+    here = [item for item in request.session.items if item.path == request.path]
+    given = [item.callspec.params for item in here if hasattr(item, "callspec")]
+    runs = [params["script"] for params in given if "script" in params]
+    runs += [run_of(params["page"], params["command"]) for params in given if "command" in params]
+    chosen = [run for run in dict.fromkeys(runs) if run is not None]
+
+    @cache
+    def run_all(kind: tuple[int, bool]) -> dict[Run, str]:
+        scripts = {}
+        for number, each in enumerate(chosen):
+            if each.kind == kind:
+                folder = tmp_path_factory.mktemp(f"script {number}")
+                furnish(folder, each.page)
+                if each.text:
+                    (folder / each.words[0]).write_text(each.text)
+                scripts[str(number)] = Script(folder, each.words)
+        path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+        found = in_turn.run(scripts, kind[0], TIMEOUT, PATH=path)  # as in an activated environment
+        return {chosen[int(number)]: output for number, output in found.items()}
+
+    return lambda each: run_all(each.kind).get(each)
+
+
+def check(output: str | None) -> None:
+    assert output is not None, "one before it has failed"
+    assert "FAILED" not in output, output
+
+
+@pytest.mark.parametrize(
+    "script",
+    [Run(e.page, e.ranks, (e.saved_as or "example.py",), e.text) for e in examples()],
+    ids=lambda run: f"{run.page}-{run.ranks}",
+)
+def test_example(script: Run, said: Callable[[Run], str | None]) -> None:
+    check(said(script))
+
+
+@pytest.mark.parametrize(
+    ("page", "command"),
+    [pytest.param(*each, marks=[pytest.mark.slow] * (each[1] in SLOW)) for each in commands()],
+)
+def test_command(
+    page: str, command: str, tmp_path: Path, said: Callable[[Run], str | None]
+) -> None:
+    if command in ELSEWHERE:
+        return
+    if (script := run_of(page, command)) is not None:
+        check(said(script))
+        return
+    words = shlex.split(command)
+    variables = {}
+    while words and re.fullmatch(r"[A-Z_]+=\S*", words[0]):
+        name, _, value = words.pop(0).partition("=")
+        variables[name] = value
+    programs = {
+        "hpc-dl": [sys.executable, "-m", "hpc_dl.cli"],
+        "python": [sys.executable],
+        "mpirun": [str(Path(sys.executable).with_name("mpirun"))],
+    }
+    assert words[0] in programs, f"{page}: no test runs {command!r}; add it to ELSEWHERE or here"
+    words = [sys.executable if word == "python" else word for word in words]
+    arguments = programs[words[0]] + words[1:] if words[0] in programs else words
+    furnish(tmp_path, page)
+    done = run(arguments, tmp_path, **variables)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_commands_that_are_not_run_have_valid_options():
+    """Those for a cluster, or for data that the reader supplies, can at least be parsed."""
+    lines = [*ELSEWHERE, *(line for _, line in commands("text"))]
+    for _, *words in (shlex.split(line) for line in lines if line.startswith("hpc-dl ")):
+        command: click.Command | None = main
+        while isinstance(command, click.Group):
+            _, command, words = command.resolve_command(click.Context(command), words)
+        assert command is not None
+        command.make_parser(click.Context(command, **command.context_settings)).parse_args(words)
+
+
+def anchors(page: Path) -> set[str]:
+    """Return the names that a page's headings have as targets of links."""
+    headings = re.findall(r"^#+ (.*)", page.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", h.lower()).replace(" ", "-") for h in headings}
+
+
+def test_links_lead_somewhere():
+    for page in PAGES:
+        for target, anchor in re.findall(r"\]\(([^)#:]*)(?:#([^)]+))?\)", page.read_text()):
+            path = page.parent / target if target else page
+            assert path.exists(), f"{page.name} links to {target}"
+            assert not anchor or anchor in anchors(path), f"{page.name} links to {target}#{anchor}"
+
+
+def test_named_source_files_exist():
+    text = "\n".join(page.read_text() for page in PAGES)
+    files = re.findall(r"`((?:hpc_dl/|tests/|tools/|slurm/_)[\w/.]+)`", text)
+    assert files
+    assert [name for name in files if not (ROOT / name).exists()] == []
+
+
+def test_pages_named_in_the_source_exist():
+    """Messages and docstrings send users to pages."""
+    sources = [*(ROOT / "hpc_dl").rglob("*.py"), *(ROOT / "jobs").glob("*.py")]
+    named = {name for path in sources for name in re.findall(r"docs/[\w/-]+\.md", path.read_text())}
+    assert named
+    assert [name for name in named if not (ROOT / name).exists()] == []
