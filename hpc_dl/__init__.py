@@ -24,7 +24,7 @@ from typing import Any
 
 from hpc_dl import former_names
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 __all__ = ["__version__", "run"]
 

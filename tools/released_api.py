@@ -1,11 +1,12 @@
 """Record the public API of a release, and find what the current code has lost of it.
 
-To record a release, run this file in an environment where that release is installed:
+To record a release, run this file in its checkout:
 
-    python tools/released_api.py tests/golden/api_COMMIT.json
+    python tools/released_api.py tests/golden/api_VERSION.json
 
-The API is every name in an ``__all__``, the public members of those classes, the parameters of all
-of them, the commands and flags of ``hpc-dl`` and of the jobs, and the environment variables.
+The API is what docs/reference/api.md defines: the objects on the reference pages, their public
+members and parameters, the commands and flags of ``hpc-dl`` and of the jobs, and the environment
+variables.
 """
 
 import importlib
@@ -20,6 +21,7 @@ import click
 
 import hpc_dl
 
+REFERENCE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "api"
 KINDS = inspect.Parameter
 SPECIAL = ("__call__", "__enter__", "__getitem__", "__iter__", "__len__")
 #: Pairs of an argument and the one that has taken its position. Both mean the same.
@@ -149,17 +151,32 @@ def variables():
     return sorted({name for file in files for name in pattern.findall(file.read_text())})
 
 
+def documented():
+    """Yield ``module:name`` and the object for everything that the reference pages describe."""
+    text = "\n".join(page.read_text() for page in sorted(REFERENCE.glob("*.md")))
+    for path in re.findall(r"^::: (\S+)", text, re.MULTILINE):
+        found = pkgutil.resolve_name(path)
+        if inspect.ismodule(found):
+            own = [name for name, value in vars(found).items() if _is_defined_in(found, value)]
+            for name in sorted(getattr(found, "__all__", own)):
+                yield f"{path}:{name}", getattr(found, name)
+        else:
+            yield ":".join(path.rsplit(".", 1)), found
+
+
+def _is_defined_in(module, thing):
+    return getattr(thing, "__module__", "") == module.__name__ and thing.__name__[0] != "_"
+
+
 def record():
     """Return the API of the installed package; a repeated class refers to its first mention."""
     names, first = {}, {}
-    found = pkgutil.walk_packages(hpc_dl.__path__, "hpc_dl.")
-    for path in ["hpc_dl", *sorted(m.name for m in found if not m.name.endswith("__main__"))]:
-        module = importlib.import_module(path)
-        for name in sorted(vars(module).get("__all__", ())):
-            thing, key = getattr(module, name), f"{path}:{name}"
-            names[key] = describe(thing)
-            if isinstance(names[key], dict) and first.setdefault(thing, key) != key:
-                names[key] = first[thing]
+    for key, thing in documented():
+        if ":_" in key:  # a private class, of which the reference shows some methods
+            continue
+        names[key] = describe(thing)
+        if isinstance(names[key], dict) and first.setdefault(thing, key) != key:
+            names[key] = first[thing]
     return {"names": names, "commands": commands(), "variables": {"": " ".join(variables())}}
 
 
