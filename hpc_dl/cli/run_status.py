@@ -24,6 +24,7 @@ from hpc_dl.cli.run_health import (
     running_ledgers,
 )
 from hpc_dl.core.files import replace_file
+from hpc_dl.core.json_lines import parse_object, read_tails
 from hpc_dl.errors import DataError, LaunchError, OptionError
 from hpc_dl.health import ledger
 from hpc_dl.health.records import FOLDER as HEALTH
@@ -34,7 +35,7 @@ from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.jobs import KILLED_STATES, SlurmJob, duration, explain_reason
 from hpc_dl.launch.slurm.supervisor import FAILED, FINISHED, STOPPED, Ending
 from hpc_dl.observe import divergence
-from hpc_dl.observe.divergence import describe_divergence, read_tails
+from hpc_dl.observe.divergence import describe_divergence
 from hpc_dl.observe.heartbeat import POSITION, last_heartbeat, read_run_position
 from hpc_dl.observe.metrics import training_steps
 from hpc_dl.observe.provenance import read_starts
@@ -225,7 +226,8 @@ def progress(folder: Path, running: bool) -> str:
 
 def _last_step(folder: Path) -> str:
     """Describe the step of a run's last metrics, or return an empty string if there are none."""
-    records = next((records for records, _ in read_tails(folder / METRICS) if records), None)
+    tails = read_tails(folder / METRICS, parse_object)
+    records = next((records for records, _ in tails if records), None)
     if records is None or "step" not in records[-1]:
         return ""
     epoch = records[-1].get("epoch")

@@ -1,10 +1,10 @@
 """The monitor's files in the ``health`` subdirectory of a run."""
 
 import json
-import os
-from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
+
+from hpc_dl.core.json_lines import append_line, parse_fields, read_log
 
 FOLDER, HANGS = "health", "hangs.jsonl"
 #: Exists while the job is monitored. It holds the coordinator's address and secret, if the nodes
@@ -46,25 +46,22 @@ class Hang(NamedTuple):
 def append_hang(run: Path, hang: Hang) -> None:
     """Add a record to the run's log of hangs, and sync it to disk; may raise ``OSError``."""
     (run / FOLDER).mkdir(parents=True, exist_ok=True)
-    with (run / FOLDER / HANGS).open("a") as file:
-        file.write(json.dumps(hang._asdict()) + "\n")
-        file.flush()
-        os.fsync(file.fileno())
+    append_line(run / FOLDER / HANGS, json.dumps(hang._asdict()), durable=True)
 
 
 def read_hangs(run: Path) -> list[Hang]:
     """Return the latest record of each hang of a run, oldest first. Damaged lines are skipped."""
-    try:
-        lines = (run / FOLDER / HANGS).read_bytes().splitlines()
-    except OSError:
-        return []
-    found: dict[float, Hang] = {}
-    for line in lines:
-        with suppress(ValueError, TypeError, AttributeError):
-            fields = {name: v for name, v in json.loads(line).items() if name in Hang._fields}
-            for name in ("ranks", "members", "hosts", "faulty_hosts"):
-                fields[name] = tuple(fields.get(name, ()))
-            hang = Hang(**fields)
-            hang = hang._replace(began=float(hang.began), time=float(hang.time))
-            found[hang.began] = hang._replace(message=str(hang.message))
-    return list(found.values())
+    return list({hang.began: hang for hang in read_log(run / FOLDER / HANGS, _parse)}.values())
+
+
+def _parse(line: bytes) -> Hang:
+    hang = parse_fields(Hang, line)
+    return hang._replace(
+        message=str(hang.message),
+        ranks=tuple(hang.ranks),
+        members=tuple(hang.members),
+        hosts=tuple(hang.hosts),
+        faulty_hosts=tuple(hang.faulty_hosts),
+        began=float(hang.began),
+        time=float(hang.time),
+    )

@@ -1,9 +1,9 @@
 """Read the record of a run's restarts, which ``hpc-dl launch`` and the Slurm supervisor keep."""
 
-import json
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+
+from hpc_dl.core.json_lines import parse_fields, read_log
 
 FILE = "restarts.jsonl"
 
@@ -35,11 +35,9 @@ class Restart(NamedTuple):
 
 def read_restarts(run: Path) -> list[Restart]:
     """Return the restarts of a run, oldest first. Damaged lines are skipped."""
-    found = []
-    with suppress(OSError):
-        for line in (run / FILE).read_bytes().splitlines():
-            with suppress(ValueError, KeyError, TypeError, RecursionError):
-                values = json.loads(line)
-                entry = Restart(*(values[name] for name in Restart._fields))
-                found.append(entry._replace(time=float(entry.time), message=str(entry.message)))
-    return found
+    return read_log(run / FILE, _parse)
+
+
+def _parse(line: bytes) -> Restart:
+    entry = parse_fields(Restart, line)
+    return entry._replace(time=float(entry.time), message=str(entry.message))

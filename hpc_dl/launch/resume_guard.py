@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from hpc_dl.core.json_lines import append_line, parse_object, read_log
 from hpc_dl.health.instrumentation import FileEvent, observed, watch_files, watch_keras, watch_steps
 from hpc_dl.health.settings import run_directory
 from hpc_dl.launch.protocol import ExitWithMessage
@@ -144,8 +145,7 @@ class ResumeGuard:
         line = json.dumps({"event": event, "text": text, "time": time.time(), **more})
         with suppress(OSError):  # A full disk is the script's to report.
             self._run.mkdir(parents=True, exist_ok=True)
-            with (self._run / FILE).open("a") as file:
-                file.write(line + "\n")
+            append_line(self._run / FILE, line)
 
 
 def _has_trained() -> bool:
@@ -159,12 +159,10 @@ def _read_checkpoints(record: Path) -> tuple[dict[str, float], float]:
     """Return the recorded checkpoints that still exist with their times, and when saving began."""
     found: dict[str, float] = {}
     times = []
-    with suppress(OSError):
-        for line in record.read_bytes().splitlines():
-            with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
-                entry = json.loads(line)
-                if entry["event"] == "saved":
-                    times.append(float(entry["time"]))
-                    found[entry["text"]] = os.stat(entry["text"]).st_mtime
+    for entry in read_log(record, parse_object):
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            if entry["event"] == "saved":
+                times.append(float(entry["time"]))
+                found[entry["text"]] = os.stat(entry["text"]).st_mtime
     # The clock of a file server may be behind that of the node.
     return found, min([*times, *found.values()], default=0.0)

@@ -7,13 +7,13 @@ their record. Rollbacks have a log of their own.
 import json
 import logging
 import math
-import os
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hpc_dl.core.json_lines import parse_fields, parse_object, read_tails
 from hpc_dl.observe.metrics import to_json
 from hpc_dl.observe.run_directory import METRICS
 
@@ -24,8 +24,6 @@ ROLLBACKS = "rollbacks.jsonl"
 
 #: JSON has no NaN, so such a metric is stored as null. This key lists the non-finite metrics.
 NON_FINITE = "non_finite"
-#: The number of bytes at the end of ``metrics.jsonl`` that are read first.
-_TAIL_BYTES = 1 << 16
 _TRAINING = {"loss", "train", "training", "total", "step", "batch", "epoch"}
 _EVALUATION = {"val", "valid", "validation", "eval", "test", "dev"}
 #: Words of metrics that are not a loss, or that start at infinity.
@@ -93,8 +91,7 @@ class Rollback(NamedTuple):
     @classmethod
     def parse(cls, line: str) -> "Rollback":
         """Parse a line of the log, ignoring fields of later versions."""
-        read = json.loads(line)
-        record = cls(**{name: read[name] for name in cls._fields if name in read})
+        record = parse_fields(cls, line)
         return record._replace(
             time=float(record.time),
             step=int(record.step),
@@ -193,7 +190,7 @@ def describe_divergence(run: Path) -> str:
     """
     if (divergence := read_divergence(run)) is not None:
         return str(divergence)
-    for records, is_whole in read_tails(run / METRICS):
+    for records, is_whole in read_tails(run / METRICS, parse_object):
         found = _first_of_last_non_finite(records)
         if found is None:
             break
@@ -222,20 +219,3 @@ def _first_of_last_non_finite(records: Sequence[Record]) -> tuple[str, Record, b
         if first is not None:
             return name, first, follows_finite
     return None
-
-
-def read_tails(path: Path) -> Iterator[tuple[list[Record], bool]]:
-    """Yield the records of increasingly long tails of a file, and whether each is the full file."""
-    with suppress(OSError), path.open("rb") as file:
-        size, length = file.seek(0, os.SEEK_END), _TAIL_BYTES
-        while True:
-            start = file.seek(max(0, size - length))
-            records: list[Record] = []
-            for line in file.read(size - start).splitlines()[start > 0 :]:
-                with suppress(ValueError, RecursionError):
-                    if isinstance(record := json.loads(line), dict):
-                        records.append(record)
-            yield records, start == 0
-            if start == 0:
-                return
-            length *= 8

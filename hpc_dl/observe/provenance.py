@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpc_dl.core.json_lines import append_line, parse_fields, read_log
 from hpc_dl.core.launcher_env import runs_as_horovod
 from hpc_dl.core.programs import git
 from hpc_dl.observe.run_directory import STARTS
@@ -87,18 +88,10 @@ def record_start(folder: Path, ranks: int) -> None:
     script = sys.argv[0] if sys.argv else ""
     commit = git_commit(script) if os.path.isfile(script) else None
     start = Start(time.time(), ranks, socket.gethostname(), sys.argv, versions(), commit)
-    line = json.dumps(start._asdict()) + "\n"
     with contextlib.suppress(OSError):
-        descriptor = os.open(folder / STARTS, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        with open(descriptor, "wb") as file:
-            file.write(line.encode())
+        append_line(folder / STARTS, json.dumps(start._asdict()), mode=0o600)
 
 
 def read_starts(folder: Path) -> list[Start]:
     """Return a run's recorded starts, oldest first."""
-    starts = []
-    with contextlib.suppress(OSError):
-        for line in (folder / STARTS).read_text(errors="replace").splitlines():
-            with contextlib.suppress(ValueError, TypeError, RecursionError):  # corrupt, or too new
-                starts.append(Start(**json.loads(line)))
-    return starts
+    return read_log(folder / STARTS, lambda line: parse_fields(Start, line))

@@ -16,18 +16,15 @@ recovers. Each line is a JSON object:
 """
 
 import json
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hpc_dl.core.json_lines import append_line, read_log, read_tails
 from hpc_dl.core.step_clock import PARTS, StepTimes
 from hpc_dl.observe.stragglers import SlowRank
 
 FILE = "step-times.jsonl"
-#: Bytes at the end of the file in which to look for the last line: more than one line of 4,096
-#: ranks.
-_TAIL_BYTES = 1 << 20
 
 
 class StepTimesDirectory(NamedTuple):
@@ -97,37 +94,19 @@ def parse(text: str | bytes) -> Line:
 
 def append(folder: Path, line: Line) -> None:
     """Append a line, ignoring errors such as a full disk."""
-    with suppress(OSError), (folder / FILE).open("a") as file:
-        file.write(line.to_json() + "\n")
+    with suppress(OSError):
+        append_line(folder / FILE, line.to_json())
 
 
 def read(folder: Path) -> list[Line]:
-    """Return all of a run's step-time lines, with the hosts filled in.
-
-    Truncated lines, as a full disk leaves them, are skipped.
-    """
-    try:
-        texts: Sequence[bytes] = (folder / FILE).read_bytes().splitlines()
-    except OSError:
-        return []
+    """Return all of a run's step-time lines, with the hosts filled in."""
     lines: list[Line] = []
-    for text in texts:
-        with suppress(ValueError):
-            line = parse(text)
-            hosts = line.hosts or (lines[-1].hosts if lines else ())
-            lines.append(line._replace(hosts=hosts))
+    for line in read_log(folder / FILE, parse):
+        hosts = line.hosts or (lines[-1].hosts if lines else ())
+        lines.append(line._replace(hosts=hosts))
     return lines
 
 
 def read_last(folder: Path) -> Line | None:
     """Return a run's last step-time line, which may lack hosts, or None if there is none."""
-    try:
-        with (folder / FILE).open("rb") as file:
-            file.seek(max(0, file.seek(0, 2) - _TAIL_BYTES))
-            texts = file.read().splitlines()
-    except OSError:
-        return None
-    for text in reversed(texts):
-        with suppress(ValueError):
-            return parse(text)
-    return None
+    return next((lines[-1] for lines, _ in read_tails(folder / FILE, parse) if lines), None)

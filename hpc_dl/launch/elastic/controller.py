@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpc_dl.comm.tcp.roster import CONNECTION_BROKEN, Roster
+from hpc_dl.core.json_lines import append_line
 from hpc_dl.core.size_limits import MAX_ELASTIC_RANKS, limits_are_ignored
 from hpc_dl.launch import protocol
 from hpc_dl.launch.elastic.discovery import HostSource
@@ -511,10 +512,10 @@ class SizeLog:
         """Append new changes to the file, once a rank has reported the run directory."""
         folder = self._roster.run_folder
         if self._unwritten and folder:
-            lines = [json.dumps(change._asdict()) + "\n" for change in self._unwritten]
+            lines = "\n".join(json.dumps(change._asdict()) for change in self._unwritten)
             self._unwritten.clear()
-            with suppress(OSError), (Path(folder) / FILE).open("a") as file:
-                file.writelines(lines)
+            with suppress(OSError):
+                append_line(Path(folder) / FILE, lines)
 
 
 def describe_exit(code: int) -> str:

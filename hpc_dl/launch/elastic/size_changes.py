@@ -1,10 +1,10 @@
 """The format of ``members.jsonl``, which records the world size of an elastic job over time."""
 
-import contextlib
-import json
 import time
 from pathlib import Path
 from typing import NamedTuple
+
+from hpc_dl.core.json_lines import parse_fields, read_log
 
 FILE = "members.jsonl"
 
@@ -31,9 +31,4 @@ class SizeChange(NamedTuple):
 
 def read_size_changes(folder: Path) -> list[SizeChange]:
     """Return a run's size changes, oldest first. The list is empty for a non-elastic job."""
-    changes = []
-    with contextlib.suppress(OSError):
-        for line in (folder / FILE).read_text().splitlines():
-            with contextlib.suppress(ValueError, TypeError):  # it is being written
-                changes.append(SizeChange(**json.loads(line)))
-    return changes
+    return read_log(folder / FILE, lambda line: parse_fields(SizeChange, line))

@@ -11,7 +11,6 @@ from click.testing import CliRunner
 
 from hpc_dl.cli import main
 from hpc_dl.observe import Run, read_metrics
-from hpc_dl.observe import divergence as non_finite
 from hpc_dl.observe.divergence import Divergence, describe_divergence, record_divergence
 from hpc_dl.observe.reporter import Reporter
 from unit.cli.test_report_page import page_of
@@ -101,7 +100,7 @@ def test_the_parameters_of_a_slurm_job(here: Path) -> None:  # noqa: F811
 def test_reading_the_tail_finds_the_same_step_as_reading_everything(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(non_finite, "_TAIL_BYTES", 150)
+    monkeypatch.setattr("hpc_dl.core.json_lines._TAIL_BYTES", 150)
     generator = random.Random(0)
     for _ in range(100):
         losses = generator.choices((1.0, NAN), k=20) + [NAN] * generator.choice((0, 1, 5, 60))

@@ -1,0 +1,78 @@
+"""Append to and read the JSON Lines logs of a run directory.
+
+A crash or a full disk can leave a torn line, and a reader may see one that is still being written.
+Readers skip every line that they cannot parse, and a writer starts a new line after a torn one.
+"""
+
+import json
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+T = TypeVar("T")
+Fields = TypeVar("Fields", bound=NamedTuple)
+
+#: The number of bytes at the end of a log that `read_tails` reads first.
+_TAIL_BYTES = 1 << 16
+
+
+def append_line(path: Path, line: str, *, mode: int = 0o666, durable: bool = False) -> None:
+    """Append a line of JSON to a log; may raise ``OSError``.
+
+    Args:
+        mode: The permissions of a new file, before the umask.
+        durable: Sync the file to disk.
+    """
+    with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, mode), "ab") as file:
+        size = file.tell()
+        if size and os.pread(file.fileno(), 1, size - 1) != b"\n":
+            line = "\n" + line
+        file.write(line.encode() + b"\n")
+        if durable:
+            file.flush()
+            os.fsync(file.fileno())
+
+
+def parse_object(line: str | bytes) -> dict[str, Any]:
+    """Parse a JSON object; raises ``ValueError`` or ``TypeError`` for anything else."""
+    found = json.loads(line)
+    if not isinstance(found, dict):
+        raise TypeError(f"expected a JSON object, found {line[:40]!r}")
+    return found
+
+
+def parse_fields(kind: type[Fields], line: str | bytes) -> Fields:
+    """Parse a JSON object as a named tuple, ignoring the fields of later versions."""
+    make: Callable[..., Fields] = kind
+    return make(**{name: v for name, v in parse_object(line).items() if name in kind._fields})
+
+
+def read_log(path: Path, parse: Callable[[bytes], T]) -> list[T]:
+    """Return the parsed lines of a log, oldest first. A missing or unreadable log is empty."""
+    try:
+        return _parse_lines(path.read_bytes().splitlines(), parse)
+    except OSError:
+        return []
+
+
+def read_tails(path: Path, parse: Callable[[bytes], T]) -> Iterator[tuple[list[T], bool]]:
+    """Yield the parsed lines of ever longer tails of a log, and whether each is the whole log."""
+    with suppress(OSError), path.open("rb") as file:
+        size, length = file.seek(0, os.SEEK_END), _TAIL_BYTES
+        while True:
+            start = file.seek(max(0, size - length))
+            lines = file.read(size - start).splitlines()
+            yield _parse_lines(lines[1:] if start else lines, parse), start == 0
+            if start == 0:
+                return
+            length *= 8
+
+
+def _parse_lines(lines: Iterable[bytes], parse: Callable[[bytes], T]) -> list[T]:
+    found = []
+    for line in lines:
+        with suppress(ValueError, TypeError, KeyError, RecursionError):
+            found.append(parse(line))
+    return found
