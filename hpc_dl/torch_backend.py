@@ -1,18 +1,16 @@
 """Register the ``torch.distributed`` backend ``hpc_dl``, and let Accelerate train on CPUs.
 
 ``import torch`` loads this module through an entry point, in every process of an environment in
-which hpc_dl is installed. It therefore imports as little as possible, and its patches of
-``torch.distributed`` cannot live in ``hpc_dl.torch``.
+which hpc_dl is installed. It therefore imports as little as possible.
 """
 
-import functools
 import os
 import re
 from collections.abc import MutableMapping
-from datetime import timedelta
 from importlib import import_module, metadata
 from typing import Any
 
+from hpc_dl.core import patches
 from hpc_dl.errors import OptionError
 
 #: The backend name to pass to ``torch.distributed.init_process_group``.
@@ -55,22 +53,10 @@ def register() -> None:
     if not dist.is_available() or NAME in dist.Backend.backend_list:
         return
     dist.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu"])
-    dist.Backend._plugins = _Plugins(dist.Backend._plugins)
-    _allow_monitored_barrier(dist)
+    patches.hide_backend(dist, NAME)
+    patches.allow_monitored_barrier(dist, NAME)
     if os.environ.get(DDP_BACKEND) == NAME:
-        _replace_gloo(dist)
-
-
-class _Plugins(dict[str, Any]):
-    """The registry of third-party backends, which hides ours from ``keys()``.
-
-    If any plugin is listed, torch does not make gloo the default backend of a process group created
-    with ``cpu:gloo`` or ``cpu:gloo,xpu:xccl``. Scripts that do not use our backend must not be
-    affected.
-    """
-
-    def keys(self) -> Any:
-        return dict.fromkeys(name for name in self if name != NAME.upper()).keys()
+        patches.replace_gloo(dist, NAME)
 
 
 def use_cpus_in_accelerate(environ: MutableMapping[str, str]) -> None:
@@ -94,36 +80,3 @@ def use_cpus_in_accelerate(environ: MutableMapping[str, str]) -> None:
 def _create(options: Any, given: Any) -> Any:
     # Imported by name, because `hpc_dl.torch` imports this module.
     return import_module("hpc_dl.torch.backend.process_group").create(options, given)
-
-
-def _allow_monitored_barrier(dist: Any) -> None:
-    """Let ``monitored_barrier``, which checks the backend's name, use the Gloo inside ours."""
-    original = dist.monitored_barrier
-
-    @functools.wraps(original)
-    def monitored_barrier(
-        group: Any = None, timeout: Any = None, wait_all_ranks: bool = False
-    ) -> Any:
-        used = dist.group.WORLD if group is None else group
-        if getattr(used, "getBackendName", str)() != NAME:
-            return original(group, timeout, wait_all_ranks)
-        if isinstance(timeout, float):
-            timeout = timedelta(seconds=timeout)
-        timeout = dist.default_pg_timeout if timeout is None else timeout
-        return used.monitored_barrier(timeout, wait_all_ranks=wait_all_ranks)
-
-    for module in (dist, dist.distributed_c10d):
-        module.monitored_barrier = monitored_barrier
-
-
-def _replace_gloo(dist: Any) -> None:
-    """Use this backend for process groups that request gloo or no backend."""
-    dist.Backend.default_device_backend_map["cpu"] = NAME
-    init = dist.init_process_group
-
-    @functools.wraps(init)
-    def init_process_group(backend: str | None = None, *arguments: Any, **options: Any) -> None:
-        init(backend and re.sub("gloo", NAME, backend, flags=re.I), *arguments, **options)
-
-    for module in (dist, dist.distributed_c10d):
-        module.init_process_group = init_process_group

@@ -11,10 +11,10 @@ import threading
 import traceback
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, NoReturn
 
 from hpc_dl.core import shutdown
 from hpc_dl.core.launcher_env import rank_label
+from hpc_dl.core.patches import on_uncaught_exit
 from hpc_dl.core.shutdown import before_end as before_end
 from hpc_dl.core.shutdown import end_job as end_job
 
@@ -88,36 +88,25 @@ def original_error(error: BaseException) -> BaseException:
 # --- sys.exit -------------------------------------------------------------------------
 
 
-class _TrackedExit(SystemExit):
-    """Raised by ``sys.exit``, to detect whether the exit was caught or terminated the program.
-
-    Python calls no hook for ``SystemExit``. If it is not caught, the interpreter releases it when
-    no frame of the program is left.
-    """
-
-    status = 0
-
-    def __del__(self) -> None:
-        if sys._getframe().f_back is None:
-            code = self.code
-            _TrackedExit.status = code if isinstance(code, int) else int(bool(code))
-            if self.status and os.getpid() == _rank_process:
-                shutdown.begin_after_failure(self.status)
-                with suppress(OSError):
-                    text = f"{rank_label()} left with exit code {self.status}; ending the job"
-                    os.write(2, f"hpc_dl: {text}\n".encode())
+#: The nonzero code of the ``sys.exit`` that has ended the program, or 0.
+_exit_status = 0
 
 
 def track_exit() -> None:
     """Patch ``sys.exit`` so that ``fails`` can detect a nonzero exit."""
-    sys.exit = _exit
+    on_uncaught_exit(_note_exit)
 
 
-def _exit(status: Any = None, /) -> NoReturn:
-    """Raise ``SystemExit``, like the built-in ``sys.exit``."""
-    raise _TrackedExit(status)
+def _note_exit(code: object) -> None:
+    global _exit_status
+    _exit_status = code if isinstance(code, int) else int(bool(code))
+    if _exit_status and os.getpid() == _rank_process:
+        shutdown.begin_after_failure(_exit_status)
+        with suppress(OSError):
+            text = f"{rank_label()} left with exit code {_exit_status}; ending the job"
+            os.write(2, f"hpc_dl: {text}\n".encode())
 
 
 def fails() -> bool:
     """Return whether this rank is exiting with an error, which will abort the job."""
-    return bool(_TrackedExit.status) or shutdown.has_failed()
+    return bool(_exit_status) or shutdown.has_failed()

@@ -1,4 +1,4 @@
-"""Observe the steps, batches and files of a script that does not call hpc_dl.
+"""Observe the steps, batches, files and stacks of a script that does not call hpc_dl.
 
 The script must not notice. Steps and models come from torch's global hooks, and file operations
 from Python's audit hook. Data loaders and native checkpoint I/O have no hook, so a function
@@ -10,6 +10,7 @@ Each hook is installed when the script imports its module. They are tested on to
 a function that a version lacks is not observed.
 """
 
+import gc
 import os
 import signal
 import sys
@@ -21,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import cache, partial, wraps
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, Literal, NamedTuple, TypeVar
 
 from hpc_dl.core.import_hooks import hide_frame, when_imported
@@ -91,6 +92,7 @@ _CHECKPOINT_FUNCTIONS = {
     ),
 }
 _AUDITED = frozenset(("open", "os.rename", "os.remove"))
+_MAX_FRAMES = 200
 
 
 def median_low(values: Iterable[Number]) -> Number:
@@ -505,3 +507,61 @@ def _report(action: Action, path: str, source: str = "") -> None:
             callback(FileEvent(action, path, source, _thread.in_checkpoint))
     finally:
         _thread.in_callback = False
+
+
+# --- the stacks of running threads ----------------------------------------------------
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Keep Python 3.11 from collecting garbage while it creates the frame objects of a thread.
+
+    A finalizer may release the GIL there. That deadlocks ``sys._current_frames`` (CPython issue
+    106883), and crashes ``f_back`` if the thread returns from the call meanwhile.
+    """
+    pause = sys.version_info < (3, 12) and gc.isenabled()
+    if pause:
+        gc.disable()
+    try:
+        yield
+    finally:
+        if pause:
+            gc.enable()
+
+
+def current_frames() -> dict[int, FrameType]:
+    """Return the innermost frame of each thread, by its identifier."""
+    with _without_garbage_collection():
+        return sys._current_frames()
+
+
+def other_frames() -> dict[int, FrameType]:
+    """Return the innermost frames of all threads but this one.
+
+    A caller that held its own frame would form a reference cycle, which keeps the other threads'
+    frames, and so their tensors, alive until the next garbage collection.
+    """
+    threads = current_frames()
+    del threads[threading.get_ident()]
+    return threads
+
+
+def frame_chain(frame: FrameType | None) -> list[FrameType]:
+    """Return a frame and its callers, innermost first."""
+    chain: list[FrameType] = []
+    with _without_garbage_collection():
+        while frame is not None and len(chain) < _MAX_FRAMES:
+            chain.append(frame)
+            frame = frame.f_back
+    return chain
+
+
+def is_first_sight(frame: FrameType) -> bool:
+    """Mark a call, and return whether it was not marked yet.
+
+    The mark is a flag that only tracers use. A reference would keep the call's tensors alive.
+    """
+    if frame.f_trace is not None or not frame.f_trace_lines:
+        return False
+    frame.f_trace_lines = False
+    return True

@@ -7,7 +7,6 @@ monitor just that.
 
 import _thread
 import atexit
-import gc
 import json
 import os
 import signal
@@ -15,15 +14,21 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType
 from typing import Any
 
 from hpc_dl.core.step_clock import clock
 from hpc_dl.health import collectives, frames, processes
 from hpc_dl.health.frames import Frame
-from hpc_dl.health.instrumentation import observed
+from hpc_dl.health.instrumentation import (
+    current_frames,
+    frame_chain,
+    is_first_sight,
+    observed,
+    other_frames,
+)
 from hpc_dl.health.memory_usage import device_memory
 from hpc_dl.health.settings import ABANDON_TICKS, DUMP_SIGNAL, RUN_SAMPLE, TICK
 from hpc_dl.health.threads import start_hidden
@@ -45,7 +50,6 @@ samplers: dict[str, Callable[[], Any]] = {
 #: Whether the node's monitor is watching this process.
 is_active = False
 
-_MAX_FRAMES = 200
 _events = 0
 
 
@@ -62,8 +66,8 @@ def progress() -> None:
 
 def user_line() -> str:
     """Return the line of the user's code that the main thread is at, such as ``train.py:41``."""
-    main = _current_frames().get(threading.main_thread().ident or 0)
-    found = frames.user_frame([_describe(frame) for frame in _chain(main)])
+    main = current_frames().get(threading.main_thread().ident or 0)
+    found = frames.user_frame([_describe(frame) for frame in frame_chain(main)])
     return found.place if found else "an unknown line"
 
 
@@ -158,7 +162,7 @@ class Probe:
 
     def _sample_main_thread(self) -> dict[str, Any]:
         """Return the fields of an ``activity.MainThread``."""
-        chains = {ident: _chain(frame) for ident, frame in _other_frames().items()}
+        chains = {ident: frame_chain(frame) for ident, frame in other_frames().items()}
         chain = chains.get(self._main, [])
         files = (frame.f_code.co_filename for found in chains.values() for frame in found)
         stack = [_describe(frame) for frame in chain]
@@ -171,10 +175,10 @@ class Probe:
         )
         called = len(frames.library_part(stack))
         # Without counters, many short calls from one line would look like a single long call.
-        is_new = waiting and called > 0 and _is_first_sight(chain[called - 1])
+        is_new = waiting and called > 0 and is_first_sight(chain[called - 1])
         called_again, self._was_waiting = is_new and self._was_waiting, waiting
         if stack and "/tensorflow/" in stack[0].file:  # It has no hook for the steps of a graph.
-            called_again |= _is_first_sight(chain[0])
+            called_again |= is_first_sight(chain[0])
         accelerator, allocations = _accelerator()
         return {
             "cpu": time.clock_gettime(self._main_clock),
@@ -188,9 +192,9 @@ class Probe:
         }
 
     def _details(self) -> dict[str, Any]:
-        threads = _other_frames()
+        threads = other_frames()
         order = sorted(threads, key=lambda ident: ident != self._main)
-        stacks = [[_describe(frame) for frame in _chain(threads[ident])] for ident in order]
+        stacks = [[_describe(frame) for frame in frame_chain(threads[ident])] for ident in order]
         del threads
         return {"stacks": stacks, "call": collectives.pending_call()}
 
@@ -207,61 +211,8 @@ def _take_samples() -> dict[str, Any]:
     return found
 
 
-@contextmanager
-def _without_garbage_collection() -> Iterator[None]:
-    """Keep Python 3.11 from collecting garbage while it creates the frame objects of a thread.
-
-    A finalizer may release the GIL there. That deadlocks ``sys._current_frames`` (CPython issue
-    106883), and crashes ``f_back`` if the thread returns from the call meanwhile.
-    """
-    pause = sys.version_info < (3, 12) and gc.isenabled()
-    if pause:
-        gc.disable()
-    try:
-        yield
-    finally:
-        if pause:
-            gc.enable()
-
-
-def _current_frames() -> dict[int, FrameType]:
-    with _without_garbage_collection():
-        return sys._current_frames()
-
-
-def _other_frames() -> dict[int, FrameType]:
-    """Return the innermost frames of all threads but this one.
-
-    A caller that held its own frame would form a reference cycle, which keeps the other threads'
-    frames, and so their tensors, alive until the next garbage collection.
-    """
-    threads = _current_frames()
-    del threads[_thread.get_ident()]
-    return threads
-
-
-def _chain(frame: FrameType | None) -> list[FrameType]:
-    chain: list[FrameType] = []
-    with _without_garbage_collection():
-        while frame is not None and len(chain) < _MAX_FRAMES:
-            chain.append(frame)
-            frame = frame.f_back
-    return chain
-
-
 def _describe(frame: FrameType) -> Frame:
     return Frame(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name)
-
-
-def _is_first_sight(frame: FrameType) -> bool:
-    """Mark a call, and return whether it was not marked yet.
-
-    The mark is a flag that only tracers use. A reference would keep the call's tensors alive.
-    """
-    if frame.f_trace is not None or not frame.f_trace_lines:
-        return False
-    frame.f_trace_lines = False
-    return True
 
 
 def _accelerator() -> tuple[bool, int]:

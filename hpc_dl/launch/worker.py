@@ -54,9 +54,8 @@ from hpc_dl.health.start import start_monitoring
 from hpc_dl.launch import (
     as_horovod,
     keeper,
-    lightning_guard,
-    lightning_requeue,
     outcome,
+    patches,
     protocol,
     resume_guard,
     script,
@@ -107,7 +106,7 @@ def main(arguments: Sequence[str]) -> None:
         _prepare(place, expected)
         if record is not None:
             record.begin(place)
-            lightning_requeue.install()
+            patches.save_lightning_on_request()
         if place.rank == 0:
             resume_guard.install(os.environ, is_submitted=record is not None)
         report = _run_script(arguments)
@@ -171,7 +170,7 @@ def _prepare(place: RankPlacement, expected: int) -> None:
     _set_framework_variables(place, os.environ)
     if (place.size or 1) > 1:
         mark_rank("started", os.environ)
-        lightning_guard.install()
+        patches.guard_lightning()
     as_horovod.install()
     snapshot_reader.activate(reports=place.rank == 0)
     start_monitoring(place, os.environ)  # It forks, so it precedes all threads.

@@ -1,16 +1,15 @@
 """Per-rank device selection, and unpickling of tensors onto the rank's own device."""
 
-import functools
 import io
 import pickle
 import sys
 import threading
-import traceback
 from dataclasses import dataclass
 from typing import Any
 
 from hpc_dl.core.arrays import gpu_module, gpu_type
 from hpc_dl.core.arrays.gpus import has_context, used_device
+from hpc_dl.core.patches import initialize_cuda_first, is_choosing_device
 
 
 @dataclass
@@ -46,7 +45,7 @@ def select_torch_device(local_rank: int) -> None:
 
         def select() -> None:
             selection.index %= module.device_count()  # The script may have masked GPUs since.
-            if _is_choosing(module):
+            if is_choosing_device(module):
                 # This only notes the device, for the seeds that torch has deferred, too. CUDA
                 # itself stays on GPU 0, so it would not do for anything else.
                 getattr(module, "_maybe_exchange_device", int)(selection.index)
@@ -55,38 +54,8 @@ def select_torch_device(local_rank: int) -> None:
             selection.is_applied = threading.current_thread() is thread
 
         getattr(module, "_lazy_call", lambda call: call())(select)
-        torch = sys.modules["torch"]
-        if module is torch.cuda and not module.is_initialized():
-            _initialize_before(torch.Tensor, "pin_memory")
-            _initialize_before(module.Stream, "__new__")
-
-
-@functools.cache
-def _initialize_before(owner: type, name: str) -> None:
-    """Make a method run the deferred calls of ``torch.cuda``, as other uses of the GPU do.
-
-    It would create a context on GPU 0 otherwise. The method is restored at the first use of a GPU.
-    """
-    cuda, method, own = sys.modules["torch"].cuda, getattr(owner, name), vars(owner).get(name)
-
-    @functools.wraps(method)
-    def initializing(*arguments: Any, **options: Any) -> Any:
-        cuda.init()
-        return method(*arguments, **options)
-
-    setattr(owner, name, initializing)
-    cuda._lazy_call(lambda: delattr(owner, name) if own is None else setattr(owner, name, own))
-
-
-def _is_choosing(module: Any) -> bool:
-    """Return whether torch is initializing the accelerator for the script's own ``set_device``.
-
-    The local rank's GPU may then be another rank's. torch passes nothing to its deferred calls, so
-    only the stack can tell.
-    """
-    setters = (module.set_device, sys.modules["torch"].accelerator.set_device_index)
-    codes = [getattr(setter, "__code__", None) for setter in setters]
-    return any(frame.f_code in codes for frame, _ in traceback.walk_stack(sys._getframe()))
+        if module is sys.modules["torch"].cuda and not module.is_initialized():
+            initialize_cuda_first()
 
 
 def _chosen_device(module: Any) -> int | None:

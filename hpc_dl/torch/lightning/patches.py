@@ -1,7 +1,7 @@
 """Patches of Lightning's internals. Tested on Lightning 2.4 and 2.6.
 
-One more is in ``hpc_dl.launch.lightning_guard``: it applies to scripts that import nothing of this
-package, so the launcher installs it without importing torch or Lightning.
+More are in ``hpc_dl.launch.patches``: they apply to scripts that import nothing of this package, so
+the launcher installs them without importing torch or Lightning.
 """
 
 import functools

@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from hpc_dl.health.probe import Probe, _chain
+from hpc_dl.health.instrumentation import frame_chain
+from hpc_dl.health.probe import Probe
 
 
 class Activation:
@@ -47,6 +48,6 @@ def test_no_garbage_is_collected_while_a_stack_is_walked():
         def f_back(self):
             collections.append(gc.isenabled())
 
-    _chain(Frame())
+    frame_chain(Frame())
     assert collections == [False]
     assert gc.isenabled()

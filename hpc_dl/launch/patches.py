@@ -1,15 +1,12 @@
-"""Keep Lightning's own requeue checkpoint working in a job from ``hpc-dl submit``.
+"""Patches of Lightning for scripts that do not import hpc_dl. Tested on Lightning 2.4 and 2.6.
 
-Under plain sbatch, Lightning answers SIGUSR1 by saving ``hpc_ckpt_N.ckpt``, which the next start
-loads. It does not install that handler if it finds torchrun's variables or another handler, as it
-does here. Its handler would also requeue the job, even a cancelled one, so this module saves the
-same file and leaves the requeue to the supervisor.
-
-This patches private classes of Lightning. It is not in ``hpc_dl.torch.lightning.patches`` because
-it is for scripts that import nothing of this package.
+The launcher installs them without importing torch or Lightning, so they cannot live in
+``hpc_dl.torch.lightning.patches``. Each is applied when the script imports its target.
 """
 
 import functools
+import inspect
+import logging
 import os
 import signal
 import sys
@@ -20,13 +17,97 @@ from typing import Any, NoReturn
 
 from hpc_dl.core import stop_requests
 from hpc_dl.core.import_hooks import when_imported
-from hpc_dl.errors import Interrupted
+from hpc_dl.errors import Interrupted, LaunchError
+from hpc_dl.health import independent_ranks
+
+log = logging.getLogger("hpc_dl")
+
+# --- ranks that would train alone -----------------------------------------------------
+
+#: Module, the class in it that chooses the strategy, and the class that users call.
+_CONNECTORS = (
+    (
+        "lightning.pytorch.trainer.connectors.accelerator_connector",
+        "_AcceleratorConnector",
+        "Trainer",
+    ),
+    (
+        "pytorch_lightning.trainer.connectors.accelerator_connector",
+        "_AcceleratorConnector",
+        "Trainer",
+    ),
+    ("lightning.fabric.connector", "_Connector", "Fabric"),
+    ("lightning_fabric.connector", "_Connector", "Fabric"),
+)
 
 
-def install() -> None:
-    """Make every ``Trainer.fit`` of this process save on a stop request. Imports no Lightning."""
+def guard_lightning() -> None:
+    """Refuse a ``Trainer`` or ``Fabric`` with which each rank of a job would train alone.
+
+    With ``devices="auto"``, Lightning picks its single-device strategy whenever a process sees at
+    most one GPU, and ignores ``WORLD_SIZE``.
+    """
+    for module, connector, name in _CONNECTORS:
+        when_imported(module, functools.partial(_guard, connector, name))
+
+
+def _guard(connector: str, name: str, module: ModuleType) -> None:
+    kind: Any = getattr(module, connector, None)
+    if kind is None:
+        return
+    init = kind.__init__
+
+    @functools.wraps(init)
+    def checked_init(self: Any, *args: Any, **kwargs: Any) -> None:
+        init(self, *args, **kwargs)
+        given = inspect.signature(init).bind(self, *args, **kwargs).arguments
+        is_alone = type(self.strategy).__name__ == "SingleDeviceStrategy"
+        if is_alone and given.get("strategy", "auto") == "auto":
+            _check(name, given.get("devices", "auto"))
+
+    kind.__init__ = checked_init
+
+
+def _check(name: str, devices: object) -> None:
+    size = int(os.environ.get("WORLD_SIZE", "1"))
+    if size == 1:
+        return
+    local_size = int(os.environ.get("LOCAL_WORLD_SIZE", size))
+    remedy = f"Pass devices={local_size}, num_nodes={size // local_size}"
+    if name == "Trainer":
+        remedy += ", or import hpc_dl.lightning and pass strategy='hpc_dl'"
+    if devices in ("auto", -1, "-1"):
+        raise LaunchError(
+            f"{name}(devices={devices!r}) chose a single device, so each of the {size} ranks would "
+            f"train its own model. {remedy}. If the ranks are meant to be independent, pass "
+            "devices=1"
+        )
+    # Lightning recommends a single-device Trainer on rank 0 for testing, which needs no warning.
+    if os.environ.get("RANK") == "1":
+        independent_ranks.check.is_settled = True
+        log.warning(
+            "%s(devices=%r): each of the %d ranks works alone, with its own model. %s to train "
+            "one model",
+            name,
+            devices,
+            size,
+            remedy,
+        )
+
+
+# --- the requeue checkpoint -----------------------------------------------------------
+
+
+def save_lightning_on_request() -> None:
+    """Make every ``Trainer.fit`` of this process save Lightning's own requeue checkpoint.
+
+    Under plain sbatch, Lightning answers SIGUSR1 by saving ``hpc_ckpt_N.ckpt``, which the next
+    start loads. It does not install that handler if it finds torchrun's variables or another
+    handler, as it does in a job from ``hpc-dl submit``. Its handler would also requeue the job,
+    even a cancelled one, so ours saves the same file and leaves the requeue to the supervisor.
+    """
     for package in ("lightning.pytorch", "pytorch_lightning"):
-        when_imported(f"{package}.trainer.connectors.signal_connector", _patch)
+        when_imported(f"{package}.trainer.connectors.signal_connector", _handle_signal)
         when_imported(f"{package}.trainer.connectors.checkpoint_connector", _note_ckpt_path)
 
 
@@ -43,7 +124,7 @@ def _note_ckpt_path(module: ModuleType) -> None:
     kind._select_ckpt_path = select_ckpt_path
 
 
-def _patch(module: ModuleType) -> None:
+def _handle_signal(module: ModuleType) -> None:
     kind: Any = module._SignalConnector
     register, teardown = kind.register_signal_handlers, kind.teardown
 
