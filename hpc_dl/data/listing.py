@@ -5,6 +5,7 @@ import os
 import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -53,38 +54,14 @@ def list_images(
         DataError: There are no class directories, or one is empty, unreadable or not in
             ``classes``.
     """
-    root = Path(folder)
-    found = _Folders(root, endings)
-    noun = "images" if endings == ENDINGS else "files"
-    here = found.classes()
-    images = {name: [os.path.relpath(path, root) for path in found.images(name)] for name in here}
-    filled = [name for name in here if images[name]]
-    empty = next((root / name for name in here if not images[name]), None)
-    if empty is not None and (classes is None or not filled):
-        raise DataError(
-            f"{empty} has no {noun} ({', '.join(endings)}); fill or remove the directory"
-        )
-    classes = [decoded_name(name) for name in here] if classes is None else classes
-    label_of = _labels_by_folder(root, filled, classes)
-    paths = [path for name in filled for path in images[name]]
-    labels = [label_of[name] for name in filled for _ in images[name]]
-    _log_summary(root, classes, labels, found.others, noun)
-    return Listing(tuple(classes), tuple(paths), np.array(labels, np.int64))
+    return DirectoryTree().images(Path(folder), classes, endings)
 
 
 def list_files(
     folder: str | os.PathLike[str], unreadable: Callable[[str], None] | None = None
 ) -> Iterator[str]:
-    """Yield the files in a directory at any depth, by the rules and in the order of `list_images`.
-
-    Args:
-        folder: The directory.
-        unreadable: Called with each subdirectory that cannot be read, instead of raising an error.
-
-    Raises:
-        DataError: A directory cannot be read.
-    """
-    return _Folders(Path(folder), ("",), unreadable).images("")
+    """Yield the files in a directory at any depth; see `DirectoryTree.files`."""
+    return DirectoryTree().files(Path(folder), unreadable)
 
 
 def list_folders(folder: str | os.PathLike[str]) -> list[str]:
@@ -151,66 +128,107 @@ def shortened(names: Sequence[str], most: int = 5) -> str:
     return ", ".join(names[:most]) + more
 
 
-class _Folders:
-    """Walks the directories of a dataset."""
+class DirectoryTree:
+    """Walks directories, and caches their entries, because a shared file system lists slowly."""
 
-    def __init__(
-        self, root: Path, endings: tuple[str, ...], unreadable: Callable[[str], None] | None = None
-    ):
-        self._root, self._endings, self._unreadable = root, endings, unreadable
-        #: Real paths of the directory and of all that contain it.
-        self._above = {Path(os.path.realpath(root)), *Path(os.path.realpath(root)).parents}
-        self.others: Counter[str] = Counter()
-        """The number of files that are not images, by extension."""
+    def __init__(self) -> None:
+        self._scan = cache(_scan)
 
-    def classes(self) -> tuple[str, ...]:
-        """Return the directories of the classes, sorted."""
-        folders, files = self._entries(self._root, self._above)
-        if not folders:
-            raise DataError(f"{self._root} has no subdirectories; it needs one per class")
-        if files:
-            self.others["files beside the directories"] = len(files)
-        return tuple(folders)
+    def files(self, folder: Path, unreadable: Callable[[str], None] | None = None) -> Iterator[str]:
+        """Yield the files at any depth, by the rules and in the order of `list_images`.
 
-    def images(self, name: str) -> Iterator[str]:
-        """Yield a class's images in sorted order, with files before subdirectories."""
-        return self._images(os.path.join(self._root, name), self._above)
+        Args:
+            folder: The directory.
+            unreadable: Called with each subdirectory that cannot be read, instead of raising.
 
-    def _images(self, folder: str, above: set[Path]) -> Iterator[str]:
-        real = Path(os.path.realpath(folder))
-        above = above | {real, *real.parents}
-        folders, files = self._entries(folder, above)
-        for name in files:
-            if name.lower().endswith(self._endings):
-                yield os.path.join(folder, name)
-            else:
-                self.others[os.path.splitext(name)[1].lower() or "without an extension"] += 1
-        for name in folders:
-            yield from self._images(os.path.join(folder, name), above)
+        Raises:
+            DataError: A directory cannot be read.
+        """
+        return self._walk(str(folder), set(), unreadable)
 
-    def _entries(self, folder: str | Path, above: set[Path]) -> tuple[list[str], list[str]]:
-        """Return the names of directories and of files, sorted."""
-        try:
-            with os.scandir(folder) as entries:
-                shown = [entry for entry in entries if not entry.name.startswith(".")]
-        except OSError as error:
-            if self._unreadable is not None and Path(folder) != self._root:
-                self._unreadable(str(folder))
-                return [], []
+    def images(
+        self, root: Path, classes: Sequence[str] | None, endings: tuple[str, ...]
+    ) -> Listing:
+        """List the images under ``root/CLASS/...``; see `list_images`."""
+        above = _ancestors(root)
+        here, beside = self._entries(root, above)
+        if not here:
+            raise DataError(f"{root} has no subdirectories; it needs one per class")
+        others = Counter({"files beside the directories": len(beside)} if beside else {})
+        images: dict[str, list[str]] = {}
+        for name in here:
+            for path in self._walk(os.path.join(root, name), above):
+                if path.lower().endswith(endings):
+                    images.setdefault(name, []).append(os.path.relpath(path, root))
+                else:
+                    others[os.path.splitext(path)[1].lower() or "without an extension"] += 1
+        noun = "images" if endings == ENDINGS else "files"
+        empty = next((root / name for name in here if name not in images), None)
+        if empty is not None and (classes is None or not images):
             raise DataError(
-                f"{folder}: cannot be read ({error.strerror}); fix its permissions, or remove it"
-            ) from error
-        folders, files = list[str](), list[str]()
-        for entry in shown:
-            if not os.path.isdir(entry) if entry.is_symlink() else not entry.is_dir():
-                files.append(entry.name)
-            elif entry.is_symlink() and Path(os.path.realpath(entry)) in above:
+                f"{empty} has no {noun} ({', '.join(endings)}); fill or remove the directory"
+            )
+        classes = [decoded_name(name) for name in here] if classes is None else classes
+        label_of = _labels_by_folder(root, list(images), classes)
+        paths = [path for own in images.values() for path in own]
+        labels = [label_of[name] for name, own in images.items() for _ in own]
+        _log_summary(root, classes, labels, others, noun)
+        return Listing(tuple(classes), tuple(paths), np.array(labels, np.int64))
+
+    def _walk(
+        self, folder: str, above: set[Path], unreadable: Callable[[str], None] | None = None
+    ) -> Iterator[str]:
+        """Yield the files in sorted order, those of a directory before its subdirectories."""
+        above = above | _ancestors(folder)
+        folders, files = self._entries(Path(folder), above)
+        for name in files:
+            yield os.path.join(folder, name)
+        for name in folders:
+            inner = os.path.join(folder, name)
+            try:
+                yield from self._walk(inner, above, unreadable)
+            except DataError:
+                if unreadable is None:
+                    raise
+                unreadable(inner)
+
+    def _entries(self, folder: Path, above: set[Path]) -> tuple[list[str], list[str]]:
+        """Return the names of directories and of files, without links to any of ``above``."""
+        entries, files = self._scan(folder)
+        folders = []
+        for entry in entries:
+            if entry.is_symlink() and Path(os.path.realpath(entry)) in above:
                 log.warning(
                     "%s is not followed: it links to one of its parent directories", entry.path
                 )
             else:
                 folders.append(entry.name)
-        return sorted(folders), sorted(files)
+        return sorted(folders), files
+
+
+def _scan(folder: Path) -> tuple[list[os.DirEntry[str]], list[str]]:
+    """Return the subdirectories and the sorted file names of a directory, except hidden ones."""
+    try:
+        with os.scandir(folder) as entries:
+            shown = [entry for entry in entries if not entry.name.startswith(".")]
+    except OSError as error:
+        raise DataError(
+            f"{folder}: cannot be read ({error.strerror}); fix its permissions, or remove it"
+        ) from error
+    folders, files = [], []
+    for entry in shown:
+        # DirEntry.is_dir raises for a link that cannot be resolved.
+        if os.path.isdir(entry) if entry.is_symlink() else entry.is_dir():
+            folders.append(entry)
+        else:
+            files.append(entry.name)
+    return folders, sorted(files)
+
+
+def _ancestors(folder: str | Path) -> set[Path]:
+    """Return the real paths of a directory and of all that contain it."""
+    real = Path(os.path.realpath(folder))
+    return {real, *real.parents}
 
 
 class SplitFolders(NamedTuple):

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpc_dl.data.compression import open_stream
-from hpc_dl.data.listing import ENDINGS, list_files, list_folders, normalise_name, shortened
+from hpc_dl.data.listing import ENDINGS, DirectoryTree, list_folders, normalise_name, shortened
 from hpc_dl.data.mnist import find_pair
 from hpc_dl.data.packed.manifest import is_packed
 from hpc_dl.data.packing.media import AUDIO, MEDIA_ENDINGS, VIDEO
@@ -45,11 +45,11 @@ _LOOKED_AT, _SNIFFED = 2000, 50
 _HEAD = 1 << 14
 
 
-def list_source(source: Path) -> list[str]:
+def list_source(source: Path, tree: DirectoryTree) -> list[str]:
     """Return all files of a source except hidden ones, and report unreadable directories."""
     if not source.is_dir():
         return [str(source)]
-    return list(list_files(source, lambda folder: leave_out("folder", folder, "it cannot be read")))
+    return list(tree.files(source, lambda folder: leave_out("folder", folder, "it cannot be read")))
 
 
 def detect_format(source: Path, tokenized: bool, listed: Sequence[str] | None = None) -> str:
@@ -67,7 +67,7 @@ def detect_format(source: Path, tokenized: bool, listed: Sequence[str] | None = 
         return "webdataset"
     if source.is_dir() and _is_mnist(source):
         return "mnist"
-    listed = list_source(source) if listed is None else listed
+    listed = list_source(source, DirectoryTree()) if listed is None else listed
     if _zarr_stores(source, listed):
         return "zarr"
     if not listed:
@@ -115,7 +115,7 @@ def find_files(source: Path, format: str, listed: Sequence[str] | None = None) -
     """
     if not source.is_dir():
         return [str(source)]
-    files = list_source(source) if listed is None else listed
+    files = list_source(source, DirectoryTree()) if listed is None else listed
     if format == "zarr":
         return _zarr_stores(source, files) or [str(source)]
     found = _label_tables(source, files, format) if format in LABEL_FORMATS else []

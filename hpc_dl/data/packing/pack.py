@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpc_dl.core.files import replace_file
-from hpc_dl.data.listing import list_files, shortened
+from hpc_dl.data.listing import DirectoryTree, shortened
 from hpc_dl.data.packed.manifest import (
     MANIFEST,
     UNFINISHED,
@@ -40,7 +40,7 @@ from hpc_dl.data.packing.formats import (
     report_unused,
     text_format,
 )
-from hpc_dl.data.packing.media import ARRAY
+from hpc_dl.data.packing.media import ARRAY, IMAGE
 from hpc_dl.data.packing.options import PackOptions, flag
 from hpc_dl.data.packing.readers.arrays import has_sample_files, read_arrays
 from hpc_dl.data.packing.readers.arrow import read_arrow
@@ -175,6 +175,7 @@ class _Pack:
         self.given, self.out, self.options, self.workers = source, out, options, workers
         self.path = source
         """The source, or the directory into which its archives were extracted."""
+        self.tree = DirectoryTree()
         self.listed: list[str] = []
         """All files in `path`."""
         self.omitted: Iterable[Omission] = ()
@@ -184,7 +185,7 @@ class _Pack:
     ) -> DatasetManifest | None:
         try:
             with recording() as self.omitted:
-                self.listed = list_source(self.path)
+                self.listed = list_source(self.path, self.tree)
                 if needs_extraction(self.path, self.listed, self.options):
                     return self._run_on_archives(announce, skip, dry_run)
                 self._choose_format()
@@ -238,7 +239,8 @@ class _Pack:
                 replace_file(receipt, [json.dumps(done).encode()])
             for each in done["omitted"]:
                 leave_out(*each)
-            self.path, self.listed = target, list_source(target)
+            self.path, self.tree = target, DirectoryTree()
+            self.listed = list_source(target, self.tree)
         self._choose_format()
 
     def _choose_format(self) -> None:
@@ -316,9 +318,9 @@ class _Pack:
     def _open(self) -> Source:
         path, options, format = self.path, self.options, str(self.options.format)
         if format == "images":
-            source = open_folders(path, options)
+            source = open_folders(path, options, IMAGE, self.tree)
         elif format == "files":
-            source = open_folders(path, options, main_medium(path, self.listed))
+            source = open_folders(path, options, main_medium(path, self.listed), self.tree)
         elif format == "mnist":
             source = open_idx(path, options)
         elif format == "webdataset":
@@ -335,7 +337,7 @@ class _Pack:
         path, options = self.path, self.options
         if format == "numpy" and path.is_dir() and has_sample_files(files, options):
             replace(options, samples=None).check("files")
-            return open_folders(path, options, ARRAY)
+            return open_folders(path, options, ARRAY, self.tree)
         if options.masks is not None:
             raise OptionError("--masks needs a directory with one file per sample; omit it")
         if format == "jsonl":
@@ -348,7 +350,10 @@ class _Pack:
         """Report every file that no part reads, so that no reader can drop one silently."""
         if not self.path.is_dir() or is_packed(self.path):
             return
-        listed = [*self.listed, *(list_files(self.options.masks) if self.options.masks else ())]
+        listed = [
+            *self.listed,
+            *(self.tree.files(self.options.masks) if self.options.masks else ()),
+        ]
         used = {file for part in source.parts for file in part.files}
         used |= {each.name for each in self.omitted if each.kind == "file"}
         report_unused(listed, used, str(self.options.format))

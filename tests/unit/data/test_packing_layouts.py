@@ -1,6 +1,7 @@
 """Sources as they are published: no split, label or value is lost without a word."""
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -285,3 +286,13 @@ def test_numbered_parts_of_a_download_are_not_classes(source: Path, out: Path) -
         write(source / f"images_part_{part}" / f"a{part}.png", picture(part))
     write(source / "lesions.csv", "image_id,dx,age\na1,nv,30\na2,mel,40\n")
     assert not any(column.label for column in packed(source, out).columns)
+
+
+def test_a_class_directory_is_listed_once(source: Path, out: Path, monkeypatch) -> None:
+    """Listing ImageNet on a shared file system is slow."""
+    for split in ("train", "val"):
+        class_folders(source / split, 1)
+    listed, scandir = [], os.scandir
+    monkeypatch.setattr(os, "scandir", lambda path: listed.append(str(path)) or scandir(path))
+    packed(source, out)
+    assert [listed.count(str(source / split / "dog")) for split in ("train", "val")] == [1, 1]

@@ -10,14 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpc_dl.data.image_decoding import require_pillow
-from hpc_dl.data.listing import (
-    decoded_name,
-    list_files,
-    list_folders,
-    list_images,
-    normalise_name,
-    shortened,
-)
+from hpc_dl.data.listing import DirectoryTree, decoded_name, list_folders, normalise_name, shortened
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import BLOCK, Sample
 from hpc_dl.data.packing.media import (
@@ -185,7 +178,9 @@ def main_medium(source: Path, listed: Sequence[str]) -> Medium:
     return medium  # perhaps with a transcript beside each file
 
 
-def open_folders(source: Path, options: PackOptions, medium: Medium = IMAGE) -> Source:
+def open_folders(
+    source: Path, options: PackOptions, medium: Medium = IMAGE, tree: DirectoryTree | None = None
+) -> Source:
     """Find the files of all splits, and assign them to shards.
 
     Raises:
@@ -198,7 +193,7 @@ def open_folders(source: Path, options: PackOptions, medium: Medium = IMAGE) -> 
         raise DataError(f"{source} is a single sample; pass the directory with all of them")
     if options.masks is not None and not options.masks.is_dir():
         raise OptionError(f"--masks {options.masks} is not a directory; pass the masks' directory")
-    layout = _Layout(medium, options)
+    layout = _Layout(tree or DirectoryTree(), medium, options)
     layout.read(source)
     if medium == IMAGE:
         _, folder, entries = layout.splits[0]
@@ -223,8 +218,8 @@ def open_folders(source: Path, options: PackOptions, medium: Medium = IMAGE) -> 
 class _Layout:
     """Interprets the directories of a source as splits, classes and masks."""
 
-    def __init__(self, medium: Medium, options: PackOptions):
-        self._medium, self._options = medium, options
+    def __init__(self, tree: DirectoryTree, medium: Medium, options: PackOptions):
+        self._tree, self._medium, self._options = tree, medium, options
         self.classes: tuple[str, ...] = ()
         self.masked = False
         self.splits: list[tuple[str, Path, list[Entry]]] = []
@@ -264,9 +259,9 @@ class _Layout:
         elif not masks and not self.masked and self._has_classes(files, split):
             classes = self.classes or [decoded_name(name) for name in self._filled(files)]
             for name in list_folders(files):
-                if not self.classes and next(list_files(files / name), None) is None:
+                if not self.classes and not any(self._tree.files(files / name)):
                     leave_out("folder", str(files / name), "it is empty, so it is not a class")
-            listing = list_images(files, classes, self._medium.endings)
+            listing = self._tree.images(files, classes, self._medium.endings)
             self.classes = listing.names
             entries = list(map(Entry, listing.paths, listing.labels.tolist()))
         else:
@@ -284,10 +279,12 @@ class _Layout:
     def _is_sample(self, file: str) -> bool:
         return file.lower().endswith(self._medium.endings)
 
+    def _has_samples(self, folder: Path) -> bool:
+        return any(map(self._is_sample, self._tree.files(folder)))
+
     def _filled(self, folder: Path) -> list[str]:
         """Return the subdirectories that contain samples."""
-        names = list_folders(folder)
-        return [name for name in names if any(map(self._is_sample, list_files(folder / name)))]
+        return [name for name in list_folders(folder) if self._has_samples(folder / name)]
 
     def _unwrapped(self, folder: Path) -> Path:
         """Descend through directories that only wrap the data, as those from archives do."""
@@ -312,7 +309,7 @@ class _Layout:
         if images is None or (masks is not None and masks.parent != folder):
             return folder, masks
         for found in [masks] if masks else [there[name] for name in _MASKS if name in there]:
-            if any(map(self._is_sample, list_files(found))):
+            if self._has_samples(found):
                 return images, found
             raise DataError(
                 f"{found} has no masks for {images}, and its label files are in no supported "
@@ -326,7 +323,7 @@ class _Layout:
         found: dict[Path, Path] = {}
         for name, masks in there.items():
             match = re.fullmatch(rf"(.+?)([-_ ]?)(?:{'|'.join(_MASKS)})", name)
-            if match and split_in(match[1]) and any(map(self._is_sample, list_files(masks))):
+            if match and split_in(match[1]) and self._has_samples(masks):
                 choices = [match[1], *(match[1] + match[2] + word for word in _IMAGES)]
                 found |= {there[each]: masks for each in choices if each in there}
         return found
@@ -373,8 +370,11 @@ class _Layout:
 
     def _files_in(self, folder: Path, without: Path | None = None) -> list[str]:
         """Return the samples at any depth, relative to the directory."""
-        files = [f for f in list_files(folder) if not without or not f.startswith(f"{without}/")]
-        return [os.path.relpath(file, folder) for file in files if self._is_sample(file)]
+        return [
+            os.path.relpath(file, folder)
+            for file in self._tree.files(folder)
+            if self._is_sample(file) and not (without and file.startswith(f"{without}/"))
+        ]
 
     def _with_masks(self, images: Path, masks: Path) -> list[Entry]:
         """Return the images, each with the mask that has the same path up to the extension."""
