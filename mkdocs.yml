@@ -49,6 +49,13 @@ nav:
           - reference/api/testing.md
           - reference/api/utilities.md
           - reference/api/errors.md
+      - Rules and limits:
+          - reference/launchers.md
+          - reference/slurm.md
+          - reference/resuming.md
+          - reference/data-sources.md
+          - reference/parallelism.md
+          - reference/compression.md
       - reference/jobs.md
       - reference/environment.md
       - reference/formats.md

@@ -1,7 +1,8 @@
 """The flags of torchrun and horovodrun on ``hpc-dl launch``.
 
 Each one is translated into our options, has no effect because ``launch`` does its job anyway, or is
-refused with what to type instead. They are hidden from ``--help``; docs/launch.md lists them.
+refused with what to type instead. They are hidden from ``--help``, and listed in
+docs/reference/launchers.md.
 """
 
 import os

@@ -24,8 +24,8 @@ from hpc_dl.errors import OptionError
 GROUP = "hpc_dl.compressors"
 
 #: Name of a built-in compressor -> module and class. Each has options to test in
-#: ``tests/unit/compress/test_conformance.py``, and a row in ``docs/slow-networks.md``, which
-#: ``tests/unit/compress/test_abilities.py`` prints.
+#: ``tests/unit/compress/test_conformance.py``, and a row in ``docs/reference/compression.md``,
+#: which ``tests/unit/compress/test_abilities.py`` prints.
 BUILT_IN: dict[str, tuple[str, str]] = {
     "none": ("casts", "NoCompression"),
     "fp16": ("casts", "Float16"),

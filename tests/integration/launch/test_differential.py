@@ -15,7 +15,7 @@ from differential_cases import CASES, PREAMBLE, Case
 from launches import TIMEOUT
 
 HERE = Path(__file__).parent
-DOCS = HERE.parents[2] / "docs" / "bring-your-script.md"
+DOCS = HERE.parents[2] / "docs" / "reference" / "launchers.md"
 
 
 @dataclass(frozen=True)

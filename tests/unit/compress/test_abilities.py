@@ -1,4 +1,4 @@
-"""The table of compressors in docs/slow-networks.md says what their class attributes say.
+"""The table of compressors in docs/reference/compression.md says what their class attributes say.
 
 ``python tests/unit/compress/test_abilities.py`` prints the table.
 """
@@ -17,7 +17,7 @@ from hpc_dl.compress.compatibility import (
 )
 from hpc_dl.compress.registry import BUILT_IN
 
-PAGE = Path(__file__).parents[3] / "docs" / "slow-networks.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "compression.md"
 BEGIN = "<!-- made by tests/unit/compress/test_abilities.py -->\n"
 END = "<!-- end of the table -->\n"
 TITLES = (
