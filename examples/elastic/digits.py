@@ -46,7 +46,7 @@ def train_epochs(state):
             checkpoint.step(state.step)
         sampler.set_epoch(sampler.epoch + 1)
         if hvd.rank() == 0:
-            print(f"epoch {sampler.epoch} ends on {hvd.size()} rank(s)", flush=True)
+            print(f"epoch {sampler.epoch} ends with world size {hvd.size()}", flush=True)
 
 
 def follow_size():

@@ -47,7 +47,7 @@ def train_epochs(state):
 def report(epoch, logs):
     """Print the end of an epoch, on one rank."""
     if hvd.rank() == 0:
-        print(f"epoch {epoch + 1} ends on {hvd.size()} rank(s)", flush=True)
+        print(f"epoch {epoch + 1} ends with world size {hvd.size()}", flush=True)
 
 
 def follow_size():

@@ -813,7 +813,7 @@ class Checkpointer:
         self._writer.last_complete, self._writer.divergence = found.step, None
         clock.restored(found.step)
         if ranks.rank == 0:
-            log.info("resuming after step %d, from %s", found.step, store.root)
+            log.info("resuming after step %d, from %s/", found.step, store.root)
         return found.step, has_nan
 
     def _continue_from(self, step: int) -> None:

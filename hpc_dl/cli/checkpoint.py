@@ -26,8 +26,9 @@ from hpc_dl.checkpoint.node_local.nodes import node_folder
 from hpc_dl.checkpoint.node_local.redundancy import LAYOUT_KEY
 from hpc_dl.checkpoint.store import MANIFEST, Contents, Entry, Store
 from hpc_dl.cli.options import parse_size
-from hpc_dl.cli.output import console, plural
+from hpc_dl.cli.output import console
 from hpc_dl.core.hub import CONFIG, model_folder, tokenizer_files
+from hpc_dl.core.text import plural
 from hpc_dl.errors import CheckpointError, MissingComponentError, OptionError
 
 #: DIR in all commands; it need not exist, so that the error is ours.

@@ -30,6 +30,7 @@ from hpc_dl.core.launcher_env import (
     TIMELINE,
 )
 from hpc_dl.core.resources import cores
+from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError
 from hpc_dl.health.settings import CHOSEN_RUN
 from hpc_dl.launch.allocation import Allocation, require_allocation, single_node_notice
@@ -87,7 +88,7 @@ def _apply_node_options(
 ) -> tuple[int | None, dict[str, int]]:
     """Return the ranks and the hosts' slots after ``--nproc-per-node`` and ``--nnodes``."""
     if nodes is not None and nodes > max(1, len(hosts)):
-        reason = f"only {len(hosts)} host(s) are listed" if hosts else RUN_ONCE
+        reason = f"the host list has only {plural(len(hosts), 'host')}" if hosts else RUN_ONCE
         raise OptionError(f"--nnodes {nodes}: {reason}")
     if not hosts and per_node is not None:
         if ranks not in (None, per_node):
@@ -102,8 +103,9 @@ def _describe(allocation: Allocation, hosts: list[str], is_default: bool) -> str
     """Return the line that says which part of an allocation the job uses."""
     _, counts = split_hosts(hosts)
     text = (
-        f"starting {sum(counts)} rank(s) on {len(counts)} of the {len(allocation.nodes)} node(s) "
-        f"of this {allocation.scheduler} allocation, with {allocation.program or 'mpirun'}"
+        f"starting {plural(sum(counts), 'rank')} with {allocation.program or 'mpirun'} on "
+        f"{len(counts)} of {plural(len(allocation.nodes), 'node')} "
+        f"in this {allocation.scheduler} allocation"
     )
     if is_default and (allocation.gpus or 0) > max(counts):
         text += f"; each node has {allocation.gpus} GPUs, which --nproc-per-node gpu would use"

@@ -19,12 +19,3 @@ def console(markup: bool = True) -> Console:
     if not made.is_terminal and "COLUMNS" not in os.environ:
         made.width = WIDTH
     return made
-
-
-def plural(count: int, noun: str) -> str:
-    """Return a count with its noun.
-
-    >>> plural(1, "file"), plural(1200, "file")
-    ('1 file', '1,200 files')
-    """
-    return f"{count:,} {noun}{'s' * (count != 1)}"

@@ -11,6 +11,7 @@ from hpc_dl.cli.planning.layout import Candidate, Comparison
 from hpc_dl.cli.planning.mesh import MeshLayout, Training, compare_meshes
 from hpc_dl.cli.planning.scenario import OPTIMIZERS, Cluster, ModelSize
 from hpc_dl.cli.planning.transformer import Transformer, generic, read_transformer
+from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError
 
 #: The sustained TFLOP/s of a rank, unless given: 40 % of an H100's peak.
@@ -80,11 +81,12 @@ class MeshPlan(NamedTuple):
             arguments += ["adapt=lambda m: peft.get_peft_model(m, lora)", "frozen_base=True"]
         arguments += [f"compression={self.training.compression!r}"] * self._compresses(layout)
         lora = f'lora = peft.LoraConfig(r={self.lora}, target_modules="all-linear")'
+        batch = plural(layout.sequences * layout.microbatches, "sequence")
         return [
             *([] if self.lora is None else [lora]),
             f"mesh = hvd.mesh({layout.degrees})",
             f"model = hvd.parallelize({', '.join(arguments)})",
-            f"model.step(batch)  # of {layout.sequences * layout.microbatches} sequence(s)",
+            f"model.step(batch)  # of {batch}",
         ]
 
     def _details(self, candidate: Candidate) -> dict[str, Any]:

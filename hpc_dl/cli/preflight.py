@@ -51,6 +51,7 @@ from hpc_dl.comm.protocol import Array, Communicator, Op
 from hpc_dl.comm.serial import SerialCommunicator
 from hpc_dl.core.framework_variables import LAUNCH_PORT, find_nodes, framework_variables
 from hpc_dl.core.launcher_env import RankPlacement, find_place, start_timeout
+from hpc_dl.core.text import list_ranks, plural
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 from hpc_dl.health import devices
 from hpc_dl.launch import outcome
@@ -377,10 +378,10 @@ def _decode(fields: dict[str, Any]) -> RankReport:
 
 def _show_nodes(nodes: Mapping[str, Sequence[RankReport]]) -> None:
     for node, ranks in list(nodes.items())[:MAX_NODES_SHOWN]:
-        numbers = ", ".join(str(report.rank) for report in ranks)
+        listed = list_ranks([report.rank for report in ranks])
         names = {gpu.uuid: gpu.name for report in ranks for gpu in report.gpus or ()}
         gpus = f", {len(names)} x {next(iter(names.values()))}" if names else ""
-        click.echo(f"{node}: rank(s) {numbers}; {ranks[0].cores} core(s) per rank{gpus}")
+        click.echo(f"{node}: {listed}; {plural(ranks[0].cores, 'core')} per rank{gpus}")
     if len(nodes) > MAX_NODES_SHOWN:
         click.echo(f"and {len(nodes) - MAX_NODES_SHOWN} more nodes")
 

@@ -18,7 +18,6 @@ from markupsafe import Markup
 
 from hpc_dl import __version__
 from hpc_dl.checkpoint.store import Store
-from hpc_dl.cli.output import plural
 from hpc_dl.cli.run_health import (
     current_hang,
     describe_goodput,
@@ -44,6 +43,7 @@ from hpc_dl.cli.run_status import (
     task_state,
 )
 from hpc_dl.core.step_clock import PARTS
+from hpc_dl.core.text import plural
 from hpc_dl.errors import CheckpointError, DataError, OptionError
 from hpc_dl.health import goodput as accounting
 from hpc_dl.health.goodput import Goodput

@@ -22,6 +22,7 @@ from hpc_dl.cli.output import console
 from hpc_dl.cli.run_status import job_statuses, wait_for
 from hpc_dl.cli.submit import SBATCH_OPTIONS, JobRequest, ScriptCommand, job_settings, submit_job
 from hpc_dl.core.launcher_env import RUN_DIR
+from hpc_dl.core.text import plural
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.hostfile import assign_ranks, read_host_list
 from hpc_dl.launch.job_result import TIMED_OUT
@@ -136,7 +137,7 @@ def launch_size(
         environment={RUN_DIR: str(place.absolute()), VARIABLE: "1"},
     )
     log = place / LOG
-    click.echo(f"{ranks} rank(s), for up to {minutes:g} min; output in {log}", err=True)
+    click.echo(f"{plural(ranks, 'rank')}, for up to {minutes:g} min; output in {log}", err=True)
     with log.open("wb") as output:
         result = launch(request, output, output)
     if result.interrupted and result.code >= 128:  # An interrupt also skips the remaining sizes.

@@ -337,7 +337,7 @@ def submit_job(
         submission = make(run=job.run_dir, submitted=False)
         click.echo(submission.script, nl=False)
         missing = unset_settings(submission.record.template, merge(submission.record.settings))
-        click.echo(f"unset: {', '.join(missing)}", err=True)
+        click.echo(f"optional settings left unset: {', '.join(missing)}", err=True)
         for warning in submission.warnings:
             warn(warning)
         return

@@ -24,6 +24,7 @@ from hpc_dl.core.launcher_env import (
     start_timeout,
 )
 from hpc_dl.core.programs import program_output
+from hpc_dl.core.text import plural
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
 
@@ -32,6 +33,8 @@ class Choice(NamedTuple):
 
     spec: str
     reason: str
+    is_usual: bool = False
+    """Whether users expect this choice, so that the log line can leave out the reason."""
 
 
 def choose(framework: str | None = None) -> Choice:
@@ -51,22 +54,22 @@ def choose(framework: str | None = None) -> Choice:
         return Choice(wanted, "set by HPC_DL_COMM")
     if ROSTER in os.environ:
         if ELASTIC in os.environ and has_gpu(framework) and (backend := gpu_backend()):
-            return Choice("torch", f"GPUs are there, and {backend} survives the loss of ranks")
+            return Choice("torch", f"{backend.upper()} survives the loss of ranks", is_usual=True)
         return Choice("tcp", "this job survives the loss of ranks")
     launcher = find_launcher()
     if launcher and launcher.mpi and (starter := find_starter()) and not reaches_mpi(starter):
         launcher = starter._replace(mpi=False)
     if (launcher is None or not launcher.mpi) and process_group_size() > 1:
-        return Choice("torch", "the script has made a process group of torch.distributed")
+        return Choice("torch", "the script has initialized a process group")
     if launcher is None:
-        return Choice("serial", f"this process was started without a launcher{_idle_tasks()}")
+        return Choice("serial", f"started without a launcher{_idle_tasks()}")
     horovod = installed_horovod()
     fits = horovod is not None and (
         framework in horovod.frameworks if framework else bool(horovod.frameworks)
     )
     if launcher.name == "horovodrun":
         if fits:
-            return Choice("horovod", "started by horovodrun")
+            return Choice("horovod", "started by horovodrun", is_usual=True)
         if horovod_is_replaced():
             raise LaunchError(
                 "only Horovod can connect the ranks of horovodrun, but hpc_dl has taken its place; "
@@ -76,12 +79,12 @@ def choose(framework: str | None = None) -> Choice:
     if not launcher.mpi and (choice := _choose_without_mpi(launcher)):
         return choice
     if fits and horovod is not None and horovod.nccl and has_gpu(framework):
-        return Choice("horovod", "GPUs are there and Horovod is built with NCCL")
+        return Choice("horovod", "Horovod is built with NCCL")
     if has_gpu(framework) and (backend := gpu_backend()):
-        return Choice("torch", f"GPUs are there, and this torch has {backend}")
+        return Choice("torch", f"torch is built with {backend.upper()}", is_usual=True)
     if importlib.util.find_spec("mpi4py") is not None:
-        why = "faster than Horovod on CPUs (docs/benchmarks.md)" if fits else "mpi4py is there"
-        return Choice("mpi", f"started by {launcher.name}; {why}")
+        why = "MPI is faster than Horovod on CPUs" if fits else "mpi4py is installed"
+        return Choice("mpi", f"started by {launcher.name}; {why}", is_usual=True)
     if fits:
         return Choice("horovod", f"started by {launcher.name}; mpi4py is not installed")
     if launcher.size == 1:
@@ -89,6 +92,28 @@ def choose(framework: str | None = None) -> Choice:
     if importlib.util.find_spec("torch") is not None:
         return Choice("torch", f"started by {launcher.name}; mpi4py is not installed")
     raise MissingComponentError(_not_installed(launcher.name, framework))
+
+
+#: The libraries behind the communicators, by their usual names.
+_LIBRARY_NAMES = {"mpi": "MPI", "tcp": "TCP", "torch": "torch.distributed", "horovod": "Horovod"}
+
+
+def describe_choice(choice: Choice, size: int, framework: str | None) -> str:
+    """Return the log line of ``init``, with the reason for any but the usual choice.
+
+    >>> describe_choice(Choice("mpi", "mpi4py is installed", is_usual=True), 2, None)
+    'using MPI on 2 ranks'
+    >>> describe_choice(Choice("torch", "mpi4py is not installed"), 2, None)
+    'using torch.distributed on 2 ranks (mpi4py is not installed)'
+    """
+    if choice.spec == "serial":
+        line = "running on 1 rank"
+    # Without a framework, querying the GPUs could be the first use of CUDA, which breaks forks.
+    elif choice.spec == "torch" and framework and has_gpu(framework) and (backend := gpu_backend()):
+        line = f"using {backend.upper()} on {plural(size, 'GPU')}"
+    else:
+        line = f"using {_LIBRARY_NAMES.get(choice.spec, choice.spec)} on {plural(size, 'rank')}"
+    return line if choice.is_usual else f"{line} ({choice.reason})"
 
 
 def reaches_mpi(launcher: Launcher) -> bool:

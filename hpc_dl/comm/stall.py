@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from hpc_dl.comm.abort import end_job
 from hpc_dl.core.step_clock import clock
+from hpc_dl.core.text import list_ranks
 from hpc_dl.health import probe
 
 log = logging.getLogger("hpc_dl.comm")
@@ -136,7 +137,7 @@ class StallWatchdog:
         return min(1.0, *(s / 8 for s in limits)) if limits else 1.0
 
     def _missing_ranks(self, waited: float) -> str:
-        """Return a comma-separated list of awaited ranks that have exited, or an empty string.
+        """Name the awaited ranks that have exited, as in "ranks 1, 2"; empty if none has.
 
         The first waiting rank of a node reports immediately, and each further one a second later.
         """
@@ -148,18 +149,20 @@ class StallWatchdog:
         if not ranks and self.neighbours is not None:
             previous = self.neighbours.has_left(self.arrivals.entered())
             ranks = [] if previous is None else [previous]
-        return ", ".join(map(str, ranks))
+        return list_ranks(ranks) if ranks else ""
 
     def _report(self, waited: float) -> str:
+        late = self._late_ranks()
+        verb = "has" if late.startswith("rank ") else "have"
         return (
             f"rank {self.rank} of {self.size} has waited {waited:.0f} s in {self.describe_call()} "
-            f"over {self._name!r}: {self._late_ranks()} have not called it. {CAUSES}"
+            f"over {self._name!r}: {late} {verb} not called it. {CAUSES}"
         )
 
     def _late_ranks(self) -> str:
         late = self.arrivals.late() if self.arrivals is not None else []
         if late:
-            return f"rank(s) {', '.join(map(str, late))}" + (
+            return list_ranks(late) + (
                 " of this node (and perhaps others)" if self.has_remote_ranks else ""
             )
         if self.arrivals is not None and self.arrivals.several and self.has_remote_ranks:
@@ -215,8 +218,8 @@ def _observe(watched: "weakref.ref[StallWatchdog]", closing: threading.Event) ->
 def missing_ranks_message(ranks: str, rank: int, call: str) -> str:
     """Return the error message for a rank that is waiting for ranks that have exited."""
     return (
-        f"rank(s) {ranks} ended the program or called shutdown(), while rank {rank} waits for "
-        f"them in {call}. {REMEDY}"
+        f"{ranks} ended the program or called shutdown(), while rank {rank} waits in {call}. "
+        f"{REMEDY}"
     )
 
 

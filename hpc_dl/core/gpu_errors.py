@@ -5,6 +5,7 @@ import re
 import sys
 
 from hpc_dl.core.launcher_env import find_place
+from hpc_dl.core.text import plural
 
 _OUT_OF_MEMORY = re.compile(
     r"(CUDA|HIP|XPU)( error:)? out of memory|Cuda failure[^\n]*out of memory"
@@ -54,7 +55,7 @@ def explain_gpu_error(message: str) -> str:
     if _MISSING.search(message):
         return (
             f"the script asked for a GPU that this rank does not have: it sees {gpus}"
-            + (f", and its node runs {local_size} rank(s)" if local_size else "")
+            + (f", and its node runs {plural(local_size, 'rank')}" if local_size else "")
             + "; start at most one rank per GPU, and select it with LOCAL_RANK % device_count()"
         )
     cause = "two ranks use the same GPU"

@@ -20,6 +20,7 @@ from typing import Any
 from hpc_dl.core.connection import AuthenticatedListener, Channel, encode_json
 from hpc_dl.core.launcher_env import RUN_DIR, scheduled_job
 from hpc_dl.core.resources import raise_open_file_limit
+from hpc_dl.core.text import plural
 from hpc_dl.health.detector import STALL_SECONDS, StallDetector
 from hpc_dl.health.diagnosis import NodeReport, RankReport, StackGroup, diagnose, format_stacks
 from hpc_dl.health.records import FOLDER, Hang
@@ -379,4 +380,4 @@ class Coordinator:
 
 
 def _unmonitored(ranks: int) -> str:
-    return f" ({ranks} unmonitored rank(s) may still be working)" if ranks else ""
+    return f" ({plural(ranks, 'unmonitored rank')} may still be working)" if ranks else ""

@@ -13,6 +13,7 @@ from hpc_dl.core.framework_variables import LAUNCH_HOSTS, expand_counts, expand_
 from hpc_dl.core.launcher_env import find_launcher
 from hpc_dl.core.programs import program_output
 from hpc_dl.core.task_map import allocated_slots
+from hpc_dl.core.text import plural
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch.devices import count_gpus
 from hpc_dl.launch.hostfile import fill_hosts
@@ -76,7 +77,9 @@ class Allocation:
         """
         names = self.nodes[:nodes]
         if nodes is not None and nodes > len(names):
-            raise OptionError(f"--nnodes {nodes}: the allocation has only {len(names)} node(s)")
+            raise OptionError(
+                f"--nnodes {nodes}: the allocation has only {plural(len(names), 'node')}"
+            )
         if per_node is not None:
             slots = [per_node] * len(names)
         elif ranks is not None:

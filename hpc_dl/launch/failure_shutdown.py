@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Mapping
 
 from hpc_dl.core import shutdown
+from hpc_dl.core.text import plural
 from hpc_dl.launch.protocol import ExitReport
 
 #: Seconds after which the user is told why a failed job has not ended yet.
@@ -65,7 +66,7 @@ class FailureShutdown:
         elif self._phase is Phase.TERMINATE and now > self._terminated_at + self._timeout:
             self._phase = Phase.KILL
             if running := self._size - len(statuses):
-                self._say(shutdown.overdue_message(f"{running} rank(s)", self._timeout))
+                self._say(shutdown.overdue_message(plural(running, "rank"), self._timeout))
         if len(statuses) == self._size and self._phase is not Phase.WAIT:
             self._phase = Phase.KILL  # Only the keepers are left.
         elif not self._has_told and now > self._failed_at + _NOTICE_DELAY:

@@ -9,6 +9,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from hpc_dl.core.text import list_ranks
 from hpc_dl.launch.protocol import ExitReport
 from hpc_dl.launch.slurm.supervisor import (
     ERROR,
@@ -197,12 +198,12 @@ def _failed_ranks_result(job: JobObservations, failed: Mapping[int, ExitReport])
     for rank in others:
         by_summary.setdefault(failed[rank].summary, []).append(rank)
     if same := by_summary.pop(report.summary, None):
-        message += f"\n{_list_ranks(same)} failed in the same way"
+        message += f"\n{list_ranks(same, _LISTED)} failed in the same way"
     groups = list(by_summary.items())
     for summary, ranks in groups[:_MAX_FAILURES]:
-        message += f"\n{_list_ranks(ranks)} failed too: {summary}"
+        message += f"\n{list_ranks(ranks, _LISTED)} failed too: {summary}"
     if rest := [rank for _, ranks in groups[_MAX_FAILURES:] for rank in ranks]:
-        message += f"\n{_list_ranks(rest)} failed with other errors"
+        message += f"\n{list_ranks(rest, _LISTED)} failed with other errors"
     if job.size > 1 and _SPAWN.search(report.traceback):
         message += (
             f"\nthe script starts its own ranks with torch.multiprocessing, and each of the "
@@ -244,15 +245,15 @@ def _result_without_reports(job: JobObservations, done: bool) -> JobResult:
     if absent:
         return JobResult(
             1,
-            f"{job.launcher} reports success, but {_list_ranks(absent)} of {job.size} never "
-            "started; `hpc-dl doctor` checks the MPI installation",
+            f"{job.launcher} reports success, but {list_ranks(absent, _LISTED)} of {job.size} "
+            "never started; `hpc-dl doctor` checks the MPI installation",
         )
     unfinished = sorted(set(range(job.size)) - job.exit_reports.keys())
     return JobResult(
         1,
-        f"{job.launcher} reports success, but {_list_ranks(unfinished)} exited without finishing "
-        "the script (os._exit, or a node failure); end a script by returning or by calling "
-        "sys.exit",
+        f"{job.launcher} reports success, but {list_ranks(unfinished, _LISTED)} exited without "
+        "finishing the script (os._exit, or a node failure); end a script by returning or by "
+        "calling sys.exit",
     )
 
 
@@ -284,15 +285,14 @@ def _mpirun_result(job: JobObservations) -> JobResult:
         message = f"rank {aborting[1]} ended the job with exit code {code}"
         return JobResult(code, f"{message}, without an exception (os._exit, MPI_Abort)")
     unfinished = sorted(job.connected - job.exit_reports.keys())
-    who = _list_ranks(unfinished) if unfinished else "a rank"
+    who = list_ranks(unfinished, _LISTED) if unfinished else "a rank"
     return JobResult(
         code, f"the job ended with exit code {code}; {who} exited without finishing the script"
     )
 
 
-def _list_ranks(numbers: Sequence[int]) -> str:
-    shown = ", ".join(map(str, numbers[:8])) + (", ..." if len(numbers) > 8 else "")
-    return f"rank {shown}" if len(numbers) == 1 else f"ranks {shown}"
+#: The number of ranks that a message lists.
+_LISTED = 8
 
 
 _SPAWN = re.compile(r'torch/multiprocessing/spawn\.py", line \d+, in spawn\b')

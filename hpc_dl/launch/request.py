@@ -14,6 +14,7 @@ from typing import BinaryIO
 
 from hpc_dl.core.framework_variables import LAUNCH_HOSTS, LAUNCH_PORT, NETWORK_VARIABLES
 from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, EXPECTED_SIZE, HANG_TIMEOUT
+from hpc_dl.core.text import plural
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.health.settings import chosen_run
 from hpc_dl.launch import keeper, protocol
@@ -192,8 +193,8 @@ class Request:
         if slots is not None and slots < needed:
             spares = f", {self.spares} of them spare" if self.spares else ""
             raise OptionError(
-                f"the hosts {','.join(self.hosts)} hold {slots} rank(s), and the job needs {needed}"
-                f"{spares}; add hosts or request fewer ranks"
+                f"the hosts {','.join(self.hosts)} hold {plural(slots, 'rank')}, and the job needs "
+                f"{needed}{spares}; add hosts or request fewer ranks"
             )
         if self.discover and not os.access(self.discover, os.X_OK):
             raise OptionError(
@@ -403,7 +404,9 @@ def launch_with_restarts(
                 report(f"{host} is at fault: {why}")
             unsaved = 0 if evidence.has_progress(began) else unsaved + 1
             if start > limit > 0:
-                refusal = f"giving up after {limit} restart(s); raise --max-restarts for more"
+                refusal = (
+                    f"giving up after {plural(limit, 'restart')}; raise --max-restarts for more"
+                )
             elif limit >= start > restarts and unsaved >= MAX_UNSAVED_FAILURES and not faulty:
                 refusal = f"giving up after {unsaved} starts in a row without a checkpoint"
             elif faulty and limit:
@@ -414,7 +417,7 @@ def launch_with_restarts(
         ends = start > limit or bool(refusal)
         action = refusal if ends else f"restarting ({start} of {limit})"
         if faulty and not ends:
-            action += f" without {', '.join(faulty)}, on {request.ranks} rank(s)"
+            action += f" without {', '.join(faulty)}, on {plural(request.ranks, 'rank')}"
         parts = failure.message + supervisor.describe_exclusions(faulty), action
         failure = failure._replace(message="; ".join(filter(None, parts)))
         if result.failure is not None:  # An ordinary error alone does not create a run directory.

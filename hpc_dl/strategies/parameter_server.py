@@ -7,6 +7,7 @@ from abc import abstractmethod
 from dataclasses import dataclass
 from typing import ClassVar
 
+from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies import checks
 from hpc_dl.strategies.base import Place, Setting, Strategy, StrategyRunner, Travels
@@ -38,8 +39,8 @@ class _ServerStrategy(Strategy):
         """Reject more servers than ranks."""
         if self.servers > size:
             raise OptionError(
-                f"strategy {self.name!r} with servers={self.servers} on {size} rank(s): servers "
-                f"are threads on the first ranks; valid: 1..{size}"
+                f"strategy {self.name!r} with servers={self.servers} on {plural(size, 'rank')}: "
+                f"servers are threads on the first ranks; valid: 1..{size}"
             )
 
     @property

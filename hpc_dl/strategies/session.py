@@ -12,6 +12,7 @@ from hpc_dl.comm.base import BaseCommunicator, warn_once
 from hpc_dl.comm.elastic.communicator import stays_alone
 from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.compress import Policy
+from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.strategies import flat
 from hpc_dl.strategies.allreduce import AllReduceRunner, OverlappedAverage
@@ -73,6 +74,7 @@ class StrategySession:
         comm, compression = self._group.comm, self._policy.describe() or "none"
         on_servers = self.strategy.optimizer is not Place.WORKER
         servers = ", servers of its own" if on_servers and isinstance(comm, FaultTolerant) else ""
+        # Checkpoints store this text, so its wording must not change.
         return f"{self.strategy} on {comm.size} rank(s), compression {compression}{servers}"
 
     def count_samples(self, number: float) -> None:
@@ -271,11 +273,9 @@ class StrategySession:
             MismatchError: Only some ranks have. Raised on every rank.
         """
         if loaded.min() != loaded.max():
-            present, missing = (
-                ", ".join(map(str, np.flatnonzero(loaded == n).tolist())) for n in (1, 0)
-            )
+            present, missing = (list_ranks(np.flatnonzero(loaded == n).tolist()) for n in (1, 0))
             raise MismatchError(
-                f"the state of strategy {self.strategy.name!r} was loaded on rank(s) {present}, "
+                f"the state of strategy {self.strategy.name!r} was loaded on {present}, "
                 f"and not on {missing}; load it on all ranks or on none"
             )
         return bool(loaded.min())

@@ -16,6 +16,7 @@ from hpc_dl.comm import Communicator
 from hpc_dl.comm.elastic.communicator import stays_alone
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.small_collectives import differs_across_ranks
+from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import ReplicaDivergenceError
 from hpc_dl.former_names import renamed_keywords
 
@@ -80,13 +81,11 @@ def check_replicas(comm: Communicator, named: NamedArrays, when: int | str) -> N
     first = int(differing.argmax())
     column = comm.allgather_into_array(hashes[first : first + 1])[:, 0]
     ranks = np.flatnonzero(column != column[0])
-    listed = ", ".join(map(str, ranks[:_LISTED_RANKS]))
-    if len(ranks) > _LISTED_RANKS:
-        listed += f" and {len(ranks) - _LISTED_RANKS} more"
+    listed = list_ranks(ranks.tolist(), _LISTED_RANKS)
     time = when if isinstance(when, str) else f"step {when}"
     raise ReplicaDivergenceError(
         f"after {time} the replicas differ: {int(differing.sum())} of {len(names)} parameters, "
-        f"first {names[first]!r}, on rank(s) {listed} against rank 0. Usual causes: no broadcast "
+        f"first {names[first]!r}, on {listed} against rank 0. Usual causes: no broadcast "
         "of the initial parameters, an optimizer that is not wrapped, a random layer that "
         "changes weights, gradients that a rank modifies after the reduction, or a "
         "rank-dependent step. If the ranks are meant to differ, pass guard=False"

@@ -10,6 +10,7 @@ import torch.distributed as dist
 from hpc_dl.comm.torch.store import gather, job_of
 from hpc_dl.core.arrays.gpus import gpu_type
 from hpc_dl.core.launcher_env import find_place
+from hpc_dl.core.text import plural
 from hpc_dl.errors import (
     MismatchError,
     OptionError,
@@ -65,7 +66,8 @@ def node_mesh(
     size = len(rows[0])
     if tp is not None and (tp < 1 or size % tp):
         raise OptionError(
-            f"node_mesh(tp={tp}): each node has {size} rank(s); give a number that divides it"
+            f"node_mesh(tp={tp}): each node has {plural(size, 'rank')}; give a number that "
+            "divides it"
         )
     ranks = torch.tensor(rows).view(len(rows), 1, -1, tp or 1)  # one replica per node
     return make_device_mesh(ranks, device_type, [REPLICATE, SHARD, *([TENSOR] if tp else [])])
@@ -77,8 +79,8 @@ def _ranks_by_node(node_size: int) -> list[list[int]]:
     if node_size:
         if node_size < 0 or size % node_size:
             raise OptionError(
-                f"node_mesh(node_size={node_size}): the job has {size} rank(s); give a number that "
-                "divides it, or 0 for real nodes"
+                f"node_mesh(node_size={node_size}): the job has {plural(size, 'rank')}; give a "
+                "number that divides it, or 0 for real nodes"
             )
         return [list(range(first, first + node_size)) for first in range(0, size, node_size)]
     nodes = _nodes()
@@ -87,9 +89,10 @@ def _ranks_by_node(node_size: int) -> list[list[int]]:
     for row in rows.values():
         if len(row) != len(first):
             raise OptionError(
-                f"the node of rank 0 has {len(first)} rank(s), and that of rank {row[0]} has "
-                f"{len(row)}; a model that is sharded inside each node needs as many on each: ask "
-                "for the same number per node, or pass node_size= to treat fewer ranks as a node"
+                f"the node of rank 0 has {plural(len(first), 'rank')}, and that of rank {row[0]} "
+                f"has {len(row)}; a model that is sharded inside each node needs as many on each: "
+                "ask for the same number per node, or pass node_size= to treat fewer ranks as a "
+                "node"
             )
     return list(rows.values())
 
@@ -201,10 +204,10 @@ def _check_shards(
     left = [n for n, p in model.named_parameters() if p.requires_grad and id(p) not in sharded]
     if left:
         raise UnsupportedError(
-            f"{len(left)} parameter(s) have no shards (first: {left[0]!r}), so nothing would "
-            "reduce their gradients; call fully_shard() on the root module, too, after its layers, "
-            "and on modules that share a parameter together. Name what you reduce yourself in "
-            "ignored_params="
+            f"the model has {plural(len(left), 'unsharded parameter')} (first: {left[0]!r}), whose "
+            "gradients nothing would reduce; call fully_shard() on the root module, too, after its "
+            "layers, and on modules that share a parameter together. Name what you reduce yourself "
+            "in ignored_params="
         )
 
 

@@ -11,6 +11,7 @@ import xxhash
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import gpu_type, type_named
+from hpc_dl.core.text import plural
 
 #: A rank's role in an agreement: it is making a call, or it has joined.
 CALLS, JOINED = 1, 2
@@ -66,7 +67,7 @@ class CallSignature(NamedTuple):
         if self.rates:
             parts.append(f"learning rates {self.rates}")
         if self.unagreed:
-            parts.append(f"after {self.unagreed} further collective(s) of the step")
+            parts.append(f"after {plural(self.unagreed, 'further collective')} of the step")
         return ", ".join(parts)
 
 

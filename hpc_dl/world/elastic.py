@@ -16,6 +16,7 @@ import numpy as np
 from hpc_dl.comm.abort import original_error
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
+from hpc_dl.core.text import plural
 from hpc_dl.errors import CheckpointError, TooFewRanksError, UnsupportedError
 from hpc_dl.world import process_sets
 from hpc_dl.world.basics import rank
@@ -309,7 +310,8 @@ class _ElasticRun:
                 self._state.restore()
                 if comm.rank == 0:
                     log.warning(
-                        "%d rank(s) roll back to the last commit after a rank failure", comm.size
+                        "a rank has failed; rolling back to the last commit on %s",
+                        plural(comm.size, "rank"),
                     )
             has_changed = True
 

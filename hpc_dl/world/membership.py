@@ -11,6 +11,7 @@ import numpy as np
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, ELASTIC, ELASTIC_TIMEOUT
+from hpc_dl.core.text import plural
 from hpc_dl.errors import TooFewRanksError
 from hpc_dl.world.group import as_elastic
 
@@ -79,8 +80,8 @@ def update_members(
             continue
         if not warned and comm.rank == 0:
             log.warning(
-                "%d rank(s) are left, and the job needs %d: waiting for more, up to %.0f s",
-                *(len(comm.voters), limits.least, limits.timeout),
+                "the job has %s left and needs %d: waiting for more, up to %.0f s",
+                *(plural(len(comm.voters), "rank"), limits.least, limits.timeout),
             )
         warned = True
         time.sleep(_POLL_INTERVAL)
@@ -92,8 +93,8 @@ def update_members(
             break
         if table[0, 0]:
             raise TooFewRanksError(
-                f"{len(comm.voters)} rank(s) are left, the job needs {limits.least}, and no new "
-                f"rank arrived within {limits.timeout:.0f} s"
+                f"the job has {plural(len(comm.voters), 'rank')} left and needs {limits.least}; no "
+                f"new rank arrived within {limits.timeout:.0f} s"
             )
     return comm.admission != before
 

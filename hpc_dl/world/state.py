@@ -20,6 +20,7 @@ from hpc_dl.comm import (
 )
 from hpc_dl.comm import abort as job_abort
 from hpc_dl.comm.base import BaseCommunicator
+from hpc_dl.comm.choice import describe_choice
 from hpc_dl.comm.elastic.communicator import stays_alone
 from hpc_dl.core.launcher_env import mark_rank
 from hpc_dl.core.shutdown import at_clean_exit
@@ -132,7 +133,7 @@ def start(comm: Any, framework: str | None) -> World:
         atexit.register(_finish_at_exit)
     _process_world = world
     if communicator.rank == 0:
-        log.info("communicator %s, %d rank(s): %s", choice.spec, communicator.size, choice.reason)
+        log.info("%s", describe_choice(choice, communicator.size, framework))
     return world
 
 

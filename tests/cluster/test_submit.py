@@ -26,7 +26,7 @@ def test_the_digits_are_learned_on_two_nodes(cluster: Cluster, digits: Path) -> 
     assert json.loads((digits / "summary.json").read_text())["world_size"] == 4
     # Once, which ranks are where.
     log = (digits / "job.log").read_text()
-    assert re.findall(r"^(\w+): rank\(s\) ([\d, ]+); \d+ core", log, re.MULTILINE) == [
+    assert re.findall(r"^(\w+): ranks? ([\d, ]+); \d+ core", log, re.MULTILINE) == [
         ("h1", "0, 1"),
         ("h2", "2, 3"),
     ]

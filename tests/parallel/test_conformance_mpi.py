@@ -110,7 +110,7 @@ class TestNodesOfTwo(Mpi):
     @classmethod
     def several_nodes(cls, comm: Communicator) -> None:
         if comm.size < 3:
-            pytest.skip(f"{comm.size} rank(s) are one node of two; this needs three")
+            pytest.skip(f"needs three ranks for nodes of two, not {comm.size}")
 
     def test_nodes(self, comm: Communicator) -> None:
         assert comm.local_rank == comm.rank % 2

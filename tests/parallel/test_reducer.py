@@ -96,7 +96,7 @@ def test_divergence_is_found(comm: Communicator) -> None:
     if comm.rank == comm.size - 1:
         weights["second"].view(np.uint32)[1, 2] ^= 1
     with pytest.raises(
-        ReplicaDivergenceError, match=rf"first 'second', on rank\(s\) {comm.size - 1} against"
+        ReplicaDivergenceError, match=rf"first 'second', on rank {comm.size - 1} against"
     ):
         check_replicas(comm, weights.items(), 1)
 

@@ -240,7 +240,7 @@ def test_a_model_that_torch_shards_over_several_nodes(mesh):
 def test_a_model_with_some_parameters_that_nothing_reduces(mesh):
     model = seeded()
     fully_shard(model.blocks[0], mesh=mesh["shard"])
-    with pytest.raises(UnsupportedError, match=r"have no shards \(first: 'first.weight'"):
+    with pytest.raises(UnsupportedError, match=r"unsharded parameters? \(first: 'first.weight'"):
         hvd.shard_in_node(model, mesh=mesh)
     ignored = {p for name, p in model.named_parameters() if not name.startswith("blocks.0.")}
     hvd.shard_in_node(model, mesh=mesh, ignored_params=ignored)
@@ -273,7 +273,7 @@ def test_optimizers_that_would_train_nothing_or_reduce_twice(mesh):
 def test_options():
     for options, message in [
         ({"node_size": hvd.size() + 1}, "give a number that divides it"),
-        ({"node_size": 1, "tp": 2}, r"each node has 1 rank\(s\)"),
+        ({"node_size": 1, "tp": 2}, "each node has 1 rank;"),
     ]:
         with pytest.raises(OptionError, match=message):
             hvd.node_mesh(**options)

@@ -61,7 +61,7 @@ def test_the_error_names_the_first_ranks_that_did_not_arrive(monkeypatch):
     monkeypatch.setattr(torch_store, "START_TIMEOUT", timedelta(milliseconds=10))
     store = dist.HashStore()
     announce(JobIdentity(store, 2, 100), "label", "text")
-    with pytest.raises(LaunchError, match=r"rank\(s\) 1, 3, 4, .* 17 and 82 more of 100 timed out"):
+    with pytest.raises(LaunchError, match=r"ranks 1, 3, 4, .* 17 and 82 more of 100 timed out"):
         gather(JobIdentity(store, 0, 100), "label", "text")
 
 

@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_dl.comm.protocol import Array
+from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import HpcDlError
 
 
@@ -374,19 +375,19 @@ class NodeBarrier:
             self._own[7] = 1
 
     def _left(self) -> str:
-        left = [str(rank) for rank, counter in enumerate(self._counters) if counter[7]]
+        left = [rank for rank, counter in enumerate(self._counters) if counter[7]]
         return (
-            f"rank(s) {', '.join(left)} of the {len(self._counters)} on this node have ended, or "
-            "have destroyed the process group, while this one waits for them in a collective; "
+            f"{list_ranks(left)} of the {len(self._counters)} on this node exited or destroyed "
+            "the process group, while this rank waits in a collective; "
             "usual causes: an error there, or ranks with different numbers of batches"
         )
 
     def _late(self) -> str:
         late = [r for r, counter in enumerate(self._counters) if counter[0] < self._arrivals]
         return (
-            f"after {self.timeout:.0f} s, rank(s) {', '.join(map(str, late))} of the "
-            f"{len(self._counters)} on this node have not called the collective that this one is "
-            "in; usual causes: one that only some ranks call, or a rank that has failed or hangs"
+            f"after {self.timeout:.0f} s, this rank still waits in a collective for "
+            f"{list_ranks(late)} of the {len(self._counters)} on this node; usual causes: a "
+            "collective that only some ranks call, or a rank that has failed or hangs"
         )
 
     def exchange(self, *numbers: int) -> list[tuple[int, ...]]:

@@ -43,6 +43,7 @@ from hpc_dl.core.arrays import gpu_type
 from hpc_dl.core.launcher_env import ELASTIC
 from hpc_dl.core.shutdown import at_clean_exit
 from hpc_dl.core.size_limits import MAX_TCP_NODES, check_tcp
+from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import HpcDlError, MismatchError
 
 log = logging.getLogger("hpc_dl.comm")
@@ -144,9 +145,8 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         """Abort pending and later calls if any of these lost members belongs to this group."""
         ranks = [rank for rank, member in enumerate(self._members) if member in members]
         if ranks:
-            names = ", ".join(map(str, ranks))
             reason = (
-                f"rank(s) {names} of {self.size} were killed or stopped sending heartbeats, and a "
+                f"{list_ranks(ranks)} of {self.size} died or stopped sending heartbeats, and a "
                 "collective needs all ranks. Restart from a checkpoint (--max-restarts), or use "
                 "strategy='parameter_server', with which the other ranks keep training"
             )
@@ -517,7 +517,7 @@ class GroupMessages:
         for source, collectives in self._mailbox.peek(CLOSED):
             if collectives.view(np.int64)[0] < self.collectives:
                 call = self._watchdog.describe_call()
-                return MismatchError(missing_ranks_message(str(source), self.rank, call))
+                return MismatchError(missing_ranks_message(f"rank {source}", self.rank, call))
         return None
 
     def abort(self, reason: str) -> None:

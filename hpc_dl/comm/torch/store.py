@@ -25,6 +25,7 @@ from hpc_dl.core.framework_variables import framework_variables
 from hpc_dl.core.launcher_env import find_launcher, find_place, start_timeout
 from hpc_dl.core.network import check_address
 from hpc_dl.core.resources import raise_open_file_limit
+from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import LaunchError, OptionError
 
 log = logging.getLogger("hpc_dl.comm")
@@ -323,10 +324,10 @@ def gather(job: JobIdentity, label: str, text: str) -> list[str]:
                 "just destroyed an earlier process group. In that case, give each call of "
                 "init_process_group() its own MASTER_PORT"
             ) from error
-        late = [str(rank) for rank in range(job.size) if rank not in arrived]
-        named = ", ".join(late[:_NAMED]) + f" and {len(late) - _NAMED} more" * (len(late) > _NAMED)
+        late = [rank for rank in range(job.size) if rank not in arrived]
+        named = list_ranks(late, _NAMED) if late else "unknown ranks"
         raise LaunchError(
-            f"rank(s) {named or 'unknown'} of {job.size} timed out at the rendezvous after "
+            f"{named} of {job.size} timed out at the rendezvous after "
             f"{START_TIMEOUT.total_seconds():.0f} s; set HPC_DL_START_TIMEOUT to wait longer"
         ) from error
     return texts

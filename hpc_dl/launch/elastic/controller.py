@@ -14,6 +14,7 @@ from pathlib import Path
 from hpc_dl.comm.tcp.roster import CONNECTION_BROKEN, Roster
 from hpc_dl.core.json_lines import append_line
 from hpc_dl.core.size_limits import MAX_ELASTIC_RANKS, limits_are_ignored
+from hpc_dl.core.text import plural
 from hpc_dl.launch import protocol
 from hpc_dl.launch.elastic.discovery import HostSource
 from hpc_dl.launch.elastic.size_changes import FILE, SizeChange
@@ -365,8 +366,8 @@ class ElasticSupervisor:
             self._warned_of_lack = True
             since = time.strftime("%H:%M:%S", time.localtime(time.time() - elapsed))
             report(
-                f"{count} rank(s) since {since}, and the job needs {least}: waiting for more, up "
-                f"to {self._plan.timeout:g} s; there are slots for {len(self._slots)}"
+                f"{plural(count, 'rank')} since {since}, and the job needs {least}: waiting for "
+                f"more, up to {self._plan.timeout:g} s; there are slots for {len(self._slots)}"
             )
         # Normally the ranks save and exit on their own, unless the script never checks.
         if elapsed > self._plan.timeout + (_SAVE_TIMEOUT if self._has_begun else 0):
@@ -387,7 +388,7 @@ class ElasticSupervisor:
         self._log.close()
         if code == os.EX_TEMPFAIL:
             least, timeout = self._plan.limits.least, self._plan.timeout
-            _write(f"there were fewer than {least} rank(s) for {timeout:g} s".encode())
+            _write(f"there were fewer than {plural(least, 'rank')} for {timeout:g} s".encode())
         elif reason:
             self._roster.end(reason)
             _write(reason.encode())  # explains the result if no rank does

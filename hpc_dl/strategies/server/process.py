@@ -22,6 +22,7 @@ from hpc_dl.comm.protocol import FaultTolerant
 from hpc_dl.comm.tcp.communicator import MemberMessages
 from hpc_dl.comm.tcp.member import Member, assigned_number, local_member
 from hpc_dl.compress import Segment, Unit, only, policy_of
+from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies.base import Setting
 from hpc_dl.strategies.server.client import Client, SnapshotSender
@@ -55,8 +56,8 @@ class ProcessService(Service):
             )
         if rules.replicas >= len(view.servers):
             raise OptionError(
-                f"strategy {name!r} with replicas={rules.replicas} and {len(view.servers)} "
-                "server(s): each replica needs another server; valid: "
+                f"strategy {name!r} with replicas={rules.replicas} and "
+                f"{plural(len(view.servers), 'server')}: each replica needs another server; valid: "
                 f"0..{len(view.servers) - 1}, or more servers: hpc-dl launch --servers "
                 f"{rules.replicas + 1}"
             )

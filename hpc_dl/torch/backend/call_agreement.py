@@ -39,7 +39,8 @@ def describe_call(
     name: str, dtype: object = None, counts: tuple[int, ...] = (), detail: str = ""
 ) -> Call:
     """Describe a collective by its name, dtype, tensor sizes, and its op or root rank."""
-    sizes = f"{'+'.join(map(str, counts))} element(s)" if counts else ""
+    unit = "element" if counts == (1,) else "elements"
+    sizes = f"{'+'.join(map(str, counts))} {unit}" if counts else ""
     text = f"{name}({', '.join(str(part) for part in (detail, dtype, sizes) if part)})".encode()
     digest = hashlib.blake2b(text, digest_size=_DIGEST_BYTES).digest()
     return Call(name, (digest + text)[:_RECORD_BYTES].ljust(_RECORD_BYTES))

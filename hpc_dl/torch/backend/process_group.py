@@ -29,6 +29,7 @@ from hpc_dl.comm.shm.mapped_files import BufferFile
 from hpc_dl.comm.torch.devices import make_backend
 from hpc_dl.comm.torch.store import dist
 from hpc_dl.core.arrays import gpu_type
+from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.backend.call_agreement import Call, check_all_to_all, describe_call
 from hpc_dl.torch.backend.collectives import (
@@ -104,7 +105,8 @@ def create(options: Any, given: Any) -> "HpcDlProcessGroup":
     if options.group_rank == 0 and not options.global_ranks_in_group:
         retain_store_for_next_group(group, options.store, options.group_size)
         show_log()
-        log.info("torch.distributed over hpc_dl, %d rank(s): %s", group.size(), group.describe())
+        ranks = plural(group.size(), "rank")
+        log.info("using the hpc_dl backend on %s (%s)", ranks, group.describe())
     return group
 
 

@@ -19,6 +19,7 @@ import torch
 from hpc_dl.checkpoint.buffers import BufferSlot, buffer_slots
 from hpc_dl.checkpoint.parts import Part, generators, part_of
 from hpc_dl.checkpoint.unsaved_state import remove_param_groups
+from hpc_dl.core.text import plural
 from hpc_dl.torch.lightning.hidden_state import LIBRARIES
 from hpc_dl.torch.lightning.loaders import TrainLoaders
 from hpc_dl.torch.lightning.metrics import EpochMetrics
@@ -368,9 +369,9 @@ class TrainerPart:
         self._load_metrics()  # The hooks of the epoch may read the latest values.
         if self._is_resized:
             self._warn_of_difference(
-                f"the checkpoint was saved within an epoch on {saved['ranks']} rank(s), and there "
-                f"are {trainer.world_size} now, so some samples of this epoch may be repeated or "
-                "skipped, and its metrics are approximate"
+                f"the checkpoint was saved within an epoch on {plural(saved['ranks'], 'rank')}, "
+                f"and the job now has {trainer.world_size}, so some samples of this epoch may be "
+                "repeated or skipped, and its metrics are approximate"
             )
         if not self._rank_states:
             self._warn_of_difference(

@@ -17,6 +17,7 @@ from torchmetrics import Metric
 
 import hpc_dl.torch as hvd
 from hpc_dl.core.import_hooks import when_imported
+from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies import make
 from hpc_dl.torch.backend.default_group import make_default_group
@@ -114,8 +115,8 @@ class _Strategy(_Base):
         here = hvd.local_size()
         if devices[0].type == "cpu" and len(devices) not in (1, here):
             raise OptionError(
-                f"Trainer(devices={len(devices)}), but this node has {here} rank(s); leave devices "
-                f"out, or start as many: hpc-dl launch -n {len(devices)} SCRIPT"
+                f"Trainer(devices={len(devices)}), but this node has {plural(here, 'rank')}; "
+                f"leave devices out, or start as many: hpc-dl launch -n {len(devices)} SCRIPT"
             )
         # A launcher may show each rank only its own GPU; then one device is right.
         if devices[0].type != "cpu" and len(devices) < min(

@@ -35,6 +35,6 @@ def test_a_lost_rank_is_replaced(name: str, tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert "1 rank(s) roll back to the last commit" in done.stderr
-    assert "ends on 1 rank(s)" in done.stdout
+    assert "rolling back to the last commit on 1 rank" in done.stderr
+    assert "ends with world size 1" in done.stdout
     assert float(done.stdout.split()[-1]) > 0.9

@@ -69,7 +69,7 @@ def test_lightning_resumes_with_another_world_size(tmp_path: Path) -> None:
     for ranks in (2, 1):
         said = in_turn.run({"all": Script(tmp_path, [DIFFERENTIAL, "resize"])}, ranks, TIMEOUT)
         check_differential("".join(said.values()))
-    assert "on 2 rank(s), and there are 1 now" in said["all"]
+    assert "on 2 ranks, and the job now has 1" in said["all"]
 
 
 def losses(output: str) -> list[float]:

@@ -237,6 +237,6 @@ if RANK == 1 and step[0] == 20 and not mark.exists():
     options = ("--elastic", "2:2", "--elastic-timeout", 1.5, "--max-restarts", 1)
     done = launch_elastic(steps(hook, before=before), *options, ranks=2)
     assert done.code == 0, done.err
-    assert "there were fewer than 2 rank(s) for 1.5 s" in done.err
+    assert "there were fewer than 2 ranks for 1.5 s" in done.err
     assert "restarting (1 of 1)" in done.err
     assert ends(done.out) == [(0, 50, 2), (1, 50, 2)]

@@ -52,7 +52,7 @@ for step in range(3 if rank() else 4):
 def test_a_rank_that_ends_while_another_waits(launch, comm, early):
     outcome = launch(LEAVES.format(comm=comm, early=early))
     assert outcome.code == 1
-    assert "rank(s) 1 ended the program or called shutdown(), while rank 0 waits" in outcome.err
+    assert "rank 1 ended the program or called shutdown(), while rank 0 waits" in outcome.err
     assert "allreduce 'gradients'" in outcome.err
     assert "steps_per_epoch" in outcome.err
 

@@ -141,7 +141,7 @@ def test_a_spare_host_replaces_one_that_fails_the_check(
     given = [f"--mpirun-arg={word}" for word in (*options[:place], *options[place + 2 :])]
     done = run("-n", 2, "--hosts", "h1,h2,h3", "--hang-timeout", 10, *given, TRAINING, fault)
     assert done.code == 0, done.err
-    assert "restarting (1 of 3) without h2, on 2 rank(s)" in done.err
+    assert "restarting (1 of 3) without h2, on 2 ranks" in done.err
     assert "h3 begins at step 30" in done.out
     (entry,) = read_restarts(RUN)
     assert (entry.cause, entry.node, list(entry.excluded)) == (cause, "h2", ["h2"])

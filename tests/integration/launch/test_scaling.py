@@ -89,7 +89,7 @@ def test_a_size_that_has_failed_runs_again(tmp_path: Path) -> None:
     (tmp_path / "ready").touch()
     code, again, said = scaling()
     assert code == 0
-    assert "1 rank(s)" not in said
+    assert "1 rank, for up to" not in said
     assert again[0] == rows[0]
     # Steps take twice as long on two ranks.
     assert float(again[1]["efficiency"]) == pytest.approx(0.5)

@@ -49,7 +49,7 @@ def train(folder: Path, *launcher: str, **variables: str) -> "subprocess.Complet
 def test_ranks_of_torchrun_train_together(tmp_path: Path) -> None:
     done = train(tmp_path, "torch.distributed.run", "--nproc-per-node=2")
     assert sorted(done.stdout.splitlines()) == TRAINED
-    assert "communicator torch, 2 rank(s): started by torchrun" in done.stderr
+    assert "using torch.distributed on 2 ranks (started by torchrun" in done.stderr
 
 
 @pytest.mark.slow
@@ -59,7 +59,7 @@ def test_ranks_of_accelerate_train_together(tmp_path: Path) -> None:
     options = ("--num_processes=2", "--multi_gpu", "--main_process_port=0")
     done = train(tmp_path, "accelerate.commands.launch", *options, HF_HOME=str(tmp_path))
     assert sorted(done.stdout.splitlines()) == TRAINED
-    assert "communicator torch, 2 rank(s): started by torchrun" in done.stderr
+    assert "using torch.distributed on 2 ranks (started by torchrun" in done.stderr
 
 
 @pytest.mark.slow
@@ -72,4 +72,4 @@ def test_ranks_of_horovodrun_train_together(tmp_path: Path) -> None:
     options = ("-np", "2", "--gloo", "--disable-cache", "--start-timeout", str(int(TIMEOUT)))
     done = train(tmp_path, "horovod.runner.launch", *options, sys.executable)
     assert sorted(re.findall(r"rank \d of .*", done.stdout)) == TRAINED
-    assert "communicator horovod, 2 rank(s): started by horovodrun" in done.stderr
+    assert "using Horovod on 2 ranks" in done.stderr

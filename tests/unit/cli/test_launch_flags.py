@@ -89,7 +89,7 @@ def test_flags_are_translated(launch: Launch, line: str, expected: dict[str, obj
         ("--nnodes 2 --node-rank 0 --master-addr a train.py", "--allocation"),
         ("--node_rank 1 train.py", "--hosts"),
         ("--nnodes 1:4 train.py", "--elastic MIN:MAX"),
-        ("--nnodes 3 -H a,b train.py", "only 2 host(s)"),
+        ("--nnodes 3 -H a,b train.py", "only 2 hosts"),
         ("--nnodes two train.py", "not a number of nodes"),
         ("--standalone --nnodes 2 -H a,b train.py", "remove it"),
         ("-n 4 --nproc-per-node 2 train.py", "pass only one"),

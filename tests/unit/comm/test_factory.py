@@ -69,10 +69,18 @@ def setup(monkeypatch: pytest.MonkeyPatch) -> Setup:
     [
         (Machine({}, TORCH_ONLY), "serial", "without a launcher"),
         (Machine(MPIRUN, TORCH_ONLY), "mpi", "faster than Horovod on CPUs"),
-        (Machine(MPIRUN), "mpi", "mpi4py is there"),
+        (Machine(MPIRUN), "mpi", "mpi4py is installed"),
         (Machine(MPIRUN, TORCH_ONLY, mpi4py=False), "horovod", "mpi4py is not installed"),
-        (Machine(MPIRUN, WITH_NCCL, gpu=True, backend="nccl"), "horovod", "GPUs are there.*NCCL"),
-        (Machine(MPIRUN, TORCH_ONLY, gpu=True, backend="nccl"), "torch", "GPUs are there.* nccl"),
+        (
+            Machine(MPIRUN, WITH_NCCL, gpu=True, backend="nccl"),
+            "horovod",
+            "Horovod is built with NCCL",
+        ),
+        (
+            Machine(MPIRUN, TORCH_ONLY, gpu=True, backend="nccl"),
+            "torch",
+            "torch is built with NCCL",
+        ),
         (Machine(MPIRUN, TORCH_ONLY, gpu=True), "mpi", "mpirun"),
         (Machine(MPIRUN, WITH_NCCL), "mpi", "mpirun"),
         (Machine(HOROVODRUN, TORCH_ONLY), "horovod", "horovodrun"),
@@ -84,7 +92,7 @@ def setup(monkeypatch: pytest.MonkeyPatch) -> Setup:
         (Machine(MPIRUN | {"HPC_DL_COMM": "horovod"}), "horovod", "set by HPC_DL_COMM"),
         (Machine(MPIRUN | {"HPC_DL_COMM": "auto"}), "mpi", "mpirun"),
         (Machine(ELASTIC), "tcp", "survives the loss"),
-        (Machine(ELASTIC, gpu=True, backend="nccl"), "torch", "nccl survives the loss"),
+        (Machine(ELASTIC, gpu=True, backend="nccl"), "torch", "NCCL survives the loss"),
     ],
 )
 def test_choice_and_its_reason(setup: Setup, machine: Machine, spec: str, reason: str) -> None:
@@ -215,9 +223,9 @@ def test_make_creates_the_chosen_communicator(setup: Setup) -> None:
     setup(Machine({}))
     comm, choice = make()
     assert isinstance(comm, SerialCommunicator)
-    assert choice == Choice("serial", "this process was started without a launcher")
+    assert choice == Choice("serial", "started without a launcher")
     comm, choice = make("serial")
-    assert (comm.size, choice.reason) == (1, "asked for")
+    assert (comm.size, choice.reason) == (1, "requested by the script")
 
 
 @pytest.mark.parametrize(

@@ -99,7 +99,7 @@ def test_a_rank_that_does_not_come_is_named() -> None:
             comm.allreduce(np.zeros(10, np.float32), Op.SUM, 1.0)
         return str(raised.value)
 
-    assert "rank(s) 1 of the 2 on this node" in run(2, check, timeout=0.1)[0]
+    assert "rank 1 of the 2 on this node" in run(2, check, timeout=0.1)[0]
 
 
 def test_a_rank_that_has_ended_is_not_waited_for() -> None:
@@ -110,7 +110,7 @@ def test_a_rank_that_has_ended_is_not_waited_for() -> None:
         if comm.rank == 1:
             comm.close()
         else:
-            with pytest.raises(HpcDlError, match=r"rank\(s\) 1 of the 3 on this node have ended"):
+            with pytest.raises(HpcDlError, match=r"rank 1 of the 3 on this node exited"):
                 comm.allreduce(x, Op.SUM, 1.0)
 
     run(3, check)

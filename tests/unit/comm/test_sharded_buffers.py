@@ -80,7 +80,7 @@ def test_nobody_waits_for_a_rank_that_is_lost() -> None:
         if member.number == 1:
             member.disconnect()
             raise MemberKilled
-        with pytest.raises(PeerFailedError, match=r"rank\(s\) 1 of 2 were killed"):
+        with pytest.raises(PeerFailedError, match=r"rank 1 of 2 died"):
             shards.allgather(buffer, [[(0, 4)], [(4, 8)]])
 
     run_members(2, work)
@@ -125,7 +125,7 @@ def test_nobody_waits_for_the_turn_of_a_rank_that_is_lost() -> None:
         if member.number == 0:
             member.disconnect()
             raise MemberKilled
-        with pytest.raises(PeerFailedError, match=r"rank\(s\) 0 of 2 were killed"):
+        with pytest.raises(PeerFailedError, match=r"rank 0 of 2 died"):
             list(shards.in_rank_order([0]))
 
     run_members(2, work)

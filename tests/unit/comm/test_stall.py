@@ -96,7 +96,7 @@ def test_late_rank_is_named(clock: Clock, caplog: pytest.LogCaptureFixture) -> N
     messages = [record.getMessage() for record in caplog.records]
     assert sorted(message[:6] for message in messages) == ["rank 0", "rank 2"]
     for message in messages:
-        assert "in allreduce(5,) float32 over 'threads': rank(s) 1 have not called it" in message
+        assert "in allreduce(5,) float32 over 'threads': rank 1 has not called it" in message
         assert "Usual causes: a collective inside `if rank() == 0`" in message
 
 
@@ -140,7 +140,7 @@ def test_a_rank_that_leaves_ends_the_wait_of_the_others(monkeypatch: pytest.Monk
             group.run(CallSignature("reduce", "w"), comm.barrier)
 
     message = (
-        r"^rank\(s\) 1 ended the program or called shutdown\(\), while rank (0|2) waits for them "
+        r"^rank 1 ended the program or called shutdown\(\), while rank (0|2) waits "
         r"in reduce 'w'\. Give all ranks equally many batches .*ShardedSampler.*steps_per_epoch"
     )
     with pytest.raises(MismatchError, match=message):
@@ -195,8 +195,8 @@ def test_arrivals() -> None:
 @pytest.mark.parametrize(
     ("counts", "elsewhere", "expected"),
     [
-        ([1, 0, 0], False, "rank(s) 11, 12"),
-        ([1, 0, 1], True, "rank(s) 11 of this node (and perhaps others)"),
+        ([1, 0, 0], False, "ranks 11, 12"),
+        ([1, 0, 1], True, "rank 11 of this node (and perhaps others)"),
         ([1, 1, 1], True, "all ranks of this node are there, but some on other nodes"),
         ([1, 1, 1], False, "other ranks"),
     ],

@@ -160,7 +160,7 @@ def test_error_over_horovod_ends_the_job(run: Run) -> None:
 @pytest.mark.parametrize("waits", ["small all-reduce", "staged all-reduce"])
 def test_stalled_rank_is_named_and_the_job_goes_on(run: Run, waits: str) -> None:
     # Not the report of the barrier before, to which that rank may have come late, too.
-    report = r"in allreduce.*: rank\(s\) 2 have not"
+    report = r"in allreduce.*: rank 2 has not"
     outcome = run(
         f"until_all_say({report!r})\n{WAITS[waits]}",
         WAITS[waits],
@@ -171,7 +171,7 @@ def test_stalled_rank_is_named_and_the_job_goes_on(run: Run, waits: str) -> None
     for rank in (0, 1):
         assert re.search(
             rf"rank {rank} of 3 has waited \d+ s in allreduce\(\d+,\) float\d+ over 'mpi': "
-            r"rank\(s\) 2 have not called it\. Usual causes",
+            r"rank 2 has not called it\. Usual causes",
             outcome.text,
         )
 
@@ -184,7 +184,7 @@ def test_stall_that_lasts_ends_the_job(run: Run) -> None:
         HPC_DL_STALL_ABORT_SECONDS="1.5",
     )
     assert outcome.code != 0
-    assert re.search(r"rank 0 of 2 has waited .* in barrier.*rank\(s\) 1 have not", outcome.text)
+    assert re.search(r"rank 0 of 2 has waited .* in barrier.*rank 1 has not", outcome.text)
     found = re.search(r"ending the job after (\d+) s \(stall abort\)", outcome.text)
     assert found, outcome.text
     assert int(found[1]) >= 2  # 1.5 s, rounded
@@ -210,7 +210,7 @@ def test_a_stall_in_the_agreement_of_many_ranks_is_reported_and_ends_the_job(
     code = textwrap.dedent(agree)
     outcome = run(code, code, ranks=3, HPC_DL_STALL_ABORT_SECONDS="4")
     assert outcome.code != 0
-    assert re.search(r"in barrier 'late' .* rank\(s\) 2 have not.*stall abort", outcome.text)
+    assert re.search(r"in barrier 'late' .* rank 2 has not.*stall abort", outcome.text)
 
 
 def test_a_stall_between_nodes(run: Run) -> None:

@@ -90,14 +90,14 @@ def test_remaining_ranks_get_new_numbers() -> None:
         complete.wait(60)
         if member.number == 1:
             die(member)
-        with pytest.raises(PeerFailedError, match=r"rank\(s\) 1 of 4 were killed"):
+        with pytest.raises(PeerFailedError, match=r"rank 1 of 4 died"):
             comm.barrier()
         assert comm.rendezvous(member.number) == ({1: 1}, [0, 2, 3])
         assert comm.allgather_into_array(np.array([member.number]))[:, 0].tolist() == [0, 2, 3]
         x = np.ones(100_000)
         assert (comm.allreduce(x) == 3).all()
         if member.number == 0:
-            with pytest.raises(PeerFailedError, match="were killed"):
+            with pytest.raises(PeerFailedError, match="died"):
                 pairs.barrier()
         else:
             pairs.barrier()
@@ -113,7 +113,7 @@ def test_waiting_for_a_rank_that_has_left_is_an_error() -> None:
             comm.quiesce()
             return
         for _ in range(2):  # now and later
-            with pytest.raises(MismatchError, match=r"1 ended .* waits for them in barrier"):
+            with pytest.raises(MismatchError, match=r"1 ended .* waits in barrier"):
                 comm.barrier()
 
     run_members(2, work)

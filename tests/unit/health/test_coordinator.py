@@ -73,7 +73,7 @@ def test_a_job_that_has_lost_a_monitor_is_never_ended(tmp_path: Path) -> None:
         job.nodes[1].link.close()
         job.run(60)
         assert job.coordinator.ended is None
-        assert "2 unmonitored rank(s)" in job.nodes[0].got("say")[0]
+        assert "2 unmonitored ranks" in job.nodes[0].got("say")[0]
 
 
 def test_a_silent_node_is_blamed_once_its_ranks_could_have_objected(tmp_path: Path) -> None:

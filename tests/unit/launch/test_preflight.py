@@ -143,7 +143,7 @@ def test_one_rank_needs_no_mpi(monkeypatch: pytest.MonkeyPatch, ranks: int, code
     with mock.patch.dict(os.environ):
         done = CliRunner().invoke(preflight.command, ["--ranks", str(ranks), "--import", "json"])
     assert done.exit_code == code
-    assert ("rank(s) 0; " in done.output) is (ranks == 1)
+    assert ("rank 0; " in done.output) is (ranks == 1)
     assert ("2 ranks were requested, but there are 1" in done.output) is (ranks == 2)
 
 

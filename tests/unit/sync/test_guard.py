@@ -54,9 +54,10 @@ def test_a_flipped_bit_is_found_and_named(size: int, name: str, data: st.DataObj
         return str(raised.value)
 
     ranks = ", ".join(str(r) for r in range(1, size)) if rank == 0 else str(rank)
+    noun = "ranks" if "," in ranks else "rank"
     for message in run_threads(size, main):
         assert message.startswith(
-            f"after step 10 the replicas differ: 1 of 6 parameters, first {name!r}, on rank(s) "
+            f"after step 10 the replicas differ: 1 of 6 parameters, first {name!r}, on {noun} "
             f"{ranks} against rank 0."
         )
         assert "guard=False" in message

@@ -49,7 +49,7 @@ def test_a_script_that_names_gloo_trains_over_it() -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    line = "hpc_dl: torch.distributed over hpc_dl, 1 rank(s): cpu: shared memory"
+    line = "hpc_dl: using the hpc_dl backend on 1 rank (cpu: shared memory)"
     assert line in done.stderr.splitlines()
 
 

@@ -287,7 +287,7 @@ def test_many_samples_are_no_large_numbers_in_16_bits(first: int) -> None:
 
 
 def test_a_state_that_some_ranks_have_not_loaded_is_an_error() -> None:
-    with pytest.raises(MismatchError, match=r"loaded on rank\(s\) 0, 1, and not on 2"):
+    with pytest.raises(MismatchError, match=r"loaded on ranks 0, 1, and not on rank 2"):
         run_threads(SIZE, lambda comm: resume("local_sgd", comm, loads=comm.rank < 2))
 
 
