@@ -1,11 +1,13 @@
 """For all tests: signals act as in a program that a person starts, and ranks share the cores."""
 
+import functools
 import gc
 import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +51,22 @@ FIRST = (
     *("test_launch_readers", "test_launch_signals", "test_lost_node", "test_mismatch"),
 )
 
+#: Files of tests/unit and tests/parallel that `make test` leaves to `make test-system`.
+SYSTEM = (
+    # These use Horovod or a compiler.
+    *("*horovod*", "unit/test_public_names.py", "unit/cli/test_doctor.py"),
+    # These start jobs, or build the wheel.
+    *("unit/comm/test_stall_jobs.py", "unit/test_packaging.py", "unit/test_run_parallel.py"),
+    *("unit/launch/test_slurm_*", "unit/launch/test_staging*", "unit/launch/test_sweep_*"),
+    *("unit/launch/test_preflight_network.py", "unit/strategies/test_servers.py"),
+    # These train for long, with optional parts.
+    *("*rollback*", "unit/checkpoint/test_elastic*", "unit/checkpoint/test_export.py"),
+    *("*mesh*", "parallel/*pipeline*", "parallel/*planned_memory*", "parallel/*vs_gloo*"),
+    *("parallel/test_onebit_*", "parallel/test_compression_keras.py", "parallel/*_sessions.py"),
+    *("parallel/test_keras_sharding.py", "parallel/test_keras_strategies.py"),
+    *("parallel/test_keras_overlap.py", "parallel/test_keras_version_2.py"),
+)
+
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "accelerator: uses the fixture on_accelerator")
@@ -57,6 +75,14 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_itemcollected(item: pytest.Item) -> None:
     if "on_accelerator" in getattr(item, "fixturenames", ()):
         item.add_marker(pytest.mark.accelerator)
+    if _is_system_test(item.path):
+        item.add_marker(pytest.mark.system)
+
+
+@functools.cache
+def _is_system_test(file: Path) -> bool:
+    name = os.path.relpath(file, Path(__file__).parent)
+    return any(fnmatch(name, pattern) for pattern in SYSTEM)
 
 
 def _runs_on_device(item: pytest.Item) -> bool:

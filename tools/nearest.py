@@ -82,7 +82,7 @@ class Limit:
     def pytest_runtest_setup(self) -> None:
         """Leave out what comes too late."""
         if self.over:
-            pytest.skip("the time is over; `make test` runs it")
+            pytest.skip("the time is over; `make test-unit` runs it")
 
 
 def main(seconds: str, *files: str) -> int:

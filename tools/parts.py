@@ -2,7 +2,7 @@
 
 python tools/parts.py MAKE PART ...    a part with + before it runs beside the ones that follow
 
-The first failure ends the run, with the parts that run beside it.
+The first failure ends the run, with the parts that run beside it, except under ``make -k``.
 """
 
 import contextlib
@@ -68,20 +68,21 @@ def start(make: str, name: str, beside: bool) -> Part:
 def main(make: str, names: Sequence[str]) -> int:
     """Run all parts and return the exit code of the first that fails."""
     begin, ended, beside = time.monotonic(), [], []
-    code = 0
+    keep_going = "k" in os.environ.get("MAKEFLAGS", "").partition(" ")[0].partition("-")[0]
     try:
         for name in names:
             part = start(make, name.removeprefix("+"), name.startswith("+"))
             if part.log is not None:
                 beside.append(part)
                 continue
-            code = part.finish()
             ended.append(part)
-            if code:
+            if part.finish() and not keep_going:
                 break
-        while beside and not code:
-            ended.append(beside.pop(0))
-            code = ended[-1].finish()
+        else:
+            while beside:
+                ended.append(beside.pop(0))
+                if ended[-1].finish() and not keep_going:
+                    break
     finally:
         for part in beside:
             part.stop()
@@ -89,9 +90,10 @@ def main(make: str, names: Sequence[str]) -> int:
     for part in ended:
         print(f"{part.name:<16}{part.seconds:6.0f} s")
     print(f"{'together':<16}{time.monotonic() - begin:6.0f} s")
-    if code:
-        print(f"{ended[-1].name} FAILED with exit code {code}")
-    return code
+    failed = [part for part in ended if part.process.returncode]
+    for part in failed:
+        print(f"{part.name} FAILED with exit code {part.process.returncode}")
+    return failed[0].process.returncode if failed else 0
 
 
 if __name__ == "__main__":

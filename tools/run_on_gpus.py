@@ -1,4 +1,4 @@
-"""Run on real GPUs what `make test` runs on the simulator, and time steps beside DDP's.
+"""Run on real GPUs what `make test-system` runs on the simulator, and time steps beside DDP's.
 
     python tools/run_on_gpus.py [--all] [options of pytest]
 

@@ -18,9 +18,11 @@ pytestmark = pytest.mark.skipif(shutil.which("make") is None, reason="make is no
 def folder(tmp_path: Path) -> Path:
     """Make a folder with what the recipes need, and programs that only note their arguments."""
     copy = tmp_path / "a copy of it"
-    (copy / "tests").mkdir(parents=True)
-    (copy / "tools").mkdir()
-    for name in ("Makefile", "setup.cfg", "pyproject.toml", "tests/constraints.txt"):
+    for name in (
+        *("Makefile", "setup.cfg", "pyproject.toml", "tests/constraints.txt"),
+        *("tools/parts.py", "benchmarks/benchmarks.mk"),
+    ):
+        (copy / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, copy / name)
     for name in ("pip", "hpc-dl", "python"):
         (copy / f"{name}.sh").write_text(
@@ -31,7 +33,7 @@ def folder(tmp_path: Path) -> Path:
 
 def make(folder: Path, *arguments: str, **variables: str) -> "subprocess.CompletedProcess[str]":
     # A make that runs this test exports its flags, and the variables on its command line.
-    outer = ("MAKE", "PYTEST_ARGS", "ALL")
+    outer = ("MAKE", "PYTEST_ARGS", "ALL", "SUITE")
     environ = {name: value for name, value in os.environ.items() if not name.startswith(outer)}
     replaced = ["PIP=sh pip.sh", "HPC_DL=sh hpc-dl.sh", f"PYTHON3={sys.executable}"]
     return subprocess.run(
@@ -91,34 +93,63 @@ def test_after_the_tests_the_demo_has_all_it_needs(folder: Path) -> None:
     assert log(folder) == ["hpc-dl"]
 
 
-def test_test_is_the_sum_of_its_parts(folder: Path) -> None:
-    prepared(folder)
-    assert make(folder, "venv").returncode == 0
-    shutil.copy(ROOT / "tools" / "parts.py", folder / "tools" / "parts.py")
-    done = make(folder, "test", "PYTHON=sh python.sh", "WITHOUT_SLURM=1")
+def commands(folder: Path, *arguments: str) -> str:
+    """Make a target that must succeed, and return the commands that it has run."""
+    (folder / "log").unlink(missing_ok=True)
+    done = make(folder, *arguments, "PYTHON=sh python.sh")
     assert done.returncode == 0, done.stdout + done.stderr
-    run = (folder / "log").read_text()
+    return (folder / "log").read_text()
+
+
+def test_test_needs_no_compiler_and_no_slurm(folder: Path) -> None:
+    run = commands(prepared(folder), "test")
+    for program in ("mypy", "tests/unit -m not system and not slow", "--comm mpi -m not system"):
+        assert program in run
+    assert not re.search("horovod|simulator|--device|cluster|cuda", run)
+
+
+def test_test_system_runs_all_that_test_leaves_out(folder: Path) -> None:
+    mock = folder / "tests/support/mock_gpus"
+    mock.mkdir(parents=True)
+    (mock / "build.sh").touch(0o755)
+    (folder / ".venv-cuda").mkdir()
+    (folder / ".venv-cuda/stamp").touch()
+    run = commands(prepared(folder), "test-system", "ON_MOCK_GPUS=sh python.sh")
     for program in (
-        "mypy",
-        "tests/unit",
-        "tests/integration/jobs",
-        "tools/run_parallel.py",
-        "tests/cluster",
+        *("tests/unit -m system and not slow", "--comm mpi -m system and not slow"),
+        *("horovod build", "--comm horovod", "--device sim", "--device gpu"),
+        *("tests/scale", "tests/integration", "tests/cluster", "tests/cuda_jobs"),
     ):
         assert program in run
-    assert "tools/run_parallel.py --device sim" in run
-    for part in ("lint", "test-unit", "test-jobs", "test-parallel", "test-device", "test-cluster"):
-        assert re.search(rf"^{part} +\d+ s$", done.stdout, re.MULTILINE), done.stdout
-    log(folder)
-    failed = make(folder, "test", "PYTHON=sh python.sh", CODE_OF_PYT="1")
-    assert failed.returncode != 0
-    assert "lint FAILED" in failed.stdout
-    assert "tests/unit" not in (folder / "log").read_text()
+
+
+@pytest.mark.parametrize("keep_going", [[], ["-k"]])
+def test_the_first_failure_ends_a_run_except_under_k(folder: Path, keep_going: list[str]) -> None:
+    done = make(prepared(folder), *keep_going, "test", "PYTHON=sh python.sh", CODE_OF_HPC="1")
+    assert done.returncode != 0
+    assert re.search(r"^smoke +\d+ s$", done.stdout, re.MULTILINE), done.stdout
+    assert "smoke FAILED" in done.stdout
+    assert ("tests/unit" in (folder / "log").read_text()) == bool(keep_going)
+
+
+def test_a_part_that_fails_beside_others_fails_the_run(folder: Path) -> None:
+    (folder / "python.sh").write_text('case "$*" in *mypy*) exit 1;; esac')
+    done = make(prepared(folder), "test", "PYTHON=sh python.sh")
+    assert done.returncode != 0
+    assert "lint FAILED" in done.stdout
+
+
+def test_a_benchmark_runs_by_its_name_and_by_its_own_target(folder: Path) -> None:
+    assert "benchmarks/ddp.py" in commands(prepared(folder), "bench", "NAME=ddp")
+    assert "benchmarks/ddp.py" in commands(folder, "bench-ddp")
+    assert re.search(r"^  ddp +step time", make(folder, "bench", NAME="host").stdout, re.MULTILINE)
+    unknown = make(folder, "bench", "NAME=dpp")
+    assert unknown.returncode != 0
+    assert "no benchmark 'dpp'" in unknown.stderr
 
 
 def test_the_quick_test_is_lint_what_is_near_and_a_job(folder: Path) -> None:
     prepared(folder)
-    shutil.copy(ROOT / "tools" / "parts.py", folder / "tools" / "parts.py")
     done = make(folder, "test-quick", "PYTHON=sh python.sh")
     assert done.returncode == 0, done.stdout + done.stderr
     run = (folder / "log").read_text()
@@ -150,6 +181,7 @@ def test_the_gpu_tests_install_nothing_into_another_environment(folder: Path) ->
 def test_every_target_is_explained(folder: Path) -> None:
     text = (folder / "Makefile").read_text().replace("\\\n", " ")
     phony = next(line for line in text.splitlines() if line.startswith(".PHONY:"))
-    shown = make(folder, "help", "help-bench").stdout
-    for target in set(phony.split()[1:]) - {"help", "venv"}:
+    shown = make(folder, "help").stdout
+    assert len(shown.splitlines()) <= 24
+    for target in set(phony.split()[1:]) - {"help", "help-bench"}:
         assert target in shown, f"`make help` says nothing of {target}"

@@ -31,10 +31,11 @@ ELSEWHERE = {
     "make demo": "tests/unit/test_makefile.py (the recipe), test_digits.py (what it launches)",
     "make docs": "test_site.py",
     "make test": "continuous integration, which is this run",
+    "make test-system": "continuous integration, which is this run",
     "make test-quick": "tests/unit/test_makefile.py and test_nearest.py (its parts)",
     "pip install '.[torch,mpi]'": "tests/unit/test_packaging.py (the built wheel)",
     "pip install '.[mpi,horovod,torch]'": "tests/unit/test_packaging.py (the built wheel)",
-    "hpc-dl horovod build": "make test, before the tests on real ranks",
+    "hpc-dl horovod build": "make test-system",
     "hpc-dl launch -n 2 --servers 2 jobs/digits.py --epochs 3 "
     "--strategy parameter_server:replicas=1": "tests/integration/jobs/test_servers.py, with faults",
     "hpc-dl launch -n 2 --elastic 1:2 examples/elastic/digits.py": "test_examples_elastic.py",

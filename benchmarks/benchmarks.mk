@@ -1,0 +1,100 @@
+# The benchmarks, each a target of the top-level Makefile. `make bench` lists the text after ##.
+
+bench-allreduce: horovod  ## all-reduce within a node, against Horovod, mpi4py and gloo
+	$(PYTHON) benchmarks/allreduce.py
+
+bench-between-nodes: .venv/stamp-all  ## all-reduce between hosts on shaped links (root)
+	$(PYTHON) benchmarks/between_nodes.py
+
+bench-adapter: horovod  ## step time of hpc_dl.torch, horovod.torch and DDP
+	$(PYTHON) benchmarks/adapter.py
+
+bench-host: mock-gpus  ## host time, kernel launches and memory on mock GPUs, against DDP
+	MOCK_GPU_COMPUTE=0 $(ON_MOCK_GPUS) benchmarks/host.py
+
+bench-startup: .venv/stamp-all  ## time from command to exit of a three-step script, against torchrun
+	$(PYTHON) benchmarks/startup.py
+
+bench-ddp: .venv/stamp-all  ## step time of DDP over gloo and over the hpc_dl backend
+	$(PYTHON) benchmarks/ddp.py
+
+bench-keras: horovod  ## Keras 2 step time, against Horovod and MultiWorkerMirroredStrategy
+	$(HPC_DL) launch -n 2 benchmarks/keras_step_time.py
+
+bench-overlap: .venv/stamp-all  ## gain from overlapping communication with backward in Keras (root)
+	$(PYTHON) benchmarks/overlap.py
+
+bench-scale: .venv/stamp-all  ## cost of each phase of a job at 64, 512 and 8,192 simulated ranks
+	$(PYTHON) benchmarks/scaling.py
+
+bench-checkpoint: .venv/stamp-all  ## training stall and write time of a checkpoint
+	$(PYTHON) benchmarks/checkpoint.py
+
+bench-elastic: horovod  ## goodput under rank failures, against restarts and Horovod
+	$(PYTHON) benchmarks/elastic.py --picture docs/pictures/elastic.png
+
+bench-compress: .venv/stamp-all  ## throughput of the compression kernels
+	$(PYTHON) benchmarks/compress.py
+	$(PYTHON) benchmarks/compress.py --wire
+
+bench-throttled: horovod  ## step time on slow links, with and without compression (root)
+	$(PYTHON) benchmarks/throttled.py --picture docs/pictures/throttled.png
+
+bench-convergence: .venv/stamp-all  ## accuracy with compression, against uncompressed training
+	$(PYTHON) benchmarks/convergence.py --picture docs/pictures/convergence.png
+
+bench-strategies: .venv/stamp-all  ## time to a target loss, with and without a straggler
+	$(PYTHON) benchmarks/strategies.py --picture docs/pictures/strategies.png
+
+bench-parameter-server: .venv/stamp-all  ## push and pull throughput
+	$(HPC_DL) launch -n 2 benchmarks/parameter_server.py
+
+bench-placement: .venv/stamp-all  ## shards moved when parameter servers are added or removed
+	$(PYTHON) benchmarks/placement.py
+
+bench-sharding: .venv/stamp-all  ## memory and step time of ZeRO, against ZeroRedundancyOptimizer and FSDP2
+	$(PYTHON) benchmarks/sharding.py
+
+bench-sharded-nodes: .venv/stamp-all  ## traffic between nodes under HSDP (root)
+	$(PYTHON) benchmarks/sharded_nodes.py
+
+bench-mesh: .venv/stamp-all  ## hvd.parallelize: accuracy on 4 and 8 ranks, memory, step time, a 70B layout
+	$(PYTHON) benchmarks/fine_tuning.py
+	$(PYTHON) tools/run_parallel.py --all --sizes 4,8 --comm torch -s -k three_steps \
+	    tests/parallel/test_torch_mesh_models.py
+	HPC_DL_TEST_DEVICE_COUNT=8 $(PYTHON) tools/run_parallel.py --all --sizes 4,8 --device sim -s -k three_steps \
+	    tests/parallel/test_torch_mesh_models.py
+	$(HPC_DL) launch -n 2 benchmarks/mesh.py load
+	$(HPC_DL) launch -n 2 benchmarks/mesh.py step
+	$(PYTHON) benchmarks/mesh.py meta
+	$(PYTHON) benchmarks/planned_memory.py
+
+bench-pipeline: .venv/stamp-all  ## pipeline bubble, against the theoretical one
+	$(HPC_DL) launch -n 4 benchmarks/pipeline.py
+
+bench-memory-limit: .venv/stamp-all  ## train a model that is too large for one process
+	$(PYTHON) benchmarks/memory_limit.py
+
+bench-prediction: .venv/stamp-all  ## predicted against measured step times on 2, 4 and 8 hosts (root)
+	$(PYTHON) benchmarks/prediction.py
+
+bench-step-times: .venv/stamp-all  ## overhead of the step time breakdown
+	$(PYTHON) benchmarks/step_times.py
+
+bench-slow-ranks: .venv/stamp-all  ## straggler detection for slow data, CPUs and links (root)
+	$(PYTHON) benchmarks/slow_ranks.py
+
+bench-balance: .venv/stamp-all  ## time to a target loss with dynamic batch sizes and a straggler
+	$(PYTHON) benchmarks/balance.py
+
+bench-health: .venv/stamp-all  ## hang diagnosis, rollback, preflight and goodput (root)
+	$(PYTHON) benchmarks/health/hangs.py
+	$(PYTHON) benchmarks/health/divergence.py
+	$(PYTHON) benchmarks/health/preflight.py
+	$(PYTHON) benchmarks/health/goodput.py
+
+bench-data: .venv/stamp-all  ## images/s of packed data, against directories, WebDataset, Streaming and tf.data
+	$(PYTHON) benchmarks/data.py
+
+bench-staging: .venv/stamp-all  ## start-up and epoch times on Slurm, with and without staging (root)
+	$(PYTHON) benchmarks/staging.py
