@@ -20,7 +20,8 @@ if getattr(sys, "argv", [])[:1] == ["-m"] and not sys.flags.safe_path:
     elif _program.startswith(("hpc_dl.launch.", "hpc_dl.health.", "hpc_dl.cli")):
         sys.path.append(sys.path.pop(0))
 
-from typing import Any
+import importlib
+from typing import TYPE_CHECKING, Any
 
 from hpc_dl import former_names
 
@@ -30,10 +31,13 @@ __all__ = ["__version__", "run"]
 
 former_names.install()
 
+if TYPE_CHECKING:
+    from hpc_dl.launch.function import run
+else:
 
-def __getattr__(name: str) -> Any:
-    if name == "run":
-        from hpc_dl.launch.function import run
-
-        return run
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    def __getattr__(name: str) -> Any:
+        if name == "run":
+            return importlib.import_module("hpc_dl.launch.function").run
+        if name in ("observe", "strategies"):  # Scripts use them after importing only an adapter.
+            return importlib.import_module(f"hpc_dl.{name}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.comm import adasum
 from hpc_dl.comm.kernels import as_int64, as_type, combine, is_integer, scale_integers
 from hpc_dl.comm.protocol import ANY, Array, Communicator, Op, Work
 from hpc_dl.comm.queue import CommQueue
@@ -121,6 +120,8 @@ class BaseCommunicator(ABC):
 
     def _adasum(self, flat: Array, scale: float) -> None:
         """Combine the 1-D ``flat`` by Adasum, in place."""
+        from hpc_dl.comm import adasum
+
         shares = [s.astype(np.float64) for s in self._alltoall(np.array_split(flat, self.size))]
         share = adasum.combine(shares, lambda row: self._allgather_into_array(row).sum(axis=0))
         np.concatenate(self._allgather((share * scale).astype(flat.dtype)), out=flat)
@@ -492,6 +493,8 @@ class BaseCommunicator(ABC):
             self._check_array(x, call)
             real = check_number_type(x.dtype, op)
         if op is Op.ADASUM:
+            from hpc_dl.comm import adasum
+
             adasum.check_size(self.size)
             return (Op.SUM if self.size == 1 else op), scale
         if op is Op.AVERAGE and real:

@@ -1,8 +1,9 @@
 """The communicator protocols: collectives, point-to-point messages and membership."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from enum import StrEnum
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,6 +11,7 @@ from numpy.typing import NDArray
 from hpc_dl.errors import OptionError
 
 Array = NDArray[Any]
+T = TypeVar("T")
 
 #: Up to this many ranks, flat algorithms in which a rank hears from all others have the lowest
 #: latency. Larger groups use all-reduces and trees, whose cost per rank is logarithmic.
@@ -197,3 +199,25 @@ class FaultTolerant(Communicator, Protocol):
     def member_messages(self, label: str) -> Messages: ...
     def publish(self, label: str, text: str) -> None: ...
     def rendezvous(self, value: int = 0) -> RendezvousResult: ...
+
+
+class Elastic(ABC):
+    """Base class of a communicator whose ranks may change; ``hpc_dl.comm.elastic`` has one."""
+
+    @abstractmethod
+    def complete(self, call: Callable[[], T]) -> T:
+        """Run a call that uses this communicator, retrying until it completes on all ranks."""
+
+
+def stays_alone(comm: Communicator) -> bool:
+    """Return whether a communicator has a single rank and cannot admit others."""
+    return comm.size == 1 and not isinstance(comm, Elastic)
+
+
+def with_one_size(comm: Communicator, call: Callable[[], T]) -> T:
+    """Run a retryable ``call`` that chooses its collective by ``comm.size``.
+
+    Some ranks learn of a loss earlier than others, so after a loss the choice is repeated along
+    with the collective.
+    """
+    return comm.complete(call) if isinstance(comm, Elastic) else call()

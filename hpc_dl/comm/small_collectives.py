@@ -6,8 +6,7 @@ that no rank receives a row from every other rank.
 
 import numpy as np
 
-from hpc_dl.comm.elastic.communicator import with_one_size
-from hpc_dl.comm.protocol import FEW_RANKS, Array, Communicator, Op
+from hpc_dl.comm.protocol import FEW_RANKS, Array, Communicator, Op, with_one_size
 
 
 def prefers_allgather(comm: Communicator) -> bool:

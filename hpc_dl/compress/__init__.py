@@ -5,6 +5,8 @@ shows the names. To write one, subclass ``AllReduced``, ``Codec`` or ``Sparsifie
 operate on flat float32 arrays.
 """
 
+from typing import TYPE_CHECKING
+
 from hpc_dl.compress.base import (
     AllReduced,
     Array,
@@ -21,10 +23,21 @@ from hpc_dl.compress.base import (
     Step,
     Unit,
 )
-from hpc_dl.compress.compatibility import unchecked
 from hpc_dl.compress.policy import Auto, Limits, Policy, Rule, only, policy_of
-from hpc_dl.compress.registry import make, names
 from hpc_dl.compress.scheme import Scheme, error_feedback, momentum_correction, warmup
+from hpc_dl.core.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from hpc_dl.compress.compatibility import unchecked
+    from hpc_dl.compress.registry import make, names
+else:
+    __getattr__, __dir__ = lazy_exports(
+        __name__,
+        {
+            "hpc_dl.compress.compatibility": ["unchecked"],
+            "hpc_dl.compress.registry": ["make", "names"],
+        },
+    )
 
 __all__ = [
     "AllReduced",

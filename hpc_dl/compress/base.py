@@ -24,7 +24,6 @@ from typing import Any, ClassVar, Literal, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.compress.plugin_checks import check_class, check_results
 from hpc_dl.former_names import renamed_keywords
 
 Array = NDArray[Any]
@@ -155,11 +154,15 @@ class Compressor(ABC):
             if inspect.isfunction(method) and "residual" in inspect.signature(method).parameters:
                 setattr(cls, name, renamed_keywords(left="residual")(method))
         if not cls.__module__.startswith("hpc_dl.compress."):
+            from hpc_dl.compress.plugin_checks import check_results
+
             check_results(cls)
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         """Create a compressor; raise ``OptionError`` if its class is incomplete."""
         if not cls.__module__.startswith("hpc_dl.compress."):
+            from hpc_dl.compress.plugin_checks import check_class
+
             check_class(cls)
         return super().__new__(cls)
 

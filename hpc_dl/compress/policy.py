@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpc_dl.compress import registry
 from hpc_dl.compress.base import Compressor
 from hpc_dl.compress.casts import Cast, NoCompression
 from hpc_dl.compress.scheme import Scheme, scheme_of
@@ -246,6 +245,8 @@ def policy_of(
     10
     """
     if isinstance(compression, Mapping):
+        from hpc_dl.compress import registry
+
         # They belong to the policy, unless the compressor has an option of that name.
         name = compression.get("name")
         own = registry.options_of(registry.find(name)) if isinstance(name, str) else {}
@@ -280,6 +281,8 @@ def _limits(given: Limits | Mapping[str, Any]) -> Limits:
 def _policy(compression: Any) -> Policy:
     if isinstance(compression, Policy):
         return compression
+    if compression == "none":  # The default needs no registry.
+        return Policy(())
     if compression == "auto":
         compression = Auto()
     if isinstance(compression, Auto):
@@ -329,6 +332,8 @@ def _default_rule(compression: Any) -> Rule:
 
 
 def _scheme(compression: Any) -> Scheme:
+    from hpc_dl.compress import registry
+
     if isinstance(compression, str | Mapping):
         return registry.make(compression)
     if isinstance(compression, Compressor | Scheme):

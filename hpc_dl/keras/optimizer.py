@@ -71,7 +71,6 @@ from hpc_dl.strategies.session import (
     resumes_from_strategy,
 )
 from hpc_dl.sync import state_of_rank
-from hpc_dl.sync.bucket_compression import rename_by_position
 from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import (
     Gradient,
@@ -81,6 +80,7 @@ from hpc_dl.sync.options import (
     gradient_options,
 )
 from hpc_dl.sync.parameters import LocalVariables, local_weights
+from hpc_dl.sync.rank_state import rename_by_position
 from hpc_dl.world import ProcessSet, current, global_process_set
 
 #: Under ``--as-horovod``, the learning rate that each optimizer had when it was wrapped.

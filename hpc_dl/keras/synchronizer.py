@@ -10,11 +10,10 @@ from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import NAME, adapter, outside_graph
 from hpc_dl.keras.onebit import SharedMomentum
 from hpc_dl.sync import Saved, Traffic
-from hpc_dl.sync.auto.selector import CHOICE_KEY
-from hpc_dl.sync.bucket_compression import rename_state_keys
 from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import Gradient, GradientOptions, is_overwritten_by_gradient, unique_names
 from hpc_dl.sync.parameters import DeferredReplicaGuard
+from hpc_dl.sync.rank_state import CHOICE_KEY, rename_state_keys
 from hpc_dl.sync.reducer_cache import ReducerCache
 from hpc_dl.sync.zero.reduce_scatter import FindRows
 from hpc_dl.world import Group

@@ -47,7 +47,7 @@ from hpc_dl.core.network import check_address, device_towards, own_name_is_local
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.core.task_map import hydra_host
 from hpc_dl.errors import Interrupted, LaunchError
-from hpc_dl.health import accounting, instrumentation, sweep_guard
+from hpc_dl.health import accounting, instrumentation
 from hpc_dl.health.memory import record_killed_worker
 from hpc_dl.health.memory_usage import oom_kills
 from hpc_dl.health.start import start_monitoring
@@ -59,7 +59,6 @@ from hpc_dl.launch import (
     protocol,
     resume_guard,
     script,
-    snapshot_reader,
 )
 from hpc_dl.launch.mpirun import unset_missing_shared_memory
 from hpc_dl.launch.processes import core_sharing_variables, die_with_parent, find_ancestor
@@ -172,10 +171,16 @@ def _prepare(place: RankPlacement, expected: int) -> None:
         mark_rank("started", os.environ)
         patches.guard_lightning()
     as_horovod.install()
-    snapshot_reader.activate(reports=place.rank == 0)
+    if "HPC_DL_SNAPSHOT" in os.environ:
+        from hpc_dl.launch import snapshot_reader
+
+        snapshot_reader.activate(reports=place.rank == 0)
     start_monitoring(place, os.environ)  # It forks, so it precedes all threads.
     accounting.start(place)
-    sweep_guard.install()
+    if "HPC_DL_TASK" in os.environ:
+        from hpc_dl.health import sweep_guard
+
+        sweep_guard.install()
     instrumentation.prevent_ddp_deadlock()
 
 

@@ -1,12 +1,33 @@
 """Record and display the metrics, progress and summary of a training run."""
 
-from hpc_dl.observe.heartbeat import HeartbeatWriter
-from hpc_dl.observe.metrics import MetricsWriter, read_metrics, write_summary
-from hpc_dl.observe.plots import curve
-from hpc_dl.observe.progress import Progress
-from hpc_dl.observe.provenance import git_commit, versions, weights_digest
-from hpc_dl.observe.run import Run
-from hpc_dl.observe.run_directory import make_run_folder
+from typing import TYPE_CHECKING
+
+from hpc_dl.core.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from hpc_dl.observe.heartbeat import HeartbeatWriter
+    from hpc_dl.observe.metrics import MetricsWriter, read_metrics, write_summary
+    from hpc_dl.observe.plots import curve
+    from hpc_dl.observe.progress import Progress
+    from hpc_dl.observe.provenance import git_commit, versions, weights_digest
+    from hpc_dl.observe.run import Run
+    from hpc_dl.observe.run_directory import make_run_folder
+
+    #: The former name of `HeartbeatWriter`.
+    Pulse = HeartbeatWriter
+else:
+    __getattr__, __dir__ = lazy_exports(
+        __name__,
+        {
+            "hpc_dl.observe.heartbeat": ["HeartbeatWriter", "Pulse=HeartbeatWriter"],
+            "hpc_dl.observe.metrics": ["MetricsWriter", "read_metrics", "write_summary"],
+            "hpc_dl.observe.plots": ["curve"],
+            "hpc_dl.observe.progress": ["Progress"],
+            "hpc_dl.observe.provenance": ["git_commit", "versions", "weights_digest"],
+            "hpc_dl.observe.run": ["Run"],
+            "hpc_dl.observe.run_directory": ["make_run_folder"],
+        },
+    )
 
 __all__ = [
     "HeartbeatWriter",
@@ -22,6 +43,3 @@ __all__ = [
     "weights_digest",
     "write_summary",
 ]
-
-#: The former name of `HeartbeatWriter`.
-Pulse = HeartbeatWriter

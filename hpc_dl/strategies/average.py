@@ -20,7 +20,7 @@ from hpc_dl.strategies import flat
 from hpc_dl.strategies.base import Setting
 from hpc_dl.strategies.flat import Flat
 from hpc_dl.sync import Traffic
-from hpc_dl.sync.bucket_compression import rename_by_position
+from hpc_dl.sync.rank_state import rename_by_position
 from hpc_dl.sync.reducer_cache import BucketView, ReducerCache
 from hpc_dl.world import CallSignature, Group
 

@@ -9,8 +9,7 @@ import numpy as np
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.base import BaseCommunicator, warn_once
-from hpc_dl.comm.elastic.communicator import stays_alone
-from hpc_dl.comm.protocol import Array, FaultTolerant
+from hpc_dl.comm.protocol import Array, FaultTolerant, stays_alone
 from hpc_dl.compress import Policy
 from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError

@@ -9,7 +9,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from operator import add
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -19,16 +19,20 @@ from hpc_dl.compress import Policy, Scheme, Sparsifier, Unit
 from hpc_dl.core.arrays import Parameter, from_host
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Reducer, Saved, Traffic
-from hpc_dl.sync.auto.selector import CHOICE_KEY, CompressionSelector
-from hpc_dl.sync.bucket_compression import RESHARDED, BucketCompression, Snapshot, describe_mismatch
+from hpc_dl.sync.rank_state import CHOICE_KEY, RESHARDED, describe_mismatch
 from hpc_dl.sync.reducer import report_loss
+from hpc_dl.sync.selector import CompressionSelector
 from hpc_dl.sync.traffic import sum_traffic
 from hpc_dl.world.calls import CallSignature, allgather_text
 from hpc_dl.world.group import Group
 
+if TYPE_CHECKING:
+    from hpc_dl.sync.bucket_compression import BucketCompression, Snapshot
+
+    StateSource = BucketCompression | Snapshot
+
 #: The state of one parameter.
 State = dict[str, Array]
-StateSource = BucketCompression | Snapshot
 #: Entries that are the same for all parameters.
 COMMON_KEYS = ("step", "guard", RESHARDED)
 #: Entries that keep their meaning under another compression scheme.
@@ -267,10 +271,10 @@ class OptimizerCompression:
 
     def snapshot(self) -> Callable[[], Saved]:
         """Copy the state on its device, and return a function that reads it as a ``state_dict``."""
-        return self._read_state(False, BucketCompression.snapshot)
+        return self._read_state(False, lambda compression, names: compression.snapshot(names))
 
     def _read_state(
-        self, moving: bool, source_of: Callable[[BucketCompression, set[str]], StateSource]
+        self, moving: bool, source_of: "Callable[[BucketCompression, set[str]], StateSource]"
     ) -> Callable[[], Saved]:
         reducers, size = self._reducers.values(), self._group.comm.size
         known = Counter(name for reducer in reducers for name in compressed_names(reducer))
@@ -382,7 +386,7 @@ def names_without_residual(reducer: Reducer) -> list[str]:
 
 
 def merge_server_residuals(
-    reducer: Reducer, names: Collection[str], size: int, source: StateSource | None = None
+    reducer: Reducer, names: Collection[str], size: int, source: "StateSource | None" = None
 ) -> Saved:
     """Return states in which the server residual is folded into the rank's own residual.
 

@@ -4,15 +4,18 @@ import functools
 import itertools
 import logging
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpc_dl.comm import Op
-from hpc_dl.compress import Policy, compatibility, policy_of
+from hpc_dl.compress import Policy, policy_of
 from hpc_dl.errors import OptionError
 from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.sync.reducer import DENSE, check_op
 from hpc_dl.world.process_sets import ProcessSet
 from hpc_dl.world.state import current
+
+if TYPE_CHECKING:
+    from hpc_dl.compress.compatibility import OptimizerTraits
 
 Names = tuple[str, ...]
 log = logging.getLogger("hpc_dl.compress")
@@ -60,8 +63,10 @@ def gradient_options(
         op = Op(op)
     except ValueError:
         raise OptionError.unknown("op", op, [o.value for o in Op]) from None
-    if isinstance(compression, Policy) and op is not Op.ADASUM:
-        compatibility.check_error_feedback(compression)
+    if compresses(compression) and op is not Op.ADASUM:
+        from hpc_dl.compress.compatibility import check_error_feedback
+
+        check_error_feedback(compression)
         if compression.lossy:
             check_op(op)
     if predivide <= 0:
@@ -139,6 +144,48 @@ def gradient_compression(given: Any, casts: Mapping[Any, str]) -> Any:
     return policy_of(given)
 
 
+class CastTable(dict[str, Any]):
+    """The built-in Horovod-style compressors of one framework, by name.
+
+    A Horovod-style compressor is a class with ``compress(tensor) -> (tensor, context)`` and
+    ``decompress(tensor, context) -> tensor``. Each adapter defines its own classes for the built-in
+    casts, because their ``wire_dtype`` is a dtype of the framework.
+    """
+
+    def find_compressor(self, compression: Any) -> Any:
+        """Return the compressor for a single collective, given as a class or by name.
+
+        Raises:
+            OptionError: ``compression`` is neither a compressor nor a known name.
+        """
+        if isinstance(compression, str):
+            if compression not in self:
+                raise OptionError.unknown("compression", compression, self)
+            return self[compression]
+        if not (hasattr(compression, "compress") and hasattr(compression, "decompress")):
+            raise OptionError(
+                f"compression={compression!r}: pass Compression.none, .fp16 or .bf16, or a class "
+                "with compress(tensor) and decompress(tensor, ctx)"
+            )
+        return compression
+
+    def parse_gradient_compression(self, compression: Any) -> Any:
+        """Parse the ``compression`` argument of an optimizer or a gradient tape.
+
+        Returns:
+            A ``Policy``, or the user's own Horovod-style compressor.
+
+        Raises:
+            OptionError: ``compression`` is neither.
+        """
+        return gradient_compression(compression, {cast: name for name, cast in self.items()})
+
+
+def compresses(compression: Any) -> bool:
+    """Return whether a resolved compression is a ``Policy`` that has rules, or will choose some."""
+    return isinstance(compression, Policy) and bool(compression.rules or compression.auto)
+
+
 def host_policy(compression: Any) -> Policy:
     """Return the policy for compressors on the host; DENSE for casts, which adapters apply."""
     if isinstance(compression, Policy) and not compression.is_dense_or_cast:
@@ -154,7 +201,7 @@ def compresses_on_device(policy: Policy, rank: int) -> bool:
     return all(stays_on_device(rule.scheme.compressor, rank) for p in policies for rule in p.rules)
 
 
-def compatible_compression(optimizer: compatibility.OptimizerTraits, compression: Any) -> Any:
+def compatible_compression(optimizer: "OptimizerTraits", compression: Any) -> Any:
     """Adapt a compression to an optimizer, and warn if the pair may not converge.
 
     Args:
@@ -163,9 +210,11 @@ def compatible_compression(optimizer: compatibility.OptimizerTraits, compression
     Raises:
         OptionError: The pair is known not to converge.
     """
-    if not isinstance(compression, Policy):
+    if not compresses(compression):
         return compression
-    policy, warnings = compatibility.check_optimizer(optimizer, compression)
+    from hpc_dl.compress.compatibility import check_optimizer
+
+    policy, warnings = check_optimizer(optimizer, compression)
     if current().comm.rank == 0:
         for text in warnings:
             _warn(text)

@@ -8,7 +8,7 @@ the buckets of a set of gradients and creates their ``Reducer``.
 import functools
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpc_dl.comm import Communicator, Op, Work
 from hpc_dl.comm.streams import has_device_streams, submit_on_device
@@ -18,11 +18,13 @@ from hpc_dl.core.arrays import BucketLayout, Parameter, is_device_tensor, plan
 from hpc_dl.core.arrays.gpus import DeviceTimer
 from hpc_dl.errors import OptionError, RanksJoinedError
 from hpc_dl.former_names import renamed_keywords
-from hpc_dl.sync.bucket_compression import BucketCompression, Clock, Saved
 from hpc_dl.sync.ordered_calls import OrderedCalls
-from hpc_dl.sync.repeatable_step import RepeatableStep
+from hpc_dl.sync.rank_state import Clock, Saved
 from hpc_dl.sync.traffic import Traffic, allreduce_bytes
 from hpc_dl.world.group import as_elastic
+
+if TYPE_CHECKING:
+    from hpc_dl.sync.bucket_compression import BucketCompression
 
 #: The bucket size in bytes on the host.
 BUCKET_BYTES = 8 << 20
@@ -49,7 +51,7 @@ class Reducer:
         buffers: Sequence[Any] | None = None,
         agree: Callable[[], object] | None = None,
         name: str | None = None,
-        compression: BucketCompression | None = None,
+        compression: "BucketCompression | None" = None,
         dense_bytes: int | None = None,
         confirm: Callable[[bool], bool] | None = None,
         skip_agreement: Callable[[], bool] = bool,
@@ -106,8 +108,10 @@ class Reducer:
             self._submit = functools.partial(submit_on_device, comm, device=self.device)
         large = len(layout.buckets) > 1 and layout.nbytes >= OVERLAP_BYTES
         self._overlap = large or comm.negotiates  # Horovod's thread is there in any case
-        self._repeatable: RepeatableStep | None = None
+        self._repeatable = None
         if (elastic := as_elastic(comm)) is not None and self.buffers:
+            from hpc_dl.sync.repeatable_step import RepeatableStep
+
             self._repeatable = RepeatableStep(
                 elastic, self.buffers, compression, elastic.vote if confirm is None else confirm
             )
@@ -226,7 +230,7 @@ class Reducer:
         dense = allreduce_bytes(self._dense_bytes, self._comm.size)
         return Traffic(self._steps, sent, self._waited, self._steps * dense)
 
-    def _compression_of(self, bucket: int) -> BucketCompression | None:
+    def _compression_of(self, bucket: int) -> "BucketCompression | None":
         """Return the compression of a bucket, or None if it is all-reduced."""
         if self.compression is not None and self.compression.covers(bucket):
             return self.compression
@@ -300,6 +304,8 @@ def make_reducer(
     )
     compression = None
     if any(scheme is not None for scheme in schemes):
+        from hpc_dl.sync.bucket_compression import BucketCompression
+
         check_op(op)
         compression = BucketCompression(
             comm, layout, schemes, op, scale, policy.limits, policy.seed, clock, device

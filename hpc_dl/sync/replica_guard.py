@@ -13,8 +13,7 @@ import numpy as np
 import xxhash
 
 from hpc_dl.comm import Communicator
-from hpc_dl.comm.elastic.communicator import stays_alone
-from hpc_dl.comm.protocol import Array
+from hpc_dl.comm.protocol import Array, stays_alone
 from hpc_dl.comm.small_collectives import differs_across_ranks
 from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import ReplicaDivergenceError

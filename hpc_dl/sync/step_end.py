@@ -3,13 +3,13 @@
 Every bucketed reduction calls ``StepEnd``, so that these run in the same order on all paths.
 """
 
+import os
 import time
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.core.arrays.gpus import gpu_module, has_streams
-from hpc_dl.sync.auto.step_recorder import StepRecorder
 from hpc_dl.sync.optimizer_compression import OptimizerCompression
 from hpc_dl.sync.step_monitor import end_step
 from hpc_dl.world.group import Group
@@ -75,7 +75,11 @@ class StepEnd:
             records: Whether ``HPC_DL_MEASURE_STEPS`` applies to these steps.
         """
         self._group, self._compression = group, compression
-        self._recorder = StepRecorder.make(group) if records else None
+        self._recorder = None
+        if records and "HPC_DL_MEASURE_STEPS" in os.environ:
+            from hpc_dl.sync.auto.step_recorder import StepRecorder
+
+            self._recorder = StepRecorder.make(group)
         self._meter: StepMeter | None = None
 
     @property

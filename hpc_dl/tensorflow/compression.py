@@ -5,7 +5,7 @@ from typing import Any, ClassVar
 import tensorflow as tf
 
 from hpc_dl.compress import Policy
-from hpc_dl.sync.horovod_casts import CastTable
+from hpc_dl.sync.options import CastTable
 
 
 class Compressor:

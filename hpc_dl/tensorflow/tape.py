@@ -12,7 +12,6 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.base import warn_once
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Saved, Traffic
-from hpc_dl.sync.bucket_compression import state_of_rank
 from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import (
     Gradient,
@@ -28,6 +27,7 @@ from hpc_dl.sync.parameters import (
     local_weights,
     unwrap_variable,
 )
+from hpc_dl.sync.rank_state import state_of_rank
 from hpc_dl.sync.reducer import DENSE
 from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.collectives import allreduce_dense

@@ -10,6 +10,9 @@ A typical script starts like this::
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 """
 
+from typing import TYPE_CHECKING
+
+from hpc_dl.core.lazy import lazy_exports
 from hpc_dl.errors import HpcDlError, MissingComponentError
 
 try:
@@ -19,7 +22,6 @@ except ModuleNotFoundError as error:
         f"hpc_dl.torch needs PyTorch ({error}); run `pip install 'hpc_dl[torch]'`"
     ) from error
 
-from hpc_dl.torch import elastic, mpi_ops
 from hpc_dl.torch.basics import device, init
 from hpc_dl.torch.collectives import (
     allgather,
@@ -49,20 +51,13 @@ from hpc_dl.torch.collectives import (
     sparse_allreduce_async,
 )
 from hpc_dl.torch.compression import Compression, Compressor
-from hpc_dl.torch.ddp.comm_hook import comm_hook
 from hpc_dl.torch.functions import broadcast_optimizer_state, broadcast_parameters
-from hpc_dl.torch.hsdp import node_mesh, shard_in_node
-from hpc_dl.torch.onebit import OneBitAdam, OneBitLamb
 from hpc_dl.torch.optimizer import DistributedOptimizer
-from hpc_dl.torch.parallel import parallelize
-from hpc_dl.torch.pipelining import pipeline
-from hpc_dl.torch.sync_batch_norm import SyncBatchNorm
 from hpc_dl.torch_backend import register
 from hpc_dl.world import (
     Adasum,
     Average,
     Max,
-    Mesh,
     Min,
     ProcessSet,
     Product,
@@ -83,7 +78,6 @@ from hpc_dl.world import (
     is_initialized,
     local_rank,
     local_size,
-    mesh,
     mpi_built,
     mpi_enabled,
     mpi_threads_supported,
@@ -97,7 +91,31 @@ from hpc_dl.world import (
     size,
     synchronize,
 )
-from hpc_dl.world.timeline import start_timeline, stop_timeline
+
+if TYPE_CHECKING:
+    from hpc_dl.torch import elastic, mpi_ops
+    from hpc_dl.torch.ddp.comm_hook import comm_hook
+    from hpc_dl.torch.hsdp import node_mesh, shard_in_node
+    from hpc_dl.torch.onebit import OneBitAdam, OneBitLamb
+    from hpc_dl.torch.parallel import parallelize
+    from hpc_dl.torch.pipelining import pipeline
+    from hpc_dl.torch.sync_batch_norm import SyncBatchNorm
+    from hpc_dl.world.process_mesh import Mesh, mesh
+    from hpc_dl.world.timeline import start_timeline, stop_timeline
+else:
+    __getattr__, __dir__ = lazy_exports(
+        __name__,
+        {
+            "hpc_dl.torch.ddp.comm_hook": ["comm_hook"],
+            "hpc_dl.torch.hsdp": ["node_mesh", "shard_in_node"],
+            "hpc_dl.torch.onebit": ["OneBitAdam", "OneBitLamb"],
+            "hpc_dl.torch.parallel": ["parallelize"],
+            "hpc_dl.torch.pipelining": ["pipeline"],
+            "hpc_dl.torch.sync_batch_norm": ["SyncBatchNorm"],
+            "hpc_dl.world.process_mesh": ["Mesh", "mesh"],
+            "hpc_dl.world.timeline": ["start_timeline", "stop_timeline"],
+        },
+    )
 
 register()  # again, where `import torch` has not found the entry point
 HorovodInternalError = HpcDlError

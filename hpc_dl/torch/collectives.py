@@ -13,7 +13,6 @@ import torch
 
 from hpc_dl.comm import Op
 from hpc_dl.core.arrays import concatenate, from_host
-from hpc_dl.sync.sparse import check_sparse_op
 from hpc_dl.torch.compression import Compression, find_compressor
 from hpc_dl.torch.memory import buffer_of, check_tensor, contiguous_copy, detach
 from hpc_dl.world import Handle, ProcessSet, current, global_process_set
@@ -189,6 +188,8 @@ def sparse_allreduce_async(
     Raises:
         UnsupportedError: ``op`` is neither of these.
     """
+    from hpc_dl.sync.sparse import check_sparse_op
+
     check_sparse_op(op, name)
     indices = tensor._indices().t().contiguous()
     values = tensor._values() / process_set.size() if op is Op.AVERAGE else tensor._values()

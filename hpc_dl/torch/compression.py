@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 import torch
 
-from hpc_dl.sync.horovod_casts import CastTable
+from hpc_dl.sync.options import CastTable
 
 
 class Compressor:

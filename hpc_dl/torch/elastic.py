@@ -8,8 +8,7 @@ from typing import Any
 
 import torch
 
-from hpc_dl.torch.functions import broadcast_parameters, broadcast_state_dict
-from hpc_dl.torch.zero import ShardedOptimizer
+from hpc_dl.torch.functions import broadcast_parameters, broadcast_state_dict, is_sharded
 from hpc_dl.world import allgather_object, broadcast_object, global_process_set, rank, size
 from hpc_dl.world.elastic import HostsUpdatedInterrupt, ObjectState, State, run
 
@@ -117,7 +116,7 @@ def _has_state(value: Any) -> bool:
 
 def _is_divided(part: Any) -> bool:
     """Return whether an object is a sharded optimizer whose shards are replicated."""
-    return isinstance(part, ShardedOptimizer) and part.is_replicated
+    return is_sharded(part) and part.is_replicated
 
 
 def _rank_state(part: Any) -> Any:

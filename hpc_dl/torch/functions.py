@@ -3,19 +3,19 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 import torch
 
 from hpc_dl.comm.base import BaseCommunicator, warn_once
 from hpc_dl.core.arrays import is_device_tensor
+from hpc_dl.core.lazy import is_instance
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.parameters import check_parameters
 from hpc_dl.sync.reducer import DEVICE_BUCKET_BYTES
 from hpc_dl.torch.collectives import broadcast_async_
 from hpc_dl.torch.memory import dense_parts
 from hpc_dl.torch.parameters import NamedParameters, describe
-from hpc_dl.torch.zero.optimizer import ShardedOptimizer
 from hpc_dl.world import (
     ProcessSet,
     allgather_object,
@@ -23,6 +23,9 @@ from hpc_dl.world import (
     current,
     global_process_set,
 )
+
+if TYPE_CHECKING:
+    from hpc_dl.torch.zero.optimizer import ShardedOptimizer
 
 _HOST = torch.device("cpu")
 
@@ -114,7 +117,7 @@ def broadcast_optimizer_state(
         model: Ignored; accepted for compatibility with Horovod.
         process_set: The ranks that take part.
     """
-    if isinstance(optimizer, ShardedOptimizer):
+    if is_sharded(optimizer):
         _broadcast_options(optimizer, root_rank, process_set)
         return
     # The root loads it too, to discard its residuals: those of all ranks must be from the same
@@ -122,8 +125,13 @@ def broadcast_optimizer_state(
     optimizer.load_state_dict(broadcast_state_dict(optimizer, root_rank, process_set))
 
 
+def is_sharded(optimizer: object) -> TypeGuard["ShardedOptimizer"]:
+    """Return whether ``shard=`` has divided an optimizer's state among the ranks."""
+    return is_instance(optimizer, "hpc_dl.torch.zero.optimizer", "ShardedOptimizer")
+
+
 def _broadcast_options(
-    optimizer: ShardedOptimizer, root_rank: int, process_set: ProcessSet
+    optimizer: "ShardedOptimizer", root_rank: int, process_set: ProcessSet
 ) -> None:
     """Broadcast the hyperparameters of a sharded optimizer; each rank keeps its shard of the state.
 

@@ -9,35 +9,39 @@ import logging
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from hpc_dl.comm import Op
-from hpc_dl.compress import compatibility
 from hpc_dl.core.arrays import host_view
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.strategies import StepResult, Travels, make
-from hpc_dl.strategies.allreduce import AllReduce
-from hpc_dl.strategies.session import check_allreduce_options, resumes_from_strategy, saved_strategy
 from hpc_dl.sync import Saved, Traffic, state_of_rank
-from hpc_dl.sync.auto.selector import CHOICE_KEY
-from hpc_dl.sync.options import check_shared_momentum, compatible_compression, gradient_options
+from hpc_dl.sync.options import (
+    GradientOptions,
+    check_shared_momentum,
+    compatible_compression,
+    compresses,
+    gradient_options,
+)
+from hpc_dl.sync.rank_state import CHOICE_KEY
 from hpc_dl.torch.collectives import allreduce
 from hpc_dl.torch.compression import Compression, find_compressor, parse_gradient_compression
 from hpc_dl.torch.functions import broadcast_state_dict
-from hpc_dl.torch.onebit import SharedMomentum
 from hpc_dl.torch.parameters import (
     MICROBATCHES,
     NamedParameters,
     SharedParamGroups,
+    as_one_bit,
     count_microbatches,
     name_parameters,
 )
-from hpc_dl.torch.strategies import wrap_with_strategy
 from hpc_dl.torch.sync.synchronizer import GradientSynchronizer
-from hpc_dl.torch.zero import ShardedOptimizer, WholeOptimizer, sharded_parameters
 from hpc_dl.world import ProcessSet, global_process_set
+
+if TYPE_CHECKING:
+    from hpc_dl.compress.compatibility import OptimizerTraits
+    from hpc_dl.strategies import StepResult
 
 log = logging.getLogger("hpc_dl")
 
@@ -117,31 +121,28 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
         process_set,
         guard,
     )
-    chosen = make(strategy)
-    if chosen != AllReduce():
-        check_allreduce_options(chosen, options)
-        if shard is not None:
-            raise OptionError(
-                f"shard={shard!r} requires strategy='allreduce': with {chosen.name!r} each rank "
-                "has its own weights; remove one of the two options"
-            )
-        if chosen.travels is Travels.GRADIENT:
-            compressor = compatible_compression(traits_of(optimizer), compressor)
-        return wrap_with_strategy(optimizer, named, chosen, compressor, process_set)
-    if isinstance(optimizer, SharedMomentum):
+    if strategy is not None:
+        with_strategy = _apply_strategy(optimizer, named, options, strategy, shard)
+        if with_strategy is not None:
+            return with_strategy
+    if (one_bit := as_one_bit(optimizer)) is not None:
         check_shared_momentum(
             type(optimizer).__name__, compressor, options.op, gradient_predivide_factor
         )
-        compressor = optimizer.policy()
+        compressor = one_bit.policy()
     if options.op is Op.ADASUM:
         compressor = find_compressor(compression)
-    else:
+    elif compresses(compressor):
         compressor = compatible_compression(traits_of(optimizer), compressor)
     options = options._replace(compression=compressor)
 
     kind = type(optimizer)
-    sharded = None if shard is None else sharded_parameters(optimizer, named, options, shard)
-    division = () if shard is None else (ShardedOptimizer if sharded else WholeOptimizer,)
+    sharded, division = None, list[type]()
+    if shard is not None:
+        from hpc_dl.torch.zero import ShardedOptimizer, WholeOptimizer, sharded_parameters
+
+        sharded = sharded_parameters(optimizer, named, options, shard)
+        division = [ShardedOptimizer if sharded else WholeOptimizer]
     wrapped: Any = object.__new__(type(kind.__name__, (_Distributed, *division, kind), {}))
     wrapped._share(optimizer)
     if sharded is not None:
@@ -153,6 +154,33 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
         wrapped.serve_joined(wrapped._synchronizer)
     wrapped._share_momentum()
     return wrapped
+
+
+def _apply_strategy(
+    optimizer: torch.optim.Optimizer,
+    named: NamedParameters,
+    options: GradientOptions,
+    strategy: Any,
+    shard: str | None,
+) -> Any:
+    """Wrap an optimizer with a strategy, or return None if that is plain all-reduce."""
+    from hpc_dl.strategies import Travels, make
+    from hpc_dl.strategies.allreduce import AllReduce
+    from hpc_dl.strategies.session import check_allreduce_options
+    from hpc_dl.torch.strategies import wrap_with_strategy
+
+    chosen, compressor = make(strategy), options.compression
+    if chosen == AllReduce():
+        return None
+    check_allreduce_options(chosen, options)
+    if shard is not None:
+        raise OptionError(
+            f"shard={shard!r} requires strategy='allreduce': with {chosen.name!r} each rank has "
+            "its own weights; remove one of the two options"
+        )
+    if chosen.travels is Travels.GRADIENT:
+        compressor = compatible_compression(traits_of(optimizer), compressor)
+    return wrap_with_strategy(optimizer, named, chosen, compressor, options.process_set)
 
 
 class _Distributed(SharedParamGroups):
@@ -252,10 +280,13 @@ class _Distributed(SharedParamGroups):
 
     def _check_momentum(self, momentum: float) -> None:
         """Reject a parameter group whose momentum is incompatible with the compression."""
-        options, traits = self._synchronizer.options, traits_of(self)
-        traits = traits._replace(momentum=max(traits.momentum, momentum))
+        options = self._synchronizer.options
         compressor = options.compression
-        if options.op is not Op.ADASUM and compatible_compression(traits, compressor) != compressor:
+        if options.op is Op.ADASUM or not compresses(compressor):
+            return
+        traits = traits_of(self)
+        traits = traits._replace(momentum=max(traits.momentum, momentum))
+        if compatible_compression(traits, compressor) != compressor:
             raise OptionError(
                 f"parameters with momentum={momentum:g} rule out some candidates that "
                 "compression='auto' has started with; add them before the optimizer is wrapped"
@@ -282,16 +313,16 @@ class _Distributed(SharedParamGroups):
 
     def _share_momentum(self) -> None:
         """Inform a 1-bit optimizer that it receives averaged momentum after the warm-up."""
-        if isinstance(self, SharedMomentum):
-            self.receives_momentum = self._synchronizer.reduction is not None
-            self.sparse_as_dense = self._synchronizer.options.sparse_as_dense
+        if (one_bit := as_one_bit(self)) is not None:
+            one_bit.receives_momentum = self._synchronizer.reduction is not None
+            one_bit.sparse_as_dense = self._synchronizer.options.sparse_as_dense
             self._load_momentum()
 
     def _load_momentum(self) -> None:
         """Initialize a fresh compression state from the momentum in the optimizer's state."""
-        buckets = self._synchronizer.buckets
-        if isinstance(self, SharedMomentum) and buckets is not None and buckets.is_new:
-            momenta = [(name, self.momentum(p)) for name, p in self._synchronizer.named]
+        buckets, one_bit = self._synchronizer.buckets, as_one_bit(self)
+        if one_bit is not None and buckets is not None and buckets.is_new:
+            momenta = [(name, one_bit.momentum(p)) for name, p in self._synchronizer.named]
             buckets.begin_from(
                 {
                     name: {"shared": host_view(m.cpu().float().contiguous()).reshape(-1)}
@@ -330,7 +361,11 @@ class _Distributed(SharedParamGroups):
         """Return a rank's saved state without the parameters of other pipeline stages."""
         named = self._synchronizer.named
         # Without a pipeline, an unknown name means another model, which loading must reject.
-        if saved_strategy(state) is not None or not any(hasattr(p, MICROBATCHES) for _, p in named):
+        if not any(hasattr(p, MICROBATCHES) for _, p in named):
+            return state
+        from hpc_dl.strategies.session import saved_strategy
+
+        if saved_strategy(state) is not None:
             return state
         own = {CHOICE_KEY, *(name for name, _ in named)}
         return {name: entry for name, entry in state.items() if name in own}
@@ -342,7 +377,11 @@ class _Distributed(SharedParamGroups):
             OptionError: The states were saved under a strategy before ``finish``, when each rank
                 had its own weights.
         """
-        differ = resumes_from_strategy(states)
+        differ = False
+        if any("strategy" in state for state in states):
+            from hpc_dl.strategies.session import resumes_from_strategy
+
+            differ = resumes_from_strategy(states)
         # Each shard of a sharded state is on one rank, so there is nothing to reconcile.
         self._synchronizer.states_differ = differ and self._synchronizer.sharded is None
         op = self._synchronizer.options.op
@@ -409,14 +448,17 @@ class _Distributed(SharedParamGroups):
         """
         self._synchronizer.count_samples(number)
 
-    def receipt(self) -> StepResult | None:
+    def receipt(self) -> "StepResult | None":
         """Return None with all-reduce; other strategies return the result of the last step."""
         return None
 
 
-def traits_of(optimizer: torch.optim.Optimizer) -> compatibility.OptimizerTraits:
+def traits_of(optimizer: torch.optim.Optimizer) -> "OptimizerTraits":
     """Return the properties of an optimizer that a compression must be compatible with."""
-    shared = optimizer.policy() if isinstance(optimizer, SharedMomentum) else None
+    from hpc_dl.compress import compatibility
+
+    one_bit = as_one_bit(optimizer)
+    shared = None if one_bit is None else one_bit.policy()
     return compatibility.OptimizerTraits(
         type(optimizer).__name__,
         compatibility.family_of(kind.__name__ for kind in type(optimizer).__mro__),

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from numbers import Real
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
@@ -12,8 +12,12 @@ from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.core.arrays import is_device_tensor
+from hpc_dl.core.lazy import is_instance
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.sync.parameters import ParameterSpec
+
+if TYPE_CHECKING:
+    from hpc_dl.torch.onebit import SharedMomentum
 
 
 def from_rank_0(comm: Communicator, row: Array) -> Array:
@@ -25,6 +29,13 @@ def from_rank_0(comm: Communicator, row: Array) -> Array:
 NamedParameters = list[tuple[str, torch.Tensor]]
 #: The attribute in which a pipeline stores its number of micro-batches on each parameter.
 MICROBATCHES = "_hpc_dl_microbatches"
+
+
+def as_one_bit(optimizer: object) -> "SharedMomentum | None":
+    """Return ``optimizer`` if it is a 1-bit optimizer, and otherwise None."""
+    if is_instance(optimizer, "hpc_dl.torch.onebit", "SharedMomentum"):
+        return cast("SharedMomentum", optimizer)
+    return None
 
 
 def name_parameters(

@@ -1,5 +1,8 @@
 """The running job: ranks, process sets and collectives, shared by all framework adapters."""
 
+from typing import TYPE_CHECKING
+
+from hpc_dl.core.lazy import lazy_exports
 from hpc_dl.world.basics import (
     ccl_built,
     cross_rank,
@@ -37,7 +40,6 @@ from hpc_dl.world.collectives import (
     synchronize,
 )
 from hpc_dl.world.group import Group
-from hpc_dl.world.process_mesh import Mesh, mesh
 from hpc_dl.world.process_sets import (
     ProcessSet,
     add_process_set,
@@ -46,6 +48,11 @@ from hpc_dl.world.process_sets import (
 )
 from hpc_dl.world.reports import report
 from hpc_dl.world.state import World, current, is_initialized
+
+if TYPE_CHECKING:
+    from hpc_dl.world.process_mesh import Mesh, mesh
+else:
+    __getattr__, __dir__ = lazy_exports(__name__, {"hpc_dl.world.process_mesh": ["Mesh", "mesh"]})
 
 #: Alias of ``CallSignature``.
 Call = CallSignature

@@ -7,11 +7,11 @@ from importlib.util import find_spec
 from typing import Any
 
 from hpc_dl.comm.choice import has_gpu, installed_horovod
+from hpc_dl.core.launcher_env import TIMELINE
 from hpc_dl.world import process_sets as registry
 from hpc_dl.world import state
 from hpc_dl.world.process_sets import ProcessSet
 from hpc_dl.world.state import current, is_initialized
-from hpc_dl.world.timeline import start_as_in_environment
 
 
 def init_framework(
@@ -37,7 +37,9 @@ def init_framework(
     begins = not is_initialized()
     world = state.start(comm, framework)
     registry.start(world, process_sets)
-    if begins:
+    if begins and TIMELINE in os.environ:
+        from hpc_dl.world.timeline import start_as_in_environment
+
         start_as_in_environment()
 
 

@@ -6,6 +6,7 @@ Objects are pickled. The ranks of a job run the same program with the same privi
 safe as the program itself. Pickled data is never stored, or accepted from outside the job.
 """
 
+import logging
 import pickle
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -21,9 +22,10 @@ from hpc_dl.core.arrays import concatenate, from_host, host_view, is_device_tens
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.world.calls import CallSignature, broadcast_bytes
 from hpc_dl.world.devices import load_object
-from hpc_dl.world.group import Group
-from hpc_dl.world.membership import Sender
+from hpc_dl.world.group import Group, as_elastic
 from hpc_dl.world.process_sets import ProcessSet, global_process_set
+
+log = logging.getLogger("hpc_dl")
 
 Average, Sum, Min, Max, Product, Adasum = (
     Op.AVERAGE,
@@ -162,6 +164,38 @@ def allgather_parts_start(x: Any, name: str | None, process_set: ProcessSet) -> 
         "allgather", group.name("allgather", name), (None, *array.shape[1:]), _dtype(array)
     )
     return _start(group, call, array, lambda: comm.allgather(array))
+
+
+class Sender:
+    """The root of a broadcast, tracked across retries.
+
+    Ranks are renumbered after a loss, but a retry must still use the process originally named.
+    """
+
+    def __init__(self, comm: Communicator, root: int):
+        self._comm, self._root = comm, root
+        self._members: tuple[int, ...] = ()
+        self.is_lost = False
+        """Whether the root was lost, so that the first surviving rank broadcasts instead."""
+
+    def find(self) -> int:
+        """Return the root's current rank, which is identical on ranks that agreed on the call."""
+        comm = as_elastic(self._comm)
+        if comm is None or comm.is_new or not comm.retries_collectives:
+            return self._root
+        self._members = self._members or comm.agreed_members
+        if self._root >= len(self._members):
+            return self._root  # The broadcast reports the invalid root.
+        member = self._members[self._root]
+        if member in comm.members:
+            return comm.members.index(member)
+        if comm.rank == 0 and not self.is_lost:
+            log.warning(
+                "rank %d, the root of a broadcast, is lost; another rank broadcasts instead",
+                self._root,
+            )
+        self.is_lost = True
+        return 0
 
 
 def broadcast_start(x: Any, root_rank: int, name: str | None, process_set: ProcessSet) -> Work:

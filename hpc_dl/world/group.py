@@ -13,15 +13,14 @@ import pickle
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast, runtime_checkable
 
 import numpy as np
 
 from hpc_dl.comm import Communicator, Op, Work
 from hpc_dl.comm.base import BaseCommunicator
-from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
-from hpc_dl.comm.protocol import Array, with_current_names
+from hpc_dl.comm.protocol import Array, Elastic, with_current_names
 from hpc_dl.comm.small_collectives import differs_across_ranks, prefers_allgather
 from hpc_dl.comm.stall import REMEDY
 from hpc_dl.comm.streams import has_device_streams, submit_on_device
@@ -42,15 +41,18 @@ from hpc_dl.world.calls import (
     zeros_of,
 )
 
+if TYPE_CHECKING:
+    from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+
 T = TypeVar("T")
 
 
-def as_elastic(comm: Communicator | None) -> ElasticCommunicator | None:
+def as_elastic(comm: Communicator | None) -> "ElasticCommunicator | None":
     """Return ``comm`` if it belongs to an elastic job, and otherwise None.
 
     Code that has a ``Group`` uses ``group.is_elastic`` or ``group.elastic`` instead.
     """
-    return comm if isinstance(comm, ElasticCommunicator) else None
+    return cast("ElasticCommunicator", comm) if isinstance(comm, Elastic) else None
 
 
 class JoinParticipant(Protocol):

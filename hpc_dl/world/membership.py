@@ -111,35 +111,3 @@ def leaving_members(comm: ElasticCommunicator) -> set[int]:
 def has_too_few(comm: ElasticCommunicator, limits: MinimumWorldSize | None = None) -> bool:
     """Return whether the job is below its minimum size. Identical on all ranks."""
     return len(comm.agreed_members) < (limits or MinimumWorldSize.of_job()).least
-
-
-class Sender:
-    """The root of a broadcast, tracked across retries.
-
-    Ranks are renumbered after a loss, but a retry must still use the process originally named.
-    """
-
-    def __init__(self, comm: Communicator, root: int):
-        self._comm, self._root = comm, root
-        self._members: tuple[int, ...] = ()
-        self.is_lost = False
-        """Whether the root was lost, so that the first surviving rank broadcasts instead."""
-
-    def find(self) -> int:
-        """Return the root's current rank, which is identical on ranks that agreed on the call."""
-        comm = as_elastic(self._comm)
-        if comm is None or comm.is_new or not comm.retries_collectives:
-            return self._root
-        self._members = self._members or comm.agreed_members
-        if self._root >= len(self._members):
-            return self._root  # The broadcast reports the invalid root.
-        member = self._members[self._root]
-        if member in comm.members:
-            return comm.members.index(member)
-        if comm.rank == 0 and not self.is_lost:
-            log.warning(
-                "rank %d, the root of a broadcast, is lost; another rank broadcasts instead",
-                self._root,
-            )
-        self.is_lost = True
-        return 0

@@ -8,11 +8,10 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpc_dl.comm import ThreadsCommunicator
 from hpc_dl.comm import abort as job_abort
 from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR, find_place
+from hpc_dl.core.lazy import is_instance
 from hpc_dl.errors import Interrupted
-from hpc_dl.world.membership import name_run_folder
 from hpc_dl.world.state import current, is_initialized
 
 if TYPE_CHECKING:
@@ -51,7 +50,9 @@ def report(step: Any = None, of: Any = None, epoch: Any = None, **metrics: Any) 
 def reporter() -> "Reporter":
     """Return the reporter of this rank."""
     world = current() if is_initialized() else None
-    threads = world is not None and isinstance(world.comm, ThreadsCommunicator)
+    threads = world is not None and is_instance(
+        world.comm, "hpc_dl.comm.threads", "ThreadsCommunicator"
+    )
     key = threading.get_ident() if threads else 0
     if world is not None:
         rank, size = world.comm.rank, world.comm.size
@@ -70,7 +71,9 @@ def reporter() -> "Reporter":
     if not _reporters.keys() - {key}:
         job_abort.track_exit()
         atexit.register(_close, os.getpid())
-    if world is not None and found.recorder is not None:
+    if world is not None and world.group.is_elastic and found.recorder is not None:
+        from hpc_dl.world.membership import name_run_folder
+
         name_run_folder(world.comm, found.recorder.folder)
     return found
 

@@ -21,7 +21,7 @@ from hpc_dl.comm import (
 from hpc_dl.comm import abort as job_abort
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.choice import describe_choice
-from hpc_dl.comm.elastic.communicator import stays_alone
+from hpc_dl.comm.protocol import stays_alone
 from hpc_dl.core.launcher_env import mark_rank
 from hpc_dl.core.shutdown import at_clean_exit
 from hpc_dl.errors import NotInitializedError, OptionError

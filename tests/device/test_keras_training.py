@@ -10,7 +10,7 @@ import hpc_dl.keras as hvd
 from hpc_dl.comm.base import warn_once
 from hpc_dl.compress import unchecked
 from hpc_dl.sync import chunks
-from hpc_dl.sync.auto.selector import CHOICE_KEY
+from hpc_dl.sync.rank_state import CHOICE_KEY
 from hpc_dl.sync.zero import partition as division
 
 # Keras' own variables on torch, with NumPy 2.

@@ -38,5 +38,5 @@ def let_auto_choose(
     monkeypatch: pytest.MonkeyPatch, policies: Callable[[], Sequence[Policy]], every: int = 1
 ) -> None:
     """Let each optimizer from now on choose the policies that it is given."""
-    stub = "hpc_dl.sync.auto.selector.Chooser"
+    stub = "hpc_dl.sync.auto.choose.Chooser"
     monkeypatch.setattr(stub, lambda auto, count: Stub(policies(), every))

@@ -166,5 +166,6 @@ hvd.allreduce(torch.ones(2))"""
 
 def test_data_and_observe_do_not_need_the_communicators() -> None:
     for package in ("data", "observe"):
-        code = f"import hpc_dl.{package}, sys; assert 'hpc_dl.comm' not in sys.modules"
+        code = f"from hpc_dl.{package} import *; import sys"
+        code += "; assert 'hpc_dl.comm' not in sys.modules"
         assert "numpy" in _loaded(code)

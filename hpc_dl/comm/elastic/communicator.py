@@ -19,7 +19,7 @@ from hpc_dl.comm.base import BaseCommunicator, Counts
 from hpc_dl.comm.elastic.new_rank import BroadcastHistory, WarmupCommunicator
 from hpc_dl.comm.kernels import compile_sums_in_background
 from hpc_dl.comm.mailbox import Mailbox, MailboxCommunicator, PeerFailedError
-from hpc_dl.comm.protocol import FEW_RANKS, Array, Communicator, MembershipView, Op, Work
+from hpc_dl.comm.protocol import FEW_RANKS, Array, Communicator, Elastic, MembershipView, Op, Work
 from hpc_dl.comm.queue import CommQueue
 from hpc_dl.comm.shm.mapped_files import allocate_in_file
 from hpc_dl.comm.tcp.member import Member, Rendezvous
@@ -33,11 +33,6 @@ T = TypeVar("T")
 Connect = Callable[[Sequence[int], str], MailboxCommunicator]
 
 
-def stays_alone(comm: Communicator) -> bool:
-    """Return whether a communicator has a single rank and cannot admit others."""
-    return comm.size == 1 and not isinstance(comm, ElasticCommunicator)
-
-
 def members_of(comm: Communicator) -> tuple[int, ...]:
     """Return each rank's member number, which unlike its rank never changes."""
     return comm.members if isinstance(comm, ElasticCommunicator) else tuple(range(comm.size))
@@ -49,21 +44,12 @@ def agreed_size(comm: Communicator) -> int:
     return len(voters) or comm.size
 
 
-def with_one_size(comm: Communicator, call: Callable[[], T]) -> T:
-    """Run a retryable ``call`` that chooses its collective by ``comm.size``.
-
-    Some ranks learn of a loss earlier than others, so after a loss the choice is repeated along
-    with the collective.
-    """
-    return comm.complete(call) if isinstance(comm, ElasticCommunicator) else call()
-
-
 def last_admission(comm: Communicator) -> int:
     """Return a number that changes whenever a communicator admits new ranks."""
     return comm.admission if isinstance(comm, ElasticCommunicator) else 0
 
 
-class ElasticCommunicator(MailboxCommunicator):
+class ElasticCommunicator(MailboxCommunicator, Elastic):
     """Communicator whose collectives are retried without the ranks that fail during them.
 
     It delegates to a group of the current members, and replaces that group when the membership

@@ -23,10 +23,10 @@ from hpc_dl.core.arrays import Bucket, BucketLayout, Parameter, host_view, is_ho
 from hpc_dl.core.arrays.gpus import DeviceTimer
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Reducer, Saved, Traffic
-from hpc_dl.sync.auto.selector import CHOICE_KEY
 from hpc_dl.sync.bucket_compression import BucketCompression
 from hpc_dl.sync.optimizer_compression import OptimizerCompression
 from hpc_dl.sync.parameters import DeferredReplicaGuard, ParameterSpec, check_parameters
+from hpc_dl.sync.rank_state import CHOICE_KEY
 from hpc_dl.sync.reducer import BucketPlan, plan_buckets
 from hpc_dl.sync.step_end import StepEnd
 from hpc_dl.sync.traffic import allreduce_bytes, sum_traffic

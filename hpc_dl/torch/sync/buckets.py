@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -18,7 +18,6 @@ import torch
 from hpc_dl.comm import Op
 from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.compress import Policy
-from hpc_dl.compress.device import stays_on_device
 from hpc_dl.core.arrays import (
     Bucket,
     BucketLayout,
@@ -30,20 +29,21 @@ from hpc_dl.core.arrays import (
     torch_view,
 )
 from hpc_dl.sync import Reducer, Saved, Traffic, make_reducer
-from hpc_dl.sync.auto.selector import CHOICE_KEY
-from hpc_dl.sync.bucket_compression import BucketCompression, Clock, Snapshot
 from hpc_dl.sync.optimizer_compression import OptimizerCompression, compressed_names
 from hpc_dl.sync.options import GradientOptions, Names, group_names
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
+from hpc_dl.sync.rank_state import CHOICE_KEY, Clock
 from hpc_dl.sync.reducer import BUCKET_BYTES, BUCKET_BYTES_NEGOTIATED, DEVICE_BUCKET_BYTES
 from hpc_dl.sync.step_end import StepEnd
 from hpc_dl.sync.traffic import sum_traffic
 from hpc_dl.torch.memory import to_dense
-from hpc_dl.torch.onebit import SharedMomentum
-from hpc_dl.torch.parameters import NamedParameters, check_devices, from_rank_0
+from hpc_dl.torch.parameters import NamedParameters, as_one_bit, check_devices, from_rank_0
 from hpc_dl.torch.sync.reduction import GradientReduction, Gradients, UnfusedReduction
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.calls import CALLS, row_of
+
+if TYPE_CHECKING:
+    from hpc_dl.sync.bucket_compression import BucketCompression, Snapshot
 
 #: The name of the presence flags in a bucket's layout, which no parameter has.
 PRESENCE = "presence flags"
@@ -81,13 +81,14 @@ class BucketOptions(NamedTuple):
         # parameters that are unfrozen later.
         counted = isinstance(options.groups, int)
         members = [(name, p) for name, p in named if p.requires_grad or not counted]
+        one_bit = as_one_bit(optimizer)
         return cls(
             options.op,
             options.compression,
             options.predivide,
             group_names(options.groups, [name for name, _ in members], [p for _, p in members]),
             options.sparse_as_dense,
-            (lambda: optimizer.steps) if isinstance(optimizer, SharedMomentum) else None,
+            None if one_bit is None else lambda: one_bit.steps,
             partial(_learning_rates, weakref.ref(optimizer)) if options.guard else str,
         )
 
@@ -152,8 +153,11 @@ class GradientBuckets:
         """Return the device of a gradient's bucket: the one on which its compressor runs."""
         wire_format = self._compression.policy.wire_format(*described(name, p))
         scheme = wire_format.scheme
-        rank = self._group.comm.rank
-        if scheme is None or (is_device_tensor(p) and stays_on_device(scheme.compressor, rank)):
+        if scheme is None:
+            return p.device
+        from hpc_dl.compress.device import stays_on_device
+
+        if is_device_tensor(p) and stays_on_device(scheme.compressor, self._group.comm.rank):
             return p.device
         return torch.device("cpu")
 
@@ -591,7 +595,7 @@ class BucketReduction(GradientReduction):
         """Stop reading from the device whether a rank is incomplete."""
         self._tracks_incomplete = False
 
-    def _states_of(self, absent: set[torch.Tensor]) -> list[tuple[BucketCompression, Snapshot]]:
+    def _states_of(self, absent: set[torch.Tensor]) -> "list[tuple[BucketCompression, Snapshot]]":
         """Snapshot the compression state of gradients that may be missing on all ranks."""
         states = []
         for reducer in self._reducers if absent else ():

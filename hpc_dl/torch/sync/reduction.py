@@ -11,12 +11,10 @@ import torch
 from hpc_dl.comm import Op
 from hpc_dl.comm.base import warn_once
 from hpc_dl.compress import Policy
-from hpc_dl.compress.rows import SparseRows, row_format
 from hpc_dl.core.arrays import host_view, is_device_tensor, torch_view
 from hpc_dl.sync import Traffic
 from hpc_dl.sync.parameters import check_parameters
 from hpc_dl.sync.reducer import DENSE
-from hpc_dl.sync.sparse import check_sparse_op, reduce_rows
 from hpc_dl.sync.traffic import sum_traffic
 from hpc_dl.torch.compression import NoneCompressor
 from hpc_dl.torch.memory import buffer_of, to_dense
@@ -91,6 +89,14 @@ class GradientReduction(Protocol):
                 p.grad = result + p.grad  # torch supports only dense + sparse, in this order.
             else:
                 p.grad = p.grad + result
+
+    def show_pending(self, complete: Iterable[torch.Tensor]) -> None:
+        """Put placeholders in ``p.grad`` where a gradient was freed, but is not yet reduced."""
+        return
+
+    def keep_only(self, kept: Collection[torch.Tensor]) -> None:
+        """Discard what earlier passes have accumulated outside ``p.grad``, except for ``kept``."""
+        return
 
     def stop_tracking_passes(self) -> None:
         """Record that gradients are now reduced in ``step()``, after all backward passes."""
@@ -240,6 +246,9 @@ def allreduce_sparse(
     Raises:
         UnsupportedError: ``op`` is neither AVERAGE nor SUM.
     """
+    from hpc_dl.compress.rows import SparseRows, row_format
+    from hpc_dl.sync.sparse import check_sparse_op, reduce_rows
+
     check_sparse_op(op, name)
     if is_device_tensor(p):
         warn_once(

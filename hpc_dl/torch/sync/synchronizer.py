@@ -19,17 +19,17 @@ import time
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.autograd import Variable
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.elastic.communicator import stays_alone
-from hpc_dl.comm.protocol import Array
+from hpc_dl.comm.protocol import Array, stays_alone
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import host_view
 from hpc_dl.core.arrays.gpus import gpu_module, has_streams
+from hpc_dl.core.lazy import is_instance
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError
 from hpc_dl.sync import ReplicaGuard, Saved, Traffic
@@ -39,15 +39,15 @@ from hpc_dl.sync.step_monitor import end_step, monitor_of
 from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import NamedParameters, count_microbatches
 from hpc_dl.torch.patches import stream_probe
-from hpc_dl.torch.sync.adasum import AdasumReduction
 from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction
 from hpc_dl.torch.sync.device_clock import DeviceClock
 from hpc_dl.torch.sync.reduction import GradientObserver, GradientReduction, UnfusedReduction
 from hpc_dl.torch.sync.sample_weights import SampleWeights
-from hpc_dl.torch.zero.gradient import OpenGradients, ShardedGradient
-from hpc_dl.torch.zero.parameters import ShardedParameters
-from hpc_dl.torch.zero.reduction import ShardedReduction, sharded_reduction
 from hpc_dl.world import current
+
+if TYPE_CHECKING:
+    from hpc_dl.torch.sync.adasum import AdasumReduction
+    from hpc_dl.torch.zero.parameters import ShardedParameters
 
 
 class ReadyGradients(list[torch.Tensor]):
@@ -133,7 +133,7 @@ class GradientSynchronizer:
         named: NamedParameters,
         options: GradientOptions,
         passes: int,
-        sharded: ShardedParameters | None = None,
+        sharded: "ShardedParameters | None" = None,
     ):
         """Store the configuration; nothing is communicated before ``start``.
 
@@ -185,7 +185,12 @@ class GradientSynchronizer:
         self._accumulated: list[tuple[torch.Tensor, torch.Tensor, int]] = []
         """Local gradients that still expect passes, and their versions after the last one."""
         self._warned_of_short_step = False
-        self._open = OpenGradients(self._on_further_pass)
+        self._open = None
+        """With ZeRO, lets further backward passes add to gradients that are already sharded."""
+        if sharded is not None:
+            from hpc_dl.torch.zero.gradient import OpenGradients
+
+            self._open = OpenGradients(self._on_further_pass)
         self._pass_reduced = False
         """Whether each pass is reduced, and none has started since the last reduction."""
         self._microbatches = count_microbatches(named)
@@ -231,13 +236,17 @@ class GradientSynchronizer:
         group, optimizer = process_set.group(), self._optimizer()
         assert optimizer is not None
         if options.op is Op.ADASUM:
-            self._adasum = AdasumReduction(self.named, group, options.compression)
+            from hpc_dl.torch.sync import adasum
+
+            self._adasum = adasum.AdasumReduction(self.named, group, options.compression)
             return
         if isinstance(options.compression, Policy):
             bucket_options = BucketOptions.of(options, optimizer, self.named)
             if self.sharded is None:
                 self._reduction = BucketReduction(self.named, group, bucket_options)
             else:
+                from hpc_dl.torch.zero.reduction import sharded_reduction
+
                 self._reduction = sharded_reduction(self.named, group, bucket_options, self.sharded)
         else:
             self._reduction = UnfusedReduction(
@@ -334,7 +343,8 @@ class GradientSynchronizer:
             self._ready.reset()
             return
         with self._in_hook:  # Autograd has a thread for the CPU and one for each device.
-            self._open.close()
+            if self._open is not None:
+                self._open.close()
             self._pass_reduced, self._accumulated = False, []
             self._count_passes(in_hook=True)
             if not self._callback_queued:
@@ -343,7 +353,7 @@ class GradientSynchronizer:
 
     def _on_further_pass(self, kept: Collection[torch.Tensor]) -> None:
         """Discard the sharded gradients that the script has set to None since the last pass."""
-        if self._pass_reduced and isinstance(self._reduction, ShardedReduction):
+        if self._pass_reduced and self._reduction is not None:
             if kept:
                 self._reduction.keep_only(kept)
             else:
@@ -402,7 +412,7 @@ class GradientSynchronizer:
         more = nested and any(n < passes and p.requires_grad for p, n in counts.items())
         if (self._reduces_late and not each_pass) or self._late or more:
             complete = [p for p, count in counts.items() if count == self.passes]
-            if isinstance(self._reduction, ShardedReduction) and not nested:
+            if self._reduction is not None and not nested:
                 self._reduction.show_pending(complete)
             self._unreduced = _with_versions(complete)
             return
@@ -418,6 +428,7 @@ class GradientSynchronizer:
             for p in counts:
                 p.grad = None
         else:
+            assert self._open is not None
             self._pass_reduced = True
             self._open.open(counts)
 
@@ -437,11 +448,11 @@ class GradientSynchronizer:
         self._device_clock.end_reduction()
         end_step(self._group, begin, self._device)
         for p in incomplete:
-            if p.grad is not None and not isinstance(p.grad, ShardedGradient):
+            if p.grad is not None and not _is_sharded(p.grad):
                 self._from_others[p], p.grad = p.grad, p.grad.clone()
         if self.sharded is not None and self.sharded.has_whole_gradients:
             self.sharded.set_gradients({p: p.grad for p in incomplete})  # Scripts clip these.
-        elif self.sharded is not None:
+        elif self._open is not None:
             self._open.open(incomplete)
 
     @property
@@ -625,7 +636,8 @@ class GradientSynchronizer:
         self._callback_queued, self._reduced = False, None
         self._unreduced.clear()
         self._pass_reduced, self._accumulated = False, []
-        self._open.close()
+        if self._open is not None:
+            self._open.close()
         self._samples.forget()
         self._from_others.clear()
         self._late.clear()
@@ -652,6 +664,11 @@ class GradientSynchronizer:
 
     # Released names.
     finish, end_step = synchronize, after_optimizer_step
+
+
+def _is_sharded(grad: torch.Tensor) -> bool:
+    """Return whether a gradient is ZeRO's proxy for the shards of all ranks."""
+    return is_instance(grad, "hpc_dl.torch.zero.gradient", "ShardedGradient")
 
 
 def _with_versions(parameters: list[torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor, int]]:

@@ -14,8 +14,9 @@ from hpc_dl.comm import Communicator, Op
 from hpc_dl.compress import Limits, Scheme, Unit, make
 from hpc_dl.compress.device.powersgd import orthonormalize
 from hpc_dl.compress.scheme import warmup
-from hpc_dl.sync.bucket_compression import BucketCompression, reshard
+from hpc_dl.sync.bucket_compression import BucketCompression
 from hpc_dl.sync.exchange import make_exchange
+from hpc_dl.sync.rank_state import reshard
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.compression.suite import UNIT, noise, unit_for
 

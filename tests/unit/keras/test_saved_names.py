@@ -10,7 +10,7 @@ import keras
 import hpc_dl.keras as hvd
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.synchronizer import rename_states
-from hpc_dl.sync.bucket_compression import rename_by_position
+from hpc_dl.sync.rank_state import rename_by_position
 
 STATE = {"net/a/kernel": {"residual": np.ones(2), "state.q.net/a/kernel": np.ones(3)}}
 

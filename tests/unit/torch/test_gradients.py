@@ -17,7 +17,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.comm import run_threads
 from hpc_dl.compress import only
 from hpc_dl.errors import HpcDlError, MismatchError, UnsupportedError
-from hpc_dl.sync.auto.selector import CHOICE_KEY
+from hpc_dl.sync.rank_state import CHOICE_KEY
 from hpc_dl.torch.parameters import MICROBATCHES
 
 

@@ -2,20 +2,20 @@
 
 import logging
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from hpc_dl.compress import Policy, policy_of
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import MismatchError
-from hpc_dl.sync import Saved
-from hpc_dl.sync.auto.choose import Chooser
+from hpc_dl.sync.rank_state import CHOICE_KEY, Saved
 from hpc_dl.world.group import Group
 
+if TYPE_CHECKING:
+    from hpc_dl.sync.auto.choose import Chooser
+
 log = logging.getLogger("hpc_dl.compress")
-#: The entry of a state that holds the choice; no parameter has this name.
-CHOICE_KEY = "compression=auto"
 
 
 class CompressionSelector:
@@ -31,7 +31,9 @@ class CompressionSelector:
         self._seen_steps = False
         self._chooser: Chooser | None = None
         if policy.auto is not None:
-            self._chooser = Chooser(policy.auto, group.counter("compression.auto"))
+            from hpc_dl.sync.auto import choose
+
+            self._chooser = choose.Chooser(policy.auto, group.counter("compression.auto"))
             self._candidates = {_spec(p): p for p in map(policy_of, policy.auto.candidates)}
 
     @property
