@@ -22,11 +22,9 @@ With ``strategy=``, ``StrategySteps`` replaces steps 2 to 4. With ``shard=``, st
 this rank's rows, and ``hpc_dl.keras.zero`` updates them.
 """
 
-import sys
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from types import FrameType
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -59,7 +57,7 @@ from hpc_dl.keras.backend import (
 from hpc_dl.keras.collectives import broadcast_variables
 from hpc_dl.keras.keras2 import OptimizerHooks, keras_for_file
 from hpc_dl.keras.onebit import SharedMomentum
-from hpc_dl.keras.patches import leave_reduction_to_optimizers, overlap_with_backward
+from hpc_dl.keras.patches import check_caller, leave_reduction_to_optimizers, overlap_with_backward
 from hpc_dl.keras.strategies import StrategySteps
 from hpc_dl.keras.synchronizer import KerasSynchronizer, variable_names
 from hpc_dl.keras.zero import JoinedRank, RowAccumulation, ShardedUpdates, shard_optimizer
@@ -373,7 +371,7 @@ class OptimizerWrapper:
             UnsupportedError: The caller is a ``LossScaleOptimizer`` around this optimizer.
         """
         if not self._caller_is_known or is_traced():
-            check_caller(self._optimizer, sys._getframe(1))
+            check_caller(self._optimizer)
             self._caller_is_known = True
         optimizer, gradients = self._optimizer, list(grads)
         if not gradients:
@@ -765,30 +763,3 @@ def check_dense(optimizer: SharedMomentum, gradients: Sequence[Gradient]) -> Non
             f"{type(optimizer).__name__} got a sparse gradient ({sparse!r}), but its momentum is "
             "dense; pass sparse_as_dense=True to DistributedOptimizer"
         )
-
-
-def check_caller(optimizer: Any, frame: FrameType | None) -> None:
-    """Reject a distributed optimizer inside a ``LossScaleOptimizer``.
-
-    The outer optimizer would look for overflow only in this rank's gradients, so the ranks would
-    disagree on whether to call the inner one.
-
-    Args:
-        frame: The stack frame of the caller of ``apply``.
-
-    Raises:
-        UnsupportedError: The optimizers are wrapped in the wrong order.
-    """
-    while frame is not None:
-        caller = frame.f_locals.get("self")
-        if (
-            isinstance(caller, keras.optimizers.LossScaleOptimizer)
-            and caller.inner_optimizer is optimizer
-        ):
-            raise UnsupportedError(
-                "this DistributedOptimizer is inside a LossScaleOptimizer, which would skip "
-                "steps based on each rank's own gradients. Wrap them in the opposite order: "
-                "DistributedOptimizer(keras.optimizers.LossScaleOptimizer(optimizer)); with "
-                "model.fit(), BroadcastGlobalVariablesCallback does this for you"
-            )
-        frame = frame.f_back

@@ -1,17 +1,24 @@
 """Process-wide patches of Keras internals, tested on Keras 3.7 to 3.16.
 
 These are the first places to check after a Keras upgrade. Each patch is installed once, when the
-feature that needs it is first used, and leaves models without a distributed optimizer unchanged.
+feature that needs it is first used, and leaves models without a distributed optimizer or a
+synchronized layer unchanged.
 """
 
 import functools
 import inspect
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Sequence
+from types import FrameType
 from typing import Any
 
 import keras
 
+from hpc_dl.errors import UnsupportedError
 from hpc_dl.keras import backend
+
+#: Takes a layer, its inputs, the axes to reduce and a mask, and returns the mean and variance.
+Moments = Callable[[Any, Any, Sequence[int], Any], tuple[Any, Any]]
 
 
 @functools.cache
@@ -169,3 +176,75 @@ def _with_saving_check(write: Callable[..., Any]) -> Callable[..., Any]:
         return write(*args, **kwargs)
 
     return check_and_write
+
+
+def check_caller(optimizer: Any) -> None:
+    """Reject a distributed optimizer inside a ``LossScaleOptimizer``.
+
+    The outer optimizer would look for overflow only in this rank's gradients, so the ranks would
+    disagree on whether to call the inner one.
+
+    Raises:
+        UnsupportedError: The optimizers are wrapped in the wrong order.
+    """
+    frame: FrameType | None = sys._getframe(2)  # the caller of the optimizer's `apply`
+    while frame is not None:
+        caller = frame.f_locals.get("self")
+        if (
+            isinstance(caller, keras.optimizers.LossScaleOptimizer)
+            and caller.inner_optimizer is optimizer
+        ):
+            raise UnsupportedError(
+                "this DistributedOptimizer is inside a LossScaleOptimizer, which would skip "
+                "steps based on each rank's own gradients. Wrap them in the opposite order: "
+                "DistributedOptimizer(keras.optimizers.LossScaleOptimizer(optimizer)); with "
+                "model.fit(), BroadcastGlobalVariablesCallback does this for you"
+            )
+        frame = frame.f_back
+
+
+def synchronize_batch_norm(is_synchronized: Callable[[Any], bool], over_ranks: Moments) -> None:
+    """Make the ``BatchNormalization`` layers that ask for it use the statistics of all ranks."""
+    original = keras.layers.BatchNormalization._moments
+
+    @backend.without_autograph
+    def moments(layer: Any, inputs: Any, mask: Any) -> Any:
+        if layer.synchronized and keras.distribution.distribution() is not None:
+            return original(layer, inputs, mask)
+        axes = list(layer._reduction_axes)
+        if is_synchronized(layer):
+            return tuple(keras.ops.squeeze(x, axes) for x in over_ranks(layer, inputs, axes, mask))
+        if layer.synchronized and backend.NAME == "torch" and mask is None:
+            return keras.ops.moments(inputs, axes)  # Keras would refuse it.
+        return original(layer, inputs, mask)
+
+    keras.layers.BatchNormalization._moments = moments
+    if backend.NAME != "torch":
+        return
+    initialize = keras.layers.BatchNormalization.__init__
+
+    @functools.wraps(initialize)
+    def accept_option(self: Any, *args: Any, synchronized: bool = False, **kwargs: Any) -> None:
+        initialize(self, *args, **kwargs)  # On torch, Keras refuses the option.
+        self.synchronized = synchronized
+
+    # Keras reads the arguments with `getfullargspec`, which ignores `__wrapped__`.
+    accept_option.__signature__ = inspect.signature(initialize)  # type: ignore[attr-defined]
+    keras.layers.BatchNormalization.__init__ = accept_option
+
+
+def synchronize_keras2_batch_norm(
+    package: Any, is_synchronized: Callable[[Any], bool], over_ranks: Moments
+) -> None:
+    """Apply the patch of `synchronize_batch_norm` to the module ``tf_keras``."""
+    base = package.layers.BatchNormalization.__base__  # It also serves the experimental layer.
+    original = base._calculate_mean_and_var
+
+    @backend.without_autograph
+    def moments(layer: Any, inputs: Any, axes: Any, keep_dims: bool, mask: Any = None) -> Any:
+        if not is_synchronized(layer):
+            return original(layer, inputs, axes, keep_dims, mask=mask)
+        found = over_ranks(layer, inputs, axes, mask)
+        return found if keep_dims else tuple(keras.ops.squeeze(x, list(axes)) for x in found)
+
+    base._calculate_mean_and_var = moments

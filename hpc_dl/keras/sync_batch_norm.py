@@ -5,7 +5,6 @@ ranks. Keras itself does that only under its own distribution strategies.
 """
 
 import functools
-import inspect
 from collections.abc import Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -17,7 +16,8 @@ from hpc_dl.comm import Op
 from hpc_dl.core.import_hooks import when_imported
 from hpc_dl.core.keras_api import is_keras2, refuse_other_keras
 from hpc_dl.errors import OptionError
-from hpc_dl.keras.backend import NAME, adapter, without_autograph
+from hpc_dl.keras.backend import NAME, adapter
+from hpc_dl.keras.patches import synchronize_batch_norm, synchronize_keras2_batch_norm
 from hpc_dl.world import ProcessSet, global_process_set, is_initialized
 
 #: The ranks that train each layer, where `synchronize_over` has named them.
@@ -104,49 +104,10 @@ def _moments(layer: Any, inputs: Any, axes: Sequence[int], mask: Any) -> tuple[A
     return mean, add(local(ops.square(inputs - mean) * weights)) / count
 
 
-def _patch_keras3(package: Any) -> None:
-    original = package.layers.BatchNormalization._moments
-
-    @without_autograph
-    def moments(layer: Any, inputs: Any, mask: Any) -> Any:
-        if layer.synchronized and package.distribution.distribution() is not None:
-            return original(layer, inputs, mask)
-        axes = list(layer._reduction_axes)
-        if _is_synchronized(layer):
-            return tuple(ops.squeeze(x, axes) for x in _moments(layer, inputs, axes, mask))
-        if layer.synchronized and NAME == "torch" and mask is None:  # Keras would refuse it.
-            return ops.moments(inputs, axes)
-        return original(layer, inputs, mask)
-
-    package.layers.BatchNormalization._moments = moments
-    if NAME != "torch":
-        return
-    initialize = package.layers.BatchNormalization.__init__
-
-    @functools.wraps(initialize)
-    def accept_option(self: Any, *args: Any, synchronized: bool = False, **kwargs: Any) -> None:
-        initialize(self, *args, **kwargs)  # On torch, Keras refuses the option.
-        self.synchronized = synchronized
-
-    # Keras reads the arguments with `getfullargspec`, which ignores `__wrapped__`.
-    accept_option.__signature__ = inspect.signature(initialize)  # type: ignore[attr-defined]
-    package.layers.BatchNormalization.__init__ = accept_option
-
-
-def _patch_keras2(package: Any) -> None:
-    base = package.layers.BatchNormalization.__base__  # It also serves the experimental layer.
-    original = base._calculate_mean_and_var
-
-    @without_autograph
-    def moments(layer: Any, inputs: Any, axes: Any, keep_dims: bool, mask: Any = None) -> Any:
-        if not _is_synchronized(layer):
-            return original(layer, inputs, axes, keep_dims, mask=mask)
-        found = _moments(layer, inputs, axes, mask)
-        return found if keep_dims else tuple(ops.squeeze(x, list(axes)) for x in found)
-
-    base._calculate_mean_and_var = moments
+def _support_keras2(package: Any) -> None:
+    synchronize_keras2_batch_norm(package, _is_synchronized, _moments)
     sync_batch_norm_for(package)  # Registers the class, so that saved models load.
 
 
-_patch_keras3(keras)
-when_imported("tf_keras", _patch_keras2)
+synchronize_batch_norm(_is_synchronized, _moments)
+when_imported("tf_keras", _support_keras2)

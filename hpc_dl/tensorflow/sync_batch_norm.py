@@ -4,12 +4,11 @@ Importing this module also makes Keras 2's ``BatchNormalization(synchronized=Tru
 scripts that import neither Keras 3 nor the Keras adapter, such as those with a gradient tape.
 """
 
-import functools
 import importlib
-from types import ModuleType
 from typing import Any
 
 from hpc_dl.core.import_hooks import when_imported
+from hpc_dl.tensorflow.patches import synchronize_on_demand
 
 
 def __getattr__(name: str) -> Any:
@@ -18,17 +17,4 @@ def __getattr__(name: str) -> Any:
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-def _synchronize_on_demand(keras: ModuleType) -> None:
-    """Import the Keras adapter for the first synchronized layer, because it loads Keras 3."""
-    original = keras.layers.BatchNormalization.build
-
-    @functools.wraps(original)
-    def build(self: Any, input_shape: Any) -> None:
-        if self.synchronized:
-            importlib.import_module("hpc_dl.keras.sync_batch_norm")
-        original(self, input_shape)
-
-    keras.layers.BatchNormalization.build = build
-
-
-when_imported("tf_keras", _synchronize_on_demand)
+when_imported("tf_keras", synchronize_on_demand)

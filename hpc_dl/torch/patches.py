@@ -1,15 +1,14 @@
 """Patches of PyTorch's internals. Tested on torch 2.6 to 2.16; check them first after an upgrade.
 
-Two groups of patches cannot live here, because they must not import ``hpc_dl.torch``:
-``hpc_dl.torch_backend`` patches ``torch.distributed`` during ``import torch``, and
-``hpc_dl.health.instrumentation`` times ``DataLoader`` for all adapters, from a lower layer.
+The optional subpackages have a ``patches.py`` of their own. The patches that must not import
+``hpc_dl.torch`` are in ``hpc_dl.core.patches`` and ``hpc_dl.health.instrumentation``.
 """
 
 import gc
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
-from types import SimpleNamespace
 from typing import Any, TypeVar, cast
 
 import torch
@@ -18,8 +17,6 @@ from torch.utils._foreach_utils import _foreach_supported_types
 from hpc_dl.core.arrays.gpus import gpu_module, has_streams
 
 F = TypeVar("F", bound=Callable[..., Any])
-#: The function that ``Module.to()``, ``half()`` and the like apply to each parameter and buffer.
-Convert = Callable[[torch.Tensor], torch.Tensor]
 
 
 def untraced(function: F) -> F:
@@ -94,72 +91,22 @@ def replacing_parameters(
 
 
 @contextmanager
-def routing_conversions(convert: Callable[[Convert, torch.Tensor], torch.Tensor]) -> Iterator[None]:
-    """Route ``Module.to()`` and the like through ``convert``: they cannot copy missing values."""
-    apply: Any = torch.nn.Module._apply
-
-    def _apply(module: torch.nn.Module, fn: Convert, *args: Any, **kwargs: Any) -> Any:
-        is_routed = isinstance(fn, partial) and fn.func is convert  # by the parent module
-        return apply(module, fn if is_routed else partial(convert, fn), *args, **kwargs)
-
-    torch.nn.Module._apply = _apply  # type: ignore[assignment,method-assign]
+def with_attribute(owner: object, name: str, value: Any) -> Iterator[None]:
+    """Replace an attribute or a method of one object within a ``with`` block."""
+    attributes = vars(owner)
+    before = {name: attributes[name]} if name in attributes else {}
+    attributes[name] = value
     try:
         yield
     finally:
-        torch.nn.Module._apply = apply  # type: ignore[method-assign]
+        attributes.pop(name, None)
+        attributes.update(before)
 
 
-def share_overflows(scaler: Any, device: torch.device, maximum: Convert | None) -> None:
-    """Make a ``GradScaler`` see the non-finite gradients of all pipeline stages.
-
-    Args:
-        maximum: all-reduces a tensor over the stages; None if they are all on this rank.
-    """
-    if not scaler.is_enabled():
-        return
-    if scaler._scale is None:  # Only the last stage has a loss to scale.
-        scaler._lazy_init_scale_growth_tracker(device)
-    if maximum is not None:
-        vars(scaler)["_unscale_grads_"] = partial(_unscale, scaler, maximum)
-
-
-def shares_overflows(scaler: Any) -> bool:
-    """Return whether `share_overflows` has made a ``GradScaler`` collective."""
-    return "_unscale_grads_" in vars(scaler)
-
-
-def _unscale(scaler: Any, maximum: Convert, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
-    parameters = [_local_parameter(p) for group in optimizer.param_groups for p in group["params"]]
-    shards = SimpleNamespace(param_groups=[{"params": parameters}])
-    flags = type(scaler)._unscale_grads_(scaler, shards, *args, **kwargs).values()
-    device = scaler._scale.device
-    found = sum((flag.to(device) for flag in flags), torch.zeros(1, device=device))
-    return {device: maximum(found)[0]}
-
-
-def _local_parameter(p: Any) -> Any:
-    """Return a ``DTensor``'s shard with its gradient: one kernel cannot mix several meshes."""
-    if not hasattr(p.grad, "to_local"):
-        return p
-    with torch.no_grad():
-        gradient = p.grad.to_local()
-    shard = gradient.detach()
-    shard.grad = gradient
-    return shard
-
-
-@cache
-def observe_clipping(observer: Callable[[list[torch.Tensor]], None]) -> None:
-    """Show a function the gradients in each call of ``torch.nn.utils.clip_grad_norm_``."""
-    module: Any = torch.nn.utils.clip_grad
-    total_norm = module._get_total_norm  # Scripts may have imported clip_grad_norm_ by name.
-
-    def observed(tensors: Any, *args: Any, **kwargs: Any) -> Any:
-        if isinstance(tensors, list) and not torch.compiler.is_compiling():
-            observer(tensors)
-        return total_norm(tensors, *args, **kwargs)
-
-    module._get_total_norm = observed
+def is_read_by_scaler() -> bool:
+    """Return whether a ``GradScaler`` is reading the calling property."""
+    reader: str = sys._getframe(2).f_globals.get("__name__", "")
+    return reader.endswith("grad_scaler")
 
 
 def live_optimizers() -> list[torch.optim.Optimizer]:

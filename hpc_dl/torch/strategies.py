@@ -4,7 +4,6 @@
 """
 
 import copy
-import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -29,6 +28,7 @@ from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.torch.memory import as_real, copy_to_device, copy_to_host, to_dense
 from hpc_dl.torch.onebit import SharedMomentum
 from hpc_dl.torch.parameters import NamedParameters, SharedParamGroups, rates_of, using_rates
+from hpc_dl.torch.patches import is_read_by_scaler
 from hpc_dl.torch.server_optimizer import ELEMENTWISE_OPTIMIZERS, Recipe, ShardOptimizer
 from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, Gradients, can_hook
 from hpc_dl.world import ProcessSet
@@ -208,8 +208,7 @@ class _StrategyOptimizer(SharedParamGroups):
     def _step_supports_amp_scaling(self) -> bool:
         # Only the scaler may see True here. Lightning reads this attribute as well, and would stop
         # unscaling gradients for its hooks and refuse to clip them.
-        caller: str = sys._getframe(1).f_globals.get("__name__", "")
-        return caller.endswith("grad_scaler") or self._is_fused
+        return is_read_by_scaler() or self._is_fused
 
     @contextmanager
     def _unscaled(self, sends_gradients: bool) -> Iterator[None]:

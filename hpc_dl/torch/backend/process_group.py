@@ -8,14 +8,10 @@ same call (``call_agreement.py``).
 """
 
 import logging
-import sys
-import traceback
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
-from itertools import islice
-from types import FrameType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -41,6 +37,7 @@ from hpc_dl.torch.backend.collectives import (
     make_gloo,
     retain_store_for_next_group,
 )
+from hpc_dl.torch.backend.patches import calling_module, is_called_by_join, is_called_from_python
 from hpc_dl.torch.backend.tensors import (
     BucketFiles,
     ContiguousBuffer,
@@ -174,7 +171,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         if len(listed) != 1 or not _is_reduced_here(listed, reduction):
             call = _describe("all_reduce", listed, reduction.name)
             return self._delegate("allreduce", call, (tensors, *options), named)
-        tensor, file, module = listed[0], None, _calling_module()
+        tensor, file, module = listed[0], None, calling_module()
         if module == _BACKWARD and self._collectives.reads_files:
             file = self._bucket_files.find(tensor)
         call = describe_call("all_reduce", tensor.dtype, (tensor.numel(),), reduction.name)
@@ -184,7 +181,7 @@ class HpcDlProcessGroup(dist.ProcessGroup):
             self._start(call, run, listed, blocking=True)
             return _for_caller(CompletedWork(listed))
         work = self._start(call, run, listed, _is_blocking(given))
-        if work is not COMPLETED and tensor.numel() == 1 and _is_called_by_join():
+        if work is not COMPLETED and tensor.numel() == 1 and is_called_by_join():
             return native_work(work)  # Join passes it to DDP's C++ code, and drops it.
         return work
 
@@ -539,38 +536,11 @@ def _describe(
     return describe_call(name, "+".join(kinds), counts, detail)
 
 
-def _caller() -> tuple[FrameType, str]:
-    """Return the Python frame that called the process group, maybe through C++, and the method."""
-    frame, method = sys._getframe(1), ""
-    # Dynamo's module has the wrapper of `untraced`.
-    inner = __name__, "torch._dynamo.eval_frame"
-    while (module := frame.f_globals.get("__name__")) in inner and frame.f_back:
-        method = frame.f_code.co_name if module == __name__ else method
-        frame = frame.f_back
-    return frame, method
-
-
-def _calling_module() -> str:
-    return str(_caller()[0].f_globals.get("__name__"))
-
-
 def _for_caller(work: Any) -> Any:
     """Return a handle that stays valid if the caller is C++ code, such as DDP's."""
-    if CPP_HOLDS_PYTHON_WORK:
-        return work
-    frame, method = _caller()
-    module, names = str(frame.f_globals.get("__name__")), frame.f_code.co_names
-    # A native handle's wait() drops errors, so a script that names the method itself gets ours.
-    is_direct = not module.startswith("torch.") and "_broadcast_coalesced" not in names
-    if module == "torch.distributed.distributed_c10d" or (is_direct and method in names):
-        return work
+    if CPP_HOLDS_PYTHON_WORK or is_called_from_python():
+        return work  # A native handle's wait() drops errors.
     return native_work(work)
-
-
-def _is_called_by_join() -> bool:
-    """Return whether ``Join`` made this call, through the wrappers of ``all_reduce``."""
-    callers = islice(traceback.walk_stack(sys._getframe(2)), 5)
-    return any(frame.f_code.co_name == "notify_join_context" for frame, _ in callers)
 
 
 def _method_name(*names: str) -> str:

@@ -10,8 +10,6 @@ for the results at the end. On the CPU a background thread reduces the bucket. O
 hook enqueues the compression and its collectives in a side stream.
 """
 
-import gc
-import itertools
 import logging
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -30,6 +28,7 @@ from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync import Saved, Traffic, state_of_rank
 from hpc_dl.sync.parameters import check_parameters
 from hpc_dl.torch.compression import parse_gradient_compression
+from hpc_dl.torch.ddp.patches import find_owners
 from hpc_dl.torch.ddp.reducer import DdpReduction, GradBucket, connect
 from hpc_dl.torch.optimizer import traits_of
 from hpc_dl.torch.parameters import NamedParameters
@@ -148,7 +147,7 @@ class CommHookState:
             UnsupportedError: If the bucket does not belong to a ``DistributedDataParallel``.
         """
         if self._reduction is None:
-            models, optimizers = _find_owners(bucket.parameters()[0])
+            models, optimizers = find_owners(bucket.parameters()[0])
             model = self._own(models)
             plain = getattr(model.module, "_orig_mod", model.module)  # without torch.compile
             ignored = getattr(model, "parameters_to_ignore", ())
@@ -183,7 +182,7 @@ class CommHookState:
 
         def average(parameters: Sequence[Parameter], gradients: torch.Tensor) -> None:
             if self._reduction is None:
-                optimizers = _find_owners(named[0][1]).optimizers
+                optimizers = find_owners(named[0][1]).optimizers
                 self._reduction = self._begin(optimizers, [*named], process_group, self._guard)
             self._reduction.average(parameters, gradients)
 
@@ -312,42 +311,6 @@ def _excludes_joined(reference: Callable[[], Any]) -> bool:
     if model is None or not model._join_config.enable:
         return False
     return not getattr(model, "_divide_by_initial_world_size", True)
-
-
-class Owners(NamedTuple):
-    """The DDP models and optimizers that own a parameter."""
-
-    models: list[DistributedDataParallel]
-    optimizers: list[torch.optim.Optimizer]
-
-
-def _find_owners(p: torch.Tensor) -> Owners:
-    """Search all live objects once, because DDP passes its hooks neither model nor optimizer."""
-    gc.collect()
-    objects = gc.get_objects()
-    return Owners(
-        [m for m in _instances(DistributedDataParallel, objects) if _has(m.parameters(), p)],
-        [
-            optimizer
-            for optimizer in _instances(torch.optim.Optimizer, objects)
-            if any(_has(group["params"], p) for group in optimizer.param_groups)
-        ],
-    )
-
-
-def _instances(kind: type, objects: Sequence[Any]) -> Iterable[Any]:
-    """Select the instances of a class.
-
-    This must not be a closure: ``objects`` would include the cell that refers to it, and the cycle
-    would keep every object alive until the garbage collector runs.
-    """
-    types = list(map(type, objects))
-    kinds = {each for each in set(types) if issubclass(each, kind)}
-    return itertools.compress(objects, map(kinds.__contains__, types))
-
-
-def _has(parameters: Iterable[torch.Tensor], p: torch.Tensor) -> bool:
-    return any(other is p for other in parameters)
 
 
 def _compatible(

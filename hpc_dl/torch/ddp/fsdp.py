@@ -3,7 +3,6 @@
 This module is imported lazily, because it loads much of torch.
 """
 
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -15,6 +14,7 @@ from torch.distributed.tensor import DTensor
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.parameters import ParameterSpec
+from hpc_dl.torch.ddp.patches import reduced_fsdp_parameters
 from hpc_dl.torch.sync.buckets import described
 
 #: Averages, in place, the gradients of some shards, which are concatenated in a flat tensor.
@@ -166,8 +166,7 @@ class _Hook:
         shards = self._group.trained()
         size = sum(shard.size for shard in shards)
         if gradients.numel() != size:
-            # Only the caller, torch's foreach_reduce, still knows which parameters had gradients.
-            unused = self._group.unused(sys._getframe(1).f_locals.get("fsdp_params", ()))
+            unused = self._group.unused(reduced_fsdp_parameters())
             which = ", ".join(map(repr, unused[:4])) + (", ..." if len(unused) > 4 else "")
             if len(unused) == len(shards):
                 which = f"some of {which}"

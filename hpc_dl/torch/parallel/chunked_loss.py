@@ -25,6 +25,8 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 
+from hpc_dl.torch.patches import with_attribute
+
 log = logging.getLogger("hpc_dl")
 #: Up to this number of logits, the memory is not worth computing the output layer twice.
 MOST_WHOLE = 2**27
@@ -45,8 +47,7 @@ def chunked_loss(model: nn.Module) -> Iterator[None]:
     if head is None:
         yield
         return
-    forward, attributes = head.forward, vars(head)
-    before = {"forward": forward} if "forward" in attributes else {}
+    forward = head.forward
 
     def deferring(hidden: Tensor, *args: Any, **kwargs: Any) -> Any:
         if hidden.shape[:-1].numel() * head.weight.shape[0] <= MOST_WHOLE:
@@ -54,12 +55,8 @@ def chunked_loss(model: nn.Module) -> Iterator[None]:
         with _DeferLinear():
             return forward(hidden, *args, **kwargs)
 
-    attributes["forward"] = deferring
-    try:
+    with with_attribute(head, "forward", deferring):
         yield
-    finally:
-        del attributes["forward"]
-        attributes.update(before)
 
 
 def _output_layer(model: Any) -> Any:

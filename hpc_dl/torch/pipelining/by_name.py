@@ -20,6 +20,7 @@ import torch
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
 from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.torch.patches import with_attribute
 from hpc_dl.torch.pipelining.forward_pass import Inputs
 from hpc_dl.torch.pipelining.layout import StageLayout
 from hpc_dl.torch.pipelining.microbatches import LONGEST
@@ -43,7 +44,6 @@ from hpc_dl.torch.pipelining.stages import (
     Splitter,
     hooks_if,
     user_hooks,
-    with_attribute,
 )
 from hpc_dl.torch.pipelining.ties import Weight, names_of
 from hpc_dl.torch.pipelining.tracing import TensorSource

@@ -18,7 +18,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpc_dl.errors import OptionError
-from hpc_dl.torch.patches import Convert, replacing_parameters, routing_conversions
+from hpc_dl.torch.patches import replacing_parameters
+from hpc_dl.torch.pipelining.patches import Convert, routing_conversions
 from hpc_dl.torch.pipelining.tracing import tensors_of
 
 log = logging.getLogger("hpc_dl")

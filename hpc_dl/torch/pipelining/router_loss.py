@@ -8,7 +8,6 @@ before the step. Stages pass on two sums per expert instead of their router logi
 """
 
 import inspect
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -16,8 +15,8 @@ from typing import Any
 import torch
 
 from hpc_dl.errors import UnsupportedError
+from hpc_dl.torch.pipelining.patches import router_losses, wrapping_router_losses
 
-_NAME = "load_balancing_loss_func"
 #: Receives the router logits of all layers, the number of choices per token, and the mask.
 Replacement = Callable[[Sequence[torch.Tensor], int, torch.Tensor | None], torch.Tensor]
 
@@ -46,9 +45,7 @@ class RouterLoss:
     """Replaces the load-balancing loss of a model while it runs."""
 
     def __init__(self, model: torch.nn.Module):
-        kinds = {kind for module in model.modules() for kind in type(module).__mro__}
-        sources = {sys.modules.get(kind.__module__) for kind in kinds}
-        self._functions = {s: vars(s)[_NAME] for s in sources if s and _NAME in vars(s)}
+        self._functions = router_losses(model)
         self._is_known = {s: _is_switch_loss(f) for s, f in self._functions.items()}
         configs = (vars(module).get("config") for module in model.modules())
         self._configs = list({id(config): config for config in configs}.values())
@@ -115,13 +112,8 @@ class RouterLoss:
 
             return call
 
-        for source, function in self._functions.items():
-            setattr(source, _NAME, wrap(source, function))
-        try:
+        with wrapping_router_losses(self._functions, wrap):
             yield
-        finally:
-            for source, function in self._functions.items():
-                setattr(source, _NAME, function)
 
 
 def _is_switch_loss(function: Any) -> bool:

@@ -1,6 +1,5 @@
 """The `Pipeline` object that scripts train, evaluate and save, and its process group."""
 
-import gc
 import logging
 import math
 import os
@@ -30,7 +29,6 @@ from hpc_dl.errors import (
 from hpc_dl.torch.backend.default_group import make_default_group
 from hpc_dl.torch.collectives import allreduce
 from hpc_dl.torch.parameters import MICROBATCHES
-from hpc_dl.torch.patches import observe_clipping, share_overflows, shares_overflows
 from hpc_dl.torch.pipelining.layout import batch_size, check_target, divide, map_tensors, tensors_in
 from hpc_dl.torch.pipelining.loss_check import Loss
 from hpc_dl.torch.pipelining.microbatches import (
@@ -42,7 +40,13 @@ from hpc_dl.torch.pipelining.microbatches import (
     why_indivisible,
 )
 from hpc_dl.torch.pipelining.outputs import computed, join
-from hpc_dl.torch.pipelining.placeholders import is_placeholder
+from hpc_dl.torch.pipelining.patches import (
+    find_scalers,
+    guard_save_pretrained,
+    observe_clipping,
+    share_overflows,
+    shares_overflows,
+)
 from hpc_dl.torch.pipelining.shards import local, squared_norm
 from hpc_dl.torch.pipelining.side_effects import ObjectSnapshot
 from hpc_dl.torch.pipelining.stages import Program, Splitter, Stages, own_loss, weighted
@@ -178,8 +182,7 @@ class Pipeline:
 
     def _adopt_scaler(self, used: torch.amp.GradScaler | None, loss_fn: Loss | None) -> None:
         """Find this rank's counterpart of the scaler that the last stage's loss has called."""
-        found = [used] if used else _scalers(ObjectSnapshot([loss_fn], values=False).objects)
-        found = found or _scalers(gc.get_objects())
+        found = [used] if used else find_scalers(ObjectSnapshot([loss_fn], values=False).objects)
         if any(count != 1 for count in self._from_all(len(found))):
             raise OptionError(
                 "loss_fn calls GradScaler.scale(), but only the last stage runs loss_fn, and the "
@@ -484,10 +487,6 @@ def _warn_of_clipping(gradients: list[torch.Tensor]) -> None:
             )
 
 
-def _scalers(objects: list[Any]) -> list[torch.amp.GradScaler]:
-    return [x for x in objects if issubclass(type(x), torch.amp.GradScaler) and x.is_enabled()]
-
-
 # --- the process group --------------------------------------------------------------------
 
 
@@ -595,26 +594,3 @@ def gather_state(
                 dist.recv(received, rank, group)
                 whole[name] = received.cpu()
     return whole
-
-
-def guard_save_pretrained(model: torch.nn.Module) -> None:
-    """Prevent ``save_pretrained`` of a split model from writing a model with missing weights."""
-    for module in model.modules():
-        if hasattr(type(module), "save_pretrained") and _is_incomplete(module):
-            save: Any = module.save_pretrained
-            vars(module)["save_pretrained"] = partial(_save_if_given, save)
-
-
-def _is_incomplete(model: torch.nn.Module) -> bool:
-    attributes = (x for module in model.modules() for x in vars(module).values())
-    return any(map(is_placeholder, attributes))
-
-
-def _save_if_given(save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    # Gathering here would hang the usual `if rank == 0: model.save_pretrained(...)`.
-    if kwargs.get("state_dict") is None and len(args) < 3:
-        raise UnsupportedError(
-            "save_pretrained() of a pipeline's module would save only this rank's layers. Call "
-            "save_pretrained() of the pipeline itself, on every rank"
-        )
-    return save(*args, **kwargs)

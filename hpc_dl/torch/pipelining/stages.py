@@ -1,6 +1,5 @@
 """Run this rank's pipeline stages on the micro-batches of a batch, with torch's schedules."""
 
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -17,6 +16,7 @@ from hpc_dl.torch.pipelining.layout import StageLayout, divide, has_label_count,
 from hpc_dl.torch.pipelining.loss_check import Loss, LossCheck
 from hpc_dl.torch.pipelining.microbatches import Microbatches
 from hpc_dl.torch.pipelining.outputs import computed
+from hpc_dl.torch.pipelining.patches import multiplying_scaler
 from hpc_dl.torch.pipelining.router_loss import RouterLoss
 from hpc_dl.torch.pipelining.schedules import Action, forward_order
 from hpc_dl.torch.pipelining.shards import FullySharded
@@ -335,16 +335,15 @@ class Stages:
 
         Subclasses such as FSDP's ``ShardedGradScaler`` exchange their overflows themselves.
         """
-        frame = sys._getframe(2)  # above the torch function mode
-        if frame.f_code is not torch.amp.GradScaler.scale.__code__:
+        if (scaler := multiplying_scaler()) is None:
             return
         if self._scaler is not None:
             raise OptionError(  # An operator would swallow UnsupportedError, which is a TypeError.
                 "loss_fn calls GradScaler.scale(), and step(scaler=...) would scale the loss "
                 "again; return the unscaled loss"
             )
-        if type(frame.f_locals["self"]).__module__.startswith("torch."):
-            self.scaler_in_loss = frame.f_locals["self"]
+        if type(scaler).__module__.startswith("torch."):
+            self.scaler_in_loss = scaler
 
     @contextmanager
     def _around_backward(self, stage: int, number: int, is_deferred: bool) -> Iterator[None]:
@@ -441,19 +440,6 @@ def _describe(x: Any) -> str:
 
 
 # --- tools for programs -------------------------------------------------------------------
-
-
-@contextmanager
-def with_attribute(module: torch.nn.Module, name: str, value: Any) -> Iterator[None]:
-    """Temporarily set an attribute of an instance."""
-    attributes = vars(module)
-    before = {name: attributes[name]} if name in attributes else {}
-    attributes[name] = value
-    try:
-        yield
-    finally:
-        del attributes[name]
-        attributes.update(before)
 
 
 def user_hooks(modules: Iterable[torch.nn.Module], before: bool = True) -> Hooks:

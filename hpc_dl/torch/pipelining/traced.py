@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
+from hpc_dl.torch.patches import with_attribute
 from hpc_dl.torch.pipelining.forward_pass import Delivered, ForwardPass, ForwardTrace, Inputs, Stage
 from hpc_dl.torch.pipelining.layout import StageLayout, tensors_in
 from hpc_dl.torch.pipelining.stages import (
@@ -16,7 +17,6 @@ from hpc_dl.torch.pipelining.stages import (
     Splitter,
     hooks_if,
     user_hooks,
-    with_attribute,
 )
 from hpc_dl.torch.pipelining.ties import Weight
 from hpc_dl.torch.pipelining.transfers import Message, TensorSpec

@@ -4,8 +4,7 @@ Each one affects only the Trainer that has a `CheckpointCallback`.
 """
 
 import inspect
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 from transformers import Trainer
@@ -36,20 +35,6 @@ def constructed_trainer() -> Any:
     while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
         frame = frame.f_back
     return None if frame is None else frame.f_locals["self"]
-
-
-@contextmanager
-def replaced(owner: Any, name: str, method: Callable[..., Any]) -> Iterator[None]:
-    """Replace a method of one object within a ``with`` block."""
-    own = vars(owner)
-    previous, own[name] = own.get(name), method
-    try:
-        yield
-    finally:
-        if previous is None:
-            own.pop(name, None)
-        else:
-            own[name] = previous
 
 
 def move_to_end(trainer: Any, callback: Any) -> bool:

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from hpc_dl.torch.transformers.patches import replaced
+from hpc_dl.torch.patches import with_attribute
 
 
 class TrainerSteps:
@@ -18,9 +18,11 @@ class TrainerSteps:
         self._trainer = trainer
         self._train: Callable[..., torch.Tensor] = trainer.training_step
         self._wrapped, self._skipping = ExitStack(), ExitStack()
-        self._wrapped.enter_context(replaced(trainer, "training_step", self._training_step))
+        self._wrapped.enter_context(with_attribute(trainer, "training_step", self._training_step))
         self._save: Callable[..., Any] = trainer._save_checkpoint
-        self._wrapped.enter_context(replaced(trainer, "_save_checkpoint", self._save_checkpoint))
+        self._wrapped.enter_context(
+            with_attribute(trainer, "_save_checkpoint", self._save_checkpoint)
+        )
         self._loss: torch.Tensor | None = None
         self._last = torch.zeros((), device=trainer.args.device)
 
@@ -40,7 +42,7 @@ class TrainerSteps:
         if save is None or "save_original_format" not in inspect.signature(save).parameters:
             return self._save(*args, **kwargs)
         save = functools.partial(save, save_original_format=False)
-        with replaced(model, "save_pretrained", save):
+        with with_attribute(model, "save_pretrained", save):
             return self._save(*args, **kwargs)
 
     def skip(self) -> None:
@@ -51,7 +53,7 @@ class TrainerSteps:
             (trainer.accelerator, "clip_grad_norm_", norm),
             (trainer.optimizer, "step", None),
         ):
-            self._skipping.enter_context(replaced(owner, name, _returning(result)))
+            self._skipping.enter_context(with_attribute(owner, name, _returning(result)))
 
     def end_step(self) -> torch.Tensor | None:
         """Return the loss of the step that has just ended, or None if it was skipped."""

@@ -11,7 +11,8 @@ import torch
 import hpc_dl.torch.ddp.reducer as ddp
 from hpc_dl.comm import run_threads
 from hpc_dl.compress import policy_of
-from hpc_dl.torch.ddp.comm_hook import CommHookState, Shards, _find_owners, mark_state
+from hpc_dl.torch.ddp.comm_hook import CommHookState, Shards, mark_state
+from hpc_dl.torch.ddp.patches import find_owners
 from hpc_dl.torch.ddp.reducer import connect
 
 
@@ -107,7 +108,7 @@ def test_the_search_for_the_owners_of_a_parameter_keeps_no_object_alive():
     try:
         other = torch.nn.Linear(1, 1)
         freed = weakref.ref(other)
-        assert _find_owners(model.weight).optimizers == [optimizer]
+        assert find_owners(model.weight).optimizers == [optimizer]
         del other
         assert freed() is None
     finally:

@@ -1,0 +1,155 @@
+"""Patches for pipelines. Tested on torch 2.6 to 2.16, and on Transformers 4.48 and 5.27."""
+
+import gc
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import cache, partial
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+import torch
+
+from hpc_dl.errors import UnsupportedError
+from hpc_dl.torch.pipelining.placeholders import is_placeholder
+
+#: The function that ``Module.to()``, ``half()`` and the like apply to each parameter and buffer.
+Convert = Callable[[torch.Tensor], torch.Tensor]
+_ROUTER_LOSS = "load_balancing_loss_func"
+
+
+@contextmanager
+def routing_conversions(convert: Callable[[Convert, torch.Tensor], torch.Tensor]) -> Iterator[None]:
+    """Route ``Module.to()`` and the like through ``convert``: they cannot copy missing values."""
+    apply: Any = torch.nn.Module._apply
+
+    def _apply(module: torch.nn.Module, fn: Convert, *args: Any, **kwargs: Any) -> Any:
+        is_routed = isinstance(fn, partial) and fn.func is convert  # by the parent module
+        return apply(module, fn if is_routed else partial(convert, fn), *args, **kwargs)
+
+    torch.nn.Module._apply = _apply  # type: ignore[assignment,method-assign]
+    try:
+        yield
+    finally:
+        torch.nn.Module._apply = apply  # type: ignore[method-assign]
+
+
+def share_overflows(scaler: Any, device: torch.device, maximum: Convert | None) -> None:
+    """Make a ``GradScaler`` see the non-finite gradients of all pipeline stages.
+
+    Args:
+        maximum: all-reduces a tensor over the stages; None if they are all on this rank.
+    """
+    if not scaler.is_enabled():
+        return
+    if scaler._scale is None:  # Only the last stage has a loss to scale.
+        scaler._lazy_init_scale_growth_tracker(device)
+    if maximum is not None:
+        vars(scaler)["_unscale_grads_"] = partial(_unscale, scaler, maximum)
+
+
+def shares_overflows(scaler: Any) -> bool:
+    """Return whether `share_overflows` has made a ``GradScaler`` collective."""
+    return "_unscale_grads_" in vars(scaler)
+
+
+def _unscale(scaler: Any, maximum: Convert, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+    parameters = [_local_parameter(p) for group in optimizer.param_groups for p in group["params"]]
+    shards = SimpleNamespace(param_groups=[{"params": parameters}])
+    flags = type(scaler)._unscale_grads_(scaler, shards, *args, **kwargs).values()
+    device = scaler._scale.device
+    found = sum((flag.to(device) for flag in flags), torch.zeros(1, device=device))
+    return {device: maximum(found)[0]}
+
+
+def _local_parameter(p: Any) -> Any:
+    """Return a ``DTensor``'s shard with its gradient: one kernel cannot mix several meshes."""
+    if not hasattr(p.grad, "to_local"):
+        return p
+    with torch.no_grad():
+        gradient = p.grad.to_local()
+    shard = gradient.detach()
+    shard.grad = gradient
+    return shard
+
+
+@cache
+def observe_clipping(observer: Callable[[list[torch.Tensor]], None]) -> None:
+    """Show a function the gradients in each call of ``torch.nn.utils.clip_grad_norm_``."""
+    module: Any = torch.nn.utils.clip_grad
+    total_norm = module._get_total_norm  # Scripts may have imported clip_grad_norm_ by name.
+
+    def observed(tensors: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(tensors, list) and not torch.compiler.is_compiling():
+            observer(tensors)
+        return total_norm(tensors, *args, **kwargs)
+
+    module._get_total_norm = observed
+
+
+# --- a GradScaler that was not passed to step() -------------------------------------------
+
+
+def multiplying_scaler() -> torch.amp.GradScaler | None:
+    """Return the scaler whose ``scale`` does the multiplication that is being intercepted, if any.
+
+    The caller must have been called directly by the ``__torch_function__`` of a mode.
+    """
+    frame = sys._getframe(3)
+    return frame.f_locals["self"] if frame.f_code is torch.amp.GradScaler.scale.__code__ else None
+
+
+def find_scalers(likely: Iterable[object]) -> list[torch.amp.GradScaler]:
+    """Return the enabled scalers among some objects, or else all those in this process."""
+    return _scalers(likely) or _scalers(gc.get_objects())
+
+
+def _scalers(objects: Iterable[Any]) -> list[torch.amp.GradScaler]:
+    return [x for x in objects if issubclass(type(x), torch.amp.GradScaler) and x.is_enabled()]
+
+
+# --- Transformers -------------------------------------------------------------------------
+
+
+def router_losses(model: torch.nn.Module) -> dict[ModuleType, Any]:
+    """Return the load-balancing loss function of each module that defines a model's classes."""
+    kinds = {kind for module in model.modules() for kind in type(module).__mro__}
+    sources = {sys.modules.get(kind.__module__) for kind in kinds}
+    return {s: vars(s)[_ROUTER_LOSS] for s in sources if s and _ROUTER_LOSS in vars(s)}
+
+
+@contextmanager
+def wrapping_router_losses(
+    functions: Mapping[ModuleType, Any], wrap: Callable[[ModuleType, Any], Any]
+) -> Iterator[None]:
+    """Replace each result of `router_losses` by ``wrap(module, function)`` in this context."""
+    for source, function in functions.items():
+        setattr(source, _ROUTER_LOSS, wrap(source, function))
+    try:
+        yield
+    finally:
+        for source, function in functions.items():
+            setattr(source, _ROUTER_LOSS, function)
+
+
+def guard_save_pretrained(model: torch.nn.Module) -> None:
+    """Prevent ``save_pretrained`` of a split model from writing a model with missing weights."""
+    for module in model.modules():
+        if hasattr(type(module), "save_pretrained") and _is_incomplete(module):
+            save: Any = module.save_pretrained
+            vars(module)["save_pretrained"] = partial(_save_if_given, save)
+
+
+def _is_incomplete(model: torch.nn.Module) -> bool:
+    attributes = (x for module in model.modules() for x in vars(module).values())
+    return any(map(is_placeholder, attributes))
+
+
+def _save_if_given(save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    # Gathering here would hang the usual `if rank == 0: model.save_pretrained(...)`.
+    if kwargs.get("state_dict") is None and len(args) < 3:
+        raise UnsupportedError(
+            "save_pretrained() of a pipeline's module would save only this rank's layers. Call "
+            "save_pretrained() of the pipeline itself, on every rank"
+        )
+    return save(*args, **kwargs)
