@@ -8,6 +8,7 @@ device collectives are issued in program order by the thread that asks for them,
 import functools
 import sys
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -28,6 +29,26 @@ def device_module() -> Any:
 def has_device_streams(comm: Communicator) -> bool:
     """Return whether ``comm`` only enqueues collectives on device tensors, as NCCL does."""
     return bool(getattr(comm, "has_device_streams", False))
+
+
+def is_resident(comm: Communicator, device: Any) -> bool:
+    """Return whether the payloads of buckets on ``device`` (None: the host) stay on the device."""
+    return device is not None and has_device_streams(comm)
+
+
+def seconds_of(call: Callable[[], object], device: Any = None) -> float:
+    """Make a call and return its seconds, including the work that it enqueues on ``device``."""
+    if device is None or not has_streams(device):
+        begin = time.perf_counter()
+        call()
+        return time.perf_counter() - begin
+    module = gpu_module(device)
+    start, end = module.Event(enable_timing=True), module.Event(enable_timing=True)
+    start.record(module.current_stream(device))
+    call()
+    end.record(module.current_stream(device))
+    end.synchronize()
+    return float(start.elapsed_time(end)) / 1e3
 
 
 def submit_on_device(comm: Communicator, call: Callable[[], Any], device: Any = None) -> Work:

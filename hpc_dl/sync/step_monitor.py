@@ -25,6 +25,7 @@ from hpc_dl.comm import Communicator, Op
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.comm.small_collectives import prefers_allgather
+from hpc_dl.comm.streams import is_resident, seconds_of
 from hpc_dl.core.launcher_env import EXCLUDE_SLOW, RUN_DIR, node_name
 from hpc_dl.core.network import neighbour_pairs
 from hpc_dl.core.step_clock import StepTimes, clock
@@ -43,7 +44,6 @@ from hpc_dl.observe.stragglers import (
     seconds_on_links,
     separate_waiting,
 )
-from hpc_dl.sync.auto.measure import is_resident, seconds_of
 from hpc_dl.world import current, is_initialized
 from hpc_dl.world.calls import CallSignature, allgather_text
 from hpc_dl.world.group import Group

@@ -18,6 +18,7 @@ import numpy as np
 from hpc_dl.cli.checks.sums import make_pattern
 from hpc_dl.comm.choice import default_backend
 from hpc_dl.comm.protocol import Array, Communicator, Op
+from hpc_dl.comm.streams import seconds_of
 from hpc_dl.core.arrays import gpu_module, gpu_type
 from hpc_dl.core.network import neighbour_pairs
 from hpc_dl.errors import LaunchError
@@ -158,9 +159,7 @@ def bus_bandwidth(
         count = size // _DTYPES[dtype].itemsize
         values, expected = fill(own, count, dtype), fill(total, count, dtype)
         group.barrier()
-        start = time.perf_counter()
-        allreduce(values)
-        took = time.perf_counter() - start
+        took = seconds_of(lambda: allreduce(values))
         # The slowest rank's time counts, so that all ranks take the same decisions.
         took = group.allreduce(np.array([took]), Op.MAX)[0]
         if group.allreduce(np.array([not (values == expected).all()], np.int64), Op.MAX)[0]:

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 
 from hpc_dl.comm import Communicator
+from hpc_dl.comm.streams import is_resident
 from hpc_dl.compress import Auto, Policy, policy_of
 from hpc_dl.core import resources
 from hpc_dl.core.arrays import Parameter
@@ -36,7 +37,6 @@ from hpc_dl.sync.auto.measure import (
     RUNS,
     casts_of,
     elements_of,
-    is_resident,
     measure_cast,
     measure_network,
     measure_work,

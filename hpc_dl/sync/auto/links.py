@@ -7,8 +7,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpc_dl.comm import Communicator, Op
+from hpc_dl.comm.streams import is_resident
 from hpc_dl.sync.auto.cost import Network, network_of_link
-from hpc_dl.sync.auto.measure import LARGEST, SMALL, is_resident, memory_of, slowest, timed
+from hpc_dl.sync.auto.measure import LARGEST, SMALL, memory_of, slowest, timed
 
 #: The all-reduce duration in seconds beyond which larger messages show nothing new, and the number
 #: of repetitions, since the machine may be busy.

@@ -13,10 +13,9 @@ from typing import Any
 import numpy as np
 
 from hpc_dl.comm import Communicator, Op
-from hpc_dl.comm.streams import has_device_streams
+from hpc_dl.comm.streams import is_resident, seconds_of
 from hpc_dl.compress import Codec, Scheme, Sparsifier, Unit
 from hpc_dl.core.arrays import type_named
-from hpc_dl.core.arrays.gpus import gpu_module, has_streams
 from hpc_dl.sync.auto.cost import ExchangeCost, LinearCost, Network, SimulatedCommunicator
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.sync.exchange.base import Memory
@@ -103,11 +102,6 @@ def measure_network(comm: Communicator, narrow: Iterable[str] = (), device: Any 
     return network._replace(cross=cross, node=node.allreduce)
 
 
-def is_resident(comm: Communicator, device: Any) -> bool:
-    """Return whether the payloads of buckets on ``device`` (None: the host) stay on the device."""
-    return device is not None and has_device_streams(comm)
-
-
 def _fit_cost(comm: Communicator, prepare: Prepare, device: Any = None) -> LinearCost:
     small = timed(comm, prepare(SMALL), device)
     nbytes = 16 * SMALL
@@ -133,21 +127,6 @@ def timed(comm: Communicator, call: Callable[[], object], device: Any = None) ->
         if slowest(comm, shortest)[0] > ENOUGH:  # Noise does not matter at this duration.
             break
     return slowest(comm, shortest)[0]
-
-
-def seconds_of(call: Callable[[], object], device: Any = None) -> float:
-    """Make a call and return its seconds, including the work that it enqueues on ``device``."""
-    if device is None or not has_streams(device):
-        begin = time.perf_counter()
-        call()
-        return time.perf_counter() - begin
-    module = gpu_module(device)
-    start, end = module.Event(enable_timing=True), module.Event(enable_timing=True)
-    start.record(module.current_stream(device))
-    call()
-    end.record(module.current_stream(device))
-    end.synchronize()
-    return float(start.elapsed_time(end)) / 1e3
 
 
 def slowest(comm: Communicator, *seconds: float) -> list[float]:

@@ -355,6 +355,7 @@ def pretend(monkeypatch: pytest.MonkeyPatch, clock: Any) -> None:
     """Let time pass as a clock says, half of it for the processor."""
     fake = SimpleNamespace(perf_counter=clock, process_time=lambda: clock() / 2)
     monkeypatch.setattr(measure, "time", fake)
+    monkeypatch.setattr("hpc_dl.comm.streams.time", fake)
 
 
 class Comm:
@@ -421,6 +422,7 @@ def test_noise_does_not_make_a_line_fall(monkeypatch: pytest.MonkeyPatch) -> Non
     ticks = itertools.chain([0.0], [0.0, 1e-3] * measure.REPEATS, itertools.cycle([0.0, 1e-5]))
     fake = SimpleNamespace(perf_counter=lambda: next(ticks), process_time=lambda: 0.0)
     monkeypatch.setattr(measure, "time", fake)
+    monkeypatch.setattr("hpc_dl.comm.streams.time", fake)
     found = run_threads(1, measure_network)[0]
     _check(found, 1)
     assert found.allreduce == LinearCost(1e-3, 0.0)
