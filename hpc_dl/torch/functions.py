@@ -1,9 +1,9 @@
 """Broadcast parameters and optimizer state before training."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 import torch
 
@@ -27,6 +27,7 @@ from hpc_dl.world import (
 if TYPE_CHECKING:
     from hpc_dl.torch.zero.optimizer import ShardedOptimizer
 
+T = TypeVar("T")
 _HOST = torch.device("cpu")
 
 
@@ -157,9 +158,15 @@ def broadcast_state_dict(
     """Return, on every rank, the ``state_dict()`` that the optimizer has on ``root_rank``."""
     is_root = current().comm.rank == root_rank
     tensors: list[torch.Tensor] = []
-    skeleton = _extract_tensors(optimizer.state_dict(), tensors) if is_root else None
+
+    def extract(tensor: torch.Tensor) -> _TensorSlot:
+        tensors.append(tensor)
+        return _TensorSlot(len(tensors) - 1, tensor)
+
+    skeleton = _map_leaves(optimizer.state_dict(), torch.Tensor, extract) if is_root else None
     skeleton = broadcast_object(skeleton, root_rank, "optimizer_state", process_set)
-    slots = _slots(skeleton)
+    slots: list[_TensorSlot] = []
+    _map_leaves(skeleton, _TensorSlot, slots.append)
     device = _HOST
     if any(slot.is_on_device for slot in slots):
         device = _common_device(optimizer, process_set)
@@ -170,7 +177,7 @@ def broadcast_state_dict(
         tensors = [slot.make(place) for slot, place in zip(slots, places, strict=True)]
     named = [(f"state.{i}", tensor) for i, tensor in enumerate(tensors)]
     _broadcast_all(named, root_rank, "optimizer_state", process_set)
-    state: dict[str, Any] = _insert_tensors(skeleton, tensors)
+    state: dict[str, Any] = _map_leaves(skeleton, _TensorSlot, lambda slot: tensors[slot.index])
     return state
 
 
@@ -237,35 +244,15 @@ class _TensorSlot:
         return torch.empty_strided(self.shape, self.strides, dtype=self.dtype, device=device)
 
 
-def _extract_tensors(state: Any, tensors: list[torch.Tensor]) -> Any:
-    """Append the tensors of a nested state to ``tensors``; return it with slots in their places."""
-    if isinstance(state, torch.Tensor):
-        tensors.append(state)
-        return _TensorSlot(len(tensors) - 1, state)
+def _map_leaves(state: Any, kind: type[T], function: Callable[[T], Any]) -> Any:
+    """Copy nested dictionaries, lists and tuples, applying ``function`` to leaves of a type.
+
+    Unlike ``tree_map``, this makes every dictionary a plain one, which can always be pickled.
+    """
+    if isinstance(state, kind):
+        return function(state)
     if isinstance(state, dict):
-        return {key: _extract_tensors(value, tensors) for key, value in state.items()}
+        return {key: _map_leaves(value, kind, function) for key, value in state.items()}
     if isinstance(state, list | tuple):
-        return type(state)(_extract_tensors(value, tensors) for value in state)
-    return state
-
-
-def _slots(state: Any) -> list[_TensorSlot]:
-    """Return the tensor placeholders of a state, in order."""
-    if isinstance(state, _TensorSlot):
-        return [state]
-    if isinstance(state, dict):
-        state = list(state.values())
-    if isinstance(state, list | tuple):
-        return [slot for value in state for slot in _slots(value)]
-    return []
-
-
-def _insert_tensors(state: Any, tensors: list[torch.Tensor]) -> Any:
-    """Undo ``_extract_tensors``."""
-    if isinstance(state, _TensorSlot):
-        return tensors[state.index]
-    if isinstance(state, dict):
-        return {key: _insert_tensors(value, tensors) for key, value in state.items()}
-    if isinstance(state, list | tuple):
-        return type(state)(_insert_tensors(value, tensors) for value in state)
+        return type(state)(_map_leaves(value, kind, function) for value in state)
     return state
