@@ -18,6 +18,7 @@ from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
 from hpc_dl.checkpoint.divergence import DivergenceMonitor
 from hpc_dl.checkpoint.format.files import disk_error, make_folder, write_durably
 from hpc_dl.core.skip_list import CountedBatch, SkipList, Span
+from hpc_dl.core.text import plural
 from hpc_dl.errors import (
     CheckpointError,
     HpcDlError,
@@ -223,7 +224,7 @@ class RollbackLog:
         if count >= limit:
             raise self._give_up(
                 divergence,
-                f"Giving up after {count} rollback{'s' * (count != 1)} (max_rollbacks={limit}; see "
+                f"Giving up after {plural(count, 'rollback')} (max_rollbacks={limit}; see "
                 f"{self._folder / ROLLBACKS}). Check the data or lower the learning rate; to "
                 "continue anyway, raise max_rollbacks or spike_factor",
             )

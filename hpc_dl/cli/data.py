@@ -12,9 +12,10 @@ import numpy as np
 from rich.table import Table
 from rich.text import Text
 
-from hpc_dl.cli.data_output import column_text, counted, printable, progress, size_text
+from hpc_dl.cli.data_output import column_text, printable, progress, size_text
 from hpc_dl.cli.data_pack import pack_command
 from hpc_dl.cli.output import console
+from hpc_dl.core.text import plural
 from hpc_dl.data.image_decoding import require_pillow
 from hpc_dl.data.packed.index import ShardFile, verify_shard
 from hpc_dl.data.packed.manifest import Column, DatasetManifest, read_manifest
@@ -107,7 +108,7 @@ def verify_command(folder: Path, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps({"shards": len(shards), "damaged": wrong}, indent=2))
     elif not wrong:
-        click.echo(f"{counted(len(shards), 'shard')}: every file matches its checksum")
+        click.echo(f"{plural(len(shards), 'shard')}: every file matches its checksum")
     if wrong:
         raise DataError("\n".join([*wrong, "Copy these files again, or pack the dataset again"]))
 

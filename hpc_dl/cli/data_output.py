@@ -8,18 +8,13 @@ from contextlib import contextmanager
 import click
 from rich.console import Console
 
-from hpc_dl.data.listing import shortened
+from hpc_dl.core.text import plural, shortened
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.launch.staging.listing import size_text as size_text
 from hpc_dl.observe.progress import make_bar
 
 #: Seconds between the lines of progress where there is no terminal.
 _INTERVAL = 30.0
-
-
-def counted(count: int, noun: str) -> str:
-    """Format a count with its noun, as in ``1 shard`` or ``2,000 shards``."""
-    return f"{count:,} {noun}{'' if count == 1 else 'es' if noun.endswith('s') else 's'}"
 
 
 def printable(text: str) -> str:
@@ -31,7 +26,7 @@ def column_text(column: Column) -> str:
     """Describe a column in a line."""
     text = f"{column.name} ({column.type}{', a label' if column.label else ''})"
     if column.classes:
-        text += f": {counted(len(column.classes), 'class')}: {shortened(column.classes)}"
+        text += f": {plural(len(column.classes), 'class')}: {shortened(column.classes)}"
     return printable(text)
 
 

@@ -8,9 +8,10 @@ from typing import Any
 import click
 import numpy as np
 
-from hpc_dl.cli.data_output import column_text, counted, notes, progress, size_text
+from hpc_dl.cli.data_output import column_text, notes, progress, size_text
 from hpc_dl.cli.options import parse_size
 from hpc_dl.core.resources import cores
+from hpc_dl.core.text import plural
 from hpc_dl.data.packed.dataset import PackedDataset
 from hpc_dl.data.packed.manifest import MANIFEST, DatasetManifest
 from hpc_dl.data.packing.conversations import describe_losses
@@ -219,8 +220,8 @@ def pack_command(
         splits = ", ".join(f"{name} {manifest.samples(name):,}" for name in manifest.splits)
         size = size_text(sum(shard.bytes for shard in manifest.shards()))
         click.echo(
-            f"{click.format_filename(out)}: {counted(manifest.samples(), 'sample')} ({splits}) in "
-            f"{counted(len(manifest.shards()), 'shard')}, {size}"
+            f"{click.format_filename(out)}: {plural(manifest.samples(), 'sample')} ({splits}) in "
+            f"{plural(len(manifest.shards()), 'shard')}, {size}"
             + ("" if complete else f"; packed in {duration(max(1, time.monotonic() - began))}")
         )
         if omitted := _omitted(manifest):
@@ -237,7 +238,7 @@ def _omitted(manifest: DatasetManifest) -> str:
     counts = Counter({"broken sample": manifest.details.get("skipped", 0)})
     for group in manifest.details.get("left_out", ()):
         counts[group["kind"]] += group["count"]
-    return ", ".join(counted(count, kind) for kind, count in counts.items() if count)
+    return ", ".join(plural(count, kind) for kind, count in counts.items() if count)
 
 
 def _class_names(path: Path) -> tuple[str, ...]:
@@ -257,11 +258,11 @@ def _announce(plan: PackPlan) -> None:
         click.echo(f"{'' if number else 'columns':9}{column_text(column)}")
     twice = expected.space > expected.bytes
     click.echo(
-        f"size     about {size_text(expected.bytes)} for {counted(expected.samples, 'sample')}"
+        f"size     about {size_text(expected.bytes)} for {plural(expected.samples, 'sample')}"
         + (f", and {size_text(expected.space)} while it runs" if twice else "")
         + f"; {size_text(plan.free)} are free"
     )
     seconds = duration(max(1, expected.seconds(plan.workers)))
-    click.echo(f"time     about {seconds} with {counted(plan.workers, 'worker')}")
+    click.echo(f"time     about {seconds} with {plural(plan.workers, 'worker')}")
     if expected.space > plan.free:
         click.echo("Warning: the disk will be full before packing ends; free some space", err=True)

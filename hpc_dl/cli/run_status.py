@@ -25,6 +25,7 @@ from hpc_dl.cli.run_health import (
 )
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.json_lines import parse_object, read_tails
+from hpc_dl.core.text import plural
 from hpc_dl.errors import DataError, LaunchError, OptionError
 from hpc_dl.health import ledger
 from hpc_dl.health.records import FOLDER as HEALTH
@@ -244,7 +245,7 @@ def _counted_steps(folder: Path) -> str:
     if latest is None or latest.first_step is None:
         return ""
     steps = 1 + round(sum(x.steps for x in latest.intervals))  # They begin after the first step.
-    return f"{steps:,} step{'s' * (steps != 1)}" + f" in start {len(starts)}" * (len(starts) > 1)
+    return plural(steps, "step") + f" in start {len(starts)}" * (len(starts) > 1)
 
 
 def find_run(named: str | None) -> Path:

@@ -23,6 +23,7 @@ from hpc_dl.cli.run_health import (
     running_ledgers,
 )
 from hpc_dl.cli.run_status import find_any_run, is_running, running_launcher
+from hpc_dl.core.text import plural
 from hpc_dl.errors import DataError
 from hpc_dl.health.ledger import Ledger
 from hpc_dl.health.memory import read_memory
@@ -227,7 +228,7 @@ def _summarize(beats: list[Heartbeat], missed: list[bool], times: record.Line | 
     """Return a few lines that describe all ranks."""
     hosts, speed = len({beat.host for beat in beats}), sum(beat.images_per_second for beat in beats)
     lines = [
-        f"{len(beats):,} ranks on {hosts:,} host{'s' * (hosts > 1)}, {sum(missed):,} late; "
+        f"{len(beats):,} ranks on {plural(hosts, 'host')}, {sum(missed):,} late; "
         f"step {max(beat.steps for beat in beats):,}; {speed:,.0f} {beats[0].counted}/s in total"
     ]
     if times is not None:

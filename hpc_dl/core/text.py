@@ -1,6 +1,6 @@
-"""Formatting of counts and ranks for log lines and error messages."""
+"""Formatting of counts, ranks and lists for log lines and error messages."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 
 def plural(count: int, noun: str) -> str:
@@ -14,13 +14,36 @@ def plural(count: int, noun: str) -> str:
     return f"{count:,} {noun}"
 
 
+def shortened(names: Sequence[object], most: int = 5) -> str:
+    """Join the first few names, and say how many are omitted.
+
+    >>> shortened(["a", "b", "c"], 2)
+    'a, b and 1 more'
+    """
+    more = f" and {len(names) - most:,} more" if len(names) > most else ""
+    return ", ".join(map(str, names[:most])) + more
+
+
 def list_ranks(ranks: Sequence[int], limit: int | None = None) -> str:
     """Return the word "rank" or "ranks" with the numbers, of which at most ``limit`` are shown.
 
     >>> list_ranks([3]), list_ranks([0, 1]), list_ranks(range(100), limit=2)
     ('rank 3', 'ranks 0, 1', 'ranks 0, 1 and 98 more')
     """
-    shown = ", ".join(map(str, ranks[:limit]))
-    if limit is not None and len(ranks) > limit:
-        shown += f" and {len(ranks) - limit:,} more"
+    shown = shortened(ranks, len(ranks) if limit is None else limit)
     return f"rank {shown}" if len(ranks) == 1 else f"ranks {shown}"
+
+
+def ranges(numbers: Iterable[int]) -> list[str]:
+    """Abbreviate a set of numbers, such as ranks or CPUs, as ascending ranges.
+
+    >>> ranges([5, 0, 1, 2, 2])
+    ['0-2', '5']
+    """
+    runs: list[list[int]] = []
+    for number in sorted(set(numbers)):
+        if runs and runs[-1][1] == number - 1:
+            runs[-1][1] = number
+        else:
+            runs.append([number, number])
+    return [str(first) if first == last else f"{first}-{last}" for first, last in runs]

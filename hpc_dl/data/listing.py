@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_dl.core.text import shortened as shortened
 from hpc_dl.errors import DataError
 
 log = logging.getLogger("hpc_dl")
@@ -120,12 +121,6 @@ def _log_summary(
     if others:
         text += f"; left out: {shortened([f'{n} {what}' for what, n in others.most_common()])}"
     log.info("%s: %s", root, text)
-
-
-def shortened(names: Sequence[str], most: int = 5) -> str:
-    """Join the first few names, and say how many are omitted."""
-    more = f" and {len(names) - most} more" if len(names) > most else ""
-    return ", ".join(names[:most]) + more
 
 
 class DirectoryTree:

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Literal, NamedTuple, get_args
 
+from hpc_dl.core.text import ranges, shortened
 from hpc_dl.health.records import Hang, Kind
 
 Activity = Literal[
@@ -244,23 +245,7 @@ def _named(ranks: Sequence[RankReport], hosts: bool = False) -> str:
 
 
 def _listed(names: Sequence[str]) -> str:
-    rest = len(names) - _MAX_LISTED
-    return ", ".join(names[:_MAX_LISTED]) + (f" and {rest:,} more" if rest > 0 else "")
-
-
-def ranges(numbers: Iterable[int]) -> list[str]:
-    """Abbreviate a set of numbers.
-
-    >>> ranges([5, 0, 1, 2, 2])
-    ['0-2', '5']
-    """
-    runs: list[list[int]] = []
-    for number in sorted(set(numbers)):
-        if runs and runs[-1][1] == number - 1:
-            runs[-1][1] = number
-        else:
-            runs.append([number, number])
-    return [str(first) if first == last else f"{first}-{last}" for first, last in runs]
+    return shortened(names, _MAX_LISTED)
 
 
 def format_stacks(headline: str, nodes: Sequence[NodeReport]) -> str:

@@ -7,7 +7,6 @@ process.
 
 import contextlib
 import fcntl
-import itertools
 import math
 import os
 import pty
@@ -18,10 +17,12 @@ import struct
 import termios
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from types import FrameType
 from typing import BinaryIO
+
+from hpc_dl.core.text import ranges
 
 #: A line is broken after this many bytes without a newline.
 LONGEST_LINE = 1 << 20
@@ -218,22 +219,9 @@ class RepeatedLines:
             queues = [(rank, queue) for rank, queue in queues if queue]
 
 
-def _format_ranks(ranks: Iterable[int]) -> bytes:
-    """Format sorted ranks as ranges.
-
-    >>> _format_ranks([0, 2, 3, 4, 7])
-    b'0,2-4,7'
-    """
-    ranges = []
-    for _, group in itertools.groupby(enumerate(ranks), lambda pair: pair[1] - pair[0]):
-        first, *rest = (rank for _, rank in group)
-        ranges.append(b"%d-%d" % (first, rest[-1]) if rest else b"%d" % first)
-    return b",".join(ranges)
-
-
 def _rank_prefix(ranks: list[int], colour: bool) -> bytes:
     rank = ranks[0]
-    text = b"[%d] " % rank if len(ranks) == 1 else b"[%s] " % _format_ranks(ranks)
+    text = b"[%d] " % rank if len(ranks) == 1 else b"[%s] " % ",".join(ranges(ranks)).encode()
     return b"\x1b[%dm%s\x1b[0m" % (_COLOURS[rank % len(_COLOURS)], text) if colour else text
 
 

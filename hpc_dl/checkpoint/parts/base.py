@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 from hpc_dl.checkpoint.format.reader import WantedBox, full_boxes, matching_boxes, restored
+from hpc_dl.core.text import shortened
 from hpc_dl.errors import CheckpointError
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -229,8 +230,7 @@ def check_names(name: str, saved: Iterable[str], own: Iterable[str]) -> None:
 
 
 def _shortened(names: Sequence[str]) -> str:
-    shown = ", ".join(repr(name) for name in names[:5])
-    return f"{shown or 'nothing'}{f' and {len(names) - 5} more' if len(names) > 5 else ''}"
+    return shortened([repr(name) for name in names]) or "nothing"
 
 
 def check_types(name: str, saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:

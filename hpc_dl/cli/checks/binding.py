@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from hpc_dl.core import resources
+from hpc_dl.core.text import ranges
 
 #: The variables that set the size of PyTorch's and NumPy's thread pools.
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
@@ -63,12 +64,12 @@ def check_binding(ranks: Sequence[Binding]) -> tuple[str, bool]:
         # With enough cores in the cpuset, the binding is at fault rather than the thread count.
         fits = sum(rank.threads for rank in ranks) <= allowed.bit_count()
         if len(members) > 1 and allowed & ~mask and count < (threads if fits else len(members)):
+            cpus = [cpu for cpu in range(mask.bit_length()) if mask >> cpu & 1]
             message = (
-                f"local ranks {_ranges(members)} are bound to the same cores "
-                f"({_ranges([cpu for cpu in range(mask.bit_length()) if mask >> cpu & 1])}, of "
-                f"{allowed.bit_count()} available); give each rank its own with --cpus-per-task "
-                "and srun's --cpu-bind=cores, or unbind them with --cpu-bind=none or mpirun's "
-                "--bind-to none, in --set launch_args"
+                f"local ranks {','.join(ranges(members))} are bound to the same cores "
+                f"({','.join(ranges(cpus))}, of {allowed.bit_count()} available); "
+                "give each rank its own with --cpus-per-task and srun's --cpu-bind=cores, or "
+                "unbind them with --cpu-bind=none or mpirun's --bind-to none, in --set launch_args"
             )
             return message, 2 * count <= len(members) and bool(allowed & ~used)
     return "", False
@@ -103,15 +104,3 @@ def _overlapping(ranks: Sequence[Binding]) -> dict[int, list[int]]:
             members += groups.pop(other)
         groups[mask] = sorted(members)
     return groups
-
-
-def _ranges(numbers: Sequence[int]) -> str:
-    """Format ascending numbers as Linux formats a CPU list.
-
-    >>> _ranges([0, 1, 2, 5])
-    '0-2,5'
-    """
-    known = set(numbers)
-    starts = [number for number in numbers if number - 1 not in known]
-    ends = [number for number in numbers if number + 1 not in known]
-    return ",".join(f"{a}-{b}" if a < b else str(a) for a, b in zip(starts, ends, strict=True))

@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 
 from hpc_dl.cli.checks.nodes import Problems, skippable
+from hpc_dl.core.text import shortened
 from hpc_dl.launch import outcome
 
 #: The maximum number of nodes, or of distinct findings, to list in the log.
@@ -100,8 +101,7 @@ class Findings:
     def _name(self, nodes: Sequence[str]) -> str:
         if len(nodes) == len(self.nodes) > 1:
             return f"all {len(nodes)} nodes"
-        more = len(nodes) - _MAX_NAMED
-        return ", ".join(nodes[:_MAX_NAMED]) + (f" and {more} more" if more > 0 else "")
+        return shortened(nodes, _MAX_NAMED)
 
     def conclude(self, path: Path | None) -> int:
         """Print the findings, tell the job's supervisor what to do, and return the exit code.

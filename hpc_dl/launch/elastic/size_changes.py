@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpc_dl.core.json_lines import parse_fields, read_log
+from hpc_dl.core.text import plural
 
 FILE = "members.jsonl"
 
@@ -26,7 +27,7 @@ class SizeChange(NamedTuple):
 
     def __str__(self) -> str:
         after = f" after step {self.step}" if self.step else ""
-        return f"{self.ranks} rank{'s' * (self.ranks != 1)}{after}: {self.reason}"
+        return f"{plural(self.ranks, 'rank')}{after}: {self.reason}"
 
 
 def read_size_changes(folder: Path) -> list[SizeChange]:

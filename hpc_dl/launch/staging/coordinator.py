@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hpc_dl.core.files import replace_file
+from hpc_dl.core.text import plural, shortened
 from hpc_dl.errors import DataError
 from hpc_dl.launch.staging import archive
 from hpc_dl.launch.staging.agent import DATA, ENVIRONMENT, STAGED_FROM
@@ -245,13 +246,14 @@ class Coordinator:
         if part.active:
             read = size_text(sum(one["read"] for one in copied.values()))
             self._say(
-                f"{part.name}: {what} {_count(part.active)} in {part.seconds} "
+                f"{part.name}: {what} {plural(len(part.active), 'node')} in {part.seconds} "
                 f"({self._nodes.connected[part.active[0]].folder}/{where}); {read} read {_SHARED}"
             )
 
     def _report_reuse(self, part: StagingTransfer, names: Sequence[str]) -> None:
         if names:
-            self._say(f"{part.name}: still on {_count(names)} from the last start ({part.seconds})")
+            nodes = plural(len(names), "node")
+            self._say(f"{part.name}: still on {nodes} from the last start ({part.seconds})")
 
     def _explain(self, reasons: Mapping[str, str], start: str) -> None:
         """Write one line for each reason, with its nodes."""
@@ -262,12 +264,7 @@ class Coordinator:
         if others := [name for _, names in groups[_SHOWN:] for name in names]:
             groups[_SHOWN:] = [(f"for example {reasons[others[0]]}", others)]
         for reason, names in groups:
-            more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
-            self._say(f"{start} {', '.join(names[:_SHOWN])}{more}: {reason}")
-
-
-def _count(names: Collection[str]) -> str:
-    return f"{len(names)} node{'s' * (len(names) != 1)}"
+            self._say(f"{start} {shortened(names, _SHOWN)}: {reason}")
 
 
 #: Maps a node's index and the number of nodes to the ranges of files that the node needs.

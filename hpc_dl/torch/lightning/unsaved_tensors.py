@@ -9,6 +9,7 @@ import torch
 from torch.utils._pytree import tree_leaves, tree_map
 from torchmetrics import Metric
 
+from hpc_dl.core.text import shortened
 from hpc_dl.torch.lightning.hidden_state import LIBRARIES, checksums, is_dense, tensor_checksum
 
 #: Each rank saves at most this many bytes of attributes, since a checkpoint has those of all ranks.
@@ -112,9 +113,8 @@ class TensorAttributes:
         hidden = state.get("hidden", {})
         now = self._hidden() if hidden else {}
         if lost := [key for key, checksum in hidden.items() if now.get(key) != checksum]:
-            more = f" and {len(lost) - 3} more" if len(lost) > 3 else ""
             self._warn(
-                f"training had changed {', '.join(lost[:3])}{more}, which checkpoints do not "
+                f"training had changed {shortened(lost, 3)}, which checkpoints do not "
                 "include; if it affects the results, save it in on_save_checkpoint or a callback's "
                 "state_dict"
             )
