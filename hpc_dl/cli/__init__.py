@@ -1,5 +1,6 @@
 """The ``hpc-dl`` command line."""
 
+import difflib
 import importlib
 from typing import Any
 
@@ -59,6 +60,15 @@ class CommandGroup(click.Group):
         command = importlib.import_module(f"hpc_dl.cli.{cmd_name}").command
         assert isinstance(command, click.Command)
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        # click suggests only commands that have been imported.
+        near = difflib.get_close_matches(args[0], _COMMANDS, 1)
+        if near and args[0] not in _COMMANDS and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}. Did you mean {near[0]!r}?")
+        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, _COMMANDS))  # Align the summaries across sections.

@@ -26,6 +26,7 @@ from hpc_dl.core.launcher_env import AS_HOROVOD, find_place
 from hpc_dl.core.programs import program_output
 from hpc_dl.core.resources import cores
 from hpc_dl.errors import HpcDlError
+from hpc_dl.launch.job_result import TIMED_OUT
 from hpc_dl.launch.mpirun import Family, Mpirun, find_mpirun, mpi_family
 from hpc_dl.launch.request import Request, launch
 
@@ -381,6 +382,8 @@ def check_allreduce(communicator: str, framework: str | None, ranks: int = 2) ->
     if result.code != 0 or report is None:
         command_line = f"hpc-dl launch -n {ranks} -m {request.script} {' '.join(arguments)}"
         reason = result.message or "it printed no report"
+        if result.code == TIMED_OUT:  # The launcher's message refers to output that is hidden here.
+            reason = f"no result after {CHECK_TIMEOUT:g} s; it hangs, or this machine is overloaded"
         return Finding(
             name, f"failed: {reason}", "broken", f"for the full error, run {command_line}"
         )

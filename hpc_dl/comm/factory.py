@@ -56,7 +56,7 @@ def make(spec: str = "auto", framework: str | None = None) -> tuple[Communicator
         MissingComponentError: A required component is not installed.
         LaunchError: The rendezvous failed.
     """
-    choice = choose(framework) if spec == "auto" else Choice(spec, "requested by the script")
+    choice = choose(framework) if spec == "auto" else Choice(spec, "as requested")
     parsed = parse(choice.spec)
     if parsed.name == "threads":
         raise OptionError(

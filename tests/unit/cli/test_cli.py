@@ -56,6 +56,7 @@ def test_the_version_is_that_of_the_package() -> None:
         (["horovod", "build", "--jobs", "0"], 2, "Error: --jobs 0"),
         (["horovod", "build", "--gpu", "amd"], 2, "'nccl', 'mpi', 'none'"),
         (["nope"], 2, "No such command 'nope'"),
+        (["lanch"], 2, "No such command 'lanch'. Did you mean 'launch'"),
     ],
 )
 def test_errors_are_one_message(arguments: list[str], code: int, message: str) -> None:

@@ -225,7 +225,7 @@ def test_make_creates_the_chosen_communicator(setup: Setup) -> None:
     assert isinstance(comm, SerialCommunicator)
     assert choice == Choice("serial", "started without a launcher")
     comm, choice = make("serial")
-    assert (comm.size, choice.reason) == (1, "requested by the script")
+    assert (comm.size, choice.reason) == (1, "as requested")
 
 
 @pytest.mark.parametrize(
