@@ -29,6 +29,7 @@ from hpc_dl.checkpoint.format.files import (
     touch,
     write_durably,
 )
+from hpc_dl.core.processes import start_time
 from hpc_dl.errors import CheckpointError
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -154,7 +155,7 @@ class Owner(NamedTuple):
             user = pwd.getpwuid(uid).pw_name
         now = datetime.now(UTC).isoformat(timespec="seconds")
         pid, machine = os.getpid(), _machine_id()
-        started = _start_time(pid) or ""
+        started = "" if (ticks := start_time(pid)) is None else str(ticks)
         token = secrets.token_hex(8)
         return cls(socket.gethostname(), machine, pid, started, user, job, restart, now, token)
 
@@ -175,7 +176,7 @@ class Owner(NamedTuple):
         if self.job and self.job == new.job and self.restart < new.restart:
             return False  # A job is restarted only after all its processes have ended.
         if self.machine and self.machine == new.machine:
-            return _start_time(self.pid) == self.started
+            return str(start_time(self.pid)) == self.started
         return None
 
     def __str__(self) -> str:
@@ -275,14 +276,3 @@ def _machine_id() -> str:
         return f"{boot} {os.readlink('/proc/self/ns/pid')}"
     except OSError:
         return ""
-
-
-def _start_time(pid: int) -> str | None:
-    """Return the start time of a local process, or None if it has exited."""
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
-        return None
-    # The second field is the program's name in brackets, and may hold spaces.
-    state, *fields = text.rpartition(")")[2].split()
-    return None if state in "ZX" else fields[18]

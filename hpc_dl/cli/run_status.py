@@ -25,13 +25,13 @@ from hpc_dl.cli.run_health import (
 )
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.json_lines import parse_object, read_tails
+from hpc_dl.core.processes import start_time
 from hpc_dl.core.text import plural
 from hpc_dl.errors import DataError, LaunchError, OptionError
 from hpc_dl.health import ledger
 from hpc_dl.health.records import FOLDER as HEALTH
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.launch.elastic.size_changes import read_size_changes
-from hpc_dl.launch.processes import start_time
 from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.jobs import KILLED_STATES, SlurmJob, duration, explain_reason
 from hpc_dl.launch.slurm.supervisor import FAILED, FINISHED, STOPPED, Ending

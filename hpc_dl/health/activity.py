@@ -8,8 +8,8 @@ wastes an allocation, whereas a false one ends a healthy job.
 from collections import deque
 from typing import NamedTuple
 
-from hpc_dl.health import processes
-from hpc_dl.health.processes import Usage
+from hpc_dl.core import processes
+from hpc_dl.core.processes import Usage
 
 #: The least that counts as work within one tick: on the main thread, and on all other threads or
 #: child processes together, which may also be loggers and the like.

@@ -7,7 +7,7 @@ import struct
 from collections.abc import Iterable
 from contextlib import suppress
 
-from hpc_dl.health import processes
+from hpc_dl.core import processes
 
 #: A peer is unreachable after this many unanswered retransmissions or probes in a row.
 _RETRIES = 3

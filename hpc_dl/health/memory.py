@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR, SAVE_SIGNAL, find_place
+from hpc_dl.core.processes import descendants
 from hpc_dl.health import memory_usage
 from hpc_dl.health.memory_usage import ROOT, DeviceMemory, Limit
-from hpc_dl.health.processes import descendants
 
 MEMORY, OOM_KILL = Path("health", "memory.json"), Path("health", "out-of-memory.json")
 #: A node is near its limit above this fraction of it. It is also near it above the second fraction,

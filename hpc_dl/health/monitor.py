@@ -18,8 +18,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from hpc_dl.core import processes
 from hpc_dl.core.launcher_env import ROSTER, ROSTER_SECRET
-from hpc_dl.health import processes
 from hpc_dl.health.activity import Activity, MainThread, take_sample
 from hpc_dl.health.observers import NODE_OBSERVERS, Observers
 from hpc_dl.health.records import COORDINATOR, FOLDER

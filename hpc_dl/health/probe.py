@@ -19,8 +19,9 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
+from hpc_dl.core import processes
 from hpc_dl.core.step_clock import clock
-from hpc_dl.health import collectives, frames, processes
+from hpc_dl.health import collectives, frames
 from hpc_dl.health.frames import Frame
 from hpc_dl.health.instrumentation import (
     current_frames,

@@ -9,8 +9,8 @@ import sys
 import time
 from typing import Any
 
+from hpc_dl.core import processes
 from hpc_dl.errors import HpcDlError
-from hpc_dl.health import processes
 from hpc_dl.health.frames import Frame
 from hpc_dl.health.settings import DUMP_SIGNAL
 
@@ -76,7 +76,7 @@ def signal_for_stacks(pid: int, thread: int, dump: int) -> Threads:
         thread: The thread that is to take the signal. Another one's sleep would be cut short.
         dump: The file that its handler appends to.
     """
-    if processes.state(pid) in "TtXZ" or not processes.handles_signal(pid, DUMP_SIGNAL):
+    if processes.state(pid) in "TtXZ" or not processes.has_handler(pid, DUMP_SIGNAL):
         return []
     os.ftruncate(dump, 0)
     processes.send_signal([thread], DUMP_SIGNAL)

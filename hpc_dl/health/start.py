@@ -16,10 +16,11 @@ from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
 from typing import NoReturn
 
+from hpc_dl.core import processes
 from hpc_dl.core.files import anonymous_file
 from hpc_dl.core.framework_variables import LAUNCH_PORT
 from hpc_dl.core.launcher_env import ROSTER, RankPlacement, node_name
-from hpc_dl.health import independent_ranks, instrumentation, probe, processes
+from hpc_dl.health import independent_ranks, instrumentation, probe
 from hpc_dl.health.settings import (
     ADDRESS,
     DUMP_SIGNAL,
@@ -152,7 +153,7 @@ def _retitle(environ: Mapping[str, str]) -> None:
     """Overwrite the command line and environment in ``/proc``, which would pass for a rank's."""
     ctypes.CDLL(None).prctl(_PR_SET_NAME, MONITOR_TITLE, 0, 0, 0)
     os.environ.update(dict(os.environ))  # This moves the values out of the overwritten memory.
-    bounds = list(map(int, processes.read_proc("self/stat").rpartition(")")[2].split()[45:49]))
+    bounds = list(map(int, processes.stat_fields("self")[45:49]))
     mark = os.fsencode(f"{_JOB_MARK}={environ[_JOB_MARK]}") if _JOB_MARK in environ else b""
     for begin, end, text in zip(bounds[::2], bounds[1::2], (MONITOR_TITLE, mark), strict=False):
         if 0 < begin < end - len(text):

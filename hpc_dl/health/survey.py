@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from hpc_dl.health import frames, processes, stacks
+from hpc_dl.core import processes
+from hpc_dl.health import frames, stacks
 from hpc_dl.health.diagnosis import Activity, RankReport, Role, StackGroup
 from hpc_dl.health.frames import Frame
 from hpc_dl.health.stacks import NoStacksError, Threads

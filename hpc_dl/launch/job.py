@@ -18,6 +18,7 @@ from types import FrameType
 
 from hpc_dl.core import shutdown
 from hpc_dl.core.launcher_env import EXPECTED_SIZE
+from hpc_dl.core.processes import has_handler, send_signal
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.errors import LaunchError
 from hpc_dl.health.settings import MONITOR_TITLE
@@ -382,9 +383,9 @@ class _JobRun:
         if phase is Phase.WAIT:
             return
         if phase is Phase.KILL:
-            processes.send_signal(connections.connected_pids, signal.SIGKILL)
+            send_signal(connections.connected_pids, signal.SIGKILL)
         elif self._stop_signal is None and not self._timed_out:  # Otherwise they have had a signal.
-            processes.send_signal(connections.keeper_pids, keeper.PEER_FAILED)
+            send_signal(connections.keeper_pids, keeper.PEER_FAILED)
         if phase is Phase.KILL or not connections.connected_pids:
             connections.release_keepers()
             self._are_keepers_released = True
@@ -404,7 +405,7 @@ class _JobRun:
         if number in FORWARDED_SIGNALS:
             # The controller of an elastic job must know which signals may terminate its ranks.
             through_starter = self._job.is_elastic and number != signal.SIGQUIT
-            processes.send_signal([mpirun.pid] if through_starter else ranks, number)
+            send_signal([mpirun.pid] if through_starter else ranks, number)
             return
         if self._stop_signal is not None:  # A second signal kills the job.
             self._schedule(now, (0, signal.SIGKILL))
@@ -412,11 +413,11 @@ class _JobRun:
         self._stop_signal = number
         # Ranks that have not connected yet can only be reached through mpirun.
         complete = len(self._connections.pids) == self._job.size and not self._job.is_elastic
-        processes.send_signal(ranks if complete else [mpirun.pid], number)
+        send_signal(ranks if complete else [mpirun.pid], number)
         if self._scheduled:  # A shutdown that is in progress is not extended.
             return
         timeout = STOP_TIMEOUT * self._scale
-        if any(processes.has_handler(rank, signal.SIGTERM) for rank in ranks):
+        if any(has_handler(rank, signal.SIGTERM) for rank in ranks):
             timeout = self._job.grace
             name = signal.Signals(number).name
             text = (
@@ -441,9 +442,9 @@ class _JobRun:
             _, number = self._scheduled.popleft()
             self._forced = self._stop_signal is None and not self._timed_out
             self._connections.accept_pending()
-            processes.send_signal(self._connections.connected_pids, number)
+            send_signal(self._connections.connected_pids, number)
             if number != signal.SIGQUIT:
-                processes.send_signal([mpirun.pid], number)
+                send_signal([mpirun.pid], number)
 
 
 def _find_stdin() -> str | None:

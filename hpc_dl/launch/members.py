@@ -18,6 +18,7 @@ import click
 
 from hpc_dl.comm.tcp.roster import Roster
 from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT
+from hpc_dl.core.processes import is_stopped
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.core.size_limits import IGNORE_SIZE_LIMITS, check_elastic, check_servers
 from hpc_dl.errors import HpcDlError, LaunchError
@@ -38,7 +39,6 @@ from hpc_dl.launch.elastic.starters import (
 )
 from hpc_dl.launch.hostfile import read_hosts
 from hpc_dl.launch.monitoring import HangEvictor
-from hpc_dl.launch.processes import is_stopped
 from hpc_dl.launch.slurm.members import SlurmNodes, StepStarter
 
 WORKER_MODULE = ("-m", "hpc_dl.launch.worker")

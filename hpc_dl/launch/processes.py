@@ -1,4 +1,4 @@
-"""Find, signal and kill the processes of a job, including the children of its ranks."""
+"""Find and kill the processes of a job, including the children of its ranks."""
 
 import contextlib
 import ctypes
@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from hpc_dl.core.processes import send_signal
 from hpc_dl.core.resources import cores
 from hpc_dl.launch.protocol import SOCKET
 
@@ -37,21 +38,6 @@ def process_environments() -> Iterator[tuple[int, dict[str, str]]]:
             yield int(folder.name), {name: value for name, _, value in pairs}
 
 
-def find_ancestor(name: str) -> int:
-    """Return the PID of the nearest ancestor whose name starts with ``name``, or 0."""
-    process = os.getppid()
-    while process > 1:
-        try:
-            text = Path(f"/proc/{process}/stat").read_text()
-        except OSError:
-            return 0
-        program, _, fields = text.partition("(")[2].rpartition(")")
-        if program.startswith(name):
-            return process
-        process = int(fields.split()[1])
-    return 0
-
-
 def find_job_processes(socket_path: str) -> list[int]:
     """Return the running processes whose environment names this job's socket."""
     return [
@@ -59,43 +45,6 @@ def find_job_processes(socket_path: str) -> list[int]:
         for process, environment in process_environments()
         if environment.get(SOCKET) == socket_path
     ]
-
-
-def has_handler(process: int, number: int) -> bool:
-    """Return whether a process has installed a handler for a signal."""
-    try:
-        status = Path(f"/proc/{process}/status").read_text()
-    except OSError:  # it has ended
-        return False
-    caught = next(line for line in status.splitlines() if line.startswith("SigCgt:"))
-    return bool(int(caught.split()[1], 16) >> (number - 1) & 1)
-
-
-def is_stopped(process: int) -> bool:
-    """Return whether a process is suspended by SIGSTOP or a debugger."""
-    with contextlib.suppress(OSError):  # it has ended
-        stat = Path(f"/proc/{process}/stat").read_text()
-        return stat.rpartition(")")[2].split()[0] in "Tt"
-    return False
-
-
-def start_time(process: int) -> int | None:
-    """Return a process's start time in clock ticks since boot, or None if it has exited.
-
-    Unlike the PID alone, this distinguishes the process from a later one that reuses its PID.
-    """
-    try:
-        fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
-    except OSError:
-        return None
-    return None if fields[0] in "ZX" else int(fields[19])
-
-
-def send_signal(processes: list[int], number: int) -> None:
-    """Send a signal to processes, skipping those that have exited."""
-    for process in processes:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.kill(process, number)
 
 
 def kill_remaining(socket_path: str, timeout: float = 2.0) -> None:

@@ -14,8 +14,8 @@ from contextlib import suppress
 from shlex import quote
 from types import FrameType
 
+from hpc_dl.core.processes import descendants
 from hpc_dl.core.stop_requests import SHELL_IGNORES, defer_signal
-from hpc_dl.health.processes import descendants
 from hpc_dl.launch import keeper, outcome, snapshot_reader
 
 #: Programs inherit the ignored SIGUSR1, so that it reaches only those with a handler. With a trap

@@ -44,6 +44,7 @@ from hpc_dl.core.launcher_env import (
     rank_label,
 )
 from hpc_dl.core.network import check_address, device_towards, own_name_is_local
+from hpc_dl.core.processes import find_ancestor
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.core.task_map import hydra_host
 from hpc_dl.errors import Interrupted, LaunchError
@@ -61,7 +62,7 @@ from hpc_dl.launch import (
     script,
 )
 from hpc_dl.launch.mpirun import unset_missing_shared_memory
-from hpc_dl.launch.processes import core_sharing_variables, die_with_parent, find_ancestor
+from hpc_dl.launch.processes import core_sharing_variables, die_with_parent
 from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Stream
 from hpc_dl.launch.script import exit_code
 

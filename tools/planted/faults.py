@@ -126,8 +126,8 @@ FAULTS = (
     Fault(
         "signal not passed on",
         "hpc_dl/launch/job.py",
-        "processes.send_signal(ranks if complete else [mpirun.pid], number)",
-        "processes.send_signal([] if complete else [mpirun.pid], number)",
+        "send_signal(ranks if complete else [mpirun.pid], number)",
+        "send_signal([] if complete else [mpirun.pid], number)",
         "launch/test_launch_signals.py",
     ),
     Fault(

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from hpc_dl.comm.tcp.roster import CONNECTION_BROKEN, Roster
 from hpc_dl.core.json_lines import append_line
+from hpc_dl.core.processes import is_stopped
 from hpc_dl.core.size_limits import MAX_ELASTIC_RANKS, limits_are_ignored
 from hpc_dl.core.text import plural
 from hpc_dl.launch import protocol
@@ -27,7 +28,6 @@ from hpc_dl.launch.elastic.starters import (
     site_interface,
 )
 from hpc_dl.launch.monitoring import HangEvictor
-from hpc_dl.launch.processes import is_stopped
 from hpc_dl.launch.slurm.supervisor import HUNG
 
 #: From this exit code on, ssh and srun report a signal or a broken connection, not a failure.

@@ -8,9 +8,9 @@ import time
 
 import pytest
 
-from hpc_dl.health import processes
+from hpc_dl.core import processes
+from hpc_dl.core.processes import Usage
 from hpc_dl.health.activity import Activity, MainThread, Sample, take_sample
-from hpc_dl.health.processes import Usage
 
 BUSY, ALLOCATES, WRITES = Usage(cpu=1.0), Usage(cpu=1.0, faults=999), Usage(written=1 << 20)
 

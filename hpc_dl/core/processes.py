@@ -1,4 +1,7 @@
-"""Read the state and resource use of processes from ``/proc``."""
+"""Read the state and resource use of processes from ``/proc``, and signal them.
+
+The node monitor uses this module, so it may import only the standard library.
+"""
 
 import os
 import socket
@@ -34,14 +37,39 @@ def read_proc(path: str) -> str:
         return ""
 
 
-def _stat(name: int | str) -> list[str]:
+def stat_fields(name: int | str) -> list[str]:
     """Return the fields of ``stat`` that follow the program's name, starting with the state."""
+    # The program's name is in parentheses, and may itself contain spaces and parentheses.
     return read_proc(f"{name}/stat").rpartition(")")[2].split()
 
 
 def state(pid: int) -> str:
     """Return the state letter of a process's main thread, such as R, S, D or T; X if it is gone."""
-    return (_stat(pid) or ["X"])[0]
+    return (stat_fields(pid) or ["X"])[0]
+
+
+def is_stopped(pid: int) -> bool:
+    """Return whether a process is suspended by SIGSTOP or a debugger."""
+    return state(pid) in "Tt"
+
+
+def start_time(pid: int) -> int | None:
+    """Return a process's start time in clock ticks since boot, or None if it has exited.
+
+    Unlike the PID alone, this distinguishes the process from a later one that reuses its PID.
+    """
+    fields = stat_fields(pid)
+    return int(fields[19]) if fields and fields[0] not in "ZX" else None
+
+
+def find_ancestor(name: str) -> int:
+    """Return the PID of the nearest ancestor whose name starts with ``name``, or 0."""
+    pid = os.getppid()
+    while pid > 1 and (fields := stat_fields(pid)):
+        if read_proc(f"{pid}/comm").startswith(name):
+            return pid
+        pid = int(fields[1])
+    return 0
 
 
 def sleeps(pid: int) -> int:
@@ -55,7 +83,7 @@ def usage(name: int | str) -> tuple[Usage, Usage]:
 
     The kernel adds the I/O of reaped children to the process's own.
     """
-    fields = _stat(name)
+    fields = stat_fields(name)
     if not fields:
         return Usage(), Usage()
     minor, reaped_minor, major, _, user, system, reaped_user, reaped_system = map(int, fields[7:15])
@@ -86,7 +114,7 @@ def descendants(pid: int) -> list[int]:
     if not os.path.exists("/proc/thread-self/children"):  # An optional feature of the kernel.
         parents = {}
         for name in _listed(""):
-            if name.isdigit() and (fields := _stat(name)):
+            if name.isdigit() and (fields := stat_fields(name)):
                 parents.setdefault(int(fields[1]), []).append(int(name))
     found = [pid]
     for process in found:
@@ -107,7 +135,7 @@ def open_files(pid: int) -> list[str]:
     return found
 
 
-def handles_signal(pid: int, number: int) -> bool:
+def has_handler(pid: int, number: int) -> bool:
     """Return whether a process has a handler for a signal."""
     caught = read_proc(f"{pid}/status").partition("SigCgt:")[2].split()
     return bool(caught and int(caught[0], 16) >> (number - 1) & 1)
