@@ -57,13 +57,18 @@ def address_towards(host: str) -> str:
 def device_towards(host: str) -> str:
     """Return the network interface of the route to ``host``, or an empty string."""
     own = address_towards(host)
+    return next((name for name, address in interface_addresses().items() if address == own), "")
+
+
+def interface_addresses() -> dict[str, str]:
+    """Return the IPv4 address of each network interface that has one, by name."""
+    found = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with suppress(OSError):  # The interface has no address.
                 answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()))
-                if socket.inet_ntoa(answer[20:24]) == own:
-                    return name
-    return ""
+                found[name] = socket.inet_ntoa(answer[20:24])
+    return found
 
 
 def neighbour_pairs(size: int) -> Iterator[list[tuple[int, int]]]:

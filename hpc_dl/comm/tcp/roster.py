@@ -11,12 +11,10 @@ acknowledge updates, and the roster sends overdue ones directly.
 """
 
 import contextlib
-import fcntl
 import logging
 import secrets
 import selectors
 import socket
-import struct
 import threading
 import time
 from collections import deque
@@ -27,6 +25,7 @@ from hpc_dl.comm.protocol import MembershipView
 from hpc_dl.comm.tcp.updates import decode_runs, diff_views, encode_runs, is_relayed
 from hpc_dl.core import connection
 from hpc_dl.core.connection import AuthenticatedListener, Channel, encode_json
+from hpc_dl.core.network import interface_addresses
 from hpc_dl.former_names import renamed_keywords
 
 log = logging.getLogger("hpc_dl.comm")
@@ -48,7 +47,6 @@ _UPDATE_PAUSE = 50e-6
 #: An update that a relay has not delivered is overdue after this many seconds, plus the time to
 #: send it to all nodes at this many bytes per second.
 _RELAY_TIMEOUT, _RELAY_BANDWIDTH = 1.0, 100e6
-_SIOCGIFADDR = 0x8915
 #: The reason recorded for a member whose process has exited, until its exit code is known.
 CONNECTION_BROKEN = "its connection broke"
 
@@ -623,13 +621,7 @@ def local_addresses(interface: str = "") -> list[str]:
     Args:
         interface: Return only the addresses of these comma-separated network devices.
     """
-    found = {}
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
-        for _, name in socket.if_nameindex():
-            with contextlib.suppress(OSError):  # The device has no IPv4 address.
-                request = struct.pack("256s", name.encode())
-                answer = fcntl.ioctl(any_socket.fileno(), _SIOCGIFADDR, request)
-                found[name] = socket.inet_ntoa(answer[20:24])
+    found = interface_addresses()
     if chosen := [found[name] for name in interface.split(",") if name in found]:
         return chosen
     if interface:
