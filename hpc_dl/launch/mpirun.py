@@ -15,7 +15,7 @@ from hpc_dl.core.framework_variables import LAUNCH_VARIABLES, RANK_VARIABLES
 from hpc_dl.core.launcher_env import ELASTIC, EXPECTED_SIZE, LOCAL_RANK, LOCAL_SIZE, RANK, ROSTER
 from hpc_dl.core.programs import run_program
 from hpc_dl.errors import LaunchError, MissingComponentError
-from hpc_dl.launch.protocol import SOCKET
+from hpc_dl.launch.protocol import SHARED_FOLDER, SHARED_MEMORY, SHARED_PREFIX, SOCKET
 
 Family = Literal["openmpi", "hydra"]
 
@@ -55,12 +55,6 @@ _OWN_VARIABLES = frozenset(
 )
 #: Values that select a scheduler, as site modules may set them.
 _SCHEDULER_NAMES = frozenset({*_SCHEDULERS[1:].split(","), "ll", "pbsdsh", "sge"})
-
-
-#: The shared-memory file system, and the variable that sets Open MPI's directory in it.
-_SHARED_MEMORY, _SHARED_FOLDER = "/dev/shm", "OMPI_MCA_btl_sm_backing_directory"
-#: The prefix of a job's private directory there.
-_SHARED_PREFIX = "hpc-dl-"
 
 
 @dataclass(frozen=True)
@@ -232,7 +226,7 @@ def start_environment(mpirun: Mpirun | None, environ: Mapping[str, str]) -> dict
     own = _OWN_VARIABLES if SOCKET in environ else frozenset()
     of_rank = RANK_VARIABLES | set(environ.get(LAUNCH_VARIABLES, "").split())
     if SOCKET in environ:
-        of_rank |= {_SHARED_FOLDER}
+        of_rank |= {SHARED_FOLDER}
     if _TORCH_LAUNCHERS & environ.keys():
         of_rank |= {name for name in environ if name.startswith(_TORCH_PREFIXES)}
     clean = {
@@ -256,22 +250,11 @@ def own_shared_memory(environ: MutableMapping[str, str]) -> Iterator[None]:
     Their names contain only a 16-bit hash. In a common directory, two concurrent jobs on one
     machine can collide, and then hang or crash.
     """
-    if _SHARED_FOLDER in environ or not os.access(_SHARED_MEMORY, os.W_OK):
+    if SHARED_FOLDER in environ or not os.access(SHARED_MEMORY, os.W_OK):
         yield
         return
     with tempfile.TemporaryDirectory(
-        prefix=_SHARED_PREFIX, dir=_SHARED_MEMORY, ignore_cleanup_errors=True
+        prefix=SHARED_PREFIX, dir=SHARED_MEMORY, ignore_cleanup_errors=True
     ) as folder:
-        environ[_SHARED_FOLDER] = folder
+        environ[SHARED_FOLDER] = folder
         yield
-
-
-def unset_missing_shared_memory(environ: MutableMapping[str, str]) -> None:
-    """On a rank, unset the directory of `own_shared_memory` if this host does not have it.
-
-    The user's mpirun options can start ranks on other hosts, where Open MPI would otherwise print
-    an error and run without shared memory.
-    """
-    folder = environ.get(_SHARED_FOLDER, "")
-    if folder.startswith(f"{_SHARED_MEMORY}/{_SHARED_PREFIX}") and not os.path.isdir(folder):
-        del environ[_SHARED_FOLDER]

@@ -8,7 +8,9 @@ interleave with the ranks' output.
 """
 
 import json
+import os
 import re
+from collections.abc import MutableMapping
 from dataclasses import asdict, dataclass, replace
 from typing import Literal, get_args
 
@@ -31,6 +33,10 @@ TERMINAL = "HPC_DL_LAUNCH_TERMINAL"
 STDIN = "HPC_DL_LAUNCH_STDIN"
 #: Set if stdout and stderr go to the same file, so that their order is kept.
 MERGED = "HPC_DL_LAUNCH_MERGED"
+#: The shared-memory file system, and the variable that sets Open MPI's directory in it.
+SHARED_MEMORY, SHARED_FOLDER = "/dev/shm", "OMPI_MCA_btl_sm_backing_directory"
+#: The prefix of a job's private directory there.
+SHARED_PREFIX = "hpc-dl-"
 
 #: Longer tracebacks are truncated to their end, which holds the error.
 TRACEBACK_LIMIT = 64_000
@@ -134,3 +140,14 @@ def record_status(
         if not statuses[rank]:  # The script may have ended with os._exit(0) or os.exec*().
             reports.setdefault(rank, ExitReport(0))
     return found is not None
+
+
+def unset_missing_shared_memory(environ: MutableMapping[str, str]) -> None:
+    """On a rank, unset the directory of `mpirun.own_shared_memory` if this host lacks it.
+
+    The user's mpirun options can start ranks on other hosts, where Open MPI would otherwise print
+    an error and run without shared memory.
+    """
+    folder = environ.get(SHARED_FOLDER, "")
+    if folder.startswith(f"{SHARED_MEMORY}/{SHARED_PREFIX}") and not os.path.isdir(folder):
+        del environ[SHARED_FOLDER]

@@ -61,7 +61,6 @@ from hpc_dl.launch import (
     resume_guard,
     script,
 )
-from hpc_dl.launch.mpirun import unset_missing_shared_memory
 from hpc_dl.launch.processes import core_sharing_variables, die_with_parent
 from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Stream
 from hpc_dl.launch.script import exit_code
@@ -157,7 +156,7 @@ def _prepare(place: RankPlacement, expected: int) -> None:
     if protocol.SOCKET in os.environ:  # In a multi-node job, the script may need UCX.
         # As comm.factory.quieten_mpi does, which comes too late if the script itself starts MPI.
         os.environ.setdefault("OMPI_MCA_osc", "^ucx")
-        unset_missing_shared_memory(os.environ)
+        protocol.unset_missing_shared_memory(os.environ)
     if protocol.REMOTE in os.environ:  # The launcher cannot count this host's cores.
         for name, value in core_sharing_variables(place.local_size or 1).items():
             os.environ.setdefault(name, value)

@@ -14,6 +14,7 @@ from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 from hpc_dl.launch import mpirun
 from hpc_dl.launch.mpirun import Mpirun, find_mpirun, mpi_family, start_environment, start_options
 from hpc_dl.launch.protocol import (
+    SHARED_FOLDER,
     SOCKET,
     ExitReport,
     Handshake,
@@ -190,12 +191,12 @@ def test_hydra_does_not_call_srun_unless_hosts_are_given(tmp_path: Path) -> None
 
 
 def test_each_job_has_a_folder_in_shared_memory_unless_the_user_names_one() -> None:
-    one, two, named = {SOCKET: "/tmp/x"}, dict[str, str](), {mpirun._SHARED_FOLDER: "/mine"}
+    one, two, named = {SOCKET: "/tmp/x"}, dict[str, str](), {SHARED_FOLDER: "/mine"}
     with mpirun.own_shared_memory(one), mpirun.own_shared_memory(two):
-        assert one[mpirun._SHARED_FOLDER] != two[mpirun._SHARED_FOLDER]
+        assert one[SHARED_FOLDER] != two[SHARED_FOLDER]
         assert start_environment(None, one) == {}  # of a job that a rank starts
     with mpirun.own_shared_memory(named):
-        assert start_environment(None, named) == {mpirun._SHARED_FOLDER: "/mine"}
+        assert start_environment(None, named) == {SHARED_FOLDER: "/mine"}
 
 
 def test_waiting_ranks_yield_their_core_if_there_are_more_ranks_than_cores(tmp_path: Path) -> None:
