@@ -20,11 +20,11 @@ from functools import partial
 from hpc_dl.core import shutdown
 from hpc_dl.core.framework_variables import VISIBLE_DEVICES, split_hosts
 from hpc_dl.core.launcher_env import EXPECTED_SIZE
-from hpc_dl.errors import LaunchError, OptionError
-from hpc_dl.launch import keeper, processes, protocol
+from hpc_dl.errors import OptionError
+from hpc_dl.launch import keeper, protocol
 from hpc_dl.launch.failure_shutdown import FailureShutdown, Phase
 from hpc_dl.launch.hostfile import assign_ranks, read_host_list
-from hpc_dl.launch.job import Job, show_message, shutdown_scale, until_started
+from hpc_dl.launch.job import Job, show_message, shutdown_scale, started_launcher, until_started
 from hpc_dl.launch.job_result import JobObservations, JobResult, determine_result
 from hpc_dl.launch.mpirun import Mpirun
 from hpc_dl.launch.protocol import ExitReport
@@ -197,18 +197,6 @@ def _run_once(job: Job, screen: Screen, dialect: Dialect) -> JobResult:
     if failure is None and not job.may_lose_ranks:
         # MPICH's mpiexec lets the peers of a failed rank run on, unless that rank has used MPI.
         output.on_failure = partial(timer.end_after_failure, shutdown.timeout(job.environment))
-    try:
-        mpirun = subprocess.Popen(
-            list(job.command),
-            env={**job.environment, protocol.REMOTE: "1", EXPECTED_SIZE: str(job.size)},
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            start_new_session=True,
-            preexec_fn=partial(processes.die_with_parent, os.getpid()),
-        )
-    except OSError as error:
-        raise LaunchError(f"could not start `{job.command[0]}`: {error}") from error
 
     def forward(number: int, _frame: object) -> None:
         translated = timer.translate(number, job.grace)
@@ -218,18 +206,15 @@ def _run_once(job: Job, screen: Screen, dialect: Dialect) -> JobResult:
             _send(mpirun, translated, dialect)
 
     forwarded = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
-    before = {number: signal.signal(number, forward) for number in forwarded}
-    try:
-        _forward_output(mpirun, output, timer, screen, failure)
-        code = mpirun.wait()
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-        if mpirun.poll() is None:
-            mpirun.kill()
-            mpirun.wait()
-        for stream in filter(None, (mpirun.stdout, mpirun.stderr)):
-            stream.close()
+    environment = {**job.environment, protocol.REMOTE: "1", EXPECTED_SIZE: str(job.size)}
+    with started_launcher(job.command, environment, subprocess.DEVNULL, subprocess.PIPE) as mpirun:
+        before = {number: signal.signal(number, forward) for number in forwarded}
+        try:
+            _forward_output(mpirun, output, timer, screen, failure)
+            code = mpirun.wait()
+        finally:
+            for number, handler in before.items():
+                signal.signal(number, handler)
     result = determine_result(
         JobObservations(
             job.size,

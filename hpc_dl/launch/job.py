@@ -158,6 +158,38 @@ def until_started(run: Callable[[], JobResult]) -> JobResult:
     return result
 
 
+@contextlib.contextmanager
+def started_launcher(
+    command: Sequence[str], environment: Mapping[str, str], stdin: int | None, stderr: int
+) -> Iterator["subprocess.Popen[bytes]"]:
+    """Start mpirun or its equivalent with stdout as a pipe, and kill it when the block is left.
+
+    Raises:
+        LaunchError: The command could not be started.
+    """
+    try:
+        mpirun = subprocess.Popen(
+            list(command),
+            env=dict(environment),
+            stdin=stdin,
+            stdout=subprocess.PIPE,
+            stderr=stderr,
+            # Ctrl-C then reaches only the launcher, which forwards it to the ranks.
+            start_new_session=True,
+            preexec_fn=partial(processes.die_with_parent, os.getpid()),
+        )
+    except OSError as error:
+        raise LaunchError(f"could not start `{command[0]}`: {error}") from error
+    try:
+        yield mpirun
+    finally:
+        if mpirun.poll() is None:
+            mpirun.kill()
+            mpirun.wait()
+        for stream in filter(None, (mpirun.stdout, mpirun.stderr)):
+            stream.close()
+
+
 def _run_once(job: Job, screen: Screen, terminal: Terminal | None) -> JobResult:
     if job.size > _RANKS_WITHIN_FILE_LIMIT:
         raise_open_file_limit()
@@ -216,10 +248,11 @@ class _JobRun:
             environment[protocol.STDIN] = path
         if self._screen.merged:
             environment[protocol.MERGED] = "1"
+        stdin = subprocess.DEVNULL if protocol.STDIN in environment else None
         with (
             _collected_signals() as signals,
             own_shared_memory(environment),
-            self._started(environment) as mpirun,
+            started_launcher(self._job.command, environment, stdin, subprocess.STDOUT) as mpirun,
         ):
             code = self._supervise(mpirun, signals)
         return determine_result(
@@ -238,30 +271,6 @@ class _JobRun:
                 crash=self._failure.crash,
             )
         )
-
-    @contextlib.contextmanager
-    def _started(self, environment: Mapping[str, str]) -> Iterator["subprocess.Popen[bytes]"]:
-        try:
-            mpirun = subprocess.Popen(
-                list(self._job.command),
-                env=dict(environment),
-                stdin=subprocess.DEVNULL if protocol.STDIN in environment else None,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                # Ctrl-C then reaches only the launcher, which forwards it to the ranks.
-                start_new_session=True,
-                preexec_fn=partial(processes.die_with_parent, os.getpid()),
-            )
-        except OSError as error:
-            raise LaunchError(f"could not start `{self._job.command[0]}`: {error}") from error
-        try:
-            yield mpirun
-        finally:
-            if mpirun.poll() is None:
-                mpirun.kill()
-                mpirun.wait()
-            if mpirun.stdout is not None:
-                mpirun.stdout.close()
 
     def _supervise(self, mpirun: "subprocess.Popen[bytes]", signals: deque[int]) -> int:
         """Forward output and signals until the job ends, and return mpirun's exit code."""
