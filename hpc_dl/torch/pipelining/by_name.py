@@ -21,7 +21,7 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflat
 
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.torch.patches import with_attribute
-from hpc_dl.torch.pipelining.forward_pass import Inputs
+from hpc_dl.torch.pipelining.forward_pass import EndOfStage, Inputs
 from hpc_dl.torch.pipelining.layout import StageLayout
 from hpc_dl.torch.pipelining.microbatches import LONGEST
 from hpc_dl.torch.pipelining.outputs import Unavailable, all_tensors, entries, with_entries
@@ -372,10 +372,6 @@ class _WholeModel(Program):
             return Inputs(x).call(model)
 
 
-class _Reached(BaseException):
-    """Ends a pass at the first layer of the next stage. Models do not catch a ``BaseException``."""
-
-
 class _NamedLayers(Program):
     """Runs the stages of a model for batches with some inputs and options, of any shape."""
 
@@ -461,7 +457,7 @@ class _StagePass:
         def stopping(*args: Any, **kwargs: Any) -> tuple[torch.Tensor, ...]:
             try:
                 forward(*args, **kwargs)
-            except _Reached:
+            except EndOfStage:
                 sums = [self._sums()] if self._logits or self._router_sums else []
                 return (*(self._values[source] for source in self._sent), *sums)
             raise self._other_layers("returned")
@@ -481,7 +477,7 @@ class _StagePass:
         if self._flow.calls[index : index + 1] != [name]:
             raise self._other_layers(f"called the layer {name!r}")
         if index == self._calls.stop:
-            raise _Reached
+            raise EndOfStage
         self._position += 1
         if index < self._calls.start:
             return self._skip(index, self._layers[name], args)

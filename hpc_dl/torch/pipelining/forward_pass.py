@@ -179,11 +179,8 @@ class Stage(NamedTuple):
         return cls(calls, starts, trace.carried(calls.start), carried_out, unavailable)
 
 
-class _Reached(BaseException):
+class EndOfStage(BaseException):
     """Ends a pass at the first layer of the next stage. Models do not catch a ``BaseException``."""
-
-    def __init__(self, arguments: Any):
-        self.arguments = arguments
 
 
 class ForwardPass:
@@ -527,7 +524,7 @@ class ForwardPass:
                 )
             if index == calls.stop:
                 passed_on = [carried[source] for source in stage.carried_out]
-                raise _Reached((*trace.calls[index].take(leaves), *passed_on))
+                raise EndOfStage(*trace.calls[index].take(leaves), *passed_on)
             args, kwargs = tree_unflatten(leaves, spec)
             with nullcontext() if index in trace.losses else unobserved():
                 result = forward(*args, **kwargs)
@@ -545,8 +542,8 @@ class ForwardPass:
         with self._handled_by(call), self.hooks.guarded(delivered):
             try:
                 output = inputs.call(self.model)
-            except _Reached as end:
-                return end.arguments, delivered
+            except EndOfStage as end:
+                return end.args, delivered
         if not is_last:
             raise UnsupportedError(
                 f"the model returned without calling the layer {trace.calls[position].layer!r}: a "

@@ -11,6 +11,7 @@ import torch
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.utils._pytree import tree_leaves, tree_map
 
+from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.torch.pipelining.forward_pass import ForwardPass, ForwardTrace, Inputs, LayerCall
 from hpc_dl.torch.pipelining.ties import names_of
@@ -240,7 +241,7 @@ def _too_many(stages: int, names: Sequence[str], cuts: PossibleCuts) -> str:
     message = (
         f"{stages} stages were requested, and this model can be divided into {possible} at most. "
         f"Start fewer ranks in a pipeline, hvd.mesh(pipeline={possible}), or divide its layers "
-        f"into smaller ones. It calls {len(names)} layer{'s' * (len(names) != 1)} ({shown})"
+        f"into smaller ones. It calls {plural(len(names), 'layer')} ({shown})"
     )
     reasons = dict.fromkeys(filter(None, map(cuts.why_not, range(1, len(names)))))
     if reasons:

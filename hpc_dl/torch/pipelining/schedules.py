@@ -4,6 +4,7 @@ import enum
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError
 
 
@@ -83,7 +84,7 @@ def check_stages(schedule: ScheduleSpec, stages: int, ranks: int) -> None:
     if stages != ranks * (per_rank or max(1, stages // ranks)):
         needed = f"{per_rank} on each" if per_rank else "equally many on each"
         raise OptionError(
-            f"{stages} stages on the {ranks} rank{'s' * (ranks > 1)} of a pipeline: "
+            f"{stages} stages on the {plural(ranks, 'rank')} of a pipeline: "
             f"schedule={schedule.name!r} needs {needed}. Change split=, or hvd.mesh(pipeline=...)"
         )
 

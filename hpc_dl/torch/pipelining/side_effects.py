@@ -35,6 +35,8 @@ _CONCURRENCY = ("threading", "_thread", "queue", "multiprocessing", "concurrent"
 #: A snapshot follows this many references, searches containers of up to this many items, and
 #: copies tensors of up to this many elements.
 _DEPTH, _SEARCHED_ITEMS, _COPIED_ELEMENTS = 8, 1000, 2**16
+#: Forward hooks, each with its dict and its key.
+Hooks = list[tuple[dict[int, Any], int, Any]]
 _NOT_KEPT = Unavailable(
     "a forward hook stores it, but its layer is in another stage. Return it from the layer if the "
     "loss needs it; for logging, detach it in the hook"
@@ -344,6 +346,19 @@ def _metadata(tree: Any) -> str:
     return repr(tree_map(lambda x: (x.shape, x.dtype) if torch.is_tensor(x) else type(x), tree))
 
 
+@contextmanager
+def wrapping_hooks(found: Hooks, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Temporarily route the calls of some hooks to ``wrapper(key, hook, *args)``."""
+    for hooks, key, hook in found:
+        hooks[key] = partial(wrapper, key, hook)
+    try:
+        yield
+    finally:
+        for hooks, key, hook in found:
+            if key in hooks:  # A hook may have removed itself.
+                hooks[key] = hook
+
+
 class ForwardHooks:
     """Skips the forward hooks that only observe a model wherever they would see fake tensors.
 
@@ -372,7 +387,7 @@ class ForwardHooks:
             yield module._forward_pre_hooks
             yield module._forward_hooks
 
-    def of_user(self) -> list[tuple[dict[int, Any], int, Any]]:
+    def of_user(self) -> Hooks:
         """Return the hooks that may be observers, each with its dict and its key."""
         found = []
         for hooks in self._dicts():
@@ -398,14 +413,8 @@ class ForwardHooks:
         suspended = self.of_user()
         if real is None and any(key in self._early for _, key, _ in suspended):
             self._model_state = set(ObjectSnapshot(self._model.modules(), values=False).saved)
-        for hooks, key, hook in suspended:
-            hooks[key] = partial(self._call, key, hook, real)
-        try:
+        with wrapping_hooks(suspended, partial(self._call, real)):
             yield
-        finally:
-            for hooks, key, hook in suspended:
-                if key in hooks:
-                    hooks[key] = hook
 
     @contextmanager
     def muted(self) -> Iterator[None]:
@@ -417,7 +426,7 @@ class ForwardHooks:
             self._is_muted = False
 
     def _call(
-        self, key: int, hook: Any, real: Mapping[int, torch.Tensor] | None, module: Any, *args: Any
+        self, real: Mapping[int, torch.Tensor] | None, key: int, hook: Any, module: Any, *args: Any
     ) -> Any:
         stored: list[_Stored] | None = []
         if key in self._early:

@@ -20,12 +20,10 @@ from hpc_dl.torch.pipelining.patches import multiplying_scaler
 from hpc_dl.torch.pipelining.router_loss import RouterLoss
 from hpc_dl.torch.pipelining.schedules import Action, forward_order
 from hpc_dl.torch.pipelining.shards import FullySharded
+from hpc_dl.torch.pipelining.side_effects import Hooks, wrapping_hooks
 from hpc_dl.torch.pipelining.ties import TiedWeights, Weight
 from hpc_dl.torch.pipelining.tracing import forked_rng, rng_states
 from hpc_dl.torch.pipelining.transfers import DynamicStage, Groups, Message, Transfers
-
-#: Forward hooks, each with its dict and its key.
-Hooks = list[tuple[dict[int, Any], int, Any]]
 
 
 class RandomStreams:
@@ -454,18 +452,6 @@ def user_hooks(modules: Iterable[torch.nn.Module], before: bool = True) -> Hooks
     ]
 
 
-@contextmanager
-def hooks_if(found: Hooks, condition: Callable[[], bool]) -> Iterator[None]:
-    """Call some hooks in this context only while a condition holds."""
-
-    def call(hook: Any, *args: Any) -> Any:
-        return hook(*args) if condition() else None
-
-    for hooks, key, hook in found:
-        hooks[key] = partial(call, hook)
-    try:
-        yield
-    finally:
-        for hooks, key, hook in found:
-            if key in hooks:
-                hooks[key] = hook
+def hooks_if(found: Hooks, condition: Callable[[], bool]) -> AbstractContextManager[None]:
+    """Return a context in which some hooks are called only while a condition holds."""
+    return wrapping_hooks(found, lambda key, hook, *args: hook(*args) if condition() else None)
