@@ -1,4 +1,12 @@
-"""Pipeline parallelism: split a model's layers into stages that run on different ranks."""
+"""Pipeline parallelism: split a model's layers into stages that run on different ranks.
+
+`build` chooses one of two splitters, and `runtime` and `stages` run the result of either:
+
+* `by_name` and `probe` split Transformers' language models, without fake tensors.
+  ``hvd.parallelize`` always uses this splitter.
+* `traced` and `forward_pass` split any other model. Only this splitter weights a loss that a layer
+  computes, and lets the output depend on random numbers that are drawn before the first layer.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any

@@ -85,7 +85,7 @@ class _Op(NamedTuple):
         return self.kwargs.get("dim", self.args[position] if len(self.args) > position else 0)
 
     def applied_to(self, x: torch.Tensor) -> torch.Tensor:
-        """Repeat this call with another first input."""
+        """Replay this call with ``x`` as its first input."""
         return _replay([self], {id(self.inputs[0]): x})[id(self.outputs[0])]
 
     def selects_samples(self, rows: int) -> bool:
@@ -114,7 +114,7 @@ class BatchMeans(TorchFunctionMode):
         super().__init__()
         self._device, self._replicas, self._is_global = device, replicas, is_global
         self._sum: Count | None = None
-        """Sums a tensor over the replicas; None once that has been done in this step."""
+        """The all-reduce over the replicas; None once it has been done in this step."""
         self._rounds: dict[bool, int] = {} if is_global else {True: 1, False: 1}
         """The number of all-reduces in a step, with and without gradients."""
         self._round = 0
@@ -129,7 +129,7 @@ class BatchMeans(TorchFunctionMode):
         self.is_enabled = True
         """False once the loss function has been seen to weight the micro-batches itself."""
         self.on_product: Callable[[], None] | None = None
-        """Called for every multiplication; set only while the loss function runs."""
+        """A callback for every multiplication; set only while the loss function runs."""
         self._batch: Sequence[Sequence[torch.Tensor]] = ()
         self._totals: dict[Any, torch.Tensor | None] = {}
         self._warned: set[str] = set()

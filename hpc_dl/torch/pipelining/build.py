@@ -120,7 +120,7 @@ def find_plan(
 
 
 class TracedPlan:
-    """The layers of an unsplit model, and its stages, as found by tracing it."""
+    """The layers and stage boundaries of an unsplit model, found by tracing."""
 
     def __init__(
         self,
@@ -147,7 +147,7 @@ class TracedPlan:
         self._layers, self._trace, self._inputs, self._device = layers, trace, inputs, device
 
     def weights(self, layout: StageLayout) -> list[Weight]:
-        """Return the parameters with their stages."""
+        """Return each parameter with the stages that use it."""
         return find_stages(self.forward.model, self._layers, self._trace, layout)
 
     def apply(
@@ -229,7 +229,7 @@ def find_stages(
     trace: ForwardTrace,
     layout: StageLayout,
 ) -> list[Weight]:
-    """Return the parameters with their stages; the first stage keeps the unused ones."""
+    """Return each parameter with its stages; the first stage keeps the unused ones."""
     users = find_users(model, layers, trace)
     return [Weight(names, set(map(layout.stage_of, calls or {0}))) for names, calls in users]
 

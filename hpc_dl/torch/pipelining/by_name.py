@@ -98,7 +98,7 @@ def split_model(
 
 
 def is_plain_language_model(model: torch.nn.Module, example: Any) -> bool:
-    """Return whether a model is one of Transformers, with only library code around its layers."""
+    """Return whether this is a Transformers model with only library code around its layers."""
     base = _language_model(model)
     if base is None or base.config.is_encoder_decoder or user_hooks(model.modules()):
         return False
@@ -151,13 +151,13 @@ def find_named_layers(model: torch.nn.Module) -> tuple[list[str], list[str]]:
 
 
 def outside_of(model: torch.nn.Module, layers: Collection[str]) -> list[torch.nn.Module]:
-    """Return the modules of a model that are not part of any of some layers."""
+    """Return the modules of a model that are outside all of the given layers."""
     inside = {id(module) for name in layers for module in model.get_submodule(name).modules()}
     return [module for module in model.modules() if id(module) not in inside]
 
 
 class LayerPlan:
-    """The layers of an unsplit model, and the places where it can be split."""
+    """The layers of an unsplit language model, and its valid stage boundaries."""
 
     def __init__(self, model: torch.nn.Module, example: Any):
         """Probe the model in training and in evaluation mode.
@@ -244,7 +244,7 @@ class LayerPlan:
         return [0, *choose_cuts(self, self.calls, split, balanced)]
 
     def weights(self, layout: StageLayout) -> list[Weight]:
-        """Return the parameters with their stages; the first stage keeps the unused ones."""
+        """Return each parameter with its stages; the first stage keeps the unused ones."""
         pairs = zip(self.parameters, self.users, strict=True)
         return [Weight(names, set(map(layout.stage_of, calls or {0}))) for names, calls in pairs]
 
@@ -302,10 +302,10 @@ class ModelSplit(Splitter):
         return Pipeline(self, device, is_global=True)
 
     def program(self, microbatch: Any) -> Program:
-        """Return the program for batches with the same inputs and options as this one.
+        """Return the program for a micro-batch's input names and options.
 
         Raises:
-            UnsupportedError: with these, the layers no longer fit the stages.
+            UnsupportedError: with these inputs, the layers no longer fit the stages.
         """
         if self.plan.probe is None:
             return _WholeModel(self)
@@ -373,7 +373,7 @@ class _WholeModel(Program):
 
 
 class _NamedLayers(Program):
-    """Runs the stages of a model for batches with some inputs and options, of any shape."""
+    """Runs a language model's stages for one set of input names and options, at any shape."""
 
     def __init__(self, split: ModelSplit, flow: Dataflow, layout: StageLayout):
         self.split, self.flow, self.layout = split, flow, layout

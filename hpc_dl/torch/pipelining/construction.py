@@ -1,4 +1,4 @@
-"""Build a model so that no rank ever holds more than its own stages.
+"""Deferred initialization: build a model so that each rank holds only its own stages.
 
 The function that builds the model is called at least twice. The first time, parameters are on the
 ``meta`` device, which is enough to split the model. The second time, this rank's parameters keep
@@ -236,7 +236,7 @@ _OVERWRITING = {"copy_", "fill_", "zero_", "normal_", "uniform_", "random_", "be
 
 
 class _ReusedMemory(TorchDispatchMode):
-    """Allocates the parameters of other ranks one at a time, and frees each one after its use.
+    """A dispatch mode that allocates other ranks' parameters one at a time, only while in use.
 
     They draw the same random numbers as in the unsplit model, and some initializers read what they
     have drawn. Parameters are identified by the order of their creation.

@@ -92,7 +92,7 @@ def _kind(x: Any) -> tuple[Any, ...]:
 
 
 class ForwardTrace(NamedTuple):
-    """The calls that the model makes for a batch of some shape."""
+    """A trace of the model's layer calls for one input shape."""
 
     calls: list[LayerCall]
     uses: dict[str, set[int]]
@@ -180,7 +180,11 @@ class Stage(NamedTuple):
 
 
 class EndOfStage(BaseException):
-    """Ends a pass at the first layer of the next stage. Models do not catch a ``BaseException``."""
+    """Exception that ends a forward pass at the first layer of the next stage.
+
+    It is a ``BaseException`` so that models do not catch it. In a traced model, its ``args`` are
+    the activations to send.
+    """
 
 
 class ForwardPass:
@@ -562,7 +566,7 @@ class ForwardPass:
 
 
 class Delivered(dict[int, torch.Tensor]):
-    """The tensors that a stage has received, by the id of the fake tensor that each replaces."""
+    """A stage's received activations, keyed by the id of the fake tensor that each replaces."""
 
     def __init__(self, layer: str, reseed: Callable[[], None]):
         super().__init__()

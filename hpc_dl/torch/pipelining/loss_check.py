@@ -40,7 +40,7 @@ _AVERAGED = "it is averaged over the micro-batches, as in gradient accumulation"
 
 
 class _UncheckedError(Exception):
-    """The loss cannot be compared; the argument is the reason."""
+    """Raised, with the reason, if the loss cannot be compared with that of the full batch."""
 
 
 class LossCheck:
@@ -84,7 +84,7 @@ class LossCheck:
         return self._device.type != "cpu" or self._bytes <= _HOST_BYTES
 
     def begin(self, loss_fn: Loss) -> None:
-        """Start a step."""
+        """Count a step of a loss function, and decide whether it is checked."""
         function = getattr(loss_fn, "__wrapped__", getattr(loss_fn, "func", loss_fn))
         key = getattr(function, "__code__", type(function))  # A lambda may be new in every step.
         self._steps[key] += 1

@@ -115,7 +115,7 @@ def _warn_of_indivisible(key: str) -> None:
 
 
 def filler(batch: Batch) -> Batch:
-    """Return the smallest batch that is known to make a model call the same layers as this one."""
+    """Return a minimal dummy micro-batch for which a model calls the same layers."""
     tensors = {key: x for key, x in batch.items() if any(y.ndim for y in tensors_in({key: x}))}
     is_text = "input_ids" in tensors and all(
         key in _OFFSETS or (key in _PER_TOKEN and x.ndim == 2) for key, x in tensors.items()

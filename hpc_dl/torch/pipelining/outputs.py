@@ -117,7 +117,7 @@ def without_fakes(output: Any, unavailable: Mapping[Any, str]) -> Any:
 
 
 def computed(value: Any, function: str) -> Any:
-    """Return the result of a loss function or metric, unless it lacks values.
+    """Return the result of a loss function or metric, after checking that it is no placeholder.
 
     Raises:
         UnsupportedError: it depends on something that is on another rank.

@@ -1,4 +1,4 @@
-"""Tensors that stand for those of other ranks, and refuse to be read.
+"""Placeholders for tensors on another pipeline stage. Reading one raises `OptionError`.
 
 A script may ask for their shapes, and may initialize or freeze them as it does its own parameters,
 which has no effect. Anything that needs their values raises an error that says where these are.
@@ -50,7 +50,7 @@ class Absent(torch.Tensor):
 
     @staticmethod
     def __new__(cls: Any, like: torch.Tensor, device: torch.device) -> Any:
-        """Return a tensor without memory, with the shape and dtype of another."""
+        """Return a tensor without storage, with the shape and dtype of ``like``."""
         return torch.Tensor._make_wrapper_subclass(cls, like.shape, dtype=like.dtype, device=device)
 
     def __repr__(self) -> str:  # type: ignore[override]
@@ -60,11 +60,11 @@ class Absent(torch.Tensor):
         return self
 
     def tolist(self) -> NoReturn:
-        """Refuse to return the values."""
+        """Raise `OptionError`, since the values are on another rank."""
         _refuse()
 
     def numpy(self, *, force: bool = False) -> NoReturn:
-        """Refuse to return the values."""
+        """Raise `OptionError`, since the values are on another rank."""
         _refuse()
 
     @classmethod
@@ -81,7 +81,7 @@ class Absent(torch.Tensor):
 
 
 class GuardedFakes(FakeTensorMode):
-    """The mode of a traced model's fake tensors, with which only its forward pass may compute.
+    """A ``FakeTensorMode`` that allows computation only inside the model's forward pass.
 
     A fake tensor that the model stores, in whatever place, is therefore never mistaken for a value.
     """
@@ -118,5 +118,5 @@ class GuardedFakes(FakeTensorMode):
 
 
 def is_placeholder(x: Any) -> bool:
-    """Return whether a tensor stands for one of another rank."""
+    """Return whether a value is a placeholder for a tensor on another rank."""
     return isinstance(x, Absent | FakeTensor)

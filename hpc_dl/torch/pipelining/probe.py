@@ -1,4 +1,4 @@
-"""Find out what the layers of a language model exchange, without its weights.
+"""Infer the data flow between a language model's layers, without loading its weights.
 
 A copy of the model, whose parameters are on the ``meta`` device, runs on a few tokens. Its
 activations are ordinary CPU tensors with arbitrary values, so code that routes by values or builds
@@ -43,7 +43,7 @@ class Router(NamedTuple):
 
 
 class Dataflow(NamedTuple):
-    """The calls of a model's layers, and the values that each of them needs."""
+    """The layer calls of a language model, and the data dependencies of each."""
 
     calls: list[str]
     needs: list[Sources]
@@ -74,7 +74,7 @@ class Dataflow(NamedTuple):
         return None
 
     def unavailable(self, cut: int) -> dict[Any, str]:
-        """Explain which entries of the output a last stage that starts at ``cut`` lacks."""
+        """Return the reason for each output that a last stage starting at ``cut`` lacks."""
         found = {}
         for key, sources in self.outputs.items():
             if self.sizes[key] < 0:
@@ -158,7 +158,7 @@ class Probe:
         self._router = RouterLoss(self._model)
 
     def dataflow(self, batch: Any, training: bool) -> Dataflow:
-        """Return the dataflow for batches with the same inputs and options as this one.
+        """Return the data flow for a batch's input names and options.
 
         Raises:
             UnsupportedError: the model fails without its weights.
@@ -277,7 +277,7 @@ def _meta(x: torch.Tensor) -> torch.Tensor:
 
 
 def _shrunk(batch: Any) -> Any:
-    """Return a batch with the same inputs and a few tokens, without reading the device."""
+    """Return a tiny CPU batch with the same input names, without synchronizing the device."""
     batch = dict(batch) if isinstance(batch, Mapping) else batch
     length = next((x.shape[1] for x in tensors_of(batch) if x.ndim > 1), None)
 
@@ -311,7 +311,7 @@ def _plain_kernels(configs: Iterable[Any]) -> Iterator[None]:
 
 
 class _Flow(TorchDispatchMode):
-    """Computes with weights that have no values, and follows the sources of all tensors."""
+    """A dispatch mode that computes with meta weights and tracks the sources of every tensor."""
 
     def __init__(self, parameters: Sequence[torch.Tensor]):
         super().__init__()  # type: ignore[no-untyped-call]

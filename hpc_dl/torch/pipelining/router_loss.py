@@ -36,13 +36,13 @@ def statistics(
 
 
 def loss_term(probabilities: torch.Tensor, choices: torch.Tensor, top_k: int) -> torch.Tensor:
-    """Return the term of some tokens, given their sums of probabilities and the batch's choices."""
+    """Return some tokens' share of the load-balancing loss, given the batch's expert counts."""
     rows = choices.sum() / top_k
     return len(choices) * (choices / rows * probabilities / rows).sum()
 
 
 class RouterLoss:
-    """Replaces the load-balancing loss of a model while it runs."""
+    """The full-batch load-balancing loss, which replaces the model's own during a pass."""
 
     def __init__(self, model: torch.nn.Module):
         self._functions = router_losses(model)
@@ -67,7 +67,7 @@ class RouterLoss:
     def begin(
         self, microbatches: int, replicas: int, total: Callable[[torch.Tensor], torch.Tensor] | None
     ) -> None:
-        """Start a batch.
+        """Reset the counts of routing choices for a new batch.
 
         Args:
             total: sums a tensor over the replicas.

@@ -83,7 +83,7 @@ class FullySharded:
                 state._root_post_backward_final_callback()
 
     def before_backward(self, ends_stage: bool, ends_step: bool) -> None:
-        """Announce a backward pass, which may be the last of its stage or of this rank."""
+        """Tell FSDP whether the next backward pass is the last of its stage, or of this rank."""
         for module in self.modules:
             module.set_requires_all_reduce(ends_stage and self._reduces, recurse=False)
             module.set_is_last_backward(ends_step)

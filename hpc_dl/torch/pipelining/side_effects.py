@@ -1,4 +1,4 @@
-"""Keep tracing and other dry runs from leaving side effects, and fake tensors from user hooks.
+"""Roll back the side effects of tracing, and hide fake tensors from the user's forward hooks.
 
 A dry run executes user code on tensors that are not the real ones. `ObjectSnapshot` rolls back what
 that code stores in memory, and `ForwardHooks` keeps hooks that only observe the model out of it.
@@ -70,7 +70,7 @@ class _Saved(NamedTuple):
     holder: Any
     contents: Any
     find: Callable[[], Any]
-    """Looks the holder up again, since the script may have replaced it."""
+    """A function that looks the holder up again, since the script may have replaced it."""
 
     def added(self) -> list[tuple[Any, Any]]:
         """Return the new or replaced items as (key, value); the key is None in sequences."""
@@ -107,7 +107,7 @@ def _contents(holder: Any) -> Any:
 
 
 class ObjectSnapshot:
-    """The mutable state that some of the user's functions and objects can reach.
+    """A restorable snapshot of the mutable state reachable from user functions and objects.
 
     It covers attributes, containers, closures, the globals that a function names, random number
     generators and tensors. It leaves out library objects other than modules, and objects that use
@@ -295,8 +295,7 @@ def _holds_tensors(value: Any) -> bool:
 def restoring(
     model: torch.nn.Module, hooks: Iterable[Any]
 ) -> Iterator[list[tuple[torch.nn.Module, str, torch.Tensor]]]:
-    """Context that undoes what a model and its hooks append to lists, and the tensors that they
-    store.
+    """On exit, undo the list appends and tensor stores of a model and its hooks.
 
     Other changes are kept, such as the flag of a library that has registered its hooks.
 
@@ -360,7 +359,7 @@ def wrapping_hooks(found: Hooks, wrapper: Callable[..., Any]) -> Iterator[None]:
 
 
 class ForwardHooks:
-    """Skips the forward hooks that only observe a model wherever they would see fake tensors.
+    """A guard that skips observing forward hooks wherever they would see fake tensors.
 
     A hook that is registered after the split is an observer. An earlier one may be part of the
     model, so it is called once on random tensors, and its side effects are rolled back. It is part
@@ -404,7 +403,7 @@ class ForwardHooks:
 
     @contextmanager
     def guarded(self, real: Mapping[int, torch.Tensor] | None) -> Iterator[None]:
-        """Guard the hooks in this context.
+        """Skip observing hooks in this context if their arguments are fake.
 
         Args:
             real: the tensors that replace some fake ones, by id. None while the model is traced,

@@ -27,7 +27,7 @@ from hpc_dl.torch.pipelining.transfers import DynamicStage, Groups, Message, Tra
 
 
 class RandomStreams:
-    """Gives each stage and micro-batch its own random numbers, derived from the global generator.
+    """An RNG stream for each stage and micro-batch, seeded from the global generator.
 
     The ranks of a pipeline usually have the same seed, so that they draw the same batches. If the
     model used the global generators directly, stages would draw equal dropout masks, and the
@@ -53,7 +53,7 @@ class RandomStreams:
         return int(torch.randint(2**62, (), device="cpu"))
 
     def select(self, microbatch: int, call: int) -> None:
-        """Switch to the stream of the stage that starts with a call; it is equal on all ranks."""
+        """Seed the generators for a micro-batch and a stage's first call, equally on all ranks."""
         seed = hash((self._seed, self._replica, microbatch, call)) % 2**63
         torch.default_generator.manual_seed(seed)
         if self._device.type != "cpu":
@@ -79,7 +79,7 @@ class RankState(NamedTuple):
 
 
 class Program:
-    """Computes the stages of a model for one kind of batch."""
+    """Base class for running a split model's stages on one kind of batch."""
 
     layout: StageLayout
     trace: ForwardTrace | None = None
@@ -102,7 +102,7 @@ class Program:
         return nullcontext()
 
     def end(self) -> None:
-        """Free what has been kept for the backward passes of a step."""
+        """Free the activations that were kept for the backward passes of a step."""
 
 
 class Splitter:
@@ -121,7 +121,7 @@ class Splitter:
         raise NotImplementedError
 
     def follow(self, trainable: Mapping[str, bool]) -> None:
-        """Learn of the parameters that any rank has frozen or unfrozen."""
+        """Apply the ``requires_grad`` changes that any rank has made, by parameter name."""
 
 
 class Stages:
@@ -401,7 +401,7 @@ class _StageModule(torch.nn.Module):
         return iter(self._weights)
 
     def forward(self, token: torch.Tensor, microbatch: torch.Tensor) -> torch.Tensor:
-        """Compute a micro-batch."""
+        """Run this stage's forward pass on a micro-batch."""
         return self._compute(token, int(microbatch))
 
 
@@ -453,5 +453,5 @@ def user_hooks(modules: Iterable[torch.nn.Module], before: bool = True) -> Hooks
 
 
 def hooks_if(found: Hooks, condition: Callable[[], bool]) -> AbstractContextManager[None]:
-    """Return a context in which some hooks are called only while a condition holds."""
+    """Return a context in which the given hooks are called only while a condition holds."""
     return wrapping_hooks(found, lambda key, hook, *args: hook(*args) if condition() else None)

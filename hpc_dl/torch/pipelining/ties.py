@@ -25,16 +25,16 @@ class Weight(NamedTuple):
     """A parameter of the unsplit model."""
 
     names: Sequence[str]
-    """All its names; the first is the one that ``named_parameters`` yields."""
+    """The parameter's qualified names; the first is the one that ``named_parameters`` yields."""
     stages: Collection[int]
-    """The stages that use it."""
+    """The stages that use the parameter."""
 
     def ranks(self, layout: StageLayout) -> list[int]:
-        """Return the ranks within the pipeline that have it, starting with its owner."""
+        """Return the pipeline ranks that hold the parameter, starting with its owner."""
         return sorted(set(map(layout.rank_of, self.stages)))
 
     def find(self, model: torch.nn.Module) -> tuple[str, Any]:
-        """Return its name and its tensor on a rank that has it."""
+        """Return the parameter's name and tensor; this rank must hold it."""
         found = ((name, attrgetter(name)(model)) for name in self.names)
         return next((name, x) for name, x in found if not is_placeholder(x))
 
@@ -57,7 +57,7 @@ def move_keeping_ties(model: torch.nn.Module, device: torch.device) -> None:
 
 
 class TiedWeights:
-    """The weights that this rank shares with others of its pipeline."""
+    """The tied weights that this rank shares with other ranks of its pipeline."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class TiedWeights:
         group: Any,
         is_fsdp: bool,
     ):
-        """Take the copies out of the model's state. Collective: every rank must call it.
+        """Exclude tied copies from the model's state. Collective: every rank must call it.
 
         Args:
             is_fsdp: whether FSDP manages the parameters, and so reduces the copies' gradients too.
@@ -123,7 +123,7 @@ class TiedWeights:
         return set() if self._is_owner else {id(x) for _, x in self.tensors()}
 
     def follow(self, trainable: Mapping[str, bool]) -> None:
-        """Freeze or unfreeze the weights for which a rank has done so under any of their names."""
+        """Apply the ``requires_grad`` changes that any rank has made to tied weights."""
         for tie, x in self.tensors():
             for name in trainable.keys() & tie.names:
                 x.requires_grad_(trainable[name])
@@ -157,7 +157,7 @@ class TiedWeights:
         return [dist.get_global_rank(self._group, rank) for rank in ranks]
 
     def begin(self) -> None:
-        """Update the copies."""
+        """Send the owner's tied weights to the ranks that hold copies."""
         self._sends, self._gradients = [], {}
         if (
             self._ties

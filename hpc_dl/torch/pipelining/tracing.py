@@ -23,13 +23,13 @@ class TensorSource(NamedTuple):
 
     call: int
     leaf: int
-    """Its index in the flattened return value. ``ESCAPED``: it left the layer in another way, such
-    as a hook or an attribute. ``RANDOM``: it was drawn between this call and the next."""
+    """The tensor's index in the flattened return value. ``ESCAPED``: it left the layer through a
+    hook or an attribute, for example. ``RANDOM``: it was drawn between this call and the next."""
     requires_grad: bool = False
 
 
 class DataFlow(TorchFunctionMode):
-    """Propagates sources through the operations between the layers."""
+    """A torch function mode that tracks which layer calls each tensor depends on."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class DataFlow(TorchFunctionMode):
         self._call, self._is_inside, self._arguments = 0, False, set[int]()
 
     def sources(self, tensors: Iterable[torch.Tensor]) -> frozenset[TensorSource]:
-        """Return the sources of some tensors."""
+        """Return the layer results that any of the tensors depends on."""
         found = (self._sources.get(y, ()) for x in tensors for y in (x, storage_owner(x)))
         return frozenset().union(*found)
 
@@ -209,7 +209,7 @@ class ParameterUses(TorchFunctionMode):
 
 
 def stand_in(x: torch.Tensor, value: float) -> torch.Tensor:
-    """Return a real tensor like a fake one, filled with ``value``, or with 0 if it has integers."""
+    """Return a real tensor shaped like ``x``, filled with ``value``, or with 0 for integers."""
     filled = torch.full(x.shape, value * x.is_floating_point(), dtype=x.dtype, device=x.device)
     return filled.requires_grad_(x.requires_grad)
 

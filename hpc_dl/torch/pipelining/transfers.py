@@ -52,7 +52,7 @@ class TensorSpec:
 
     @classmethod
     def of(cls, x: torch.Tensor) -> "TensorSpec":
-        """Describe a tensor."""
+        """Return the metadata of a tensor."""
         return cls(tuple(x.shape), x.dtype, x.requires_grad)
 
     def fits(self, x: torch.Tensor) -> bool:
@@ -62,7 +62,7 @@ class TensorSpec:
 
 
 class _Sent(torch.autograd.Function):
-    """Turns a tensor into a token, whose backward pass uses a gradient that arrives later."""
+    """An autograd function from a tensor to a token; its gradient arrives from a later stage."""
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, gradients: Gradients, index: int) -> torch.Tensor:
@@ -75,7 +75,7 @@ class _Sent(torch.autograd.Function):
 
 
 class _Received(torch.autograd.Function):
-    """Turns a token into the received tensors, and collects their gradients."""
+    """An autograd function from a token to the received tensors, which keeps their gradients."""
 
     @staticmethod
     def forward(
@@ -136,7 +136,7 @@ class Transfers:
     # --- computing ------------------------------------------------------------------------
 
     def put(self, stage: int, number: int, message: Message) -> torch.Tensor:
-        """Take a stage's outputs for a micro-batch, and return the token that stands for them.
+        """Store a stage's outputs for a micro-batch, and return their autograd token.
 
         Raises:
             UnsupportedError: their shapes differ from those for earlier inputs of the same shapes.
@@ -289,7 +289,7 @@ class DynamicStage(PipelineStage):
     transfers: Transfers
     """The transfers of the current step."""
     around_backward: Callable[[int, int, bool], AbstractContextManager[None]]
-    """Returns the context for a backward pass, given the stage, the micro-batch, and whether it
+    """A context factory for a backward pass, given the stage, the micro-batch, and whether it
     computes only the deferred weight gradients."""
 
     def get_fwd_recv_ops(self, fwd_chunk_id: int) -> Ops:
