@@ -3,6 +3,8 @@
 import copy
 import gc
 import io
+import sys
+import weakref
 
 import numpy as np
 import pytest
@@ -253,6 +255,46 @@ def test_what_does_not_converge_is_refused_on_all_ranks():
     optimizer = torch.optim.Adam(model.parameters())
     with pytest.raises(OptionError, match=r"onebit.*Adam"):
         take(model, optimizer, [0])
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_given_model_and_optimizer_are_not_searched_for(monkeypatch, is_wrapped):
+    monkeypatch.setattr(sys.modules[hvd.comm_hook.__module__], "find_owners", None)
+    model = DistributedDataParallel(Given())
+    optimizer = torch.optim.Adam(model.parameters())
+    if is_wrapped:  # as by Accelerate
+        optimizer, inner = torch.optim.Optimizer(model.parameters(), {}), optimizer
+        optimizer.optimizer = inner
+    model.register_comm_hook(*hvd.comm_hook("onebit", model=model, optimizer=optimizer))
+    with pytest.raises(OptionError, match=r"onebit.*Adam"):
+        take(model, optimizer, [0])
+
+
+@pytest.mark.parametrize("gives_model", [False, True])
+def test_a_given_optimizer_wins_over_one_that_the_search_would_find(gives_model):
+    model = DistributedDataParallel(Given())
+    optimizer, _unused = torch.optim.SGD(model.parameters()), torch.optim.Adam(model.parameters())
+    given = model if gives_model else None
+    state, hook = hvd.comm_hook("onebit", model=given, optimizer=[optimizer])
+    model.register_comm_hook(state, hook)
+    del given
+    take(model, optimizer, range(2))
+    assert equal_on_all_ranks(model)
+    freed = weakref.ref(model)
+    del model
+    gc.collect()
+    assert freed() is None
+
+
+def test_a_wrong_model_or_optimizer_is_refused():
+    model, other = DistributedDataParallel(Given()), DistributedDataParallel(Given())
+    with pytest.raises(OptionError, match="got a Given; wrap the model"):
+        hvd.comm_hook(model=model.module)
+    with pytest.raises(OptionError, match="got a type; pass the model's"):
+        hvd.comm_hook(optimizer=torch.optim.SGD)
+    model.register_comm_hook(*hvd.comm_hook(model=other))
+    with pytest.raises(OptionError, match="another model"):
+        model(0).backward()
 
 
 def test_the_state_of_another_model_is_refused():

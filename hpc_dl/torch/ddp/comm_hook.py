@@ -3,7 +3,8 @@
 Usage::
 
     model = torch.nn.parallel.DistributedDataParallel(model)
-    model.register_comm_hook(*hvd.comm_hook(compression="powersgd:rank=4"))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    model.register_comm_hook(*hvd.comm_hook("powersgd:rank=4", model=model, optimizer=optimizer))
 
 During backward, DDP calls the hook with each full bucket, in the same order on all ranks, and waits
 for the results at the end. On the CPU a background thread reduces the bucket. On an accelerator the
@@ -75,9 +76,16 @@ def states_of_copies(states: Sequence[Saved], shards: Shards | None) -> list[Sav
 log = logging.getLogger("hpc_dl.compress")
 Result = torch.futures.Future[torch.Tensor]
 Hook = Callable[["CommHookState", GradBucket], Result]
+Optimizers = torch.optim.Optimizer | list[torch.optim.Optimizer]
 
 
-def comm_hook(compression: Any = "none", guard: bool = True) -> tuple["CommHookState", Hook]:
+def comm_hook(
+    compression: Any = "none",
+    guard: bool = True,
+    *,
+    model: torch.nn.Module | None = None,
+    optimizer: Optimizers | None = None,
+) -> tuple["CommHookState", Hook]:
     """Create a communication hook that compresses gradients under ``DistributedDataParallel``.
 
     The hook reduces over the ranks of the model's process group and does not need ``hvd.init()``.
@@ -88,18 +96,22 @@ def comm_hook(compression: Any = "none", guard: bool = True) -> tuple["CommHookS
             match the names in ``model.module.named_parameters()``.
         guard: Whether to check that the replicas are equal, after the first steps and then
             periodically.
+        model: The ``DistributedDataParallel`` on which the hook will be registered.
+        optimizer: The model's optimizer, or a list of them. A compression that does not converge
+            with it is refused, and ``"auto"`` does not choose one.
 
     Returns:
         The hook's state, which belongs in checkpoints, and the hook itself. Pass both to
         ``register_comm_hook``.
 
     Raises:
-        OptionError: If the compression is unknown, or does not converge with any optimizer.
+        OptionError: If the compression is unknown, or does not converge with any optimizer, or if
+            ``model`` or ``optimizer`` has the wrong type.
 
     >>> state, hook = comm_hook(compression="powersgd:rank=4")
     >>> # model.register_comm_hook(state, hook)
     """
-    return CommHookState(compression, guard), reduce_bucket
+    return CommHookState(compression, guard, model=model, optimizer=optimizer), reduce_bucket
 
 
 def reduce_bucket(state: "CommHookState", bucket: GradBucket) -> Result:
@@ -117,13 +129,23 @@ class CommHookState:
     averages_residuals = True
     """Lets a ``Checkpointer`` pass only the mean of the residuals to ``load_rank_states``."""
 
-    def __init__(self, compression: Any, guard: bool = True, saved: Saved | None = None):
+    def __init__(
+        self,
+        compression: Any,
+        guard: bool = True,
+        saved: Saved | None = None,
+        *,
+        model: torch.nn.Module | None = None,
+        optimizer: Optimizers | None = None,
+    ):
         """Validate the options; the ranks connect when the first bucket is reduced.
 
         Args:
             compression: The gradient compression; see ``comm_hook``.
             guard: Whether to check periodically that the replicas are equal.
             saved: An initial state, as returned by ``rank_state``.
+            model: The model that has the hook; see ``comm_hook``.
+            optimizer: Its optimizer, or a list of them.
         """
         policy = parse_gradient_compression(compression)
         if not isinstance(policy, Policy):
@@ -138,17 +160,20 @@ class CommHookState:
         self._loss: float | None = None
         self._reduction: DdpReduction | None = None
         self._shards: Shards | None = None
+        # DDP's C++ code holds this state, so a cycle through it would never be collected.
+        self._model = None if model is None else weakref.ref(_checked_model(model))
+        self._optimizers = None if optimizer is None else _checked_optimizers(optimizer)
 
     def reduction(self, bucket: GradBucket) -> DdpReduction:
         """Return the reduction of the model that a bucket belongs to.
 
         Raises:
-            OptionError: If the compression is known not to converge with the model's optimizer.
+            OptionError: If the compression is known not to converge with the model's optimizer, or
+                the bucket belongs to another model than the given one.
             UnsupportedError: If the bucket does not belong to a ``DistributedDataParallel``.
         """
         if self._reduction is None:
-            models, optimizers = find_owners(bucket.parameters()[0])
-            model = self._own(models)
+            model, optimizers = self._owners(bucket.parameters()[0])
             plain = getattr(model.module, "_orig_mod", model.module)  # without torch.compile
             ignored = getattr(model, "parameters_to_ignore", ())
             named = [(name, p) for name, p in plain.named_parameters() if name not in ignored]
@@ -182,7 +207,9 @@ class CommHookState:
 
         def average(parameters: Sequence[Parameter], gradients: torch.Tensor) -> None:
             if self._reduction is None:
-                optimizers = find_owners(named[0][1]).optimizers
+                optimizers = self._optimizers
+                if optimizers is None:
+                    optimizers = find_owners(named[0][1]).optimizers
                 self._reduction = self._begin(optimizers, [*named], process_group, self._guard)
             self._reduction.average(parameters, gradients)
 
@@ -214,8 +241,26 @@ class CommHookState:
         reduction.load(self._saved)
         if self._loss is not None:
             reduction.report_loss(self._loss)
-        self._saved = {}
+        self._saved, self._optimizers = {}, None
         return reduction
+
+    def _owners(
+        self, p: torch.Tensor
+    ) -> tuple[DistributedDataParallel, list[torch.optim.Optimizer]]:
+        """Return a parameter's model and optimizers, searching only for what was not given."""
+        model, optimizers = None, self._optimizers
+        if self._model is not None:
+            model = self._model()
+            if model is None or not any(other is p for other in model.parameters()):
+                raise OptionError(
+                    "this communication hook is registered on another model than that of "
+                    "comm_hook(model=...); call comm_hook() for each model"
+                )
+        if model is None or optimizers is None:
+            found = find_owners(p)
+            model = self._own(found.models) if model is None else model
+            optimizers = found.optimizers if optimizers is None else optimizers
+        return model, optimizers
 
     def _own(self, models: Sequence[DistributedDataParallel]) -> DistributedDataParallel:
         """Return the model that has this hook; a module may have been wrapped several times."""
@@ -303,6 +348,33 @@ class CommHookState:
     def traffic(self) -> Traffic:
         """Return the number of steps, the bytes sent and the seconds waited on this rank so far."""
         return Traffic(0, 0, 0.0) if self._reduction is None else self._reduction.traffic()
+
+
+def _checked_model(model: object) -> DistributedDataParallel:
+    model = getattr(model, "_orig_mod", model)  # without torch.compile
+    if not isinstance(model, DistributedDataParallel):
+        raise OptionError(
+            f"comm_hook(model=...) got a {type(model).__name__}; wrap the model in "
+            "DistributedDataParallel first, and pass the wrapper"
+        )
+    return model
+
+
+def _checked_optimizers(given: object) -> list[torch.optim.Optimizer]:
+    """Return the given optimizers, and those that they wrap, which decide how to compress."""
+    optimizers = list(given) if isinstance(given, list | tuple) else [given]
+    checked = []
+    for optimizer in optimizers:
+        if not isinstance(optimizer, torch.optim.Optimizer):
+            raise OptionError(
+                f"comm_hook(optimizer=...) got a {type(optimizer).__name__}; pass the model's "
+                "torch.optim.Optimizer, or a list of them"
+            )
+        checked.append(optimizer)
+        for name in ("optim", "optimizer"):  # of ZeroRedundancyOptimizer, and of Accelerate
+            if isinstance(inner := getattr(optimizer, name, None), torch.optim.Optimizer):
+                checked.append(inner)
+    return checked
 
 
 def _excludes_joined(reference: Callable[[], Any]) -> bool:

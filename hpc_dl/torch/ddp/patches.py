@@ -18,7 +18,7 @@ class Owners(NamedTuple):
 
 
 def find_owners(p: torch.Tensor) -> Owners:
-    """Search all live objects once, because DDP passes its hooks neither model nor optimizer."""
+    """Search all live objects for the model and optimizers that a hook was not given."""
     gc.collect()
     objects = gc.get_objects()
     return Owners(
