@@ -33,8 +33,9 @@ from hpc_dl.torch.pipelining.partition import (
     has_state,
     why_tied,
 )
+from hpc_dl.torch.pipelining.patches import intercepted
 from hpc_dl.torch.pipelining.placeholders import Absent
-from hpc_dl.torch.pipelining.probe import Dataflow, Probe, intercepted, is_cache
+from hpc_dl.torch.pipelining.probe import Dataflow, Probe, is_cache
 from hpc_dl.torch.pipelining.router_loss import RouterLoss, statistics
 from hpc_dl.torch.pipelining.runtime import Pipeline
 from hpc_dl.torch.pipelining.schedules import check_stages, find_schedule

@@ -34,6 +34,24 @@ def routing_conversions(convert: Callable[[Convert, torch.Tensor], torch.Tensor]
         torch.nn.Module._apply = apply  # type: ignore[method-assign]
 
 
+@contextmanager
+def intercepted(layers: Mapping[str, torch.nn.Module], handler: Any) -> Iterator[None]:
+    """Route the calls of modules, with their hooks, to ``handler(name, call, args, kwargs)``."""
+
+    def route(name: str, call: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return handler(name, call, args, kwargs)
+
+    # This is the attribute in which ``Module.compile`` puts its replacement of the whole call.
+    before = {name: layer._compiled_call_impl for name, layer in layers.items()}
+    for name, layer in layers.items():
+        vars(layer)["_compiled_call_impl"] = partial(route, name, before[name] or layer._call_impl)
+    try:
+        yield
+    finally:
+        for name, layer in layers.items():
+            vars(layer)["_compiled_call_impl"] = before[name]
+
+
 def share_overflows(scaler: Any, device: torch.device, maximum: Convert | None) -> None:
     """Make a ``GradScaler`` see the non-finite gradients of all pipeline stages.
 

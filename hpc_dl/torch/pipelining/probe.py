@@ -21,6 +21,7 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_map_on
 from hpc_dl.errors import HpcDlError, UnsupportedError
 from hpc_dl.torch.pipelining.forward_pass import Inputs
 from hpc_dl.torch.pipelining.outputs import all_tensors, entries
+from hpc_dl.torch.pipelining.patches import intercepted
 from hpc_dl.torch.pipelining.placeholders import reads_only_metadata
 from hpc_dl.torch.pipelining.router_loss import RouterLoss
 from hpc_dl.torch.pipelining.tracing import ESCAPED, RANDOM, TensorSource, tensors_of
@@ -102,24 +103,6 @@ class Dataflow(NamedTuple):
         missing = self.unavailable(last)
         wanted = [*self.needs[cut:], *(s for key, s in self.outputs.items() if key not in missing)]
         return sorted({s for sources in wanted for s in sources if s.call < cut and s.leaf >= 0})
-
-
-@contextmanager
-def intercepted(layers: Mapping[str, torch.nn.Module], handler: Any) -> Iterator[None]:
-    """Route the calls of modules, with their hooks, to ``handler(name, call, args, kwargs)``."""
-
-    def route(name: str, call: Any, /, *args: Any, **kwargs: Any) -> Any:
-        return handler(name, call, args, kwargs)
-
-    # This is the attribute in which ``Module.compile`` puts its replacement of the whole call.
-    before = {name: layer._compiled_call_impl for name, layer in layers.items()}
-    for name, layer in layers.items():
-        vars(layer)["_compiled_call_impl"] = partial(route, name, before[name] or layer._call_impl)
-    try:
-        yield
-    finally:
-        for name, layer in layers.items():
-            vars(layer)["_compiled_call_impl"] = before[name]
 
 
 def is_cache(x: Any) -> bool:
