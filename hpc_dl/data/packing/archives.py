@@ -16,8 +16,8 @@ from pathlib import Path
 
 from hpc_dl.data.listing import file_system_name
 from hpc_dl.data.packed.manifest import is_packed
-from hpc_dl.data.packing.formats import LABEL_FORMATS, detect_format, format_of
-from hpc_dl.data.packing.media import MEDIA_ENDINGS
+from hpc_dl.data.packing.formats import LABEL_FORMATS, TABLE_FORMATS, detect_format, format_of
+from hpc_dl.data.packing.media import is_media
 from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.readers.webdataset import ArchiveMember, is_hidden, tar_members
 from hpc_dl.data.packing.source import file_state, leave_out
@@ -53,10 +53,10 @@ def needs_extraction(source: Path, listed: Sequence[str], options: PackOptions) 
     if format == "webdataset":
         return options.format is not None or _holds_tree(archives[0], options)
     # A label file may be stored beside archives of the files that it lists.
-    if format not in LABEL_FORMATS or any(map(_is_media, listed)):
+    if format not in LABEL_FORMATS or any(map(is_media, listed)):
         return False
     return any(
-        any(map(_is_media, _first_names(archive))) and _holds_tree(archive, options)
+        any(map(is_media, _first_names(archive))) and _holds_tree(archive, options)
         for archive in archives[:10]
     )
 
@@ -75,7 +75,7 @@ def _holds_tree(archive: str, options: PackOptions) -> bool:
         folder, _, file = name.rpartition("/")
         stem, _, suffix = file.partition(".")
         samples.setdefault(f"{folder}/{stem}", []).append(suffix)
-    media = [name for name in names if _is_media(name)]
+    media = [name for name in names if is_media(name)]
     if 10 * len(media) >= 9 * len(names):
         for key, suffixes in samples.items():
             if sum(bool(re.match(r"\d+\.", suffix)) for suffix in suffixes) > 1:
@@ -155,12 +155,8 @@ def _stem(archive: str) -> str:
     return _EXTENSION.sub("", os.path.basename(archive))
 
 
-def _is_media(name: str) -> bool:
-    return name.lower().endswith(MEDIA_ENDINGS)
-
-
 def _is_table(name: str) -> bool:
-    return format_of(name) in ("csv", "jsonl", "parquet", "arrow", "hdf5", "webdataset")
+    return format_of(name) in (*TABLE_FORMATS, "hdf5", "webdataset")
 
 
 def _has_folders(archive: str, names: Sequence[str]) -> bool:

@@ -10,7 +10,7 @@ from hpc_dl.data.compression import open_stream
 from hpc_dl.data.listing import ENDINGS, DirectoryTree, list_folders, normalise_name, shortened
 from hpc_dl.data.mnist import find_pair
 from hpc_dl.data.packed.manifest import is_packed
-from hpc_dl.data.packing.media import AUDIO, MEDIA_ENDINGS, VIDEO
+from hpc_dl.data.packing.media import AUDIO, VIDEO, is_media
 from hpc_dl.data.packing.options import FORMATS, PackOptions
 from hpc_dl.data.packing.source import file_state, leave_out
 from hpc_dl.data.packing.splits import split_of
@@ -36,6 +36,7 @@ FILE_ENDINGS = {
 }
 #: The label file of a Hugging Face image directory.
 METADATA = "metadata.jsonl"
+TABLE_FORMATS = ("csv", "jsonl", "parquet", "arrow")
 #: Formats of the tables that may list the files beside them.
 LABEL_FORMATS = ("csv", "jsonl", "parquet")
 _ZARR_MARKERS = ("zarr.json", ".zgroup", ".zarray")
@@ -138,7 +139,7 @@ def report_unused(listed: Sequence[str], used: set[str], format: str) -> None:
             continue
         if is_documentation(file):
             leave_out("file", file, "documentation", expected=True)
-        elif format in LABEL_FORMATS and file.lower().endswith(MEDIA_ENDINGS):
+        elif format in LABEL_FORMATS and is_media(file):
             leave_out("file", file, "no row of a table refers to it")
         else:
             ending = os.path.splitext(file)[1].lower() or "no extension"
@@ -160,7 +161,7 @@ def text_format(file: Path, options: PackOptions) -> str:
     if options.format is not None:
         return options.format
     format = "jsonl" if file.suffix.lower() == ".json" else format_of(str(file))
-    if format in ("jsonl", "csv", "parquet", "arrow"):
+    if format in TABLE_FORMATS:
         return format
     if starts_like_json(file, options.encoding):
         raise OptionError(
@@ -184,9 +185,7 @@ def _label_tables(source: Path, files: Sequence[str], format: str | None = None)
     tables = [file for file in files if file.lower().endswith(endings)]
     if not tables:
         return []
-    media = [
-        normalise_name(os.path.basename(f)) for f in files if f.lower().endswith(MEDIA_ENDINGS)
-    ]
+    media = [normalise_name(os.path.basename(f)) for f in files if is_media(f)]
     names = {*media, *(os.path.splitext(name)[0] for name in media)}
 
     def stem(table: str) -> str:
@@ -223,17 +222,19 @@ def _lists_files(table: str, names: set[str]) -> bool:
     return bool(found) and 2 * len(found) >= min(len(rows) - 1, len(names) // 2)
 
 
-def _zarr_stores(source: Path, files: Sequence[str]) -> list[str]:
-    def is_store(folder: str) -> bool:
-        return any(os.path.isfile(os.path.join(folder, marker)) for marker in _ZARR_MARKERS)
+def is_zarr(folder: str | os.PathLike[str]) -> bool:
+    """Return whether a directory is a Zarr array or group."""
+    return any(os.path.isfile(os.path.join(folder, marker)) for marker in _ZARR_MARKERS)
 
-    if not source.is_dir() or is_store(str(source)):
+
+def _zarr_stores(source: Path, files: Sequence[str]) -> list[str]:
+    if not source.is_dir() or is_zarr(source):
         return [str(source)] if source.is_dir() else []
     folders = {str(source / name) for name in list_folders(source)}
     for file in files:
         if (at := file.find(".zarr/", len(str(source)))) >= 0:
             folders.add(file[: at + len(".zarr")])
-    stores = set(filter(is_store, folders))
+    stores = set(filter(is_zarr, folders))
     return sorted(store for store in stores if stores.isdisjoint(map(str, Path(store).parents)))
 
 

@@ -26,7 +26,12 @@ ARRAY = Medium("array", "array", (".npy",))
 DOCUMENT = Medium("text", "text", (".txt",))
 OTHER = Medium("file", "bytes", ())
 _MEDIA = (IMAGE, AUDIO, VIDEO, ARRAY)
-MEDIA_ENDINGS = tuple(ending for medium in _MEDIA for ending in medium.endings)
+_ENDINGS = tuple(ending for medium in _MEDIA for ending in medium.endings)
+
+
+def is_media(path: str) -> bool:
+    """Return whether a file is named like an image, audio, video or array file."""
+    return path.lower().endswith(_ENDINGS)
 
 
 def ending_of(path: str) -> str:

@@ -1,9 +1,9 @@
-"""Infer the split of a file from its name and from the directories that contain it."""
+"""Infer the split and the class of a file from its name and the directories that contain it."""
 
 import logging
 import os
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 
 from hpc_dl.data.listing import TEST, TRAIN, shortened
@@ -57,7 +57,7 @@ def by_split(
         log.warning(
             "files whose names specify no split go into `other`: %s", shortened(splits["other"])
         )
-    _warn_of_configurations(root, files)
+    _warn_of_configurations(paths)
     return {name: splits[name] for name in sorted(splits, key=split_order)}
 
 
@@ -144,16 +144,36 @@ def folder_splits(folders: Iterable[str]) -> dict[str, str]:
     return {folder: split or rest for folder, split in found.items()}
 
 
+def class_folders(
+    files: Sequence[str], is_skipped: Callable[[str], object] = split_in
+) -> dict[str, str]:
+    """Return the class of each file, if all are in directories that could be classes.
+
+    The class is the first directory below the common one for which ``is_skipped`` is false.
+
+    >>> class_folders(["/data/train/cat/1.npy", "/data/test/dog/1.npy"])
+    {'/data/train/cat/1.npy': 'cat', '/data/test/dog/1.npy': 'dog'}
+    """
+    folders = set(map(os.path.dirname, files))
+    root, names = os.path.commonpath(folders) if folders else "", {}
+    for folder in folders:
+        parts = os.path.relpath(folder, root).split(os.sep)
+        names[folder] = next((part for part in parts if not is_skipped(part)), ".")
+    if "." in names.values() or len(set(names.values())) < 2:
+        return {}
+    return {file: names[os.path.dirname(file)] for file in files}
+
+
 def _split_of(path: str) -> str | None:
     *folders, name = path.lower().split(os.sep)
     found = [*map(SPLITS.get, folders), *map(split_in, [name, *reversed(folders)])]
     return next(filter(None, found), None)
 
 
-def _warn_of_configurations(root: Path, files: Sequence[str]) -> None:
+def _warn_of_configurations(paths: Sequence[str]) -> None:
     """Warn if several directories have splits: on the Hugging Face Hub, each is a dataset."""
-    paths = (os.path.relpath(file, root).partition(os.sep) for file in files)
-    folders = {top for top, _, below in paths if _split_of(below) and not split_in(top)}
+    parts = (path.partition(os.sep) for path in paths)
+    folders = {top for top, _, below in parts if _split_of(below) and not split_in(top)}
     if len(folders) > 1:
         log.warning(
             "the directories %s are packed as one dataset; if they are different ones, such as "

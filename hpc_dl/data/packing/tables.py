@@ -38,8 +38,8 @@ from hpc_dl.data.packing.columns import (
     text_column,
 )
 from hpc_dl.data.packing.conversations import Conversations
-from hpc_dl.data.packing.formats import format_of
-from hpc_dl.data.packing.media import IMAGE, MEDIA_ENDINGS, Medium, ending_of, medium_of
+from hpc_dl.data.packing.formats import TABLE_FORMATS, format_of
+from hpc_dl.data.packing.media import IMAGE, Medium, ending_of, is_media, medium_of
 from hpc_dl.data.packing.options import PackOptions, named_types
 from hpc_dl.data.packing.readers.text import pack_tokenizer, with_chat_template
 from hpc_dl.data.packing.rows import Row, RowConverter
@@ -57,6 +57,7 @@ from hpc_dl.data.packing.source import (
 from hpc_dl.data.packing.splits import (
     SPLITS,
     by_split,
+    class_folders,
     folder_splits,
     split_in,
     split_of,
@@ -122,7 +123,7 @@ class FileIndex:
                     files += list_files(parent / name, unreadable=lambda folder: None)
         found: dict[str, list[str]] = {}
         for file in files:
-            if file.lower().endswith(MEDIA_ENDINGS):
+            if is_media(file):
                 name = normalise_name(os.path.basename(file))
                 found.setdefault(name, []).append(file)
                 found.setdefault(os.path.splitext(name)[0], []).append(file)
@@ -319,7 +320,7 @@ def _probed(probe: Sequence[Row], name: str) -> list[tuple[str | int, str]]:
 
 
 def _is_media_path(value: str) -> bool:
-    return value.strip().lower().endswith(MEDIA_ENDINGS) and "://" not in value
+    return is_media(value.strip()) and "://" not in value
 
 
 def _is_metadata(table: str) -> bool:
@@ -614,22 +615,14 @@ def _label_by_folder(
         return {}
     if any(column.label for column in choose_columns(found, options).values()):
         return {}
-    own = [(row.values, os.path.dirname(file)) for row in rows for file in _files(row, [key])]
-    folders = {folder for _, folder in own}
-    root = os.path.commonpath(folders) if folders else ""
-    classes = {}
-    for folder in folders:
-        names = Path(folder).relative_to(root).parts
-        names = tuple(name for name in names if name.lower() not in (*SPLITS, "images"))
-        classes[folder] = decoded_name(names[0]) if names else ""
-    distinct = set(classes.values())
-    if len(distinct) < 2 or "" in distinct or all(map(split_in, distinct)):
+    own = [(row.values, file) for row in rows for file in _files(row, [key])]
+    classes = class_folders([f for _, f in own], lambda name: name.lower() in (*SPLITS, "images"))
+    distinct = set(map(decoded_name, classes.values()))
+    if not classes or all(map(split_in, distinct)) or all(map(_NUMBERED_PART.search, distinct)):
         return {}
-    if all(map(_NUMBERED_PART.search, distinct)):
-        return {}
-    for values, folder in own:
+    for values, file in own:
         assert isinstance(values, dict)
-        values["label"] = classes[folder]
+        values["label"] = decoded_name(classes[file])
     log.info("the table has no label column, so the directories of the files are their classes")
     return {"label": Found("text")}
 
@@ -716,7 +709,7 @@ def _warn_of_different_tables(table: Table, splits: Sequence[str]) -> None:
     """Warn if the files of a split are not numbered shards, as their names may be labels."""
     names: dict[str, dict[str, str]] = {}
     for chunk, split in zip(table.chunks, splits, strict=True):
-        if format_of(chunk.path) in ("csv", "jsonl", "parquet", "arrow"):
+        if format_of(chunk.path) in TABLE_FORMATS:
             name = os.path.basename(chunk.path)
             names.setdefault(split, {}).setdefault(re.split(r"[-_]?[\d.]", name)[0], name)
     for split, own in names.items():

@@ -26,16 +26,17 @@ from numpy.typing import NDArray
 
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packing.columns import LABEL_NAMES, Found
+from hpc_dl.data.packing.formats import is_zarr
 from hpc_dl.data.packing.options import PackOptions, named_types
 from hpc_dl.data.packing.rows import Row
 from hpc_dl.data.packing.source import leave_out, require
-from hpc_dl.data.packing.splits import SPLITS, split_in
+from hpc_dl.data.packing.splits import SPLITS, class_folders
 from hpc_dl.data.packing.tables import Chunk, Table
 from hpc_dl.data.packing.values import array_header, naming_memory_errors, too_large
 from hpc_dl.errors import DataError, HpcDlError
 
 _NETCDF = (".nc", ".nc4", ".cdf", ".netcdf")
-_ZARR_ARRAY, _ZARR_GROUP, _ZARR = ".zarray", ".zgroup", "zarr.json"
+_ZARR_ARRAY, _ZARR = ".zarray", "zarr.json"
 _PICKLED = "it holds pickled Python objects, which can run code when loaded"
 
 
@@ -240,11 +241,6 @@ def _joined_characters(read: Callable[[Any], Any], dtype: np.dtype[Any], rows: A
     return np.ascontiguousarray(read(rows)).view(dtype)[..., 0]
 
 
-def is_zarr(folder: str | os.PathLike[str]) -> bool:
-    """Return whether a directory is a Zarr array or group."""
-    return any(os.path.isfile(os.path.join(folder, n)) for n in (_ZARR, _ZARR_ARRAY, _ZARR_GROUP))
-
-
 def _add_zarr(contents: FileArrays, folder: str, name: str, parents: set[str]) -> None:
     """Walk a store. The metadata is checked here, before zarr builds the codecs that it names."""
     zarr = require("zarr", "Zarr stores", "zarr")
@@ -400,18 +396,6 @@ def _stem(path: str) -> str:
 
 def _is_npy(path: str) -> bool:
     return path.lower().endswith(".npy")
-
-
-def class_folders(files: Sequence[str]) -> dict[str, str]:
-    """Return the class of each file, if the files are in directories that could be classes."""
-    folders = sorted({os.path.dirname(file) for file in files})
-    root, names = os.path.commonpath(folders), {}
-    for folder in folders:
-        parts = os.path.relpath(folder, root).split(os.sep)
-        names[folder] = next((part for part in parts if not split_in(part)), ".")
-    if "." in names.values() or len(set(names.values())) < 2:
-        return {}
-    return {file: names[os.path.dirname(file)] for file in files}
 
 
 def _column_folders(files: Sequence[str]) -> dict[str, str]:
