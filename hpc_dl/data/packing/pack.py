@@ -62,11 +62,10 @@ from hpc_dl.data.packing.source import (
     recording,
     state_of,
 )
-from hpc_dl.data.packing.streams import out_of_memory
 from hpc_dl.data.packing.tables import table_source
 from hpc_dl.data.packing.tasks import Conversion, Mixture, Places, convert, mix
 from hpc_dl.data.packing.workers import Workers
-from hpc_dl.data.text.files import find_texts
+from hpc_dl.data.text.files import find_texts, out_of_memory
 from hpc_dl.errors import DataError, HpcDlError, OptionError
 
 log = logging.getLogger("hpc_dl")

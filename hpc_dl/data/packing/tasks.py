@@ -13,8 +13,8 @@ from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packed.writing import write_shard
 from hpc_dl.data.packing.destination import Receipt, remove_receipt, write_receipt
 from hpc_dl.data.packing.source import Skipped, SourcePart, recording, state_of
-from hpc_dl.data.packing.streams import out_of_memory
 from hpc_dl.data.packing.workers import Report
+from hpc_dl.data.text.files import out_of_memory
 from hpc_dl.errors import DataError
 
 

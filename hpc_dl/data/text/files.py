@@ -1,14 +1,14 @@
-"""Find and read text files and JSON Lines, in any encoding and optionally compressed."""
+"""Find and read text files, whole or in spans, in any encoding and optionally compressed."""
 
 import codecs
 import io
-import json
 import logging
 import os
 import re
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from hpc_dl.data.compression import open_stream
 from hpc_dl.errors import DataError
@@ -25,8 +25,6 @@ JSON_LINES = (
     *(name + last for name in (".jsonl", ".ndjson", ".jsonlines") for last in ("", *COMPRESSED)),
     *(".json" + last for last in COMPRESSED),
 )
-#: Fields of a JSON object that hold its document, in order of preference.
-_TEXT_FIELDS = ("text", "content")
 _JSON_START = re.compile(r'\s*(\[\s*)?\{\s*"[^"\n]*"\s*:')
 #: Encodings by byte order mark. UTF-32 comes first, because its mark starts with UTF-16's.
 MARKS = {
@@ -36,6 +34,11 @@ MARKS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
+#: Encodings in which the byte 10 is always the end of a line, and nothing depends on earlier lines.
+_DIVISIBLE = ("utf-8", "ascii", "iso8859", "cp125")
+_CHUNK = 1 << 20
+#: Characters in the longest line that is read at once, such as a row of JSON Lines.
+LONGEST_LINE = 256_000_000
 
 
 def find_texts(
@@ -93,14 +96,8 @@ def read_text(path: Path, encoding: str = "utf-8") -> Iterator[str]:
     Raises:
         DataError: The file cannot be read or decoded.
     """
-    lines, actual = 1, _encoding(path, encoding)
-    try:
-        with open_stream(str(path)) as (stream, _), io.TextIOWrapper(stream, actual) as file:
-            while part := file.read(PART):
-                yield part
-                lines += part.count("\n")
-    except UnicodeDecodeError as error:
-        raise wrong_encoding(path, actual, error, lines) from error
+    for part, _ in read_span(whole_file(path, encoding), by_line=False, most=PART):
+        yield part
 
 
 def is_json_lines(path: Path) -> bool:
@@ -116,56 +113,6 @@ def starts_like_json(path: Path, encoding: str = "utf-8") -> bool:
     """Return whether a file starts with a JSON object, or with a list of them."""
     begin = _begin(path)
     return bool(_JSON_START.match(begin.decode(marked_encoding(begin, encoding), "replace")))
-
-
-def read_documents(path: Path, encoding: str = "utf-8") -> Iterator[Iterable[str]]:
-    """Yield the documents in a file, each in chunks: the rows of JSON Lines, or else all its text.
-
-    A row's document is its field ``text`` or ``content``, or its only string field. That is a
-    guess, so only runs that began with this reader use it; see `hpc_dl.data.text.loading`.
-
-    Raises:
-        DataError: The file cannot be read or decoded, or a row has no such field.
-    """
-    if not is_json_lines(path):
-        yield read_text(path, encoding)
-        return
-    for number, line in enumerate(_lines(read_text(path, encoding)), 1):
-        line = line.strip().strip("\ufeff\x1a")
-        if line and (text := _document(line, f"{path}, line {number}")):
-            yield [text]
-
-
-def _lines(chunks: Iterable[str]) -> Iterator[str]:
-    start: list[str] = []
-    for chunk in chunks:
-        *complete, rest = chunk.split("\n")
-        for line in complete:
-            yield "".join([*start, line])
-            start = []
-        start.append(rest)
-    yield "".join(start)
-
-
-def _document(line: str, where: str) -> str | None:
-    advice = "`hpc-dl data pack --tokenizer bytes --column NAME` packs any column for training"
-    try:
-        row = json.loads(line, strict=False)
-    except (ValueError, RecursionError) as error:
-        raise DataError(f"{where} is not valid JSON ({error}); correct or remove it") from error
-    if not isinstance(row, dict):
-        raise DataError(f"{where} is not a JSON object; {advice}")
-    names = [name for name in _TEXT_FIELDS if name in row][:1]
-    names = names or [name for name, value in row.items() if isinstance(value, str)]
-    if len(names) != 1 or not isinstance(text := row[names[0]], str | None):
-        raise DataError(
-            f"{where} has no string field named text; its fields are {', '.join(row)}. Rename "
-            f"one of them; or {advice}"
-        )
-    if text is None or text.isascii():
-        return text
-    # JSON allows unpaired surrogates, which UTF-8 cannot encode.
-    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
 
 
 def wrong_encoding(path: Path, encoding: str, error: UnicodeDecodeError, line: int) -> DataError:
@@ -215,3 +162,121 @@ def _is_binary(path: Path, encoding: str) -> bool:
     """Return whether a file contains NUL bytes, unless its encoding is UTF-16 or UTF-32."""
     wide = _encoding(path, encoding).lower().replace("_", "-").startswith(("utf-16", "utf-32"))
     return not wide and b"\0" in _begin(path)
+
+
+# --- spans of lines, which workers read in parallel ---------------------------------------
+
+
+class Span(NamedTuple):
+    """Whole lines of a text file."""
+
+    path: str
+    encoding: str
+    begin: int
+    end: int
+    whole: bool
+    """Whether it is all of the file, which may then be compressed."""
+    last: bool
+
+    @property
+    def bytes(self) -> int:
+        """Its size in the file."""
+        return self.end - self.begin
+
+
+def whole_file(path: Path, encoding: str) -> Span:
+    """Return the span that covers a file. Its byte order mark overrides ``encoding``."""
+    return Span(str(path), _encoding(path, encoding), 0, os.path.getsize(path), True, True)
+
+
+def spans_of(path: str, encoding: str, size: int) -> Iterator[Span]:
+    """Split a file into spans of about ``size`` bytes, if its compression and encoding allow it.
+
+    Raises:
+        DataError: It cannot be read.
+    """
+    with open_stream(path) as (file, _):
+        encoding = marked_encoding(file.read(4), encoding)
+        total, begin = os.path.getsize(path), 0
+        plain = isinstance(file, io.BufferedReader)
+        while begin < total:
+            end = total
+            if plain and codecs.lookup(encoding).name.startswith(_DIVISIBLE):
+                file.seek(begin + size)
+                while (line := file.readline(_CHUNK)) and not line.endswith(b"\n"):
+                    pass
+                end = min(total, file.tell())
+            yield Span(path, encoding, begin, end, end - begin == total, end == total)
+            begin = end
+
+
+def read_span(span: Span, by_line: bool, most: int | None = None) -> Iterator[tuple[str, int]]:
+    """Yield lines or pieces of any length, each with the bytes of the span that have been read.
+
+    All kinds of line ends become ``\\n``. ``most`` limits the characters of a line or a piece.
+
+    Raises:
+        DataError: It cannot be read, or is not in its encoding.
+    """
+    lines, most = 0, most or (LONGEST_LINE if by_line else 1 << 16)
+    with open_stream(span.path) as (file, position):
+        if not span.whole:
+            file.seek(span.begin)
+            file = io.BufferedReader(_Limited(file, span.bytes))
+        # Characters tell the progress within a buffer; they do not if the file is compressed.
+        exact, characters = isinstance(file, io.BufferedReader), 0
+        try:
+            with io.TextIOWrapper(file, span.encoding) as text:
+                read = text.readline if by_line else text.read
+                while piece := read(most):
+                    if by_line and len(piece) >= most:
+                        raise too_long(f"{span.path}, line {1 + lines_before(span) + lines}")
+                    characters += len(piece) if piece.isascii() else len(piece.encode())
+                    yield piece, min(characters if exact else position(), span.bytes)
+                    lines += piece.count("\n")
+        except UnicodeDecodeError as error:
+            line = 1 + lines_before(span) + lines
+            raise wrong_encoding(Path(span.path), span.encoding, error, line) from error
+        except MemoryError:
+            line = 1 + lines_before(span) + lines
+            raise out_of_memory(f"{span.path}, line {line}") from None
+        except UnicodeError as error:
+            raise DataError(f"{span.path} is not valid {span.encoding} ({error})") from error
+
+
+def too_long(where: str) -> DataError:
+    """Return the error for a line or a JSON document that exceeds `LONGEST_LINE`."""
+    return DataError(
+        f"{where} is longer than the limit of {LONGEST_LINE:,} characters; split it into shorter "
+        "rows, one per line (`jq -c '.[]'` converts a JSON array), or pack it as a text file"
+    )
+
+
+def out_of_memory(where: str) -> DataError:
+    """Return the error for a line or a JSON document that does not fit in memory."""
+    return DataError(
+        f"{where} does not fit in memory; split it into shorter rows, or pack it with more memory "
+        "or fewer --workers"
+    )
+
+
+def lines_before(span: Span) -> int:
+    """Count the lines of a file before a span."""
+    with open(span.path, "rb") as file:
+        sizes = (min(_CHUNK, span.begin - at) for at in range(0, span.begin, _CHUNK))
+        return sum(file.read(size).count(b"\n") for size in sizes)
+
+
+class _Limited(io.RawIOBase):
+    """The next bytes of a file."""
+
+    def __init__(self, file: io.BufferedReader, size: int):
+        self._file, self._left = file, size
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        count = self._file.readinto(memoryview(buffer)[: self._left])
+        self._left -= count
+        return count

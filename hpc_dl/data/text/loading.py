@@ -7,6 +7,7 @@ import hashlib
 import json
 import logging
 import os
+import sys
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -26,14 +27,14 @@ from hpc_dl.data.packing.formats import FILE_ENDINGS, is_documentation, text_for
 from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.readers.arrow import read_arrow
 from hpc_dl.data.packing.readers.csv_tables import read_csv
-from hpc_dl.data.packing.readers.json_lines import read_json
+from hpc_dl.data.packing.readers.json_lines import parse_line, read_json
 from hpc_dl.data.packing.readers.parquet import read_parquet
 from hpc_dl.data.packing.rows import Row, as_text
 from hpc_dl.data.packing.source import Skipped
 from hpc_dl.data.packing.tables import Table, table_schema
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.data.text.chat import Example, chat_encoder
-from hpc_dl.data.text.files import find_texts, is_json_lines, read_documents, read_text
+from hpc_dl.data.text.files import find_texts, is_json_lines, read_span, read_text, whole_file
 from hpc_dl.data.text.schema import Schema
 from hpc_dl.data.text.sequences import GROUP, as_batch, best_fit, join, truncated
 from hpc_dl.data.text.tokens import MOST_TESTED, TEST_PART, Corpus, Tokenizer, Tokens, tokenize
@@ -268,7 +269,7 @@ class TextLoader:
     def _documents(self) -> Iterator[Iterable[str]]:
         for file in self._files:
             if self._options.legacy_tokens:
-                yield from read_documents(file, self._options.encoding)
+                yield from _legacy_documents(file, self._options.encoding)
             elif self._formats[file] == "text":
                 yield read_text(file, self._options.encoding)
             elif (column := self._table(file)[1].text) is None:
@@ -362,6 +363,37 @@ class TextLoader:
         ]
         key = repr((self._tokenizer.name, self._options.encoding, known, *facts))
         return self._cache / (hashlib.sha256(key.encode()).hexdigest()[:16] + suffix)
+
+
+def _legacy_documents(path: Path, encoding: str) -> Iterator[Iterable[str]]:
+    """Yield the documents in a file, each in chunks: the rows of JSON Lines, or else all its text.
+
+    A row's document is its field ``text`` or ``content``, or its only string field. That is a
+    guess, so only runs that began with this rule use it.
+
+    Raises:
+        DataError: The file cannot be read or decoded, or a row has no such field.
+    """
+    if not is_json_lines(path):
+        yield read_text(path, encoding)
+        return
+    lines = read_span(whole_file(path, encoding), by_line=True, most=sys.maxsize)
+    for number, (line, _) in enumerate(lines, 1):
+        where = f"{path}, line {number}"
+        if (row := parse_line(line, where)) is None:
+            continue
+        if isinstance(row, Skipped):
+            raise DataError(f"{row.reason}; correct or remove it")
+        names = [name for name in ("text", "content") if name in row][:1]
+        names = names or [name for name, value in row.items() if isinstance(value, str)]
+        if len(names) != 1 or not isinstance(text := row[names[0]], str | None):
+            raise DataError(
+                f"{where} has no string field named text; its fields are {', '.join(row)}. Rename "
+                "one of them; or `hpc-dl data pack --tokenizer bytes --column NAME` packs any "
+                "column for training"
+            )
+        if text:
+            yield [as_text(text)]
 
 
 def _mixed(file: Path) -> DataError:

@@ -16,7 +16,6 @@ from click.testing import CliRunner
 from hpc_dl.cli import main
 from hpc_dl.data.packed.manifest import DatasetManifest, read_manifest
 from hpc_dl.data.packing import pack as packing
-from hpc_dl.data.packing import streams
 from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.errors import DataError
@@ -273,7 +272,8 @@ def test_a_json_file_per_sample(source: Path, out: Path) -> None:
     ids=range(4),
 )
 def test_json_that_cannot_be_packed(name, text, message, source, out, monkeypatch) -> None:
-    monkeypatch.setattr(streams, "LONGEST_LINE", 300)
+    for module in ("text.files", "packing.readers.json_lines"):
+        monkeypatch.setattr(f"hpc_dl.data.{module}.LONGEST_LINE", 300)
     with pytest.raises(DataError, match=message):
         packed(write(source / name, text), out)
 

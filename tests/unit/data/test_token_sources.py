@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 
 from hpc_dl.data import Bytes, TokenizerFile, find_texts, load_tokens
+from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.text import tokens
+from hpc_dl.data.text.loading import TextLoader
 from hpc_dl.data.text.token_shards import packed_context, packed_corpus, packed_tokenizer
 from hpc_dl.data.text.tokens import bytes_as_json
 from hpc_dl.errors import DataError, OptionError
@@ -107,6 +109,18 @@ def test_a_row_without_text_is_named(line: str, message: str, tmp_path: Path) ->
     path = write(tmp_path / "a.jsonl", '{"text": "a"}\n' + line)
     with pytest.raises(DataError, match=f"(line|row) 2: .*{message}"):
         load_tokens([path], "utf-8", Bytes(), tmp_path)
+
+
+def test_a_run_of_an_earlier_version_keeps_its_documents(tmp_path: Path, monkeypatch) -> None:
+    """That version had no limit on the length of a line."""
+    monkeypatch.setattr("hpc_dl.data.text.files.LONGEST_LINE", 5)
+    rows = '{"id": "x", "text": "a"}\r\n\r\n{"text": null}\n{"n": 1, "body": "b\\ud800"}\n'
+    path = write(tmp_path / "a.jsonl", rows.encode("utf-16"))
+    loader = TextLoader([path], PackOptions(legacy_tokens=True), Bytes(), tmp_path)
+    assert loader.tokens(()).tobytes().decode() == "a\0b\ufffd\0"
+    write(path, rows + "{")
+    with pytest.raises(DataError, match=r"line 5: is not valid JSON.*correct or remove it"):
+        loader.tokens(())
 
 
 @pytest.mark.parametrize("context", [2, 5, 8, 15, 16])

@@ -10,15 +10,14 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from hpc_dl.data.listing import shortened
-from hpc_dl.data.packing import streams
 from hpc_dl.data.packing.columns import LABEL_NAMES, MOST_CLASSES, Found
 from hpc_dl.data.packing.options import PackOptions, named_types
 from hpc_dl.data.packing.rows import Row
 from hpc_dl.data.packing.source import Skipped, file_state, grouped, leave_out
 from hpc_dl.data.packing.splits import SPLITS
-from hpc_dl.data.packing.streams import Span, read_span, spans_of
 from hpc_dl.data.packing.tables import LARGE_SCAN, Chunk, Table
 from hpc_dl.data.packing.workers import Report, Workers
+from hpc_dl.data.text.files import LONGEST_LINE, Span, out_of_memory, read_span, spans_of, too_long
 from hpc_dl.errors import DataError
 
 log = logging.getLogger("hpc_dl")
@@ -66,7 +65,7 @@ class LinesReader(NamedTuple):
         """Yield the row on each line, or None if it is blank."""
         path = self.span.path
         for number, (line, done) in enumerate(read_span(self.span, True), self.before + 1):
-            values = _parse(line, f"{path}, line {number}")
+            values = parse_line(line, f"{path}, line {number}")
             yield None if values is None else Row(path, number, values, done)
 
 
@@ -87,8 +86,8 @@ class DocumentReader(NamedTuple):
             yield Row(path, number, values, self.span.bytes * number // len(rows))
 
 
-def _parse(line: str, where: str) -> dict[str, Any] | Skipped | None:
-    """Return the object on a line; None if it is blank."""
+def parse_line(line: str, where: str) -> dict[str, Any] | Skipped | None:
+    """Return the object on a line of JSON Lines; None if it is blank."""
     try:
         # Concatenated files have byte order marks inside, and \x1a ends a DOS file.
         if not (line := line.strip().strip("\ufeff\x1a")):
@@ -99,7 +98,7 @@ def _parse(line: str, where: str) -> dict[str, Any] | Skipped | None:
     except (ValueError, RecursionError) as error:
         return Skipped(f"{where}: is not valid JSON ({error})")
     except MemoryError:
-        raise streams.out_of_memory(where) from None
+        raise out_of_memory(where) from None
     return values if isinstance(values, dict) else Skipped(f"{where}: is not an object {{...}}")
 
 
@@ -110,8 +109,8 @@ def _load(span: Span) -> list[Any]:
     try:
         for piece, _ in read_span(span, by_line=False):
             pieces.append(piece)
-            if (size := size + len(piece)) >= streams.LONGEST_LINE:
-                raise streams.too_long(f"the JSON document {span.path}")
+            if (size := size + len(piece)) >= LONGEST_LINE:
+                raise too_long(f"the JSON document {span.path}")
         text = "".join(pieces).rstrip("\x1a \t\n")
         pieces.clear()
         while at < len(text):
@@ -125,7 +124,7 @@ def _load(span: Span) -> list[Any]:
     except (ValueError, RecursionError) as error:
         raise DataError(f"{span.path} is not valid JSON ({error}); correct it") from error
     except MemoryError:
-        raise streams.out_of_memory(span.path) from None
+        raise out_of_memory(span.path) from None
     return values[0] if len(values) == 1 and isinstance(values[0], list) else values
 
 
@@ -137,7 +136,7 @@ def _is_document(span: Span) -> bool:
         first = list(islice(stripped, 2))
     if len(first) < 2:
         return bool(first) and (named or first[0].startswith("["))
-    if any(isinstance(_parse(line, ""), dict) for line in first) and first[0].startswith('{"'):
+    if any(isinstance(parse_line(line, ""), dict) for line in first) and first[0].startswith('{"'):
         return first[0].endswith("[")
     return first[0] == "{" or first[0].startswith("[") or (named and first[0].startswith("{"))
 

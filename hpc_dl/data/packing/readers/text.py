@@ -16,9 +16,8 @@ from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.source import Item, Source, grouped, make_part
 from hpc_dl.data.packing.splits import by_split
-from hpc_dl.data.packing.streams import Span, out_of_memory, read_span, spans_of
 from hpc_dl.data.packing.values import encode_array
-from hpc_dl.data.text.files import find_texts
+from hpc_dl.data.text.files import Span, find_texts, out_of_memory, read_span, spans_of
 from hpc_dl.data.text.tokens import (
     TOKENIZER_CONFIG,
     Bytes,
