@@ -1,7 +1,7 @@
 """Compare parallel layouts (ZeRO, HSDP and pipelines) by their memory use and step time."""
 
 from collections.abc import Callable, Iterator
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from hpc_dl.cli.planning.scenario import Cluster, ModelSize
 from hpc_dl.sync.auto.cost import LinearCost, Network, Prediction, StepLoad, best
@@ -287,33 +287,43 @@ def compare(
             found.append(Candidate(ranks, layout, use, use.total <= memory, step))
         return tuple(found)
 
-    ranks = scenario.cluster.ranks
-    if not ranks:
-        per_node = scenario.cluster.per_node
-        largest = MOST_RANKS // per_node * per_node
-        ranks = _fewest_ranks(scenario, memory, microbatches) or largest
-    candidates = on(ranks)
-    chosen = _choose(candidates)
-    if chosen is None and (enough := _fewest_ranks(scenario, memory, microbatches)) is not None:
-        chosen = _choose(on(enough))
-    return Comparison(ranks, memory, candidates, chosen)
-
-
-def _choose(candidates: tuple[Candidate, ...]) -> Candidate | None:
-    """Return the fastest candidate that fits, preferring the first of nearly equal ones."""
-    fitting = [candidate for candidate in candidates if candidate.fits]
-    if not fitting:
+    def fewest() -> int | None:
+        model, per_node = scenario.model, scenario.cluster.per_node
+        for ranks in range(per_node, MOST_RANKS + 1, per_node):
+            cluster = scenario.cluster._replace(ranks=ranks)
+            each = layouts(model, cluster, microbatches)
+            if ranks > 1 and any(memory_use(model, it, cluster).total <= memory for it in each):
+                return ranks
         return None
-    fastest = best([candidate.step for candidate in fitting])
-    return next(candidate for candidate in fitting if candidate.step is fastest)
+
+    return search(scenario.cluster, memory, on, fewest)
 
 
-def _fewest_ranks(scenario: Scenario, memory: float, microbatches: int | None) -> int | None:
-    """Return the fewest ranks, in full nodes, on which a layout fits."""
-    model, per_node = scenario.model, scenario.cluster.per_node
-    for ranks in range(per_node, MOST_RANKS + 1, per_node):
-        cluster = scenario.cluster._replace(ranks=ranks)
-        each = layouts(model, cluster, microbatches)
-        if ranks > 1 and any(memory_use(model, it, cluster).total <= memory for it in each):
-            return ranks
-    return None
+def search(
+    cluster: Cluster,
+    memory: float,
+    on: Callable[[int], tuple[Candidate, ...]],
+    fewest: Callable[[], int | None],
+    simplicity: Callable[[Candidate], Any] = lambda candidate: 0,
+) -> Comparison:
+    """Choose the fastest layout that fits, on more ranks than the cluster's if necessary.
+
+    Args:
+        on: Returns the candidates for a world size.
+        fewest: Returns the fewest ranks, in full nodes, on which a layout fits.
+        simplicity: A sort key. Of nearly equally fast candidates, the first is chosen.
+    """
+
+    def choose(candidates: tuple[Candidate, ...]) -> Candidate | None:
+        fitting = sorted((each for each in candidates if each.fits), key=simplicity)
+        if not fitting:
+            return None
+        fastest = best([candidate.step for candidate in fitting])
+        return next(candidate for candidate in fitting if candidate.step is fastest)
+
+    ranks = cluster.ranks or fewest() or MOST_RANKS // cluster.per_node * cluster.per_node
+    candidates = on(ranks)
+    chosen = choose(candidates)
+    if chosen is None and cluster.ranks and (enough := fewest()):
+        chosen = choose(on(enough))
+    return Comparison(ranks, memory, candidates, chosen)

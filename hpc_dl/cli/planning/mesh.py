@@ -4,10 +4,10 @@ import math
 from collections.abc import Iterator
 from typing import NamedTuple, cast
 
-from hpc_dl.cli.planning.layout import MOST_RANKS, Candidate, Comparison, MemoryUse
+from hpc_dl.cli.planning.layout import MOST_RANKS, Candidate, Comparison, MemoryUse, search
 from hpc_dl.cli.planning.scenario import Cluster
 from hpc_dl.cli.planning.transformer import Transformer
-from hpc_dl.sync.auto.cost import Prediction, best
+from hpc_dl.sync.auto.cost import Prediction
 from hpc_dl.world.layout import Layout, layouts
 
 #: The bytes of a master weight, of its gradient and of each of its optimizer states.
@@ -262,12 +262,12 @@ def compare_meshes(
 ) -> Comparison:
     """Compare the layouts of a model; ``layout.compare`` documents the arguments."""
 
-    def on(ranks: int) -> list[Candidate]:
+    def on(ranks: int) -> tuple[Candidate, ...]:
         there, found = cluster._replace(ranks=ranks), []
         for layout in mesh_layouts(training, there, microbatches):
             use, step = mesh_memory(training, layout), mesh_step(training, layout, there)
             found.append(Candidate(ranks, layout, use, use.total <= memory, step))
-        return found
+        return tuple(found)
 
     def fewest() -> int | None:
         each = training.element if training.model.adapter else MASTER * (2 + training.states)
@@ -286,38 +286,23 @@ def compare_meshes(
             nodes += max(1, nodes // 32)
         return None
 
-    ranks = cluster.ranks or fewest() or MOST_RANKS // cluster.per_node * cluster.per_node
-    candidates = on(ranks)
-    chosen = _choose(candidates)
-    if chosen is None and cluster.ranks and (enough := fewest()):
-        chosen = _choose(on(enough))
-    return Comparison(ranks, memory, _shortlist(candidates, chosen), chosen)
-
-
-def _choose(candidates: list[Candidate]) -> Candidate | None:
-    """Return the simplest of the fastest layouts that fit, and of those the smallest."""
-    fitting = [candidate for candidate in candidates if candidate.fits]
-    if not fitting:
-        return None
-
     def simplicity(candidate: Candidate) -> tuple[float, ...]:
         layout = cast(MeshLayout, candidate.layout)
         return *layout.degrees[:2], layout.microbatches, candidate.memory.total
 
-    fitting.sort(key=simplicity)
-    fastest = best([candidate.step for candidate in fitting])
-    return next(candidate for candidate in fitting if candidate.step is fastest)
+    found = search(cluster, memory, on, fewest, simplicity)
+    return found._replace(candidates=_shortlist(found))
 
 
-def _shortlist(candidates: list[Candidate], chosen: Candidate | None) -> tuple[Candidate, ...]:
+def _shortlist(comparison: Comparison) -> tuple[Candidate, ...]:
     """Return the best layout for each pipeline degree, tensor degree and checkpointing."""
 
     def rank(candidate: Candidate) -> tuple[bool, bool, float]:
         cost = candidate.step.step if candidate.fits else candidate.memory.total
-        return candidate is not chosen, not candidate.fits, cost
+        return candidate is not comparison.chosen, not candidate.fits, cost
 
     kinds: dict[object, Candidate] = {}
-    for candidate in sorted(candidates, key=rank):
+    for candidate in sorted(comparison.candidates, key=rank):
         layout = cast(MeshLayout, candidate.layout)
         kinds.setdefault((*layout.degrees[:2], layout.checkpointing), candidate)
     return tuple(kinds.values())[:LISTED]
