@@ -55,18 +55,23 @@ class MeshPlan(NamedTuple):
         if self.lora is not None:  # An adapter needs the weights, too.
             options = ["--pretrained", "MODEL" if is_config else self.name, "--lora", self.lora]
         for flag, degree in zip(("--pipeline", "--tensor"), layout.degrees, strict=False):
-            options += [flag, degree] * (degree > 1)
+            if degree > 1:
+                options += [flag, degree]
         options += ["--fsdp", layout.degrees.shard]
-        options += ["--activation-checkpointing"] * layout.checkpointing
+        if layout.checkpointing:
+            options.append("--activation-checkpointing")
         if layout.stages > 1:  # One pass has the smallest bubble.
             options += ["--batch-size", layout.sequences * layout.microbatches]
             options += ["--microbatches", layout.microbatches]
         else:
             options += ["--batch-size", layout.sequences]
-            options += ["--accumulate", layout.microbatches] * (layout.microbatches > 1)
-        options += ["--context", int(training.context)] * (training.context >= 2)
+            if layout.microbatches > 1:
+                options += ["--accumulate", layout.microbatches]
+        if training.context >= 2:
+            options += ["--context", int(training.context)]
         options += ["--precision", "bf16" if training.element == 2 else "fp32"]
-        options += ["--compression", training.compression] * self._compresses(layout)
+        if self._compresses(layout):
+            options += ["--compression", training.compression]
         return list(map(str, options))
 
     def _compresses(self, layout: MeshLayout) -> bool:
@@ -74,12 +79,17 @@ class MeshPlan(NamedTuple):
 
     def _script(self, candidate: Candidate) -> list[str]:
         layout = cast(MeshLayout, candidate.layout)
-        arguments = ["model", "mesh", *["activation_checkpointing=True"] * layout.checkpointing]
-        arguments += ["dtype=torch.bfloat16"] * (self.training.element == 2)
-        arguments += [f"microbatches={layout.microbatches}"] * (layout.microbatches > 1)
+        arguments = ["model", "mesh"]
+        if layout.checkpointing:
+            arguments.append("activation_checkpointing=True")
+        if self.training.element == 2:
+            arguments.append("dtype=torch.bfloat16")
+        if layout.microbatches > 1:
+            arguments.append(f"microbatches={layout.microbatches}")
         if self.lora is not None:
             arguments += ["adapt=lambda m: peft.get_peft_model(m, lora)", "frozen_base=True"]
-        arguments += [f"compression={self.training.compression!r}"] * self._compresses(layout)
+        if self._compresses(layout):
+            arguments.append(f"compression={self.training.compression!r}")
         lora = f'lora = peft.LoraConfig(r={self.lora}, target_modules="all-linear")'
         batch = plural(layout.sequences * layout.microbatches, "sequence")
         return [
@@ -153,7 +163,8 @@ class MeshRequest(NamedTuple):
             notes.append(f"No tensor parallelism: {model.limits.no_tensor}.")
         if model.limits.no_pipeline:
             notes.append(f"No pipeline parallelism: {model.limits.no_pipeline}.")
-        notes += [f"Assumed: {assumed}."] * bool(assumed)
+        if assumed:
+            notes.append(f"Assumed: {assumed}.")
         precision = options.precision if "precision" in given else "mixed"
         found = self._compare(model, batch, context, precision, compute, name, notes)
         return found._replace(lora=lora)

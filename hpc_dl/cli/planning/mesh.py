@@ -67,8 +67,11 @@ class MeshLayout(NamedTuple):
         """The options that select this layout."""
         degrees = self.degrees._asdict().items()
         parts = [f"{name}={degree}" for name, degree in degrees if degree > 1]
-        parts += [f"microbatches={self.microbatches}"] * (self.microbatches > 1)
-        return ", ".join(parts + ["checkpointing"] * self.checkpointing) or "whole model"
+        if self.microbatches > 1:
+            parts.append(f"microbatches={self.microbatches}")
+        if self.checkpointing:
+            parts.append("checkpointing")
+        return ", ".join(parts) or "whole model"
 
     @property
     def idle(self) -> float:
