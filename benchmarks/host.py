@@ -3,7 +3,7 @@
     python benchmarks/host.py [--tables time,memory,launcher] [--rows plain,zero]
                               [--tensors 292,3004] [--steps 40] [--markdown FILE]
 
-It needs the CUDA build of torch and two GPUs. ``make bench-host`` runs it on mock GPUs whose
+It needs the CUDA build of torch and two GPUs. ``make bench NAME=host`` runs it on mock GPUs whose
 kernels do nothing, so that a step takes as long as the host needs to issue it.
 
 Every variant trains a transformer with fused AdamW and gradient clipping on 2 ranks.

@@ -77,7 +77,13 @@ class CheckpointCallback(Callback):
         self._fit.start()
 
     def on_train_batch_end(
-        self, trainer: Any, pl_module: Any, outputs: Any, batch: Any = None, batch_idx: int = 0
+        self,
+        trainer: Any,
+        pl_module: Any,
+        outputs: Any,
+        batch: Any = None,
+        batch_idx: int = 0,
+        *_: Any,
     ) -> None:
         """Collect the loss, in which the checkpointer looks for spikes."""
         loss: Any = outputs.get("loss") if isinstance(outputs, dict) else outputs
