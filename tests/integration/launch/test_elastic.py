@@ -200,7 +200,7 @@ def test_a_host_that_was_cut_off_is_used_again(three: Hosts, write: Callable[[st
         assert job.stderr is not None
         said = [job.stderr.readline()]  # the ranks are connected
         three.cut(1)
-        while job.poll() is None and "2 ranks" not in said[-1]:
+        while job.poll() is None and "launch: 2 ranks" not in said[-1]:
             said.append(job.stderr.readline())
         three.reconnect(1)
         out, rest = job.communicate(timeout=TIMEOUT)
