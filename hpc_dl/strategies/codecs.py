@@ -12,14 +12,13 @@ from typing import Any
 import numpy as np
 
 from hpc_dl.comm.protocol import Array
-from hpc_dl.compress import Codec, Policy, Segment, Sparsifier, Step, Unit
+from hpc_dl.compress import Codec, Policy, Segment, Sparse, Sparsifier, Step, Unit
 from hpc_dl.compress.casts import Cast
 from hpc_dl.compress.compatibility import check_messages
 from hpc_dl.compress.random import key_of
 from hpc_dl.compress.topk import scatter_add
 from hpc_dl.core.arrays import largest
 from hpc_dl.strategies.messages import EMPTY, Bytes
-from hpc_dl.sync.exchange.gather import pack_entries, unpack_entries
 
 _LENGTH = struct.Struct("<q")
 
@@ -185,3 +184,18 @@ class DeltaCodec:
     def load(self, state: dict[str, Any]) -> None:
         """Load a state that ``state`` returned."""
         self.known, self._codec.number = np.array(state["known"]), int(state["number"])
+
+
+def pack_entries(entries: Sparse) -> Array:
+    """Serialize sparse entries as their count, indices and values."""
+    count = np.array([len(entries.indices)], np.int32)
+    parts = [count.view(np.uint8), entries.indices.view(np.uint8), entries.values.view(np.uint8)]
+    return np.concatenate(parts)
+
+
+def unpack_entries(payload: Array) -> Sparse:
+    """Deserialize the result of ``pack_entries``."""
+    count = int(payload[:4].view(np.int32)[0])
+    return Sparse(
+        payload[4 : 4 + 4 * count].view(np.int32), payload[4 + 4 * count :].view(np.float32)
+    )

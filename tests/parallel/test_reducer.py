@@ -107,7 +107,7 @@ def test_batched_compression_between_nodes_loses_nothing(
 ) -> None:
     """Pairs of ranks stand for nodes; with fewer than four ranks the exchange is flat."""
     monkeypatch.setenv("HPC_DL_HIERARCHICAL_COMPRESSION", "1")
-    monkeypatch.setattr("hpc_dl.sync.exchange.BATCHED_RANKS", 1)
+    monkeypatch.setattr("hpc_dl.sync.exchange.two_phase.BATCHED_RANKS", 1)
     group = comm.split(0, comm.rank)
     if group.size % 2 == 0:
         group.cross_rank, group.local_rank = divmod(group.rank, 2)

@@ -5,18 +5,17 @@ import importlib
 from typing import Any
 
 from hpc_dl.comm import Communicator
-from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.compress import AllReduced, Codec, Scheme, Unit
 from hpc_dl.compress.powersgd import PowerSgd
 from hpc_dl.sync.exchange.base import Exchange, Health
-from hpc_dl.sync.exchange.gather import BatchedGatherExchange, GatherExchange
+from hpc_dl.sync.exchange.gather import GatherExchange
 from hpc_dl.sync.exchange.hierarchical import HierarchicalExchange, NodeSplit, supports_hierarchy
 from hpc_dl.sync.exchange.rounds import LowRankExchange, RoundsExchange
 from hpc_dl.sync.exchange.two_phase import (
-    BATCHED_RANKS,
     HEADER_FIELDS,
     BatchedTwoPhaseExchange,
     TwoPhaseExchange,
+    uses_flat_collectives,
 )
 
 __all__ = ["Exchange", "Health", "make_exchange"]
@@ -48,14 +47,13 @@ def make_exchange(
         module = importlib.import_module("hpc_dl.sync.exchange.device")  # loads torch
         exchange: Exchange = module.make_device_exchange(comm, unit, scheme, seed, device)
         return exchange
-    batched = comm.size > BATCHED_RANKS and isinstance(comm, BaseCommunicator)
-    kind: type[Exchange] = BatchedGatherExchange if batched else GatherExchange
+    kind: type[Exchange] = GatherExchange
     # Subclasses are excluded, because they may define their own rounds.
     if type(scheme.compressor) is PowerSgd and scheme.residual == "fp32":
         kind = LowRankExchange
     elif isinstance(scheme.compressor, AllReduced):
         kind = RoundsExchange
     elif isinstance(scheme.compressor, Codec):
-        batched &= type(scheme.compressor) in HEADER_FIELDS
+        batched = uses_flat_collectives(comm) and type(scheme.compressor) in HEADER_FIELDS
         kind = BatchedTwoPhaseExchange if batched else TwoPhaseExchange
     return kind(comm, unit, scheme, seed)

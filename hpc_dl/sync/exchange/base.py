@@ -8,7 +8,7 @@ the same for both, and ``Memory`` provides the few operations that differ.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -407,11 +407,3 @@ class Memory:
     def allreduce(self, comm: Communicator, x: Any, op: Op) -> None:
         """All-reduce an array in place."""
         comm.allreduce(x, op)
-
-    def alltoall(self, comm: Communicator, payloads: Sequence[Any]) -> list[Any]:
-        """Send a payload to each rank, and return those received."""
-        return comm.alltoall(list(payloads))
-
-    def allgather(self, comm: Communicator, payload: Any) -> list[Any]:
-        """Return every rank's payload."""
-        return comm.allgather(payload)

@@ -4,8 +4,10 @@ They encode on the device and copy only the payloads to the host, in the wire fo
 exchanges. NCCL and similar backends use the exchanges of ``resident`` instead.
 """
 
+from itertools import pairwise
 from typing import Any
 
+import numpy as np
 import torch
 
 from hpc_dl.comm import Communicator
@@ -18,7 +20,7 @@ from hpc_dl.compress.topk import Threshold
 from hpc_dl.sync.exchange.base import Exchange
 from hpc_dl.sync.exchange.device_memory import DeviceMemory as DeviceMemory
 from hpc_dl.sync.exchange.device_memory import ResidentMemory
-from hpc_dl.sync.exchange.gather import GatherExchange, unpack_entries
+from hpc_dl.sync.exchange.gather import GatherExchange
 from hpc_dl.sync.exchange.resident import (
     ResidentLowRankExchange,
     ResidentRoundsExchange,
@@ -90,10 +92,12 @@ class DeviceGatherExchange(GatherExchange):
     def _largest(self, mine: Any, residual: Any, count: int, step: Step) -> Sparse:
         return select_largest(mine, residual, count, False, step)
 
-    def _add(self, part: Array, out: Any) -> None:
-        # The indices within one payload are unique.
-        entries = unpack_entries(part)
-        out[self.memory.from_host(entries.indices)] += self.memory.from_host(entries.values)
+    def _add(self, rows: Array, out: Any) -> None:
+        # A device adds duplicates in any order, so add ascending runs of indices one at a time.
+        ends = np.flatnonzero(rows[1:, 0] <= rows[:-1, 0]) + 1
+        on_device = self.memory.from_host(rows)
+        for start, stop in pairwise([0, *ends.tolist(), len(rows)]):
+            out[on_device[start:stop, 0]] += on_device[start:stop, 1].view(torch.float32)
 
     def _restore(self, total: Any, out: Any) -> None:
         out.copy_(total)

@@ -4,12 +4,11 @@ Each rank sends 2 (n - 1) / n of the encoded bytes, like a ring all-reduce. The 
 so the summing rank keeps a server residual (Tang et al., "DoubleSqueeze", ICML 2019).
 """
 
-import functools
-from collections.abc import Callable
-from typing import Any, cast
+from typing import Any, TypeGuard, cast
 
 import numpy as np
 
+from hpc_dl.comm import Communicator
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.kernels import share_bounds
 from hpc_dl.compress import Array, Codec, Floats, Step, Unit
@@ -39,6 +38,11 @@ HEADER_FIELDS: dict[type, int] = {
 RECORD_VALUES = 1024
 
 
+def uses_flat_collectives(comm: Communicator) -> TypeGuard[BaseCommunicator]:
+    """Return whether all shards are sent in one array, because a loop over the ranks is slow."""
+    return comm.size > BATCHED_RANKS and isinstance(comm, BaseCommunicator)
+
+
 class ShardedExchange(Exchange):
     """An exchange in which each rank sums one shard, and keeps a server residual for it."""
 
@@ -58,29 +62,6 @@ class ShardedExchange(Exchange):
         self._server = self.memory.residual(self.scheme.residual, self._hi - self._lo)
         here = (self._lo <= self._gaps) & (self._gaps < self._hi)
         self._gaps_here = self.memory.from_host(self._gaps[here] - self._lo)
-
-    def _in_two_phases(
-        self, parts: list[Array], finite: bool, reduce: Callable[[list[Array]], Array]
-    ) -> tuple[list[Array], int, bool]:
-        """Send each rank its shard, and then all-gather the sum of the shards received here.
-
-        Args:
-            parts: The payloads by rank. This rank's own may be ``EMPTY``; all are if not
-                ``finite``.
-            reduce: Returns the encoded sum of the received payloads, or ``EMPTY`` if the sum is not
-                finite. It is called only if no other rank has sent ``EMPTY``.
-
-        Returns:
-            The sums by rank, the bytes sent, and whether all sums are present.
-        """
-        rank = self.comm.rank
-        received = self.memory.alltoall(self.comm, parts)
-        all_finite = all(len(part) for other, part in enumerate(received) if other != rank)
-        mine = reduce(received) if finite and all_finite and self._hi > self._lo else EMPTY
-        sums = self.memory.allgather(self.comm, mine)
-        sent = sum(len(part) for other, part in enumerate(parts) if other != rank)
-        complete = all(len(part) for (a, b), part in zip(self._shards, sums, strict=True) if b > a)
-        return sums, sent + (self.comm.size - 1) * len(mine), complete
 
     def _with_residuals(self, new: StepState) -> StepState:
         new = super()._with_residuals(new)
@@ -150,16 +131,22 @@ class TwoPhaseExchange(ShardedExchange):
         parts = [EMPTY] * len(self._shards)
         if finite:
             self._encode_shards(bucket, new.residual, step, parts)
-        reduce = functools.partial(self._sum, bucket, new, step)
-        sums, sent, complete = self._in_two_phases(parts, finite, reduce)
+        received = self.comm.alltoall(parts)
+        # ``EMPTY`` in place of a shard tells the receiver that the step is not finite.
+        finite = finite and all(len(x) for rank, x in enumerate(received) if rank != step.rank)
+        mine = self._sum(bucket, new, step, received) if finite and self._hi > self._lo else EMPTY
+        sums = self.comm.allgather(mine)
+        complete = all(len(part) for (a, b), part in zip(self._shards, sums, strict=True) if b > a)
         if complete:
             self._decode_shards(sums, bucket)
-        return sent, complete
+        sent = sum(len(part) for rank, part in enumerate(parts) if rank != step.rank)
+        return sent + (step.size - 1) * len(mine), complete
 
     def _sum(self, bucket: Floats, new: StepState, step: Step, received: list[Array]) -> Array:
         """Average the received shards with this rank's own, and encode the result.
 
-        This rank's own shard is not encoded first, except for a majority vote.
+        This rank's own shard is not encoded first, except for a majority vote. The result is
+        ``EMPTY`` if the average is not finite.
         """
         mine = bucket[self._lo : self._hi]
         residual = None if new.residual is None else new.residual[self._lo : self._hi]

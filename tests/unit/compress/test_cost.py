@@ -119,7 +119,7 @@ def test_bytes_are_those_that_the_engine_counts(spec: str, size: int) -> None:
         return reducer.traffic().bytes_sent
 
     found = predicted(spec, network_of_link(size, 1e9, 0)).sent
-    # Each message of selected entries begins with their number; a ring's share is rounded down.
+    # A ring's share is rounded down.
     small = 4 * 2 * (size - 1)
     for mine in run_threads(size, main):
         # In two phases, how much a rank selects of its own shard depends on the data.
@@ -227,7 +227,6 @@ def test_with_many_ranks_gathering_ends() -> None:
     few = predicted("topk:ratio=0.01", network_of_link(8, 1e9, 0))
     many = predicted("topk:ratio=0.01", network_of_link(512, 1e9, 0))
     assert few.sent == pytest.approx(7 * 8 * round(0.01 * UNIT.size), rel=0.02)
-    # Each message begins with the number of its entries.
     assert many.sent < 2 * 8 * round(0.01 * UNIT.size) + 2 * 512 * 8
     assert many.network < few.network
 

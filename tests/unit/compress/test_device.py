@@ -349,6 +349,16 @@ def test_steps_that_are_not_finite_equal_those_on_the_host(spec: str, device: to
     _assert_equal_traces(_exchanged(make(spec), 3, UNIT, device, broken=steps), host)
 
 
+@pytest.mark.parametrize("spec", ["topk:ratio=0.1", "topk:ratio=0.4"])
+def test_entries_of_many_ranks_arrive_in_one_array(
+    spec: str, device: torch.device, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Indices then repeat within the array, and all of their values must be added."""
+    host = _exchanged(make(spec), 3, UNIT, None, broken=frozenset({2}))
+    monkeypatch.setattr("hpc_dl.sync.exchange.two_phase.BATCHED_RANKS", 1)
+    _assert_equal_traces(_exchanged(make(spec), 3, UNIT, device, broken=frozenset({2})), host)
+
+
 @pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.4", CASTS[0]])
 def test_suspension_and_warmup_equal_those_on_the_host(spec: str, device: torch.device) -> None:
     scheme, steps = warmup(make(spec), 1), frozenset({2, 3})

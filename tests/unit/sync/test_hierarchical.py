@@ -275,7 +275,7 @@ def test_the_variable_is_checked(monkeypatch):
 
 def batched(monkeypatch, *args, **options):
     with monkeypatch.context() as patch:
-        patch.setattr("hpc_dl.sync.exchange.BATCHED_RANKS", 1)
+        patch.setattr("hpc_dl.sync.exchange.two_phase.BATCHED_RANKS", 1)
         return train(*args, **options)
 
 
