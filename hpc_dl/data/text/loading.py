@@ -384,7 +384,7 @@ def _legacy_documents(path: Path, encoding: str) -> Iterator[Iterable[str]]:
             continue
         if isinstance(row, Skipped):
             raise DataError(f"{row.reason}; correct or remove it")
-        names = [name for name in ("text", "content") if name in row][:1]
+        names: list[str] = [name for name in ("text", "content") if name in row][:1]
         names = names or [name for name, value in row.items() if isinstance(value, str)]
         if len(names) != 1 or not isinstance(text := row[names[0]], str | None):
             raise DataError(
