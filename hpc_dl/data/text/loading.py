@@ -45,6 +45,8 @@ log = logging.getLogger("hpc_dl")
 #: Up to this many bytes of text, each process tokenizes without a cache.
 SMALL = 4_000_000
 _READERS = {"csv": read_csv, "parquet": read_parquet, "arrow": read_arrow}
+#: Fields that hold the document of a row in runs of earlier versions, in order of preference.
+_TEXT_FIELDS: tuple[str, ...] = ("text", "content")
 
 
 @dataclass
@@ -384,7 +386,7 @@ def _legacy_documents(path: Path, encoding: str) -> Iterator[Iterable[str]]:
             continue
         if isinstance(row, Skipped):
             raise DataError(f"{row.reason}; correct or remove it")
-        names: list[str] = [name for name in ("text", "content") if name in row][:1]
+        names = [name for name in _TEXT_FIELDS if name in row][:1]
         names = names or [name for name, value in row.items() if isinstance(value, str)]
         if len(names) != 1 or not isinstance(text := row[names[0]], str | None):
             raise DataError(
