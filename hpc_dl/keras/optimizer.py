@@ -25,7 +25,7 @@ this rank's rows, and ``hpc_dl.keras.zero`` updates them.
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import keras
@@ -58,9 +58,7 @@ from hpc_dl.keras.collectives import broadcast_variables
 from hpc_dl.keras.keras2 import OptimizerHooks, keras_for_file
 from hpc_dl.keras.onebit import SharedMomentum
 from hpc_dl.keras.patches import check_caller, leave_reduction_to_optimizers, overlap_with_backward
-from hpc_dl.keras.strategies import StrategySteps
 from hpc_dl.keras.synchronizer import KerasSynchronizer, variable_names
-from hpc_dl.keras.zero import JoinedRank, RowAccumulation, ShardedUpdates, shard_optimizer
 from hpc_dl.strategies import StepResult, Strategy, Travels, make
 from hpc_dl.strategies.allreduce import AllReduce
 from hpc_dl.strategies.session import (
@@ -80,6 +78,9 @@ from hpc_dl.sync.options import (
 from hpc_dl.sync.parameters import LocalVariables, local_weights
 from hpc_dl.sync.rank_state import rename_by_position
 from hpc_dl.world import ProcessSet, current, global_process_set
+
+if TYPE_CHECKING:
+    from hpc_dl.keras.zero import JoinedRank, ShardedUpdates
 
 #: Under ``--as-horovod``, the learning rate that each optimizer had when it was wrapped.
 _wrapped_rates: WeakKeyDictionary[Any, float | None] = WeakKeyDictionary()
@@ -209,6 +210,8 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
                 f"shard={shard!r} is not supported with strategy {chosen.name!r}, which needs the "
                 "full optimizer state on each rank; remove one of the two options"
             )
+        from hpc_dl.keras.zero import shard_optimizer
+
         sharded = shard_optimizer(optimizer, options, local, shard, label)
     OptimizerWrapper(optimizer, options, passes, local, label, chosen, sharded)
     if runs_as_horovod():
@@ -287,7 +290,7 @@ class OptimizerWrapper:
         local: LocalVariables,
         label: str,
         strategy: Strategy,
-        sharded: ShardedUpdates | None = None,
+        sharded: "ShardedUpdates | None" = None,
         hooks: OptimizerHooks | None = None,
     ):
         """Replace ``optimizer.apply``, and add the methods of a distributed optimizer.
@@ -305,11 +308,17 @@ class OptimizerWrapper:
         self._joined: JoinedRank | None = None
         find_rows = shard = None
         if sharded is not None:
+            from hpc_dl.keras import zero
+
             find_rows, shard = sharded.choose_reduction(optimizer, options), sharded.shard
             group, inner = options.process_set.group(), inner_optimizer(optimizer)
-            self._joined = JoinedRank(inner, group, label, self.is_local, self._reduce_and_update)
+            self._joined = zero.JoinedRank(
+                inner, group, label, self.is_local, self._reduce_and_update
+            )
             if shard == "gradients":
-                self._accumulation = RowAccumulation(passes, options.op, sharded, group.comm.size)
+                self._accumulation = zero.RowAccumulation(
+                    passes, options.op, sharded, group.comm.size
+                )
         self._reduces_each_pass = passes.number == 1 or shard == "gradients"
         self._synchronizer = synchronizer = KerasSynchronizer(
             optimizer, options, label, find_rows, shard
@@ -321,6 +330,8 @@ class OptimizerWrapper:
         self._sharded = sharded
         steps = None
         if strategy != AllReduce():
+            from hpc_dl.keras.strategies import StrategySteps
+
             steps = StrategySteps(optimizer, strategy, options, optimizer.apply)
         self.strategy_steps = steps
         """Takes the steps of a strategy; None if gradients are all-reduced."""

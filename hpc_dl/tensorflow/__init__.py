@@ -11,9 +11,10 @@ and import Keras only when they are used.
 """
 
 import importlib
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hpc_dl.core.framework_versions import check_versions
+from hpc_dl.core.lazy import lazy_exports
 from hpc_dl.errors import MissingComponentError, OptionError
 
 try:
@@ -27,7 +28,7 @@ else:
 
 from hpc_dl.comm import Op
 from hpc_dl.sync.options import gradient_options as _gradient_options
-from hpc_dl.tensorflow import elastic, mpi_ops
+from hpc_dl.tensorflow import mpi_ops
 from hpc_dl.tensorflow import sync_batch_norm as sync_batch_norm
 from hpc_dl.tensorflow.collectives import (
     allgather,
@@ -95,16 +96,22 @@ from hpc_dl.world import (
     shutdown,
     size,
 )
-from hpc_dl.world.timeline import start_timeline, stop_timeline
+
+if TYPE_CHECKING:
+    from hpc_dl.tensorflow import elastic
+    from hpc_dl.world.timeline import start_timeline, stop_timeline
 
 #: Names of ``hpc_dl.keras`` that Horovod also exports from this module.
 _FROM_KERAS = ("SyncBatchNormalization",)
+_get_optional, __dir__ = lazy_exports(
+    __name__, {"hpc_dl.world.timeline": ["start_timeline", "stop_timeline"]}
+)
 
 
 def __getattr__(name: str) -> Any:
     if name in _FROM_KERAS:
         return getattr(importlib.import_module("hpc_dl.keras"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _get_optional(name)
 
 
 def DistributedOptimizer(  # noqa: N802  (Horovod's name)

@@ -10,19 +10,13 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, Protocol
 
-from hpc_dl.comm import (
-    Choice,
-    Communicator,
-    SerialCommunicator,
-    ThreadsCommunicator,
-    make,
-    stall,
-)
+from hpc_dl.comm import Choice, Communicator, SerialCommunicator, make, stall
 from hpc_dl.comm import abort as job_abort
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.choice import describe_choice
 from hpc_dl.comm.protocol import stays_alone
 from hpc_dl.core.launcher_env import mark_rank
+from hpc_dl.core.lazy import is_instance
 from hpc_dl.core.shutdown import at_clean_exit
 from hpc_dl.errors import NotInitializedError, OptionError
 from hpc_dl.world.group import Group
@@ -122,7 +116,7 @@ def start(comm: Any, framework: str | None) -> World:
     show_log()
     _watch_for_stalls(communicator)
     world = World(communicator, choice, framework)
-    if isinstance(communicator, ThreadsCommunicator):
+    if is_instance(communicator, "hpc_dl.comm.threads", "ThreadsCommunicator"):
         _thread_worlds.world = world
         return world
     if not stays_alone(communicator):

@@ -17,12 +17,24 @@ from hpc_dl.core.arrays.convert import (
 )
 from hpc_dl.core.arrays.gpus import gpu_module, gpu_type
 from hpc_dl.core.arrays.layout import Bucket, BucketLayout, Parameter, plan
-from hpc_dl.core.arrays.tensor_shard import NAME_IN_MODEL, StoredTensor, TensorShard, read_box
+from hpc_dl.core.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from hpc_dl.core.arrays.convert import BFLOAT16, HALF_TYPES
+    from hpc_dl.core.arrays.tensor_shard import NAME_IN_MODEL, StoredTensor, TensorShard, read_box
 else:
-    from hpc_dl.core.arrays.convert import __getattr__ as __getattr__
+    __getattr__, __dir__ = lazy_exports(
+        __name__,
+        {
+            "hpc_dl.core.arrays.convert": ["BFLOAT16", "HALF_TYPES"],
+            "hpc_dl.core.arrays.tensor_shard": [
+                "NAME_IN_MODEL",
+                "StoredTensor",
+                "TensorShard",
+                "read_box",
+            ],
+        },
+    )
 
 #: Alias of ``BucketLayout``.
 Layout = BucketLayout
