@@ -39,6 +39,23 @@ EXCEPTIONS = {("transformer.py", "torch.parallel.build.model_limits")}
 #: Horovod calls its Keras adapter by two names; the second is this folder, and holds nothing.
 ALIASES = set((PACKAGE / "tensorflow" / "keras").glob("*.py"))
 
+#: The core is what these modules import at module level: a rank that all-reduces over MPI.
+CORE = ("launch.worker", "torch", "comm.mpi.communicator")
+#: Modules and packages that the core imports only where a script asks for them.
+OPTIONAL = (
+    *("strategies", "data", "checkpoint", "tensorflow", "keras", "cli", "testing", "jobs"),
+    *("comm.elastic", "comm.tcp", "comm.torch", "comm.horovod", "comm.threads", "comm.adasum"),
+    *("compress.registry", "compress.compatibility", "compress.device", "compress.rows"),
+    *("health.monitor", "health.coordinator", "health.sweep_guard"),
+    *("observe.metrics", "observe.heartbeat", "observe.plots", "observe.progress"),
+    *("world.elastic", "world.membership", "world.process_mesh", "world.timeline"),
+    *("sync.auto", "sync.bucket_compression", "sync.exchange", "sync.zero"),
+    *("torch.backend", "torch.ddp", "torch.elastic", "torch.hsdp", "torch.onebit"),
+    *("torch.parallel", "torch.pipelining", "torch.strategies", "torch.sync_batch_norm"),
+    *("torch.zero", "torch.lightning", "torch.transformers"),
+    *("launch.elastic", "launch.slurm", "launch.staging", "launch.snapshot_reader"),
+)
+
 FRAMEWORKS = ("torch", "tensorflow", "keras", "mpi4py", "horovod", "numba")
 
 
@@ -98,12 +115,58 @@ def test_elasticity_is_hidden_behind_group() -> None:
     ] == []
 
 
-def test_modules_have_no_import_cycle() -> None:
-    """Imports within functions and under ``TYPE_CHECKING`` count, too."""
+def _modules() -> dict[str, Path]:
+    """Return the file of each module, by its name below hpc_dl."""
     paths = {}
     for _, path in _files():
         parts = path.relative_to(PACKAGE.parent).with_suffix("").parts
         paths[".".join(parts).removeprefix("hpc_dl.").removesuffix(".__init__")] = path
+    return paths
+
+
+def _lines_run_on_import(node: ast.AST) -> Iterator[int]:
+    """Yield the lines of the imports that are neither in a function nor under TYPE_CHECKING."""
+    if isinstance(node, ast.Import | ast.ImportFrom):
+        yield node.lineno
+    elif not isinstance(node, ast.FunctionDef):
+        for_types = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+        for child in node.orelse if for_types else ast.iter_child_nodes(node):
+            yield from _lines_run_on_import(child)
+
+
+def _source_of(name: str, paths: dict[str, Path]) -> str:
+    """Return the module that provides an imported name, following a package's re-export."""
+    module, _, attribute = name.rpartition(".")
+    if name in paths:
+        return name
+    if module in paths and paths[module].name == "__init__.py":
+        for _, exported in _imported(paths[module]):
+            if exported.endswith(f".{attribute}"):
+                return _source_of(exported, paths)
+    return module
+
+
+def test_the_core_imports_no_optional_part_at_module_level() -> None:
+    """Import it where its option is handled, or export it with ``lazy_exports``."""
+    paths = _modules()
+    assert set(OPTIONAL) <= {*paths, "jobs"}
+    optional = tuple(f"{name}." for name in OPTIONAL)
+    core, wrong = list(CORE), []
+    for module in core:  # The list grows.
+        lines = set(_lines_run_on_import(ast.parse(paths[module].read_text())))
+        imports = [(line, name) for line, name in _imported(paths[module]) if line in lines]
+        for line, name in [(0, module.rpartition(".")[0]), *imports]:
+            target = _source_of(name, paths)
+            if f"{target}.".startswith(optional):
+                wrong.append(f"{paths[module]}:{line}: hpc_dl.{name}")
+            elif target and target not in core:
+                core.append(target)
+    assert wrong == []
+
+
+def test_modules_have_no_import_cycle() -> None:
+    """Imports within functions and under ``TYPE_CHECKING`` count, too."""
+    paths = _modules()
     graph = {
         module: {name if name in paths else name.rpartition(".")[0] for _, name in _imported(path)}
         - {module}
@@ -147,21 +210,6 @@ for name in ("torch", "tensorflow", "keras"):
         raise SystemExit("it was imported")
     except MissingComponentError as error:
         assert "pip install" in str(error), error""")
-
-
-def test_training_in_float32_does_not_load_ml_dtypes_which_can_take_a_second() -> None:
-    step = """
-import os; os.environ["HPC_DL_COMM"] = "serial"
-import torch, hpc_dl.torch as hvd, hpc_dl.checkpoint
-hvd.init()
-model = torch.nn.Linear(2, 1)
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
-optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
-hvd.broadcast_parameters(model.state_dict(), root_rank=0)
-model(torch.ones(3, 2)).sum().backward()
-optimizer.step()
-hvd.allreduce(torch.ones(2))"""
-    assert "ml_dtypes" not in _loaded(step)
 
 
 def test_data_and_observe_do_not_need_the_communicators() -> None:
