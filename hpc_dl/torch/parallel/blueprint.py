@@ -311,8 +311,9 @@ class Blueprint:
         if files is not None and self._frozen:
             with failing_together():
                 share = files.fingerprint(dist.get_rank(), dist.get_world_size())
-            fingerprint = sum(allgather_object(share))
-            FrozenBase(str(files.folder.absolute()), fingerprint, self._frozen).attach(self.model)
+            total = torch.tensor([share], dtype=torch.int64, device=device)  # 40 bits per tensor
+            dist.all_reduce(total)
+            FrozenBase(str(files.folder.absolute()), int(total), self._frozen).attach(self.model)
 
     def _compute(
         self, own: Mapping[str, torch.Tensor], files: SourceWeights | None, seed: int, reads: bool
