@@ -1,0 +1,25 @@
+"""The manual stays short. Words are counted as by ``wc -w``."""
+
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+
+
+def words(page: Path) -> int:
+    return len(page.read_text().split())
+
+
+def test_the_whole_manual() -> None:
+    assert sum(words(page) for page in DOCS.rglob("*.md")) <= 36_000
+
+
+def test_each_guide() -> None:
+    guides = {page.name: words(page) for page in DOCS.glob("*.md") if page.name != "benchmarks.md"}
+    assert guides
+    too_long = {name: count for name, count in guides.items() if count > 1_800}
+    assert too_long == {}, "keep the task and its common limits, and move rules to docs/reference"
+
+
+def test_the_changelog() -> None:
+    assert words(ROOT / "CHANGELOG.md") <= 1_200
