@@ -5,9 +5,13 @@ script uses it.
 """
 
 import importlib
+import random
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
+
+from hpc_dl.errors import MissingComponentError
 
 
 def lazy_exports(
@@ -41,6 +45,8 @@ def lazy_exports(
             except ModuleNotFoundError as error:
                 if error.name != f"{package}.{name}":  # The submodule lacks a dependency.
                     raise
+            except MissingComponentError as error:
+                raise AttributeError(str(error)) from error  # `hasattr` expects no other error.
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
     def list_attributes() -> list[str]:
@@ -53,3 +59,16 @@ def is_instance(value: object, module: str, name: str) -> bool:
     """Return ``isinstance(value, module.name)``; a class that was not imported has no instances."""
     kind = getattr(sys.modules.get(module), name, None)
     return kind is not None and isinstance(value, kind)
+
+
+@contextmanager
+def preserve_random_state() -> Iterator[None]:
+    """Undo the draws from ``random`` that a library, such as rich, makes when it is imported.
+
+    An optional part may be first used after the script has seeded or restored that generator.
+    """
+    state = random.getstate()
+    try:
+        yield
+    finally:
+        random.setstate(state)

@@ -7,11 +7,13 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, Self
 
-import rich.progress
-from rich.console import Console
-from rich.text import Text
-
+from hpc_dl.core.lazy import preserve_random_state
 from hpc_dl.observe.divergence import main_losses, non_finite
+
+with preserve_random_state():
+    import rich.progress
+    from rich.console import Console
+    from rich.text import Text
 
 #: Seconds between updates of the bar's metrics. Reading them may synchronize with the GPU.
 UPDATE_SECONDS = 0.1

@@ -6,10 +6,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Self
 
-from rich.console import Console
-from rich.markup import escape
-from rich.table import Table
-
+from hpc_dl.core.lazy import preserve_random_state
 from hpc_dl.observe.divergence import describe_divergence, mark_non_finite
 from hpc_dl.observe.heartbeat import HeartbeatWriter, RunPositionWriter
 from hpc_dl.observe.metrics import to_json
@@ -17,6 +14,11 @@ from hpc_dl.observe.plots import check_matplotlib, curve
 from hpc_dl.observe.progress import Progress, Values, make_console
 from hpc_dl.observe.recorder import RunRecorder, make_summary
 from hpc_dl.observe.run_directory import CURVE
+
+with preserve_random_state():
+    from rich.console import Console
+    from rich.markup import escape
+    from rich.table import Table
 
 
 class Run:

@@ -4,6 +4,7 @@ import ast
 import functools
 import graphlib
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -210,6 +211,35 @@ for name in ("torch", "tensorflow", "keras"):
         raise SystemExit("it was imported")
     except MissingComponentError as error:
         assert "pip install" in str(error), error""")
+
+
+def test_probing_for_a_submodule_without_its_dependency_is_no_error() -> None:
+    _loaded("""
+import sys, hpc_dl
+from hpc_dl.core.lazy import lazy_exports
+sys.modules["torch"] = None
+hpc_dl.__getattr__, _ = lazy_exports("hpc_dl", {})
+assert not hasattr(hpc_dl, "torch")
+try:
+    hpc_dl.torch
+except AttributeError as error:
+    assert "pip install" in str(error), error""")
+
+
+def test_importing_an_optional_part_draws_no_random_numbers() -> None:
+    """The first use of a part may follow ``random.seed()`` or ``restore()``."""
+    # A script has imported its frameworks itself, and does not import the commands.
+    skipped = r"tensorflow|keras|lightning|transformers|horovod|\.mpi|^(cli|testing|jobs|launch)"
+    modules = [name for name in _modules() if not re.search(skipped, name)]
+    assert "observe.progress" in modules
+    _loaded(f"""
+import importlib, random, numpy, torch, hpc_dl.torch
+def states():
+    return random.getstate(), numpy.random.get_state()[1].tobytes(), torch.get_rng_state().tolist()
+before = states()
+for name in {modules}:
+    importlib.import_module(f"hpc_dl.{{name}}")
+    assert states() == before, name""")
 
 
 def test_data_and_observe_do_not_need_the_communicators() -> None:
