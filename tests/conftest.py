@@ -54,7 +54,7 @@ FIRST = (
 #: Files of tests/unit and tests/parallel that `make test` leaves to `make test-system`.
 SYSTEM = (
     # These use Horovod or a compiler.
-    *("*horovod*", "unit/test_public_names.py", "unit/cli/test_doctor.py"),
+    *("*horovod*", "unit/test_*_names.py", "unit/cli/test_doctor.py"),
     # These start jobs, or build the wheel.
     *("unit/comm/test_stall_jobs.py", "unit/test_packaging.py", "unit/test_run_parallel.py"),
     *("unit/launch/test_slurm_*", "unit/launch/test_staging*", "unit/launch/test_sweep_*"),

@@ -36,7 +36,8 @@ def test_a_lost_rank_ends_the_job_without_mpirun(
     The rest depends on how busy the machine is. So this test replaces the clock, and
     the tests below do not measure time: their other ranks would run for ever.
     """
-    clock, failed_at, mpirun, rank = [0.0], 7.0, 10, 11
+    clock, failed_at = [0.0], 7.0
+    mpirun, rank = 2**22 + 1, 2**22 + 2  # above Linux's limit, so that no real process has them
     connections = MagicMock(path="", exit_reports={}, lost=[], connected_pids=[rank], open=False)
     sent: list[tuple[float, int, int]] = []
 
@@ -49,7 +50,8 @@ def test_a_lost_rank_ends_the_job_without_mpirun(
 
     connections.poll = poll
     monkeypatch.setattr(job, "time", MagicMock(monotonic=lambda: clock[0]))
-    monkeypatch.setattr(job, "processes", MagicMock(send_signal=send))
+    monkeypatch.setattr(job, "send_signal", send)
+    monkeypatch.setattr(job, "has_handler", lambda *_: True)
     with open(os.devnull, "rb") as output:
         process = MagicMock(pid=mpirun, stdout=output)
         process.poll = lambda: 137 if sent and sent[-1][1:] == (mpirun, signal.SIGKILL) else None

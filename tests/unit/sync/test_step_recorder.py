@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpc_dl.arrays import Parameter
-from hpc_dl.comm import Communicator, Op
+from hpc_dl.comm import Communicator, Op, streams
 from hpc_dl.observe import step_times as record
 from hpc_dl.reduce import Reducer
 from hpc_dl.sync import reducer_cache as reducers_module
@@ -42,7 +42,7 @@ def test_steps_are_recorded_without_waiting(
     monkeypatch.setattr(record, "run_folder", None)
     monkeypatch.setattr(step_recorder, "STEPS", 4)
     clock, finish = Clock(), Reducer.finish
-    for module in (step_meter, reducers_module, step_recorder, measure):
+    for module in (step_meter, reducers_module, step_recorder, measure, streams):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(step_meter, "end_step", lambda *_: None)  # by the real one
 
