@@ -41,6 +41,7 @@ _RECORDS = {
     "pathlib": {"PosixPath", "WindowsPath"},
     "pathlib._local": {"PosixPath", "WindowsPath"},
     "collections": {"OrderedDict"},
+    "builtins": {"getattr"},  # Python before 3.11.5 pickles the members of enums with it.
     "torch._utils": {"_rebuild_tensor_v2", "_rebuild_tensor_v3", "_rebuild_parameter"},
     "torch.storage": {"UntypedStorage"},
 }

@@ -322,6 +322,17 @@ def test_dcp_files_cannot_run_code(tmp_path: Path) -> None:
     assert not mark.exists()
 
 
+def test_dcp_metadata_of_python_before_3_11_5_is_read(tmp_path: Path, monkeypatch) -> None:
+    """These versions pickle a member of an enum as ``getattr(cls, name)``."""
+    kind = dcp.metadata._MEM_FORMAT_ENCODING
+    monkeypatch.setattr(kind, "__reduce_ex__", lambda self, _: (getattr, (kind, self.name)))
+    saved, loaded = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
+    dcp.save({"model": saved.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    assert b"getattr" in (tmp_path / ".metadata").read_bytes()
+    load_dcp(tmp_path, model=loaded)
+    assert torch.equal(loaded.weight, saved.weight)
+
+
 def test_damaged_and_foreign_dcp_checkpoints_are_refused(tmp_path: Path) -> None:
     layer = torch.nn.Linear(2, 2)
     dcp.save({"model": layer.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
