@@ -36,11 +36,15 @@ def main(arguments: Sequence[str]) -> int:
         text = f'HPC_DL_SOURCE=("$0"); eval "$(sed s/BASH_SOURCE/HPC_DL_SOURCE/g {quote(copy)})"'
     child: subprocess.Popen[bytes] | None = None
     is_stopping = False
+    # Slurm signals all processes of its tasks. A second signal would run their handlers twice.
+    is_task = "SLURM_STEP_ID" in os.environ and os.environ.get("SLURM_TASK_PID") == str(os.getpid())
+    relays = forwards and not is_task
 
     def note(number: int, frame: FrameType | None) -> None:
         nonlocal is_stopping
         is_stopping = True
-        if number == signal.SIGUSR1 and child is not None:  # Slurm sends SIGTERM to all processes.
+        # Slurm sends SIGTERM to all processes.
+        if relays and number == signal.SIGUSR1 and child is not None:
             if "SLURM_STEP_ID" not in os.environ:  # In a step, it does so with this signal too.
                 _signal_other_groups(child.pid, number)
             with suppress(OSError):
@@ -59,7 +63,7 @@ def main(arguments: Sequence[str]) -> int:
     name = script if os.sep in script else f"./{script}"  # `source` would search PATH.
     command = ["bash", *_shell_options(script), "-c", _TRAPS + text, name, *rest]
     # The launcher's descriptors, such as PMI_FD, must reach the programs.
-    child = subprocess.Popen(command, close_fds=False, process_group=0 if forwards else None)
+    child = subprocess.Popen(command, close_fds=False, process_group=0 if relays else None)
     code = child.wait()
     code = code if code >= 0 else 128 - code
     if code:

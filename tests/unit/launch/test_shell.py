@@ -71,3 +71,19 @@ def test_the_request_to_save_reaches_a_checkpointer(tmp_path: Path) -> None:
     )
     text = f"trap '' HUP\n'{sys.executable}' ~/rank.py\n"
     assert run(tmp_path, text, *RUNNER, "--forward") == (0, "None\non SIGUSR1\n")
+
+
+@pytest.mark.parametrize("is_task", [False, True])
+def test_a_request_to_save_is_forwarded_unless_slurm_has_signaled_all_processes(
+    tmp_path: Path, is_task: bool
+) -> None:
+    """A second signal would run the handler twice, or kill a Python that is exiting."""
+    (tmp_path / "program.py").write_text(
+        "import os, signal, sys\n"
+        "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])\n"
+        "os.kill(int(sys.argv[1]), signal.SIGUSR1)\n"
+        f"print(bool(signal.sigtimedwait([signal.SIGUSR1], {1 if is_task else 200})))\n"
+    )
+    step = ("bash", "-c", f'SLURM_STEP_ID=0 SLURM_TASK_PID={"$$" if is_task else 1} exec "$@"', "-")
+    text = f'"{sys.executable}" "$HOME/program.py" $PPID\n'
+    assert run(tmp_path, text, *step, *RUNNER, "--forward") == (0, f"{not is_task}\n")
