@@ -177,7 +177,9 @@ def record():
         names[key] = describe(thing)
         if isinstance(names[key], dict) and first.setdefault(thing, key) != key:
             names[key] = first[thing]
-    return {"names": names, "commands": commands(), "variables": {"": " ".join(variables())}}
+    public = (REFERENCE.parent / "environment.md").read_text().partition("## Internal")[0]
+    named = " ".join(name for name in variables() if re.search(rf"\b{name}\b", public))
+    return {"names": names, "commands": commands(), "variables": {"": named}}
 
 
 def _still_accepts(thing, member, old, new):
