@@ -65,6 +65,8 @@ SYSTEM = (
     *("parallel/test_onebit_*", "parallel/test_compression_keras.py", "parallel/*_sessions.py"),
     *("parallel/test_keras_sharding.py", "parallel/test_keras_strategies.py"),
     *("parallel/test_keras_overlap.py", "parallel/test_keras_version_2.py"),
+    # `make test` runs the same suite on the other communicators.
+    "parallel/test_conformance_mpi.py",
 )
 
 
