@@ -151,7 +151,7 @@ def test_device_launches_leave_the_communicator_to_the_package(
         assert (each.ranks, each.environment["HPC_DL_COMM"]) == (2, "auto")
         assert each.environment["HPC_DL_TEST_DEVICE"] == device
     run = {word for each in launches.requests for word in each.arguments}
-    assert {str(path) for path in (run_parallel.HERE / "device").glob("test_*.py")} <= run
+    assert {str(path) for path in (run_parallel.TESTS / "device").glob("test_*.py")} <= run
     launches.requests.clear()
     assert run_parallel.main(["--device", device, "--backend", "torch"]) == 0
     assert [each.environment["KERAS_BACKEND"] for each in launches.requests] == ["torch"] * 2
