@@ -213,19 +213,6 @@ for name in ("torch", "tensorflow", "keras"):
         assert "pip install" in str(error), error""")
 
 
-def test_probing_for_a_submodule_without_its_dependency_is_no_error() -> None:
-    _loaded("""
-import sys, hpc_dl
-from hpc_dl.core.lazy import lazy_exports
-sys.modules["torch"] = None
-hpc_dl.__getattr__, _ = lazy_exports("hpc_dl", {})
-assert not hasattr(hpc_dl, "torch")
-try:
-    hpc_dl.torch
-except AttributeError as error:
-    assert "pip install" in str(error), error""")
-
-
 def test_importing_an_optional_part_draws_no_random_numbers() -> None:
     """The first use of a part may follow ``random.seed()`` or ``restore()``."""
     # A script has imported its frameworks itself, and does not import the commands.

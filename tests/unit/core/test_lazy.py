@@ -57,8 +57,12 @@ def test_a_missing_dependency_names_its_extra(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setitem(sys.modules, "transformers", None)
     monkeypatch.delitem(sys.modules, "hpc_dl.torch.transformers", raising=False)
     monkeypatch.delitem(vars(hvd), "transformers", raising=False)
-    for statement in ("hvd.transformers", "from hpc_dl.torch import transformers"):
-        with pytest.raises(MissingComponentError, match=r"pip install 'hpc_dl\[transformers\]'"):
+    assert not hasattr(hvd, "transformers")
+    for statement, error in (
+        ("hvd.transformers", AttributeError),
+        ("from hpc_dl.torch import transformers", MissingComponentError),
+    ):
+        with pytest.raises(error, match=r"pip install 'hpc_dl\[transformers\]'"):
             exec(statement, {"hvd": hvd})
 
 
