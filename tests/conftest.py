@@ -59,14 +59,16 @@ SYSTEM = (
     *("unit/comm/test_stall_jobs.py", "unit/test_packaging.py", "unit/test_run_parallel.py"),
     *("unit/launch/test_slurm_*", "unit/launch/test_staging*", "unit/launch/test_sweep_*"),
     *("unit/launch/test_preflight_network.py", "unit/strategies/test_servers.py"),
+    *("unit/checkpoint/test_stop.py", "unit/test_makefile.py", "unit/test_nearest.py"),
     # These train for long, with optional parts.
-    *("*rollback*", "unit/checkpoint/test_elastic*", "unit/checkpoint/test_export.py"),
+    *("*rollback*", "unit/*/test_elastic*", "unit/checkpoint/test_export.py", "unit/jobs/*"),
+    *("unit/checkpoint/test_levels.py", "unit/strategies/test_conformance.py"),
     *("*mesh*", "parallel/*pipeline*", "parallel/*planned_memory*", "parallel/*vs_gloo*"),
     *("parallel/test_onebit_*", "parallel/test_compression_keras.py", "parallel/*_sessions.py"),
     *("parallel/test_keras_sharding.py", "parallel/test_keras_strategies.py"),
     *("parallel/test_keras_overlap.py", "parallel/test_keras_version_2.py"),
-    # `make test` runs the same suite on the other communicators.
-    "parallel/test_conformance_mpi.py",
+    # `make test` runs the same suite on the communicators `threads` and `torch`.
+    *("parallel/test_conformance_mpi.py", "unit/comm/test_tcp.py"),
 )
 
 
