@@ -214,7 +214,8 @@ class Checkpointer:
         Args:
             **things: The objects, by name: torch modules, optimizers and LR schedulers, Keras 3
                 models and optimizers, random number generators, anything with ``state_dict`` and
-                ``load_state_dict``, and dicts or lists of these.
+                ``load_state_dict``, and dicts or lists of these. Keep plain values, such as the
+                best loss, in a dict or a list: ``restore`` updates it in place, like a tensor.
 
         Raises:
             CheckpointError: An object has no state that can be saved.

@@ -25,6 +25,7 @@ import numpy as np
 import xxhash
 
 from hpc_dl.checkpoint.coordination import Ranks, Request
+from hpc_dl.checkpoint.format.containers import map_values
 from hpc_dl.checkpoint.format.reader import (
     CheckpointFiles,
     PendingRead,
@@ -214,7 +215,7 @@ class _Residual:
     kind: str = "array"
     mean: Any = None
 
-    def of_kind(self, kind: str) -> "_Residual":
+    def of_kind(self, kind: str, strides: tuple[int, ...] | None = None) -> "_Residual":
         self.kind = kind
         return self
 
@@ -390,8 +391,6 @@ def _merge_entries(first: dict[str, Any], second: dict[str, Any]) -> dict[str, A
 
 
 def _map_residuals(state: Any, convert: Callable[[_Residual], Any]) -> Any:
-    if type(state) is dict:
-        return {key: _map_residuals(value, convert) for key, value in state.items()}
-    if type(state) in (list, tuple):
-        return type(state)(_map_residuals(value, convert) for value in state)
-    return convert(state) if isinstance(state, _Residual) else state
+    if isinstance(state, _Residual):
+        return convert(state)
+    return map_values(lambda value: _map_residuals(value, convert), state)

@@ -24,7 +24,7 @@ from hpc_dl.checkpoint.format.manifest import (
 )
 from hpc_dl.checkpoint.format.shards import SMALL, WriteAssignment, divide
 from hpc_dl.checkpoint.format.tensors import type_name, type_of
-from hpc_dl.checkpoint.format.tree import OF_RANK, Flat, Json
+from hpc_dl.checkpoint.format.tree import OF_RANK, Flat, Json, content_of, has_later_types
 from hpc_dl.errors import CheckpointError
 
 
@@ -37,6 +37,8 @@ class TensorDivision(NamedTuple):
     """The sharded tensors."""
     union: Json = None
     """The structure with the entries of all ranks, if these differ; see `Manifest`."""
+    has_later_types: bool = False
+    """Whether the structure of some rank needs schema 4."""
 
 
 def union_of(structures: Iterable[Sequence[Any]], shared: Container[str]) -> Json:
@@ -87,7 +89,7 @@ def _merged(first: Json, other: Json) -> Json:
     both = dict(own)
     for key, item in more.items():
         both[key] = [item[0], _merged(own[key][1], item[1])] if key in own else item
-    return {"dict": list(both.values())}
+    return {**first, "dict": list(both.values())}
 
 
 def _with_owner(node: Json, rank: int, shared: Container[str]) -> Json:
@@ -96,11 +98,11 @@ def _with_owner(node: Json, rank: int, shared: Container[str]) -> Json:
         return [_with_owner(item, rank, shared) for item in node]
     if not isinstance(node, dict):
         return node
-    ((kind, value),) = node.items()
+    kind, value = content_of(node)
     if kind in ("array", "torch"):
-        return node if value in shared else {kind: [value, rank]}
+        return node if value in shared else {**node, kind: [value, rank]}
     if kind in ("dict", "tuple"):
-        return {kind: _with_owner(value, rank, shared)}
+        return {**node, kind: _with_owner(value, rank, shared)}
     return node
 
 
@@ -183,7 +185,7 @@ class Planner:
 
         def check() -> Any:
             own = [[ranks.rank, flat.structure]] if ranks.rank in senders else []
-            return [plan.checksums(flat, digests), own]
+            return [plan.checksums(flat, digests), own, has_later_types(flat.structure)]
 
         def finish(found: Any) -> Any:
             assert self._job is not None
@@ -195,9 +197,8 @@ class Planner:
                     *(len(different), different[0]),
                 )
             union = union_of(found[1], plan.equal | plan.sharded) if senders else None
-            divisions.append(
-                TensorDivision(self._job.equal, self._job.divided(set(different)), union)
-            )
+            divided = self._job.divided(set(different))
+            divisions.append(TensorDivision(self._job.equal, divided, union, found[2]))
             return different, begin()
 
         different, begun = ranks.run_and_reduce("planning the save", check, _merge_checks, finish)
@@ -344,7 +345,7 @@ def _merge_groups(first: dict[str, Any], second: dict[str, Any]) -> dict[str, An
 def _merge_checks(first: list[Any], second: list[Any]) -> list[Any]:
     for path, term in second[0].items():
         first[0][path] = (first[0].get(path, 0) + term) % _PRIME
-    return [first[0], first[1] + second[1]]
+    return [first[0], first[1] + second[1], first[2] or second[2]]
 
 
 # --- rank 0's view --------------------------------------------------------------------

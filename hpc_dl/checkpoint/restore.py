@@ -1,6 +1,7 @@
 """Restoring: find the newest intact checkpoint, verify it, and open it on all ranks."""
 
 import logging
+import operator
 from collections.abc import Callable, Container, Sequence
 from itertools import starmap
 from pathlib import Path
@@ -8,9 +9,11 @@ from typing import Any, NamedTuple
 
 from hpc_dl.checkpoint.collective_read import Needs, assign_shards, read_together
 from hpc_dl.checkpoint.coordination import RankOutOfMemoryError, Ranks
+from hpc_dl.checkpoint.differences import differing_paths, warn_of_differences
 from hpc_dl.checkpoint.format.files import disk_error
 from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.reader import CheckpointFiles
+from hpc_dl.checkpoint.format.shards import read_structure
 from hpc_dl.checkpoint.format.tree import Flat, unflatten
 from hpc_dl.checkpoint.node_local.nodes import Level
 from hpc_dl.checkpoint.node_local.restore import (
@@ -187,7 +190,10 @@ def _is_large(manifest: Manifest, ranks: Ranks) -> bool:
 
 
 def _verify(store: Store, ranks: Ranks, folder: Path) -> tuple[Entry, CheckpointFiles]:
-    """Verify the checksums of a checkpoint; each file is read by one rank."""
+    """Verify a checkpoint, and warn of the state that a new world size loses.
+
+    Each file is read by one rank.
+    """
     what, found = f"reading {folder.name}", list[tuple[Entry, CheckpointFiles]]()
 
     def read_manifest(_: object) -> str:
@@ -196,15 +202,22 @@ def _verify(store: Store, ranks: Ranks, folder: Path) -> tuple[Entry, Checkpoint
         except OSError as error:
             raise disk_error("read", folder / MANIFEST, error) from error
 
-    def verify() -> None:
+    def verify() -> dict[str, None]:
         entry = store.entry(folder, text.encode())
         files = CheckpointFiles(folder, entry.manifest)
         mine = assign_shards(files, ranks)
         store.verify(entry, mine, files if _is_large(entry.manifest, ranks) else None)
         found.append((entry, files))
+        if entry.manifest.size == ranks.size or not mine:
+            return {}
+        structures = (read_structure(files.file(number)) for number in mine)
+        return differing_paths(entry.manifest, read_structure(files.file(0)), structures)
+
+    def report(paths: dict[str, None]) -> None:
+        warn_of_differences(paths, found[0][0].manifest, ranks.size)
 
     text = ranks.run_and_reduce(what, lambda: None, finish=read_manifest)
-    ranks.run_and_reduce(what, verify)
+    ranks.run_and_reduce(what, verify, operator.ior, report)
     return found[0]
 
 
@@ -215,4 +228,7 @@ def _restored(manifest: Manifest, flats: Sequence[Flat], ranks: Ranks) -> Restor
         states.extend(unflatten(*flat) for flat in flats)
 
     ranks.run_and_reduce(f"reading step {manifest.step}", unpack)
+    if manifest.size != ranks.size and ranks.rank == 0:
+        paths = differing_paths(manifest, flats[0].structure, (flat.structure for flat in flats))
+        warn_of_differences(paths, manifest, ranks.size)
     return Restored(manifest.step, manifest.size == ranks.size, states)

@@ -17,7 +17,7 @@ import xxhash
 from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
 from hpc_dl.checkpoint.divergence import earliest_divergence
 from hpc_dl.checkpoint.format.files import digest_of, pieces_of, write_durably
-from hpc_dl.checkpoint.format.manifest import DIVERGED_KEY, FileRecord, Manifest
+from hpc_dl.checkpoint.format.manifest import DIVERGED_KEY, SCHEMA, FileRecord, Manifest
 from hpc_dl.checkpoint.format.shards import (
     WriteAssignment,
     encode_shard,
@@ -176,7 +176,7 @@ class RankShare(NamedTuple):
     ) -> Manifest:
         """On rank 0, return the manifest for the shards of all ranks."""
         assert self.division is not None
-        equal, divided, union = self.division
+        equal, divided, union, has_later_types = self.division
         packed = tuple(offsets) if any(offset is not None for offset in offsets) else ()
         return Manifest(
             step,
@@ -184,6 +184,7 @@ class RankShare(NamedTuple):
             tuple(files),
             equal,
             facts,
+            schema=SCHEMA if has_later_types else 0,
             divided=divided,
             union=union,
             offsets=packed,

@@ -1,11 +1,13 @@
 """The objects that a `Checkpointer` tracks, and the share of a saved state that each one loads."""
 
+import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Protocol, runtime_checkable
 
 from hpc_dl.checkpoint.buffers import BufferSlot, buffer_slots
 from hpc_dl.checkpoint.collective_read import Needs
+from hpc_dl.checkpoint.format.containers import items_of, like
 from hpc_dl.checkpoint.format.reader import TensorInFiles, WantedBox, restored
 from hpc_dl.checkpoint.format.tree import GENERATORS, OF_RANK, flatten
 from hpc_dl.checkpoint.parts import generators, part_of
@@ -20,9 +22,14 @@ from hpc_dl.checkpoint.parts.base import (
     replicated_objects,
     state_for_new_rank,
 )
+from hpc_dl.checkpoint.script_code import code_paths, with_code, without_code
 from hpc_dl.checkpoint.unsaved_state import UnsavedState
 from hpc_dl.core.compiled_names import uncompiled_name
+from hpc_dl.core.text import shortened
 from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.world import current, is_initialized
+
+log = logging.getLogger("hpc_dl.checkpoint")
 
 
 class TrackedObjects:
@@ -31,6 +38,7 @@ class TrackedObjects:
     def __init__(self) -> None:
         self.by_name: dict[str, object] = {}
         self._leaves: list[tuple[str, Part]] = []
+        self._reported_code: set[str] = set()
 
     def add(self, things: Mapping[str, object]) -> None:
         """Add objects; see ``Checkpointer.track``."""
@@ -102,7 +110,7 @@ class TrackedObjects:
             UnsupportedError: A tracked object is sharded without replicas.
         """
         for name, part in leaves_of(self._part()):
-            if reads_parts(part) and flatten(state_for_new_rank(part)).places:
+            if reads_parts(part) and flatten(without_code(state_for_new_rank(part))).places:
                 raise UnsupportedError(
                     f"{name} is sharded without replicas, so an elastic job can neither recover "
                     "from a rank failure nor admit new ranks. Start the job without --elastic; "
@@ -122,12 +130,27 @@ class TrackedObjects:
     def state(self) -> dict[str, Any]:
         """Return the nested state, with that of this rank under ``OF_RANK``."""
         part = self._part()
-        return {**part.state(), OF_RANK: part.rank_state()}
+        return {**self._without_code(part.state()), OF_RANK: part.rank_state()}
 
     def state_for_new_rank(self) -> dict[str, Any]:
         """Return the state to send to a newly admitted rank."""
         part = self._part()
-        return {**part.state_for_new_rank(), OF_RANK: part.rank_state()}
+        return {**self._without_code(part.state_for_new_rank()), OF_RANK: part.rank_state()}
+
+    def _without_code(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Replace functions and classes by placeholders, with one warning for each object."""
+        for name in self.by_name:
+            if paths := list(code_paths(state[name], name)):
+                state[name] = without_code(state[name])
+                is_first_rank = not is_initialized() or current().comm.rank == 0
+                if is_first_rank and name not in self._reported_code:
+                    log.warning(
+                        "checkpoints do not contain code, such as functions and classes, so a "
+                        "restore leaves these as the script has built them: %s",
+                        shortened(paths),
+                    )
+                self._reported_code.add(name)
+        return state
 
     def constant_tensors(self) -> list[Any]:
         """Return the tensors that cannot change before all ranks take part in the next step."""
@@ -159,7 +182,7 @@ class TrackedObjects:
         unknown = unknown_names(part, states[0]) if elsewhere else {}
         part.load(
             without_names(
-                states[0],
+                _with_own_code(part, states[0], ""),
                 {place: set(names) & set(unknown[place]) for place, names in elsewhere.items()},
             )
         )
@@ -187,6 +210,19 @@ class TrackedObjects:
         part = part_of("", {**self.by_name, GENERATORS: generators()})
         assert isinstance(part, NamedParts)
         return part
+
+
+def _with_own_code(part: Part, state: Any, name: str) -> Any:
+    """Replace the placeholders for code in a saved state by the values that the objects have."""
+    if isinstance(part, NamedParts) and isinstance(state, dict):
+        return state | {
+            key: _with_own_code(inner, state[key], f"{name}/{key}".removeprefix("/"))
+            for key, inner in part.parts.items()
+            if key in state
+        }
+    # Asking for the state may have side effects, such as starting a loader's workers.
+    has_code = next(code_paths(state), None) is not None
+    return with_code(state, part.state(), name) if has_code else state
 
 
 def _share_first_state(part: NamedParts, states: Sequence[Any]) -> None:
@@ -232,13 +268,13 @@ def _merged(own: Any, union: Any) -> Any:
     """Merge dicts by key; for other values, ``own`` wins."""
     if isinstance(own, dict) and isinstance(union, dict):
         more = {key: value for key, value in union.items() if key not in own}
-        return {key: _merged(value, union.get(key)) for key, value in own.items()} | more
+        return like(own, {key: _merged(x, union.get(key)) for key, x in own.items()} | more)
     return union if own is None else own
 
 
 def _has_parts(state: Any) -> bool:
-    if isinstance(state, dict | list | tuple):
-        return any(map(_has_parts, state.values() if isinstance(state, dict) else state))
+    if (items := items_of(state)) is not None:
+        return any(_has_parts(value) for _, value in items)
     return isinstance(state, TensorInFiles) and state.is_divided
 
 

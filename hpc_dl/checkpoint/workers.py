@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from hpc_dl.checkpoint.format.containers import map_values
 from hpc_dl.checkpoint.format.reader import Box, CheckpointFiles, TensorInFiles
 from hpc_dl.core.arrays import TensorShard
 
@@ -23,6 +24,8 @@ BY_WORKER = "by worker"
 GLOBAL_WEIGHTS, OUTER_MOMENTUM = "global_weights", "outer_momentum"
 #: The entry beside `GLOBAL_WEIGHTS` with the path of the parameter in the checkpoint, for exports.
 PARAMETER_PATH = "global weights of"
+#: The entry with the strides of a parameter that is not contiguous.
+PARAMETER_STRIDES = "parameter strides"
 
 
 class Worker(NamedTuple):
@@ -36,12 +39,8 @@ class Worker(NamedTuple):
 
 def stack(state: Any, worker: Worker) -> Any:
     """Turn each shard in a nested state into a shard of the copies of all workers."""
-    if type(state) in (list, tuple):
-        return type(state)(stack(value, worker) for value in state)
-    if type(state) is dict:
-        return {key: stack(value, worker) for key, value in state.items()}
     if not isinstance(state, TensorShard):
-        return state
+        return map_values(lambda value: stack(value, worker), state)
     offsets, shape = (worker.number, *state.offsets), (worker.workers, *state.shape)
     return {BY_WORKER: TensorShard(state.values[None], offsets, shape)}
 
@@ -51,12 +50,8 @@ def unstack(state: Any, worker: Worker | None = None) -> Any:
 
     That is the copy of ``worker`` if the number of workers is unchanged, and otherwise the first.
     """
-    if type(state) in (list, tuple):
-        return type(state)(unstack(value, worker) for value in state)
-    if type(state) is not dict:
-        return state
-    if BY_WORKER not in state:
-        return {key: unstack(value, worker) for key, value in state.items()}
+    if not isinstance(state, dict) or BY_WORKER not in state:
+        return map_values(lambda value: unstack(value, worker), state)
     copies = state[BY_WORKER]
     number = worker.number if worker is not None and worker.workers == copies.shape[0] else 0
     return _copy_of(copies, number) if isinstance(copies, TensorInFiles) else copies[number]
@@ -77,13 +72,13 @@ def of_first_rank(value: Any) -> Any:
     # The reader of a DCP checkpoint has no files of single ranks.
     is_ours = isinstance(value, TensorInFiles) and isinstance(value.files, CheckpointFiles)
     if is_ours and value.files.manifest.union is None:
-        return value.files.tensor(value.key[0], 0).of_kind(value.kind)
+        return value.files.tensor(value.key[0], 0).of_kind(value.kind, value.strides)
     return value
 
 
 def inner_state(entry: Any) -> Any:
-    """Return the optimizer state of a parameter without the entries of a strategy."""
+    """Return the optimizer state of a parameter without the entries that we have added."""
     if not isinstance(entry, dict):
         return entry
-    outer = (GLOBAL_WEIGHTS, OUTER_MOMENTUM, PARAMETER_PATH)
+    outer = (GLOBAL_WEIGHTS, OUTER_MOMENTUM, PARAMETER_PATH, PARAMETER_STRIDES)
     return {key: value for key, value in entry.items() if key not in outer}

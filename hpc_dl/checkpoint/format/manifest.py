@@ -29,11 +29,13 @@ from hpc_dl.observe.divergence import Divergence
 from hpc_dl.observe.provenance import git_commit, versions
 
 #: The newest schema version. It increases whenever earlier releases could not read the format.
-SCHEMA = 3
+SCHEMA = 4
+#: The schema with compressed tables and packs. The next one adds types to the structure.
+_PACKED = 3
 #: The schema in which all ranks have the same, unsharded tensors.
 _ALIKE = 1
 #: The schema that lists the pieces of sharded tensors as plain JSON, and the most pieces for which
-#: it is used. The next schema has compressed tables instead, and packs.
+#: it is used.
 _LISTED, _MOST_LISTED = 2, 10_000
 #: The key in `Manifest.facts` that marks non-finite parameters. Older releases ignore it.
 DIVERGED_KEY = "diverged"
@@ -245,7 +247,7 @@ class Manifest:
             schema = _ALIKE if self.union is None else _LISTED
             pieces = sum(len(record.boxes.rows) for record in self.divided.values())
             is_large = bool(self.offsets) or pieces > _MOST_LISTED
-            object.__setattr__(self, "schema", SCHEMA if is_large else schema)
+            object.__setattr__(self, "schema", _PACKED if is_large else schema)
 
     def span(self, rank: int) -> range | None:
         """Return the byte range of a rank's shard in its pack, or None if it is not packed."""

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpc_dl.checkpoint.format.containers import items_of, map_values
+from hpc_dl.checkpoint.format.layouts import TensorComponents, c_strides
 from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.shards import OWN, open_shard, part_name, piece_name, read_structure
 from hpc_dl.checkpoint.format.tensors import Array, TensorFile, Type, type_of
@@ -205,14 +207,16 @@ class TensorInFiles(StoredTensor):
     """Whether it was saved sharded."""
     key: tuple[str, int] = ("", 0)
     """The tensor's path, and the rank that saved it unless it is replicated or sharded."""
+    strides: tuple[int, ...] | None = None
+    """The strides that `restore` gives it, if it was not in C order. The files always are."""
 
-    def of_kind(self, kind: str) -> "TensorInFiles":
-        """Return a copy that is restored as ``kind``, "array" or "torch"."""
-        return replace(self, kind=kind)
+    def of_kind(self, kind: str, strides: tuple[int, ...] | None = None) -> "TensorInFiles":
+        """Return a copy that is restored as ``kind``, "array" or "torch", with these strides."""
+        return replace(self, kind=kind, strides=strides)
 
     def restore(self) -> Any:
         """Read the full tensor, as the type that was saved."""
-        return tensor_of(self.kind, self.read())
+        return tensor_of(self.kind, self.read(), self.strides)
 
     def read(
         self, offsets: Sequence[int] | None = None, shape: Sequence[int] | None = None
@@ -254,7 +258,7 @@ class TensorInFiles(StoredTensor):
 
     def _plan_box(self, box: Box, start: Sequence[int], target: Array) -> Iterator[PendingRead]:
         """Yield the reads that fill ``target`` with the block at ``start`` in a stored box."""
-        steps = _steps(box.shape)
+        steps = c_strides(box.shape)
         first = sum(at * step for at, step in zip(start, steps, strict=True))
         ends = ((n - 1) * step for n, step in zip(target.shape, steps, strict=True))
         span = 1 + sum(ends)
@@ -285,20 +289,14 @@ def _plan_range(box: Box, first: int, target: Array) -> Iterator[PendingRead]:
             yield PendingRead(file, name, low - begin, target[low - first : high - first])
 
 
-def _steps(shape: Sequence[int]) -> tuple[int, ...]:
-    """Return the C-order strides of a shape, in elements."""
-    steps = [1]
-    for length in reversed(shape[1:]):
-        steps.insert(0, steps[0] * length)
-    return tuple(steps[: len(shape)])
-
-
 def full_boxes(state: Any) -> Iterator[WantedBox]:
     """Yield a box for each stored tensor in a nested state, covering all of it."""
     if isinstance(state, TensorInFiles):
         yield WantedBox(state, (0,) * len(state.shape), state.shape)
-    elif isinstance(state, dict | list | tuple):
-        for value in state.values() if isinstance(state, dict) else state:
+    elif isinstance(state, TensorComponents):
+        yield from full_boxes(state.components)
+    else:
+        for _, value in items_of(state) or ():
             yield from full_boxes(value)
 
 
@@ -328,10 +326,8 @@ def restored(state: Any, by_path: bool = False) -> Any:
             if key not in made:
                 made[key] = node.restore()
             return made[key]
-        if type(node) is dict:
-            return {key: read(value) for key, value in node.items()}
-        if type(node) in (list, tuple):
-            return type(node)(map(read, node))
-        return node
+        if isinstance(node, TensorComponents):
+            return replace(node, components=read(node.components)).assemble()
+        return map_values(read, node)
 
     return read(state)

@@ -5,18 +5,24 @@ Values that JSON has are stored as they are. All others are objects with one key
     {"lr": 0.1, "betas": (0.9, nan), 0: tensor}
     {"dict": [["lr", 0.1], ["betas", {"tuple": [0.9, {"float": "000000000000f87f"}]}],
               [0, {"torch": "0"}]]}
+
+A second key, ``as``, refines the type: a dict may be a ``Counter``, or a tensor transposed.
 """
 
 import base64
+import json
 import math
 import struct
 import sys
-from collections.abc import Iterator, Mapping
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 
+from hpc_dl.checkpoint.format.containers import Code, build_container, describe_container
+from hpc_dl.checkpoint.format.layouts import TensorComponents, strides_of, take_apart, with_strides
 from hpc_dl.checkpoint.format.tensors import Array, is_ml_dtype, type_name, type_of
 from hpc_dl.core.arrays import TensorShard, torch_view
 from hpc_dl.errors import CheckpointError
@@ -27,6 +33,27 @@ Json: TypeAlias = Any
 OF_RANK = "of rank"
 #: The key of the process's RNG states.
 GENERATORS = "generators"
+#: The only key in the state of a script's own values, such as a dict with the best loss.
+VALUES = "plain values"
+#: The key of a node that refines its type.
+AS = "as"
+#: The first item under `AS` if a dict holds the components of one tensor.
+TENSOR = "tensor"
+#: The types of nodes that the first three schemas have.
+_FIRST_TYPES = {
+    "dict",
+    "tuple",
+    "int",
+    "float",
+    "bytes",
+    "scalar",
+    "array",
+    "torch",
+    "size",
+    "dtype",
+}
+#: The types of torch whose instances are attributes of that module, such as ``torch.strided``.
+_CONSTANTS = ("layout", "memory_format", "qscheme")
 #: The largest integer that every JSON parser reads exactly; larger ones are written in hex.
 _EXACT = 2**53
 
@@ -57,9 +84,8 @@ def flatten(state: Any) -> Flat:
     """Split a nested state into its structure and its tensors.
 
     Args:
-        state: Dicts, lists, tuples, None, bool, int, float, str, bytes, NumPy scalars and arrays,
-            torch tensors, types and sizes, TensorFlow tensors, Keras variables, and shards as
-            ``TensorShard``.
+        state: Standard containers of values for which `is_scalar` is true, NumPy arrays, torch
+            and TensorFlow tensors, Keras variables, and shards as ``TensorShard``.
 
     Returns:
         The tensors themselves, not copies. One that occurs several times has one path.
@@ -95,26 +121,50 @@ class _Flattening:
             return {"bytes": base64.b64encode(x).decode()}
         if isinstance(x, np.generic) and not x.dtype.hasobject:
             return {"scalar": [type_name(x.dtype), x.tobytes().hex()]}
+        if kind is bytearray:
+            return {"bytearray": base64.b64encode(x).decode()}
+        if kind is complex:
+            return {"complex": self.node([x.real, x.imag], path)}
+        if kind is range or kind is slice:
+            return {kind.__name__: [self._key(n, path) for n in (x.start, x.stop, x.step)]}
+        if kind is set or kind is frozenset:
+            # The order of iteration differs between processes, which compare their structures.
+            return {kind.__name__: sorted((self._key(item, path) for item in x), key=json.dumps)}
+        if kind is Code:
+            return {"code": x.name}
         if isinstance(x, TensorShard):
             place = _place_of(x, path)
             is_whole = place.shape == tuple(x.values.shape)
             return self._tensor(x.values, path.removeprefix("/"), None if is_whole else place)
-        if isinstance(x, list | tuple):
+        if isinstance(x, list | tuple | deque):
             items = [self.node(item, f"{path}/{i}") for i, item in enumerate(x)]
             if isinstance(x, list):
                 return items
-            return {"size" if _is_torch(x, "Size") else "tuple": items}
+            node = {"size" if _is_torch(x, "Size") else "tuple": items}
+            return _refined(node, describe_container(x))
         if isinstance(x, Mapping):
-            return {"dict": [self._item(key, value, path) for key, value in x.items()]}
-        if _is_torch(x, "dtype"):
-            return {"dtype": str(x).removeprefix("torch.")}
-        return self._tensor(x, path.removeprefix("/"))
+            items = [[self._key(k, f"{path}/{k}"), self.node(x[k], f"{path}/{k}")] for k in x]
+            return _refined({"dict": items}, describe_container(x))
+        if _is_torch(x, "Tensor"):
+            if (found := take_apart(x)) is not None:
+                return _refined(self.node(found[1], path), [TENSOR, *found[0]])
+            if x.is_conj() or x.is_neg():
+                x = x.resolve_conj().resolve_neg()
+        elif isinstance(x, np.dtype) and not x.hasobject and x.fields is None:
+            return {"numpy dtype": type_name(x)}
+        for name in ("dtype", "device", *_CONSTANTS):
+            if _is_torch(x, name):
+                return {name: str(x).removeprefix("torch.")}
+        node = self._tensor(x, path.removeprefix("/"))
+        strides = strides_of(x)
+        return _refined(node, None if strides is None else ["strides", *strides])
 
-    def _item(self, key: Any, value: Any, path: str) -> Json:
-        path = f"{path}/{key}"
-        if isinstance(key, Mapping | list) or _is_tensor(key):
-            raise _unsupported(path, key, "a key")
-        return [self.node(key, path), self.node(value, path)]
+    def _key(self, key: Any, path: str) -> Json:
+        node = None if isinstance(key, Mapping | list) else self.node(key, path)
+        # A restored tensor is another object, so no lookup would find it.
+        if key is not None and (node is None or any(tensor_paths(node))):
+            raise _unsupported(path, key, "a key or a set")
+        return node
 
     def _tensor(self, x: Any, path: str, place: ShardPosition | None = None) -> Json:
         kind = _is_tensor(x)
@@ -133,11 +183,36 @@ class _Flattening:
         return {kind: self._paths[memory]}
 
 
+def _refined(node: Json, description: list[Any] | None) -> Json:
+    return node if description is None else {**node, AS: description}
+
+
+def content_of(node: dict[str, Json]) -> tuple[str, Json]:
+    """Return the type and the value of a node that is a JSON object."""
+    ((kind, value),) = (item for item in node.items() if item[0] != AS)
+    return kind, value
+
+
+def has_later_types(node: Json) -> bool:
+    """Return whether a structure has types that releases before schema 4 cannot rebuild."""
+    if isinstance(node, dict):
+        return not node.keys() <= _FIRST_TYPES or any(map(has_later_types, node.values()))
+    return isinstance(node, list) and any(map(has_later_types, node))
+
+
+def is_scalar(x: Any) -> bool:
+    """Return whether `flatten` accepts a value as one without tensors, such as a number or set."""
+    builtin = (bool, int, float, complex, str, bytes, bytearray, range, slice, set, frozenset)
+    if x is None or type(x) in builtin or isinstance(x, np.generic | np.dtype):
+        return True
+    return any(_is_torch(x, name) for name in ("dtype", "device", *_CONSTANTS))
+
+
 def _unsupported(path: str, x: object, role: str) -> CheckpointError:
     return CheckpointError(
         f"{path.strip('/') or 'the state'} is of type {type(x).__name__}, which {role} cannot "
-        "hold; use numbers, strings, bytes, None, dense tensors, or dicts, lists and tuples of "
-        "them"
+        "hold; use numbers, strings, bytes, None, tensors with values, or standard containers of "
+        "them, with numbers, strings or tuples as keys"
     )
 
 
@@ -165,7 +240,7 @@ def _is_tensor(x: Any) -> str:
     """Return the kind as which a tensor is restored, "torch" or "array"; "" for other objects."""
     if _is_torch(x, "Tensor"):
         dense = x.layout is sys.modules["torch"].strided and not hasattr(x, "__tensor_flatten__")
-        stored = dense and x.device.type != "meta"
+        stored = dense and not (x.is_meta or x.is_quantized or x.is_nested)
         return "torch" if stored else ""
     if isinstance(x, np.ndarray):
         return "" if x.dtype.hasobject or x.dtype.fields is not None else "array"
@@ -192,7 +267,7 @@ def tensor_paths(
         for number, item in enumerate(structure):
             yield from tensor_paths(item, (*place, str(number)))
     elif isinstance(structure, dict):
-        ((kind, value),) = structure.items()
+        kind, value = content_of(structure)
         if kind == "dict":
             for key, item in value:
                 yield from tensor_paths(item, (*place, str(key)))
@@ -222,13 +297,14 @@ def unflatten(
     """
     made: dict[Any, Any] = {}  # a tensor that occurs several times is made once
 
-    def tensor(path: Any, kind: str) -> Any:
+    def tensor(path: Any, kind: str, strides: tuple[int, ...] | None = None) -> Any:
         path = tuple(path) if isinstance(path, list) else path
         if path not in made:
             found = tensors[path]
-            made[path] = (
-                found.of_kind(kind) if isinstance(found, LazyTensor) else tensor_of(kind, found)
-            )
+            if isinstance(found, LazyTensor):
+                made[path] = found.of_kind(kind, strides)
+            else:
+                made[path] = tensor_of(kind, found, strides)
             if path in places:
                 made[path] = TensorShard(made[path], *places[path])
         return made[path]
@@ -238,7 +314,20 @@ def unflatten(
             return [build(item) for item in node]
         if not isinstance(node, dict):
             return node
-        ((kind, value),) = node.items()
+        kind, value = content_of(node)
+        match node.get(AS):
+            case None:
+                return build_plain(kind, value)
+            case ["strides", *strides] if kind in ("array", "torch"):
+                return tensor(value, kind, tuple(strides))
+            case [first, *description] if first == TENSOR:
+                _torch()
+                parts = TensorComponents(description, build_plain(kind, value))
+                is_lazy = any(isinstance(x, LazyTensor) for x in parts.components.values())
+                return parts if is_lazy else parts.assemble()
+        return build_container(node[AS], build_plain(kind, value))
+
+    def build_plain(kind: str, value: Json) -> Any:
         match kind, value:
             case "dict", items:
                 return {build(key): build(value) for key, value in items}
@@ -258,11 +347,25 @@ def unflatten(
                 return _torch().Size(items)
             case "dtype", name:
                 return torch_type(name)
-        raise ValueError(f"{node} is unknown")
+            case "device", name:
+                return _torch().device(name)
+            case _, name if kind in _CONSTANTS and _is_torch(vars(_torch()).get(name), kind):
+                return getattr(_torch(), name)
+            case "numpy dtype", name:
+                return type_of(name)
+            case "bytearray", text:
+                return bytearray(base64.b64decode(text, validate=True))
+            case "complex" | "range" | "slice", items:
+                return {"complex": complex, "range": range, "slice": slice}[kind](*build(items))
+            case "set" | "frozenset", items:
+                return (set if kind == "set" else frozenset)(build(items))
+            case "code", name:
+                return Code(name)
+        raise ValueError(f"{kind} {value} is unknown")
 
     try:
         return build(structure)
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+    except (ValueError, TypeError, KeyError, AttributeError, RuntimeError) as error:
         raise CheckpointError(f"the state cannot be rebuilt: {error!r}") from error
 
 
@@ -270,13 +373,14 @@ def unflatten(
 class LazyTensor(Protocol):
     """A tensor that is not read yet."""
 
-    def of_kind(self, kind: str) -> Any:
-        """Return this tensor, to be restored as ``kind``: "array" or "torch"."""
+    def of_kind(self, kind: str, strides: tuple[int, ...] | None = None) -> Any:
+        """Return this tensor, to be restored as ``kind``, "array" or "torch", with strides."""
 
 
-def tensor_of(kind: str, array: Array) -> Any:
+def tensor_of(kind: str, array: Array, strides: Sequence[int] | None = None) -> Any:
     """Return an array as a tensor of the kind that was saved, "torch" or "array"."""
-    return _torch_tensor(array) if kind == "torch" else np.asarray(array)
+    tensor = _torch_tensor(array) if kind == "torch" else np.asarray(array)
+    return tensor if strides is None else with_strides(tensor, strides)
 
 
 def _torch() -> Any:

@@ -11,14 +11,17 @@
 | ``DistributedGradientTape`` | | residuals of compression |
 | ``random.Random``, generators of NumPy, torch, TensorFlow, Keras | | their state |
 | object with ``state_dict`` and ``load_state_dict`` | what these return and take | |
+| dict, list, deque or set of plain values; tensor | its contents | |
 | dict, list or tuple of such objects | that of each | that of each |
 """
 
 import sys
 from collections.abc import Mapping
+from typing import Any
 
 from hpc_dl.checkpoint.parts.base import NamedParts, Part, PerRank, StateDictPart
 from hpc_dl.checkpoint.parts.generators import GeneratorPart, ProcessGenerators, savable_generator
+from hpc_dl.checkpoint.parts.values import Entry, Values, is_mutable, is_plain
 from hpc_dl.errors import CheckpointError
 
 __all__ = ["Part", "PerRank", "generators", "part_of"]
@@ -47,10 +50,17 @@ def part_of(name: str, thing: object) -> Part:
     """
     if isinstance(thing, Part):
         return thing
-    if isinstance(thing, Mapping):
+    if name and is_mutable(thing) and is_plain(thing):
+        return Values(name, thing)
+    if isinstance(thing, Mapping | list | tuple):
         return _combined(name, thing)
-    if isinstance(thing, list | tuple):
-        return _combined(name, {str(number): entry for number, entry in enumerate(thing)})
+    if is_plain(thing):
+        raise CheckpointError(
+            f"{name}={thing!r} of type {type(thing).__name__} cannot be restored, because "
+            "restore() cannot assign to your variable. Keep it in a dict, which restore() updates "
+            f"in place: progress = {{{name.rpartition('/')[2]!r}: {thing!r}}}, and then "
+            "track(progress=progress)"
+        )
     found: Part | None = None
     if "keras" in sys.modules:  # Keras comes first, because its layers may also be torch modules.
         from hpc_dl.checkpoint.parts import on_keras
@@ -76,13 +86,19 @@ def part_of(name: str, thing: object) -> Part:
         f"{name}={thing!r} of type {type(thing).__name__} cannot be saved; pass a torch module, "
         "optimizer or LR scheduler, a Keras model or optimizer, anything that tf.train.Checkpoint "
         "takes, a DistributedGradientTape, a random number generator, an object with state_dict() "
-        "and load_state_dict(), or a dict or list of these"
+        "and load_state_dict(), or a dict or list of these or of plain values"
     )
 
 
-def _combined(name: str, things: Mapping[str, object]) -> Part:
+def _combined(name: str, things: Any) -> Part:
     prefix = f"{name}/" if name else ""
-    parts = {str(key): part_of(f"{prefix}{key}", thing) for key, thing in things.items()}
+    can_assign = bool(name) and isinstance(things, dict | list)
+    parts: dict[str, Part] = {
+        str(key): Entry(f"{prefix}{key}", things, key)
+        if can_assign and is_plain(thing)
+        else part_of(f"{prefix}{key}", thing)
+        for key, thing in (things.items() if isinstance(things, Mapping) else enumerate(things))
+    }
     if "keras" in sys.modules:
         from hpc_dl.checkpoint.parts import on_keras
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, runtime_checkable
 
+from hpc_dl.checkpoint.format.containers import like
 from hpc_dl.checkpoint.format.reader import WantedBox, full_boxes, matching_boxes, restored
 from hpc_dl.core.compiled_names import renamed_like
 from hpc_dl.core.text import shortened
@@ -132,7 +133,8 @@ def _has_named_tensors(state: Any) -> bool:
 def _renamed_like(saved: Any, own: Any) -> Any:
     """Apply `renamed_like` to all dicts in a nested state."""
     if isinstance(saved, dict) and isinstance(own, Mapping):
-        return {key: _renamed_like(x, own.get(key)) for key, x in renamed_like(saved, own).items()}
+        items = renamed_like(saved, own).items()
+        return like(saved, {key: _renamed_like(x, own.get(key)) for key, x in items})
     if type(saved) in (list, tuple) and isinstance(own, list | tuple) and len(saved) == len(own):
         return type(saved)(map(_renamed_like, saved, own))
     return saved
@@ -276,7 +278,8 @@ def check_types(name: str, saved: Mapping[str, Any], own: Mapping[str, Any]) -> 
 
 def type_and_shape(value: Any) -> str:
     """Return a tensor's type and shape such as ``float32[2, 3]``; ``""`` for other objects."""
-    if not hasattr(value, "dtype") or not hasattr(value, "shape"):
+    is_nested = getattr(value, "is_nested", False)  # Reading its shape may raise an error.
+    if is_nested or not hasattr(value, "dtype") or not hasattr(value, "shape"):
         return ""
     name = getattr(value.dtype, "name", None) or str(value.dtype).removeprefix("torch.")
     return f"{name}{[int(length) for length in value.shape]}"

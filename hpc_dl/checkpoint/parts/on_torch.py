@@ -9,6 +9,7 @@ import weakref
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, Protocol, runtime_checkable
 
 import torch
@@ -16,7 +17,15 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 
-from hpc_dl.checkpoint.format.reader import WantedBox, full_boxes, matching_boxes, restored
+from hpc_dl.checkpoint.format.containers import items_of, like, map_values
+from hpc_dl.checkpoint.format.layouts import strides_of, with_strides
+from hpc_dl.checkpoint.format.reader import (
+    TensorInFiles,
+    WantedBox,
+    full_boxes,
+    matching_boxes,
+    restored,
+)
 from hpc_dl.checkpoint.format.tree import torch_type
 from hpc_dl.checkpoint.model_metadata import FrozenBase
 from hpc_dl.checkpoint.parts.base import (
@@ -40,6 +49,7 @@ from hpc_dl.checkpoint.parts.tensor_subclasses import (
 from hpc_dl.checkpoint.workers import (
     GLOBAL_WEIGHTS,
     PARAMETER_PATH,
+    PARAMETER_STRIDES,
     WORKER,
     Worker,
     inner_state,
@@ -184,7 +194,7 @@ class Module(LibraryPart):
         loaded.update(restored(whole))
         loaded = OrderedDict(renamed_like(loaded, actual))
         # `load_state_dict` reads the modules' versions from this attribute.
-        loaded._metadata = actual._metadata  # type: ignore[attr-defined]
+        loaded._metadata = getattr(actual, "_metadata", None)  # type: ignore[attr-defined]
         module.load_state_dict(loaded)
 
     def _check_base(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> Collection[str]:
@@ -285,6 +295,10 @@ class Optimizer(LibraryPart):
             state["param_groups"] = list(map(_with_uncompiled_names, state["param_groups"]))
         if self.has_strategy:
             self._add_workers(state["state"])
+        for number, p in enumerate(p for group in self._parameters() for p in group):
+            entry = (state.get("state") or {}).get(number)
+            if isinstance(entry, dict) and entry and _is_dense(p) and (strides := strides_of(p)):
+                entry[PARAMETER_STRIDES] = strides
         names = self._names()
         if names is None:
             return state
@@ -316,6 +330,9 @@ class Optimizer(LibraryPart):
         for number, p in enumerate(parameters):
             if isinstance(entry := (selected["state"] or {}).get(number), dict):
                 entry.pop(PARAMETER_PATH, None)
+                before = entry.pop(PARAMETER_STRIDES, None)
+                if _is_dense(p) and before != strides_of(p):
+                    entry.update(_follow_layout(entry, before, p))
                 # Unsharded workers each saved their own state, which shards must not mix.
                 if is_dtensor(p) and p.device_mesh.size() > 1:  # type: ignore[attr-defined]
                     entry.update({key: of_first_rank(value) for key, value in entry.items()})
@@ -351,6 +368,10 @@ class Optimizer(LibraryPart):
         Raises:
             CheckpointError: The state belongs to different parameters.
         """
+        if _has_own_form(state):
+            self._check(state["shapes"])
+            self._load_own_form(_without(state, "shapes", NAMES))
+            return
         state = self._select(state)
         self._check(state["shapes"])
         if state["state"] and not self.has_strategy:
@@ -368,7 +389,7 @@ class Optimizer(LibraryPart):
             return
         state = self._read(state)
         before = thing.param_groups
-        thing.load_state_dict({key: value for key, value in state.items() if key != "shapes"})
+        thing.load_state_dict({**_without(state, "shapes"), "state": _castable(state["state"])})
         for old, new in zip(before, thing.param_groups, strict=True):
             for key, value in old.items():
                 if isinstance(value, torch.Tensor) and key in new:
@@ -381,8 +402,22 @@ class Optimizer(LibraryPart):
                 p = parameters[number]
                 thing.state[p] = _copy_exactly(saved, thing.state[p], p)
 
+    def _load_own_form(self, state: Mapping[str, Any]) -> None:
+        """Load a state in which nothing tells which parameter a tensor belongs to."""
+        if any(is_dtensor(p) for group in self._parameters() for p in group):
+            raise CheckpointError(
+                f"{self.name}: its state_dict() has no entry 'state', so its tensors cannot be "
+                "sharded like the parameters; track the optimizer that it wraps instead"
+            )
+        if isinstance(self.thing, PerRank):
+            self.thing.load_rank_states((), 0, 1)
+        self.thing.load_state_dict(restored(rebuild_wrappers(self.name, state)))
+
     def boxes_to_load(self, state: Mapping[str, Any]) -> Iterator[WantedBox]:
         """Yield the boxes that `load` is going to read; a new optimizer has no state to go by."""
+        if _has_own_form(state):
+            yield from full_boxes(state)
+            return
         state = self._select(state)
         yield from full_boxes({key: value for key, value in state.items() if key != "state"})
         parameters = [p for group in self._parameters() for p in group]
@@ -407,7 +442,7 @@ class Optimizer(LibraryPart):
         for group in self.thing.param_groups if is_distributed else ():
             for p in filter(lambda p: p.requires_grad, group["params"]):
                 values = (p.detach(), *self.thing.state.get(p, {}).values())
-                yield from (x for x in values if isinstance(x, torch.Tensor) and not is_wrapper(x))
+                yield from (x for x in values if _is_dense(x))
 
     def _read(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Read the state's tensors; for a ``DTensor`` parameter, only this rank's shard."""
@@ -415,12 +450,12 @@ class Optimizer(LibraryPart):
 
         def read(value: Any, p: torch.Tensor) -> Any:
             if isinstance(value, dict):
-                return {key: read(entry, p) for key, entry in value.items()}
+                return map_values(lambda entry: read(entry, p), value)
             if not isinstance(value, StoredTensor | torch.Tensor) or value.shape != p.shape:
                 return restored(value)
-            like = torch.empty_like(p, dtype=torch_type(value.dtype), requires_grad=False)
-            read_into(like, value)
-            return like
+            own = torch.empty_like(p, dtype=torch_type(value.dtype), requires_grad=False)
+            read_into(own, value)
+            return own
 
         entries = {
             number: read(saved, parameters[number])
@@ -468,6 +503,11 @@ class Optimizer(LibraryPart):
                         f"checkpoint and {new} here; pass the parameters to the optimizer in the "
                         "same order as in the run that saved it"
                     )
+
+
+def _has_own_form(state: Mapping[str, Any]) -> bool:
+    """Return whether an optimizer's state differs from torch's, as that of a wrapper may."""
+    return "state" not in state and BY_NAME not in state
 
 
 def _with_uncompiled_names(group: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -544,6 +584,31 @@ class ZeroRedundancyState:
             whole.update({key: value for key, value in group.items() if key != "params"})
 
 
+def _is_dense(x: Any) -> bool:
+    """Return whether a value is an ordinary tensor with strides."""
+    is_plain = isinstance(x, torch.Tensor) and not is_wrapper(x) and not is_lazy(x)
+    return is_plain and x.layout is torch.strided and not (x.is_quantized or x.is_nested)
+
+
+def _follow_layout(saved: Any, before: tuple[int, ...] | None, p: torch.Tensor) -> Any:
+    """Give the state that had its parameter's strides, ``before``, those that it has now.
+
+    The script may have switched to ``channels_last``, and fused optimizers need equal strides.
+    """
+    if isinstance(saved, TensorInFiles):
+        follows = saved.kind == "torch" and saved.shape == p.shape and saved.strides == before
+        return replace(saved, strides=strides_of(p)) if follows else saved
+    if _is_dense(saved) and saved.shape == p.shape and strides_of(saved) == before:
+        return with_strides(saved, strides_of(p))
+    return map_values(lambda value: _follow_layout(value, before, p), saved)
+
+
+def _castable(saved: Any) -> Any:
+    """Replace the types that ``Optimizer.load_state_dict`` cannot build from a generator."""
+    plain = map_values(_castable, saved)
+    return tuple(plain) if isinstance(plain, range) or hasattr(plain, "_fields") else plain
+
+
 def _copy_exactly(saved: Any, loaded: Any, p: torch.Tensor) -> Any:
     """Return a copy of a saved value on the device where the optimizer has put it.
 
@@ -552,17 +617,22 @@ def _copy_exactly(saved: Any, loaded: Any, p: torch.Tensor) -> Any:
     if is_wrapper(saved) and not is_dtensor(saved):
         return map_inner(saved, lambda inner: _copy_exactly(inner, loaded, inner))
     if isinstance(saved, torch.Tensor):
-        like = p if saved.shape == p.shape else saved
-        own = torch.empty_like(like, dtype=saved.dtype, device=loaded.device, requires_grad=False)
+        if _is_dense(saved):
+            return with_strides(saved, strides_of(saved), loaded.device)
+        if not is_dtensor(saved):
+            return saved.to(loaded.device, copy=True)
+        own = torch.empty_like(p, dtype=saved.dtype, device=loaded.device, requires_grad=False)
         return own.copy_(saved)
     if isinstance(saved, dict):
         # Some optimizers, such as those of bitsandbytes, restructure their state when loading it.
-        return {
+        entries = {
             key: _copy_exactly(saved[key], value, p) if key in saved else value
             for key, value in loaded.items()
         }
-    if isinstance(saved, list | tuple):
-        return type(saved)(_copy_exactly(*pair, p) for pair in zip(saved, loaded, strict=True))
+        return like(saved, entries)
+    if (items := items_of(saved)) is not None:
+        pairs = zip(items, loaded, strict=True)
+        return like(saved, {key: _copy_exactly(x, value, p) for (key, x), value in pairs})
     return saved
 
 
@@ -597,7 +667,7 @@ def _without_objects(value: Any) -> Any:
             key: _without_objects(entry) for key, entry in value.items() if not _is_object(entry)
         }
     if isinstance(value, list | tuple):
-        return type(value)(_without_objects(entry) for entry in value)
+        return map_values(_without_objects, value)
     return value
 
 
@@ -616,7 +686,7 @@ def _with_types_of(own: Any, saved: Any) -> Any:
         return Counter(copied) if isinstance(own, Counter) else copied
     if isinstance(saved, list | tuple):
         known = own if isinstance(own, list | tuple) and len(own) == len(saved) else saved
-        return type(saved)(_with_types_of(*pair) for pair in zip(known, saved, strict=True))
+        return like(saved, dict(enumerate(map(_with_types_of, known, saved))))
     return saved.clone() if isinstance(saved, torch.Tensor) else saved
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from hpc_dl.checkpoint.format.containers import like, map_values
 from hpc_dl.checkpoint.format.reader import restored
 from hpc_dl.checkpoint.format.tree import tensor_of
 from hpc_dl.core.arrays import TensorShard, read_box
@@ -43,12 +44,8 @@ def rebuild_wrappers(name: str, state: Any) -> Any:
     Raises:
         CheckpointError: The module that defines a subclass has not been imported.
     """
-    if type(state) in (list, tuple):
-        return type(state)(rebuild_wrappers(name, value) for value in state)
-    if type(state) is not dict:
-        return state
-    entries = {key: rebuild_wrappers(name, value) for key, value in state.items()}
-    if _CLASS not in entries:
+    entries = map_values(lambda value: rebuild_wrappers(name, value), state)
+    if not isinstance(entries, dict) or _CLASS not in entries:
         return entries
     entries = restored(entries)
     kind = _find_class(torch.Tensor, entries[_CLASS])
@@ -124,12 +121,12 @@ def _unsupported(name: str, value: Any, why: str) -> CheckpointError:
 def as_shards(name: str, state: Any) -> Any:
     """Replace each ``DTensor`` in a nested state by a ``TensorShard``; flatten other subclasses."""
     if isinstance(state, dict):
-        return {key: as_shards(f"{name}/{key}", value) for key, value in state.items()}
-    if type(state) in (list, tuple):
-        return type(state)(as_shards(name, value) for value in state)
+        return like(state, {key: as_shards(f"{name}/{key}", x) for key, x in state.items()})
     if is_dtensor(state):
         return shard_of(name, state)
-    return flatten_wrapper(state) if is_wrapper(state) else state
+    if is_wrapper(state):
+        return flatten_wrapper(state)
+    return map_values(lambda value: as_shards(name, value), state)
 
 
 def read_into(value: Any, saved: Any) -> None:

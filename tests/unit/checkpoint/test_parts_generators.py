@@ -108,5 +108,5 @@ def test_reading_the_generators_of_the_process_changes_nothing() -> None:
 
 
 def test_other_objects_are_refused_with_what_is_accepted() -> None:
-    with pytest.raises(CheckpointError, match=r"run/epoch=3 of type int.*state_dict"):
-        part_of("run", {"epoch": 3})
+    with pytest.raises(CheckpointError, match=r"run/log=.* of type object.*state_dict"):
+        part_of("run", {"log": object()})

@@ -2,7 +2,7 @@
 
 import enum
 import json
-from typing import Any, NamedTuple
+from typing import Any
 
 import ml_dtypes
 import numpy as np
@@ -142,24 +142,14 @@ class Colour(enum.IntEnum):
     RED = 1
 
 
-class Point(NamedTuple):
-    x: int
-
-
-def test_a_named_tuple_comes_back_as_a_tuple() -> None:
-    assert there_and_back(Point(1)) == (1,)
-
-
 @pytest.mark.parametrize(
     "x",
     [
-        {1, 2},
         object(),
         Colour.RED,
         len,
         np.array([object()]),
         np.zeros(2, [("a", "f4")]),
-        torch.eye(2).to_sparse(),
         torch.ones(1, device="meta"),
     ],
     ids=lambda x: type(x).__name__,
@@ -189,6 +179,9 @@ def test_a_state_that_contains_itself_is_an_error() -> None:
         {"scalar": ["f8", "00"]},
         {"dtype": "load"},
         {"bytes": "%"},
+        {"layout": "load"},
+        {"dict": [], "as": ["defaultdict", "eval"]},
+        {"dict": [], "as": ["tensor", "unknown"]},
     ],
     ids=str,
 )

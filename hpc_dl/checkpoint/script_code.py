@@ -1,0 +1,80 @@
+"""Values in a state that are code, such as functions and classes.
+
+Saving code would need pickle. A checkpoint has a placeholder instead, and on restore the object
+gets back the value that the script has built.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any
+
+from hpc_dl.checkpoint.format.containers import FACTORIES, Code, items_of, like
+from hpc_dl.errors import CheckpointError
+
+_MISSING = object()
+
+
+def _is_code(x: Any) -> bool:
+    if isinstance(x, type):
+        return True
+    # A module with weights is callable too, but leaving it out would lose them.
+    return callable(x) and not (hasattr(x, "state_dict") and x.state_dict())
+
+
+def _has_code_as_factory(x: Any) -> bool:
+    return isinstance(x, defaultdict) and x.default_factory not in (None, *FACTORIES.values())
+
+
+def code_paths(state: Any, path: str = "") -> Iterator[str]:
+    """Yield the paths of the code in a nested state, or of its placeholders."""
+    items = items_of(state)
+    if _is_code(state) if items is None else _has_code_as_factory(state):
+        yield path.removeprefix("/")
+    for key, value in items or ():
+        if type(value) not in (int, float, str):
+            yield from code_paths(value, f"{path}/{key}")
+
+
+def _placeholder(x: Any) -> Code:
+    return Code(getattr(x, "__qualname__", type(x).__qualname__))
+
+
+def without_code(state: Any) -> Any:
+    """Return a copy of a nested state with placeholders for its code."""
+    items = items_of(state)
+    if items is None:
+        return _placeholder(state) if _is_code(state) else state
+    copy = like(state, {key: without_code(value) for key, value in items})
+    if _has_code_as_factory(state):
+        copy.default_factory = _placeholder(state.default_factory)
+    return copy
+
+
+def with_code(saved: Any, own: Any, path: str) -> Any:
+    """Replace the placeholders in a saved state by the values at the same paths in ``own``.
+
+    An entry of a dict that ``own`` lacks is left out.
+
+    Raises:
+        CheckpointError: ``own`` lacks an item of a sequence.
+    """
+    if isinstance(saved, Code):
+        if own is _MISSING:
+            raise CheckpointError(
+                f"{path} was {saved.name} in the run that saved it, and a checkpoint does not "
+                "contain code; create it before calling restore()"
+            )
+        return own
+    items = items_of(saved)
+    if items is None:
+        return saved
+    built = dict(items_of(own) or ())
+    filled = {
+        key: with_code(value, built.get(key, _MISSING), f"{path}/{key}")
+        for key, value in items
+        if key in built or not (isinstance(saved, dict) and isinstance(value, Code))
+    }
+    copy = like(saved, filled)
+    if _has_code_as_factory(saved):
+        copy.default_factory = getattr(own, "default_factory", saved.default_factory)
+    return copy
