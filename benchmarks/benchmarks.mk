@@ -111,3 +111,6 @@ bench-data: .venv/stamp-all  ## images/s of packed data, against directories, We
 
 bench-staging: .venv/stamp-all  ## start-up and epoch times on Slurm, with and without staging (root)
 	$(PYTHON) benchmarks/staging.py
+
+bench-muon: .venv/stamp-all  ## the step of Muon on a mesh, against that of torch on the same DTensors
+	$(HPC_DL) launch -n 2 benchmarks/muon.py

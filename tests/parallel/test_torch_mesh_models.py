@@ -367,6 +367,21 @@ def test_options_reach_the_text_config_of_a_multimodal_model(tiny):
     assert hvd.parallelize(config, attention_dropout=0.25).config.attention_dropout == 0.25
 
 
+def test_a_multimodal_model_keeps_its_name_and_warns_of_what_it_loses(tiny, caplog):
+    if "qwen3_5" not in tiny.transformers.CONFIG_MAPPING:
+        pytest.skip("needs a newer Transformers")
+    text = tiny.tiny_config("qwen3_5_text").to_dict()
+    config = tiny.transformers.Qwen3_5Config(text_config=text, name_or_path="base")
+    assert hvd.parallelize(config).module.name_or_path == "base"
+    assert hvd.rank() or "text-only" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["bert", "esm", "t5", "vit"])
+def test_a_config_that_is_not_of_a_causal_model_is_refused(kind, tiny):
+    with pytest.raises(OptionError, match=f"a {kind} model, which does not predict.* that module$"):
+        hvd.parallelize(tiny.transformers.AutoConfig.for_model(kind))
+
+
 def test_an_initializer_may_compute_on_the_device_of_another_parameter(tiny):
     config = tiny.tiny_config("rwkv")
     whole = tiny.transformers.AutoModelForCausalLM.from_config(config).state_dict()

@@ -104,6 +104,14 @@ TORCH = {
         "_get_total_norm(tensors, *)",
         "clip_grad_norm_: _get_total_norm(grads,",
     ),
+    "torch.optim._muon": (
+        "muon: func = _single_tensor_muon",
+        "_adjust_lr(lr, adjust_lr_fn, param_shape)",
+        "_single_tensor_muon(params, grads, muon_momentum_bufs, lr, weight_decay, momentum, "
+        "nesterov, ns_coefficients, ns_steps, eps, adjust_lr_fn, has_complex)",
+        "_zeropower_via_newtonschulz(grad, ns_coefficients, ns_steps, eps)",
+        "_zeropower_via_newtonschulz: ortho_grad = grad.bfloat16()",
+    ),
     "torch.serialization": (
         "_open_buffer_reader.__init__(buffer)",
         "_open_buffer_writer.__exit__(*)",
@@ -121,6 +129,11 @@ TORCH = {
         "_MultiProcessingDataLoaderIter._next_data()",
         "_MultiProcessingDataLoaderIter._reset(*)",
         "_SingleProcessDataLoaderIter._next_data()",
+    ),
+    "torchmetrics.metric": (
+        "Metric.__init__: or jit_distributed_available",
+        "Metric.sync: self._is_synced = True",
+        "Metric.sync_context: should_sync=should_sync",
     ),
     "safetensors": ("safe_open.__init__(filename, *)",),
 }

@@ -4,11 +4,14 @@
 |---|---|
 | ``build`` | runs the steps below in order |
 | ``blueprint`` | builds the model on the ``meta`` device, and knows where its values come from |
+| ``architectures`` | decides whether a config is that of a causal language model |
+| ``blocks`` | chooses the blocks, and checks that all ranks run the same ones |
 | ``tensor`` | tensor parallelism from the model's ``tp_plan`` |
 | ``sharding`` | the ``DeviceMesh``, FSDP2 and compression between replicas |
 | ``workers`` | a strategy between replicas, in place of an all-reduce of gradients |
 | ``pretrained``, ``initialization`` | produce one rank's slice of a parameter |
 | ``model`` | the object that scripts train |
+| ``muon`` | divides the work of ``torch.optim.Muon`` among the ranks |
 | ``saving`` | writes it for ``from_pretrained`` |
 """
 
@@ -43,6 +46,7 @@ def parallelize(
     frozen_base: bool = False,
     compile: bool = False,
     strategy: Any = None,
+    blocks: Sequence[str] | None = None,
     **options: Any,
 ) -> "ParallelModel":
     """Distribute a model over a mesh, and load or initialize only this rank's part of it.
@@ -57,7 +61,8 @@ def parallelize(
         mesh: the result of ``hvd.mesh``. By default the model is sharded across all ranks.
         activation_checkpointing: recompute the activations of each block during backward.
         dtype: the dtype of forward and backward, such as ``torch.bfloat16``. The sharded master
-            weights, their gradients and the optimizer state stay in float32.
+            weights, their gradients and the optimizer state stay in float32. Inputs are not
+            rounded: a module that is not one of Transformers runs under autocast.
         compression: how gradients, or the updates of a strategy, are compressed between replicas,
             as for ``DistributedOptimizer``.
         microbatches: the number of micro-batches into which ``step`` splits a batch; by default
@@ -75,6 +80,9 @@ def parallelize(
             already is also compiled block by block, with its own settings.
         strategy: ``"local_sgd"``, ``"diloco"`` or ``"sparseloco"``, with their options. Each
             replica is then one worker, whose losses and gradients are those of its own batch.
+        blocks: the names of the modules that are gathered, recomputed and compiled one at a time,
+            such as ``["encoder.layers.*"]``. All ranks must run them in the same order. The default
+            is the model's decoder layers, or the members of its outermost containers.
         **options: for a name or folder, ``revision``, ``token``, ``cache_dir`` and entries of the
             config to override; also ``attn_implementation`` and ``trust_remote_code``.
 
@@ -100,4 +108,4 @@ def parallelize(
         activation_checkpointing, dtype, compression, microbatches, schedule, split, tp_plan
     )
     settings = settings._replace(frozen_base=frozen_base, compile=compile, strategy=strategy)
-    return build(model, mesh, settings, adapt, device, options)
+    return build(model, mesh, settings._replace(blocks=blocks), adapt, device, options)

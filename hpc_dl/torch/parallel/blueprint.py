@@ -16,6 +16,7 @@ from hpc_dl.checkpoint.model_metadata import FrozenBase
 from hpc_dl.checkpoint.parts.tensor_subclasses import is_dtensor, shard_of
 from hpc_dl.core.hub import import_transformers
 from hpc_dl.errors import HpcDlError, OptionError
+from hpc_dl.torch.parallel.architectures import warn_if_text_only, why_not_causal
 from hpc_dl.torch.parallel.initialization import initial_value
 from hpc_dl.torch.parallel.pretrained import HUB_OPTIONS, Pretrained
 from hpc_dl.torch.parallel.sharding import guard_optimizers
@@ -189,6 +190,14 @@ class Blueprint:
         own = {key: options[key] for key in _MODEL_OPTIONS if key in options}
         entries = {k: v for k, v in options.items() if k not in (*_MODEL_OPTIONS, *HUB_OPTIONS)}
         config = self._config(transformers, source, entries, own.get("trust_remote_code"))
+        has_own_code = "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or ())
+        if not has_own_code and (reason := why_not_causal(config)):
+            raise OptionError(
+                f"parallelize() builds only causal language models from a name or config, and this "
+                f"is {reason}. Build the model with its own class, and pass that module"
+            )
+        # Of a multimodal model, Transformers may keep only this config. Adapters record its name.
+        config.get_text_config().name_or_path = config.name_or_path
         dtype = "torch_dtype" if transformers.__version__.startswith("4.") else "dtype"
 
         def without_memory(p: nn.Parameter) -> nn.Parameter:
@@ -202,6 +211,7 @@ class Blueprint:
             model: Any = transformers.AutoModelForCausalLM.from_config(
                 config, **own, **{dtype: torch.float32}
             )
+        warn_if_text_only(config, model)
         if self.files is not None and (self.files.folder / "generation_config.json").exists():
             model.generation_config = transformers.GenerationConfig.from_pretrained(
                 self.files.folder

@@ -3,15 +3,15 @@
 import functools
 import logging
 import os
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import MixedPrecisionPolicy
+from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy
 from torch.distributed.tensor import Shard
+from torch.utils._pytree import tree_map_only
 from torch.utils.checkpoint import checkpoint
 
 from hpc_dl.core.dynamo import inlined
@@ -19,14 +19,15 @@ from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
 from hpc_dl.torch.basics import device as own_device
 from hpc_dl.torch.ddp.comm_hook import CommHookState
+from hpc_dl.torch.parallel.blocks import BlockBounds, BlockOrder, choose_blocks
 from hpc_dl.torch.parallel.blueprint import Blueprint, allocate, move_buffers, replace_parameters
 from hpc_dl.torch.parallel.model import ParallelModel
+from hpc_dl.torch.parallel.muon import distribute_muon
 from hpc_dl.torch.parallel.sharding import (
     REPLICATE,
     SHARD,
     TENSOR,
     device_mesh_of,
-    find_blocks,
     shard_units,
 )
 from hpc_dl.torch.parallel.tensor import TensorParallel, TensorPlan
@@ -45,6 +46,12 @@ from hpc_dl.world.layout import REMAINING, ModelLimits, check_layout, layouts, l
 
 log = logging.getLogger("hpc_dl")
 _NOT_TRANSFORMERS = "it is not a model of Transformers, so only hvd.pipeline() can split it"
+_NAME_BLOCKS = "put its layers in a ModuleList or Sequential, or name them with blocks=[...]"
+#: The layers of torch whose inputs must have the dtype of their weights even under autocast.
+_NOT_AUTOCAST = (
+    *(nn.LayerNorm, nn.GroupNorm, nn.RMSNorm, nn.modules.batchnorm._NormBase),
+    *(nn.RNNBase, nn.RNNCellBase, nn.Bilinear, nn.EmbeddingBag),
+)
 
 
 class Settings(NamedTuple):
@@ -60,6 +67,7 @@ class Settings(NamedTuple):
     frozen_base: bool = False
     compile: bool = False
     strategy: Any = None
+    blocks: Sequence[str] | None = None
 
 
 def build(
@@ -107,8 +115,17 @@ def build(
         compression.register_fsdp(model, replicas)
     if rounds is not None:
         Workers(model, mesh.ranks, rounds)
+    distribute_muon(model.parameters())
+    order = None
+    # The stages of a pipeline run all of their blocks in order, or are refused.
+    if mesh.pipeline_size == 1 and isinstance(model, FSDPModule):
+        BlockBounds(model)
+        if pipeline.mesh.data_size > 1 and any(
+            isinstance(m, FSDPModule) for m in model.modules() if m is not model
+        ):
+            order = BlockOrder(model, pipeline.mesh, predicts=device.type != "cpu")
     folder = None if blueprint.files is None else blueprint.files.folder
-    return ParallelModel(pipeline, grid, device, compression, folder, mesh)
+    return ParallelModel(pipeline, grid, device, compression, folder, mesh, order)
 
 
 def _compile(
@@ -120,7 +137,7 @@ def _compile(
 ) -> None:
     """Compile the blocks with their tensor parallelism and recomputation, inside FSDP's hooks."""
     if not blocks and mesh.pipeline_size == 1:
-        problem = "the model has no blocks to compile; put its layers in a ModuleList or Sequential"
+        problem = f"the model has no blocks to compile; {_NAME_BLOCKS}"
         if settings.compile:
             raise OptionError(f"compile=True, but {problem}")
         if current().comm.rank == 0:
@@ -143,6 +160,16 @@ def _check(mesh: Mesh, settings: Settings) -> None:
             f"parallelize(compile={settings.compile!r}): give True or False; for other settings, "
             "pass a compiled model, or adapt=lambda model: torch.compile(model, ...)"
         )
+    if (blocks := settings.blocks) is not None:
+        if not isinstance(blocks, list | tuple) or not all(isinstance(x, str) for x in blocks):
+            raise OptionError(
+                'parallelize(blocks=...) takes a list of module names, such as ["layers.*"]'
+            )
+        if mesh.pipeline_size > 1:
+            raise OptionError(
+                "the blocks of a pipeline are the model's decoder layers; remove blocks=, and "
+                "choose the stages with split="
+            )
     find_schedule(settings.schedule)
 
 
@@ -187,7 +214,7 @@ def _limits(model: nn.Module, plan: TensorPlan, settings: Settings) -> ModelLimi
 
 def _why_not_split(model: nn.Module) -> str | None:
     """Return the reason why a model cannot have two stages; this runs it without weights."""
-    if not hasattr(getattr(model, "config", None), "model_type"):
+    if not _is_transformers(model):
         return _NOT_TRANSFORMERS
     ids = torch.ones(1, 2, dtype=torch.int64, device="cpu")
     try:
@@ -242,7 +269,7 @@ def distribute(
         _explain(model, mesh, plan, settings)
         raise
     move_buffers(model, device)
-    blocks = _blocks(model)
+    blocks = choose_blocks(model, settings.blocks)
     if mesh.tensor_size > 1:
         parallel = TensorParallel(plan, grid[TENSOR])
         replace_parameters(model, parallel.split(model))
@@ -252,8 +279,7 @@ def distribute(
     if settings.activation_checkpointing:
         if not blocks and mesh.pipeline_size == 1:
             raise OptionError(
-                "activation_checkpointing=True, but the model has no blocks; put its layers in a "
-                "ModuleList or Sequential"
+                f"activation_checkpointing=True, but the model has no blocks; {_NAME_BLOCKS}"
             )
         for block in blocks:
             block.forward = _recomputed(block.forward)
@@ -264,29 +290,43 @@ def distribute(
         for block in blocks if mesh.tensor_size > 1 else ():
             parallel.localize(block)
     is_mixed = settings.dtype not in (None, torch.float32)
+    if settings.dtype is not None and is_mixed and not _is_transformers(model):
+        _autocast(model, device, settings.dtype)
     if mesh.data_size > 1 or mesh.tensor_size > 1 or is_mixed or has_strategy:
         _shard([*blocks, model], mesh, grid, settings.dtype, compresses or has_strategy)
     return split
 
 
-def _blocks(root: nn.Module) -> list[nn.Module]:
-    """Return the modules that are gathered and recomputed one at a time, such as decoder layers."""
-    classes = {c for m in root.modules() for c in getattr(m, "_no_split_modules", None) or ()}
+def _is_transformers(model: nn.Module) -> bool:
+    return hasattr(getattr(model, "config", None), "model_type")
 
-    def named(module: nn.Module) -> list[nn.Module]:
-        if type(module).__name__ in classes:
-            return [module]
-        return [block for child in module.children() for block in named(child)]
 
-    blocks = list(dict.fromkeys(named(root) or find_blocks(root, (nn.ModuleList, nn.ModuleDict))))
-    # A weight that is also used outside a block must stay gathered, so the root takes that block.
-    uses = Counter(id(p) for _, p in root.named_parameters(remove_duplicate=False))
+def _autocast(model: nn.Module, device: torch.device, dtype: torch.dtype) -> None:
+    """Round tensors only where they meet weights, so targets and coordinates keep their values."""
+    forward = model.forward
 
-    def is_closed(block: nn.Module) -> bool:
-        own = Counter(id(p) for _, p in block.named_parameters(remove_duplicate=False))
-        return bool(own) and all(uses[key] == count for key, count in own.items())
+    @functools.wraps(forward)
+    def under_autocast(*args: Any, **kwargs: Any) -> Any:
+        with torch.autocast(device.type, dtype, cache_enabled=False):
+            return forward(*args, **kwargs)
 
-    return list(filter(is_closed, blocks))
+    model.forward = under_autocast
+    for layer in model.modules():
+        if isinstance(layer, _NOT_AUTOCAST) and list(layer.parameters(recurse=False)):
+            layer.forward = _casting(layer.forward, dtype)
+
+
+@inlined
+def _casting(forward: Callable[..., Any], dtype: torch.dtype) -> Callable[..., Any]:
+    def cast(x: torch.Tensor) -> torch.Tensor:
+        return x.to(dtype) if x.is_floating_point() else x
+
+    @functools.wraps(forward)
+    def with_cast_inputs(*args: Any, **kwargs: Any) -> Any:
+        args, kwargs = tree_map_only(torch.Tensor, cast, (args, kwargs))
+        return forward(*args, **kwargs)
+
+    return with_cast_inputs
 
 
 @inlined
@@ -324,9 +364,9 @@ def _shard(
     ranks = grid[REPLICATE, SHARD] if mesh.replica_size > 1 and not is_local else grid[SHARD]
     reduced = None if dtype is None else torch.float32
     for unit in units:
-        # A language model takes tokens, and a cast would round its num_items_in_batch.
-        takes_tokens = unit is units[-1] and hasattr(getattr(unit, "config", None), "model_type")
-        policy = MixedPrecisionPolicy(dtype, reduced, cast_forward_inputs=not takes_tokens)
+        # Transformers computes its loss outside the blocks, and expects one dtype inside them.
+        casts = unit is not units[-1] and _is_transformers(units[-1])
+        policy = MixedPrecisionPolicy(dtype, reduced, cast_forward_inputs=casts)
         shard_units([unit], ranks, mp_policy=policy, shard_placement_fn=placement, **keep)
         unit.set_reshard_after_backward(not keep, recurse=False)
         # Which experts get a gradient depends on the batch, and ranks must reduce the same ones.

@@ -20,11 +20,11 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.function import once_differentiable
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 
+from hpc_dl.errors import UnsupportedError
 from hpc_dl.torch.patches import with_attribute
 
 log = logging.getLogger("hpc_dl")
@@ -304,8 +304,12 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         return (total - picked)[:, 0]
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, gradient: Tensor) -> Any:
+        if torch.is_grad_enabled():
+            raise UnsupportedError(
+                "the loss of this many logits is computed in chunks, which have no second "
+                "derivative; use more microbatches, or compute the loss from the model's logits"
+            )
         hidden, weight, bias, labels, total = ctx.saved_tensors
         head = _Head(hidden, weight, bias, 0, transforms=ctx.transforms)
         wanted = [i for i in range(3) if ctx.needs_input_grad[i]]

@@ -3,7 +3,7 @@
 import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Self
 
@@ -16,6 +16,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.ddp.comm_hook import CommHookState
+from hpc_dl.torch.parallel.blocks import BlockOrder
 from hpc_dl.torch.parallel.chunked_loss import chunked_loss
 from hpc_dl.torch.parallel.initialization import seeded
 from hpc_dl.torch.parallel.saving import save_pretrained
@@ -24,6 +25,20 @@ from hpc_dl.world import Mesh
 
 log = logging.getLogger("hpc_dl")
 Batch = Mapping[str, Any]
+
+
+@contextmanager
+def _explaining_shards() -> Iterator[None]:
+    """Add the likely cause to torch's error about an operation on a sharded weight."""
+    try:
+        yield
+    except RuntimeError as error:
+        if "mixed torch.Tensor and DTensor" in str(error):
+            error.add_note(
+                "A block's weights are gathered only while it runs. If the model uses one outside "
+                "its block, name the blocks with parallelize(blocks=[...]), and leave that one out"
+            )
+        raise
 
 
 class ParallelModel:
@@ -42,12 +57,14 @@ class ParallelModel:
         compression: CommHookState | None,
         source: Path | None,
         mesh: Mesh | None = None,
+        order: BlockOrder | None = None,
     ):
         """Wrap a model that has been distributed. Scripts call ``hvd.parallelize`` instead.
 
         Args:
             pipeline: Runs the micro-batches. Without pipeline parallelism it has a single stage.
             mesh: The mesh of the job, if that of the pipeline has only one worker's ranks.
+            order: Checks that the data-parallel ranks run the same blocks.
         """
         self.module = pipeline.module
         """The model, holding only this rank's stages and shards."""
@@ -59,7 +76,7 @@ class ParallelModel:
         """The folder of the pretrained weights, or None."""
         self.mesh, self.device_mesh, self.device = mesh or pipeline.mesh, device_mesh, device
         self._pipeline, self._is_transformers = pipeline, hasattr(self.config, "model_type")
-        self._modules = list(self.module.modules())
+        self._modules, self._order = list(self.module.modules()), order
         # FSDP puts unsharded parameters into the modules while they are in use.
         self._named = list(pipeline.named_parameters())
         self._checks_batch_norm = pipeline.microbatches * self.mesh.data_size > 1
@@ -86,7 +103,7 @@ class ParallelModel:
         if self._checks_batch_norm:
             self._checks_batch_norm = False
             self._warn_of_batch_norm()
-        with self._same_dropout(), chunked_loss(self.module):
+        with self._same_dropout(), chunked_loss(self.module), _explaining_shards():
             return self._pipeline.step(inputs, scaler=scaler)
 
     def _warn_of_batch_norm(self) -> None:
@@ -108,8 +125,9 @@ class ParallelModel:
                 differ between data-parallel ranks. The batches are weighted by their labels.
         """
         modes = [module.training for module in self._modules]
+        together = nullcontext() if self._order is None else self._order.evaluating()
         try:
-            with chunked_loss(self._pipeline.eval().module):
+            with chunked_loss(self._pipeline.eval().module), together, _explaining_shards():
                 if isinstance(batch, Mapping) or not isinstance(batch, Iterable):
                     return self._pipeline.evaluate(self._inputs(batch))
                 return self._pipeline._evaluate_all(map(self._inputs, batch))

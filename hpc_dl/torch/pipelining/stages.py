@@ -268,6 +268,8 @@ class Stages:
             except RuntimeError as error:
                 # Torch adds the arguments' shapes to errors of the model, and hides their type.
                 cause = error.__cause__
+                if isinstance(cause, HpcDlError) and "Failed to run stage backward" in str(error):
+                    raise cause from None
                 if cause is None or "failed to run forward" not in str(error):
                     raise
                 raise cause from None

@@ -1,0 +1,243 @@
+"""``hvd.parallelize`` on modules that are no language models: blocks, inputs, forces and Muon."""
+
+import copy
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
+from hpc_dl.torch.parallel import blocks
+
+needs_unused_parameters = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs torch 2.13")
+needs_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _world():
+    hvd.init()
+    yield
+    if dist.is_initialized():  # Other tests make groups of their own.
+        dist.destroy_process_group()
+
+
+@pytest.fixture
+def _several_ranks():
+    if hvd.size() == 1:
+        pytest.skip("needs several ranks")
+
+
+class Routed(nn.Module):
+    """Runs the layers that the batch names, and leaves those in ``ignored`` out of the loss."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.trunk = nn.ModuleList(nn.Sequential(nn.Linear(4, 4), nn.Tanh()) for _ in range(2))
+        self.heads = nn.ModuleDict({task: nn.Linear(4, 4) for task in "ab"})
+
+    def forward(self, x, route="trunk.0 trunk.1 heads.a", ignored=""):
+        for name in route.split():
+            y = self.get_submodule(name)(x)
+            x = x if name == ignored else y
+        return {"loss": x.square().mean()}
+
+
+def inputs(rank=None):
+    seed = hvd.rank() if rank is None else rank
+    return torch.randn(6, 4, generator=torch.Generator().manual_seed(seed))
+
+
+def whole(x):
+    return (x.full_tensor() if hasattr(x, "full_tensor") else x).cpu()
+
+
+def assert_step_equals_one_process(model, alone, options_of):
+    ranks = range(hvd.size())
+    expected = sum(alone(inputs(r), **options_of(r))["loss"] for r in ranks) / hvd.size()
+    expected.backward()
+    loss = model.step({"x": inputs(), **options_of(hvd.rank())})
+    torch.testing.assert_close(loss.cpu(), expected.detach())
+    for name, p in model.named_parameters():
+        if (grad := alone.get_parameter(name).grad) is not None:
+            torch.testing.assert_close(whole(p.grad), grad)
+
+
+@pytest.mark.usefixtures("_several_ranks")
+@pytest.mark.parametrize("predicts", [False, True])
+@pytest.mark.parametrize(
+    ("shard", "usual", "other"),
+    [
+        (-1, {}, {"route": "trunk.0 trunk.1 heads.b"}),
+        (1, {}, {"route": "trunk.0 trunk.1 heads.b"}),
+        (-1, {}, {"route": "trunk.1 trunk.0 heads.a"}),
+        (-1, {}, {"route": "trunk.0 trunk.1"}),
+        (-1, {}, {"route": "trunk.0 trunk.1 heads.a heads.a"}),
+        (-1, {"ignored": "trunk.0"}, {"ignored": "trunk.1"}),
+    ],
+)
+def test_ranks_that_run_different_blocks_all_raise(shard, usual, other, predicts, device):
+    model = hvd.parallelize(Routed(), hvd.mesh(shard=shard), device=device)
+    model._order.predicts = predicts
+    model.step({"x": inputs(), **usual})
+    with pytest.raises(MismatchError, match=r"run different blocks.*blocks=\["):
+        model.step({"x": inputs(), **(other if hvd.rank() == 1 else usual)})
+
+
+@needs_unused_parameters
+def test_ranks_may_differ_in_the_modules_that_are_no_blocks(device):
+    model = hvd.parallelize(Routed(), blocks=["trunk.*"], device=device)
+    route = "trunk.0 trunk.1 heads.{}".format
+    assert_step_equals_one_process(model, Routed(), lambda r: {"route": route("ab"[r % 2])})
+
+
+@pytest.mark.usefixtures("_several_ranks")
+def test_a_repeated_order_needs_two_agreements_and_all_ranks_may_change_it(
+    device, counted, monkeypatch
+):
+    model, agree, agreed = hvd.parallelize(Routed(), device=device), blocks._agree, []
+    model._order.predicts = True
+    monkeypatch.setattr(blocks, "_agree", lambda *call: agreed.append(agree(*call)))
+    batch = {"x": inputs().to(device)}
+    model.step(batch)
+    agreed.clear()
+    with counted() as c:
+        model.step(batch)
+    assert (len(agreed), c.syncs) == (2, 0)
+    for route in ("trunk.1 heads.a", "trunk.0 trunk.0 trunk.1 heads.a"):
+        model.zero_grad()
+        assert_step_equals_one_process(model, Routed(), lambda _, route=route: {"route": route})
+
+
+@pytest.mark.usefixtures("_several_ranks")
+def test_one_replica_may_call_the_model_without_gradients(device):
+    model = hvd.parallelize(Routed(), hvd.mesh(), device=device)
+    if hvd.rank() == 0:
+        with torch.no_grad():
+            torch.testing.assert_close(
+                model(inputs().to(device))["loss"].cpu(), Routed()(inputs())["loss"]
+            )
+
+
+@pytest.mark.usefixtures("_several_ranks")
+def test_a_layer_that_is_called_outside_its_block_is_named(device):
+    options = {"route": "trunk.0 trunk.1 trunk.0.0"}
+    with pytest.raises(UnsupportedError, match=r"'trunk.0.0' from outside the block 'trunk.0'"):
+        hvd.parallelize(Routed(), device=device).step({"x": inputs(), **options})
+    model = hvd.parallelize(Routed(), blocks=["trunk.[!0]*"], device=device)
+    assert_step_equals_one_process(model, Routed(), lambda _: options)
+
+
+def test_bad_blocks_are_explained():
+    tied = Routed()
+    tied.heads.a.weight = tied.heads.b.weight
+    for net, names, message in [
+        (Routed(), "trunk.*", "takes a list"),
+        (Routed(), ["layers.*"], "matches no module.*'trunk.0'"),
+        (Routed(), ["trunk"], r"name its members with 'trunk.\*'"),
+        (Routed(), ["trunk.0", "trunk.*.0"], "'trunk.0.0' is inside the block 'trunk.0'"),
+        (tied, ["heads.a"], "shares its 'weight'"),
+    ]:
+        with pytest.raises(OptionError, match=message):
+            hvd.parallelize(net, blocks=names)
+
+
+class Forces(Routed):
+    def forward(self, x):
+        x = x.clone().requires_grad_()
+        (forces,) = torch.autograd.grad(super().forward(x)["loss"], x, create_graph=True)
+        return {"loss": (forces - 1).square().mean()}
+
+
+@needs_unused_parameters
+@pytest.mark.usefixtures("_several_ranks")
+def test_forces_are_those_of_one_process_or_refused(device):
+    with pytest.raises(UnsupportedError, match=r"blocks=\[\]"):
+        hvd.parallelize(Forces(), device=device).step({"x": inputs()})
+    model = hvd.parallelize(Forces(), blocks=[], microbatches=1, device=device)
+    assert_step_equals_one_process(model, Forces(), lambda _: {})
+
+
+class Timed(nn.Linear):
+    def forward(self, x, time):
+        self.seen = time
+        return super().forward(x)
+
+
+class Regression(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.norm, self.mix = nn.LayerNorm(4), nn.Parameter(torch.eye(4))
+        self.layers = nn.ModuleList([Timed(4, 1)])
+
+    def forward(self, x, target):
+        self.seen = target
+        predicted = self.layers[0](self.norm(x) + x @ self.mix, target)
+        return {"loss": (predicted.squeeze(1) - (target - 1013)).square().mean()}
+
+
+def test_bfloat16_does_not_round_the_inputs_of_the_model_or_its_blocks(device):
+    batch = {"x": inputs(0), "target": 1013 + inputs(0)[:, 0]}
+    model = hvd.parallelize(Regression(), dtype=torch.bfloat16, device=device)
+    assert model.step(batch).item() == pytest.approx(Regression()(**batch)["loss"].item(), rel=0.03)
+    for module in (model.module, model.module.layers[0]):
+        assert torch.equal(module.seen.cpu(), batch["target"])
+
+
+class Matrices(nn.Module):
+    """Has matrices that are tall, wide, unevenly sharded, and with fewer rows than ranks."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        shapes = [(5, 12), (12, 7), (7, 7), (7, 3), (3, 1)]
+        self.layers = nn.Sequential(*(nn.Linear(*shape, bias=False) for shape in shapes))
+
+
+def muon_layouts():
+    size = hvd.size()
+    layouts = [{"shard": size}, {"tensor": size}, {}]
+    return layouts + ([{"shard": 2}, {"tensor": 2}, {"tensor": 2, "shard": 2}] if size == 4 else [])
+
+
+@needs_muon
+@pytest.mark.parametrize("nesterov", [True, False])
+def test_muon_equals_one_process_and_orthogonalizes_each_matrix_once(
+    nesterov, tmp_path, device, counted, monkeypatch
+):
+    from torch.distributed.tensor import distribute_tensor
+    from torch.optim import _muon
+
+    iterate, calls = _muon._zeropower_via_newtonschulz, []
+    monkeypatch.setattr(
+        _muon, "_zeropower_via_newtonschulz", lambda x, *rest: calls.append(x) or iterate(x, *rest)
+    )
+    folder, alone = hvd.broadcast_object(tmp_path), Matrices().to(device)
+    plain = torch.optim.Muon(alone.parameters(), 0.1, nesterov=nesterov)
+    plan = {"layers.0": "colwise", "layers.1": "rowwise"}
+    for step, layout in enumerate(muon_layouts()):  # Each resumes the run of the one before it.
+        model = hvd.parallelize(Matrices(), hvd.mesh(**layout), tp_plan=plan, device=device)
+        optimizer = torch.optim.Muon(model.parameters(), 0.1, nesterov=nesterov)
+        with Checkpointer(folder).track(model=model, optimizer=optimizer) as checkpoint:
+            assert (checkpoint.restore() or 0) == step
+            torch.manual_seed(step)
+            for p, q in zip(model.parameters(), alone.parameters(), strict=True):
+                q.grad = torch.randn(q.shape).to(device)
+                p.grad = copy.deepcopy(q.grad)
+                if hvd.size() > 1:
+                    p.grad = distribute_tensor(
+                        p.grad, p.device_mesh, p.placements, src_data_rank=None
+                    )
+            calls.clear()
+            with counted() as c:
+                optimizer.step()
+            counts = hvd.allgather_object(len(calls))
+            assert (sum(counts), max(counts), c.syncs) == (5, -(-5 // hvd.size()), 0)
+            checkpoint.save(step + 1)
+        plain.step()
+        for p, q in zip(model.parameters(), alone.parameters(), strict=True):
+            torch.testing.assert_close(whole(p.detach()), q.detach().cpu())
