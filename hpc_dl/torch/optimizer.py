@@ -7,8 +7,11 @@ gradients.
 import copy
 import logging
 import warnings
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
+from numbers import Real
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -35,11 +38,14 @@ from hpc_dl.torch.parameters import (
     NamedParameters,
     SharedParamGroups,
     as_one_bit,
+    before_inner_steps,
+    check_methods,
     count_microbatches,
     name_parameters,
+    with_mixins,
 )
 from hpc_dl.torch.patches import keep_compiling
-from hpc_dl.torch.sync.synchronizer import GradientSynchronizer
+from hpc_dl.torch.sync.synchronizer import GradientSynchronizer, synchronizers_of
 from hpc_dl.world import ProcessSet, global_process_set
 
 if TYPE_CHECKING:
@@ -71,7 +77,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     so learning rate schedulers accept it. Collective: every rank must call it.
 
     Args:
-        optimizer: Any PyTorch optimizer.
+        optimizer: Any PyTorch optimizer, or a wrapper that has the methods of one.
         named_parameters: ``model.named_parameters()``. By default, names are generated.
         compression: Gradient compression: a spec such as ``"fp16"`` or ``"topk:ratio=0.01"`` (see
             ``hpc-dl compress list``), a mapping, a compressor from ``hpc_dl.compress``, a list of
@@ -110,6 +116,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     >>> optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
     >>> hvd.shutdown()
     """
+    check_methods(optimizer)
     _check_passes(backward_passes_per_step)
     if num_groups:
         warnings.warn("num_groups is now called groups", DeprecationWarning, stacklevel=2)
@@ -155,15 +162,15 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
         compressor = compatible_compression(traits_of(optimizer), compressor)
     options = options._replace(compression=compressor)
 
-    kind = type(optimizer)
     sharded, division = None, list[type]()
     if shard is not None:
         from hpc_dl.torch.zero import ShardedOptimizer, WholeOptimizer, sharded_parameters
 
+        for other in synchronizers_of(named):
+            other.wait_for_weights()  # Sharding moves them.
         sharded = sharded_parameters(optimizer, named, options, shard)
         division = [ShardedOptimizer if sharded else WholeOptimizer]
-    wrapped: Any = object.__new__(type(kind.__name__, (_Distributed, *division, kind), {}))
-    wrapped._share(optimizer)
+    wrapped = with_mixins(optimizer, _Distributed, *division)
     if sharded is not None:
         wrapped._sharded = sharded
     passes = backward_passes_per_step * count_microbatches(named)
@@ -172,7 +179,17 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     if sharded is not None:
         wrapped.serve_joined(wrapped._synchronizer)
     wrapped._share_momentum()
+    before_inner_steps(wrapped, partial(_before_inner_step, weakref.ref(wrapped)))
     return wrapped
+
+
+def _before_inner_step(reference: "weakref.ref[_Distributed]", *_: Any) -> None:
+    """End the step if a wrapper updates the weights in another method, as SAM's ``second_step``."""
+    if (optimizer := reference()) is not None:
+        synchronizer = optimizer._synchronizer
+        if not synchronizer.is_stepping and synchronizer.has_gradients():
+            optimizer._synchronize(in_step=True)
+            synchronizer.after_optimizer_step()
 
 
 def _apply_strategy(
@@ -220,10 +237,11 @@ class _Distributed(SharedParamGroups):
         if synchronizer.combines:
             refuse_capture("DistributedOptimizer.step()")
         if closure is not None:
+            synchronizer.claim_for_step(recomputes=True)
             closure = self._with_reduction(keep_compiling(closure))
         elif synchronizer.waits_in_step or synchronizer.has_gradients():
             if not synchronizer.synchronized or synchronizer.has_gradients():
-                self.synchronize()
+                self._synchronize(in_step=True)
             elif not synchronizer.synchronized_for_clipping:
                 warnings.warn(
                     "step() was called after synchronize(), which has already reduced the "
@@ -242,19 +260,28 @@ class _Distributed(SharedParamGroups):
         def reduced() -> Any:
             with torch.enable_grad():
                 loss = closure()
-            self.synchronize()
+            self._synchronize(in_step=True)
             # An optimizer that branches on the loss must take the same branch on all ranks.
             if self._synchronizer.combines and isinstance(loss, torch.Tensor):
-                process_set = self._synchronizer.options.process_set
-                loss = allreduce(loss.detach(), op=Op.AVERAGE, process_set=process_set)
+                return average(loss.detach())
+            if self._synchronizer.combines and isinstance(loss, Real):
+                return average(torch.tensor(float(loss), dtype=torch.float64, device="cpu")).item()
             return loss
+
+        def average(loss: torch.Tensor) -> torch.Tensor:
+            weighted = self._synchronizer.weighted(loss)
+            process_set = self._synchronizer.options.process_set
+            return allreduce(weighted, op=Op.AVERAGE, process_set=process_set)
 
         return reduced
 
     def synchronize(self) -> None:
         """Finish reducing the gradients, so that they can be clipped or inspected."""
+        self._synchronize(in_step=False)
+
+    def _synchronize(self, in_step: bool) -> None:
         synchronizer = self._synchronizer
-        synchronizer.synchronize()
+        synchronizer.synchronize(in_step)
         if synchronizer.states_differ:
             process_set = synchronizer.options.process_set
             super().load_state_dict(broadcast_state_dict(self, 0, process_set))
@@ -276,7 +303,7 @@ class _Distributed(SharedParamGroups):
         self._synchronizer.passes = passes * count_microbatches(self._synchronizer.named)
 
     def zero_grad(self, *args: Any, **kwargs: Any) -> None:
-        """Reset the gradients.
+        """Reset the gradients, and take over their reduction from any other optimizer.
 
         Raises:
             HpcDlError: A reduction is in progress.

@@ -1,12 +1,13 @@
 """An optimizer's parameters: their names, their comparison across ranks, and hyperparameters."""
 
-from collections.abc import Iterable, Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
 from contextlib import contextmanager
 from numbers import Real
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array
@@ -110,6 +111,54 @@ def describe(named: NamedParameters) -> list[ParameterSpec]:
     return [ParameterSpec(name, tuple(p.shape), str(p.dtype)) for name, p in named]
 
 
+def check_methods(optimizer: object) -> None:
+    """Check that an object is an optimizer, or has the methods of one, as some wrappers do.
+
+    Raises:
+        OptionError: Its class lacks a method.
+    """
+    kind = type(optimizer)
+    for name in ("step", "zero_grad", "state_dict", "load_state_dict"):
+        if not callable(getattr(kind, name, None)):
+            raise OptionError(
+                f"{kind.__name__} is not a torch.optim.Optimizer, and its class has no {name}(). "
+                "If it wraps an optimizer, pass that one to DistributedOptimizer, and give the "
+                "result to the wrapper"
+            )
+
+
+def inner_optimizers(optimizer: object) -> list[torch.optim.Optimizer]:
+    """Return the optimizers that one holds in its attributes, or in lists and dicts there."""
+    found = {}
+    for name, value in vars(optimizer).items():
+        values = [*value.values()] if isinstance(value, dict) else value
+        for x in values if isinstance(values, list | tuple) else [value]:
+            if name != "_given" and x is not optimizer and isinstance(x, torch.optim.Optimizer):
+                found[id(x)] = x
+    return list(found.values())
+
+
+def before_inner_steps(optimizer: object, hook: Callable[..., None]) -> list[RemovableHandle]:
+    """Add a step pre-hook to the optimizers within one, which may step outside its ``step``."""
+    # A wrapper that skips `Optimizer.__init__` has no hooks.
+    hookable = [x for x in inner_optimizers(optimizer) if hasattr(x, "_optimizer_step_pre_hooks")]
+    return [inner.register_step_pre_hook(hook) for inner in hookable]
+
+
+def with_mixins(optimizer: torch.optim.Optimizer, *mixins: type) -> Any:
+    """Return an object of a subclass of an optimizer's class, which shares its attributes.
+
+    Args:
+        mixins: The classes whose methods come first; one of them is a ``SharedParamGroups``.
+    """
+    kind = type(optimizer)
+    # Otherwise the methods of the mixins' base would hide those of a class that is no Optimizer.
+    last = () if issubclass(kind, torch.optim.Optimizer) else (torch.optim.Optimizer,)
+    wrapped: Any = object.__new__(type(kind.__name__, (*mixins, kind, *last), {}))
+    wrapped._share(optimizer)
+    return wrapped
+
+
 class SharedParamGroups(torch.optim.Optimizer):
     """A mixin that shares parameters, hyperparameters and state with a wrapped optimizer.
 
@@ -123,7 +172,11 @@ class SharedParamGroups(torch.optim.Optimizer):
         # An existing scheduler has replaced `step` on the instance, which must not hide ours.
         self.__dict__.update({k: v for k, v in vars(given).items() if k != "step"})
         self._given = given
-        pop_global_state(self.state)  # The script may have loaded the state of a strategy.
+        if not hasattr(self, "defaults"):
+            self.defaults = {}
+        pop_global_state(
+            getattr(self, "state", {})
+        )  # The script may have loaded the state of a strategy.
 
     def _notify_schedules(self) -> None:
         """Notify the wrapped optimizer's schedulers that a step has been taken."""
@@ -138,10 +191,16 @@ class SharedParamGroups(torch.optim.Optimizer):
                 state_dict = {**state_dict, "state": own}
         super().load_state_dict(state_dict, *args, **kwargs)
         # A scheduler that was created before wrapping modifies these same groups.
-        for group, loaded in zip(groups, self.param_groups, strict=True):
-            group.update(loaded)
-        self.param_groups = groups
-        self._given.state = self.state
+        loaded = self.param_groups
+        for group, options in zip(groups, loaded, strict=True):
+            group.update(options)
+        loaded[:] = groups
+        # A wrapper shares the list with its inner optimizer, or reads that one's in a property.
+        for holder in (self, *inner_optimizers(self)):
+            if vars(holder).get("param_groups") is loaded:
+                holder.param_groups = groups
+        if "state" in vars(self):
+            self._given.state = self.state
 
 
 def rates_of(optimizer: Any) -> Array:

@@ -21,7 +21,7 @@ ELEMENTWISE_OPTIMIZERS = (
     *(torch.optim.RAdam, torch.optim.Adagrad, torch.optim.Adadelta),
 )
 #: The attributes that wrapping adds to an optimizer.
-_ADDED = ("_strategy_session", "_model", "_given", "_own_step", "step")
+_ADDED = ("_strategy_session", "_model", "_given", "_own_step", "_inner_hooks", "step")
 
 
 class Recipe(NamedTuple):
@@ -51,7 +51,7 @@ class Recipe(NamedTuple):
         ]
         plain = vars(torch.optim.SGD([torch.zeros(1)], lr=1.0))
         others = {k: v for k, v in vars(optimizer).items() if k not in plain and k not in _ADDED}
-        return cls(kind, groups, optimizer.defaults, others)
+        return cls(kind, groups, getattr(optimizer, "defaults", {}), others)
 
     def make(self, groups: Sequence[dict[str, Any]]) -> Any:
         """Create an optimizer with the same attributes for other parameter groups."""

@@ -7,11 +7,12 @@ import copy
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from hpc_dl.checkpoint.snapshot import device_digests
 from hpc_dl.comm import Communicator
@@ -34,20 +35,25 @@ from hpc_dl.strategies.session import StrategySession
 from hpc_dl.sync import Saved, Traffic
 from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.reducer import BUCKET_BYTES, DEVICE_BUCKET_BYTES
+from hpc_dl.torch import optimizer_trials as trials
 from hpc_dl.torch.memory import as_real, copy_to_device, copy_to_host, to_dense
 from hpc_dl.torch.onebit import SharedMomentum
 from hpc_dl.torch.parameters import (
     GLOBAL_STATE_KEYS,
     NamedParameters,
     SharedParamGroups,
+    before_inner_steps,
+    inner_optimizers,
     pop_global_state,
     rates_of,
     using_rates,
+    with_mixins,
 )
 from hpc_dl.torch.patches import is_read_by_scaler, keep_compiling, with_attribute
 from hpc_dl.torch.server_optimizer import ELEMENTWISE_OPTIMIZERS, Recipe, ShardOptimizer
 from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, Gradients, can_hook
 from hpc_dl.torch.sync.patches import split_compiled_graphs
+from hpc_dl.torch.sync.synchronizer import synchronizers_of
 from hpc_dl.world import ProcessSet
 
 log = logging.getLogger("hpc_dl.strategies")
@@ -58,6 +64,8 @@ _GLOBAL_KEYS = dict(zip((GLOBAL_WEIGHTS, OUTER_MOMENTUM), GLOBAL_STATE_KEYS, str
 _ON_SERVERS = "state_on_servers"
 #: The key of the step count in a ``state_dict``, for a strategy whose phase depends on it.
 _STEPS = "strategy_steps"
+#: The key of the global state in a ``state_dict`` that does not have torch's format.
+_GLOBAL_STATE = "strategy_state"
 #: The global state by parameter, and then by its name in the optimizer's state.
 GlobalEntries = dict[torch.Tensor, dict[str, torch.Tensor]]
 
@@ -94,24 +102,20 @@ def wrap_with_strategy(
             f"compression={compression!r} is a Horovod-style compressor, which is supported only "
             "with strategy='allreduce'; pass a name such as 'int8' (hpc-dl compress list)"
         )
-    has_modes = all(callable(getattr(kind, name, None)) for name in ("train", "eval"))
     steps_alike = strategy.travels is Travels.GRADIENT and strategy.optimizer is Place.WORKER
-    if has_modes and not steps_alike and process_set.size() > 1:
-        raise OptionError(
-            f"{kind.__name__} has train() and eval(), which change the weights by a state that "
-            f"strategy {strategy.name!r} does not average, so the ranks would end with different "
-            "models; use strategy='allreduce', or another optimizer"
-        )
-    hooks = (optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks)
+    if not steps_alike and process_set.size() > 1:
+        _check_independent(optimizer, named, strategy)
+    if strategy.optimizer is not Place.WORKER:
+        _check_divisible(optimizer, strategy)
+    hooks = [getattr(optimizer, f"_optimizer_step_{when}_hooks", ()) for when in ("pre", "post")]
     if strategy.optimizer is not Place.WORKER and any(hooks):
         raise OptionError(
             f"{kind.__name__} has step hooks, but strategy {strategy.name!r} takes its steps on "
             "servers, without them; move their work into the training loop, or use "
             "strategy='local_sgd'"
         )
-    wrapped: Any = object.__new__(type(kind.__name__, (_StrategyOptimizer, kind), {}))
-    loaded_before = pop_global_state(optimizer.state)
-    wrapped._share(optimizer)
+    loaded_before = pop_global_state(getattr(optimizer, "state", {}))
+    wrapped = with_mixins(optimizer, _StrategyOptimizer)
     wrapped._strategy_session = StrategySession(
         strategy, compression, process_set, "torch", saves_global_state=False, layout=layout
     )
@@ -126,7 +130,58 @@ def wrap_with_strategy(
         and process_set.size() > 1
     ):
         split_compiled_graphs(wrapped._overlapped)
+    wrapped._claim()
+    if process_set.size() > 1:
+        wrapped._inner_hooks = before_inner_steps(wrapped, _refuse_inner_step)
     return wrapped
+
+
+def _check_independent(
+    optimizer: torch.optim.Optimizer, named: NamedParameters, strategy: Strategy
+) -> None:
+    """Reject an optimizer that needs the same weights and state on all ranks."""
+    kind = type(optimizer)
+    for each in (kind, *map(type, inner_optimizers(optimizer))):
+        if all(callable(getattr(each, name, None)) for name in ("train", "eval")):
+            raise OptionError(
+                f"{each.__name__} has train() and eval(), which change the weights by a state that "
+                f"strategy {strategy.name!r} does not average, so the ranks would end with "
+                "different models; use strategy='allreduce', or another optimizer"
+            )
+    # The ranks of a sharded worker do have to communicate.
+    is_sharded = any(hasattr(p, "device_mesh") for _, p in named)
+    if not is_sharded and trials.communicates(optimizer, kind, optimizer.param_groups):
+        raise OptionError(
+            f"{kind.__name__} communicates with other ranks, and expects all to have the same "
+            f"gradients, which they do not with strategy {strategy.name!r}; use "
+            "strategy='allreduce', or the optimizer's version for a single process"
+        )
+
+
+def _check_divisible(optimizer: torch.optim.Optimizer, strategy: Strategy) -> None:
+    """Reject an optimizer whose parameters cannot be divided among the shards of servers."""
+    arguments = optimizer, type(optimizer), optimizer.param_groups
+    if trials.is_elementwise(type(optimizer)):
+        return
+    reason = trials.find_reference(*arguments)
+    # Unlike ZeRO, servers promise no exact result, so a failed or random trial is no objection.
+    with suppress(Exception):
+        if reason is None and not trials.is_random(*arguments):
+            reason = trials.find_coupling(*arguments)
+    if reason is not None:
+        raise OptionError(
+            f"{type(optimizer).__name__} cannot run on the servers of strategy {strategy.name!r}, "
+            f"which each have only some parameters: {reason}. Use strategy='local_sgd', or "
+            "another optimizer"
+        )
+
+
+def _refuse_inner_step(inner: torch.optim.Optimizer, *_: Any) -> None:
+    raise OptionError(
+        f"the {type(inner).__name__} within this optimizer is updating the weights outside step(), "
+        "where the strategy runs, so the ranks would never be synchronized; call step(), or use "
+        "strategy='allreduce'"
+    )
 
 
 class _StrategyOptimizer(SharedParamGroups):
@@ -135,6 +190,8 @@ class _StrategyOptimizer(SharedParamGroups):
     _strategy_session: StrategySession
     _model: "TorchModel"
     _early: "EarlyGradients | None" = None
+    _inner_hooks: Sequence[RemovableHandle] = ()
+    """Until the first step, these stop a wrapper that updates the weights in another method."""
     averages_residuals = True
     """A resize restarts the strategy, so a ``Checkpointer`` need not read every rank's state."""
     _overflowed = False
@@ -151,8 +208,11 @@ class _StrategyOptimizer(SharedParamGroups):
             closure: Recomputes the loss and the gradients. It is called once, before the step.
         """
         refuse_capture("DistributedOptimizer.step()")
+        for hook in vars(self).pop("_inner_hooks", ()):
+            hook.remove()
         loss = None
         if closure is not None:
+            self._claim()
             with torch.enable_grad():
                 loss = closure()
         with self._unscaled(self._strategy_session.sends_gradients):
@@ -167,6 +227,15 @@ class _StrategyOptimizer(SharedParamGroups):
     # Otherwise torch would wrap `step` to run the optimizer's hooks, which the original step
     # already does.
     step.hooked = True  # type: ignore[attr-defined]
+
+    def zero_grad(self, *args: Any, **kwargs: Any) -> None:
+        """Reset the gradients, and keep other optimizers from reducing the next ones."""
+        self._claim()
+        super().zero_grad(*args, **kwargs)
+
+    def _claim(self) -> None:
+        for synchronizer in synchronizers_of(self._model.named):
+            synchronizer.suspend(self)
 
     def _own_step(self) -> None:
         """Take a step of the wrapped optimizer."""
@@ -234,10 +303,11 @@ class _StrategyOptimizer(SharedParamGroups):
         entries = self._model.unflatten(session.global_state())
         if (loaded := self._model.loaded) is not None:
             entries.update(loaded.entries)
-        state["state"] = dict(state["state"])
+        key = _global_key(state)
+        state[key] = dict(state.get(key, {}))
         for number, p in self._numbered(state):
             if p in entries:
-                state["state"][number] = {**state["state"].get(number, {}), **entries[p]}
+                state[key][number] = {**state[key].get(number, {}), **entries[p]}
         if session.has_servers:
             state[_ON_SERVERS] = True
         if isinstance(session.strategy, PostLocal):
@@ -246,14 +316,17 @@ class _StrategyOptimizer(SharedParamGroups):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a result of ``state_dict``; the global state takes effect in the next step."""
-        own = {key: x for key, x in state_dict.items() if key not in (_ON_SERVERS, _STEPS)}
-        super().load_state_dict(own)
-        found = pop_global_state(dict(state_dict["state"]))
+        added = _ON_SERVERS, _STEPS, _GLOBAL_STATE
+        super().load_state_dict({key: x for key, x in state_dict.items() if key not in added})
+        found = pop_global_state(dict(state_dict.get(_global_key(state_dict), {})))
         entries = {p: found[number] for number, p in self._numbered(state_dict) if number in found}
         self._model.receive(entries, _ON_SERVERS in state_dict, int(state_dict.get(_STEPS, 0)))
 
     def _numbered(self, state: Mapping[str, Any]) -> Iterator[tuple[Any, torch.Tensor]]:
         """Yield the key of each parameter in a ``state_dict``, and the parameter."""
+        if _global_key(state) == _GLOBAL_STATE:
+            yield from enumerate(p for group in self.param_groups for p in group["params"])
+            return
         for saved, group in zip(state["param_groups"], self.param_groups, strict=False):
             yield from zip(saved["params"], group["params"], strict=False)
 
@@ -401,6 +474,11 @@ class _StrategyOptimizer(SharedParamGroups):
         warn_of_unused_state(saved)
 
 
+def _global_key(state: Mapping[str, Any]) -> str:
+    """Return the entry of a ``state_dict`` that holds the global state of each parameter."""
+    return "state" if "state" in state and "param_groups" in state else _GLOBAL_STATE
+
+
 class EarlyGradients:
     """Passes gradients to ``allreduce:weighted=true`` during the backward pass of one step."""
 
@@ -499,6 +577,11 @@ class TorchModel(AcceleratorModel, ParameterAccess):
             _check_real(named, kind)
         self.loaded: _LoadedState | None = None
         """The state that was loaded since the last step."""
+
+    @property
+    def named(self) -> NamedParameters:
+        """All parameters of the optimizer, including frozen ones."""
+        return self._all
 
     @property
     def parameters(self) -> list[torch.Tensor]:

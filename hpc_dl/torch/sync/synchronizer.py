@@ -11,6 +11,10 @@ fewer passes than ``backward_passes_per_step`` is also reduced in ``step()``; ch
 gradients first only warns, because scaling them is correct.
 
 With ``shard="gradients"`` and several passes per step, every call of ``backward()`` is reduced.
+
+Several optimizers may have the same parameters. The one that was wrapped or cleared last claims
+them, and suspends the others. Only optimizers that average alike, and have further parameters, stay
+active: they reduce one after the other, after backward.
 """
 
 import copy
@@ -19,7 +23,7 @@ import time
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 
@@ -49,6 +53,11 @@ from hpc_dl.world import current
 if TYPE_CHECKING:
     from hpc_dl.torch.sync.adasum import AdasumReduction
     from hpc_dl.torch.zero.parameters import ShardedParameters
+
+_INPUT_GRADIENTS = (
+    "To differentiate only with respect to inputs, such as for forces in validation, call "
+    "backward(inputs=[x]) or torch.autograd.grad(), which involve no optimizer and no other rank"
+)
 
 
 class ReadyGradients(list[torch.Tensor]):
@@ -202,6 +211,19 @@ class GradientSynchronizer:
         self._reduces_late = False
         """Whether a step takes several calls of ``backward()``, so that ``step`` reduces."""
         self._samples = SampleWeights(options.process_set)
+        self.is_stepping = False
+        """Whether the wrapped optimizer's ``step`` is running."""
+        self._final: list[tuple[torch.Tensor, torch.Tensor, int]] = []
+        """Some or all of the gradients that backward has reduced, and their versions."""
+        self._script_changes_gradients = False
+        """Whether the script has ever changed those before ``step``, as clipping does."""
+        self._has_reduced = False
+        self._others = weakref.WeakSet[GradientSynchronizer]()
+        """The synchronizers that have some of the same parameters."""
+        self._claimant: Callable[[], object] = lambda: None
+        """Returns the synchronizer or optimizer that has suspended this one, while it exists."""
+        self._defers = False
+        """Whether no gradient is sent during backward, because another synchronizer reads it."""
 
     # --- start, copy, grow --------------------------------------------------------------
 
@@ -209,6 +231,7 @@ class GradientSynchronizer:
         """Compare the parameters across ranks, and hook them. Collective."""
         current().optimizers.add(self)
         self._make_reduction()
+        self._find_others()
         process_set = self.options.process_set
         included = process_set.included()
         group = self._group = process_set.group() if included else current().group
@@ -226,9 +249,13 @@ class GradientSynchronizer:
             self.load_compression_state(self._saved)
 
     def _weights(self) -> Iterator[tuple[str, Array]]:
+        self.wait_for_weights()
+        return ((name, host_view(p.detach().cpu())) for name, p in self.named)
+
+    def wait_for_weights(self) -> None:
+        """Wait for the all-gather of the last step, with ZeRO."""
         if self.sharded is not None:
             self.sharded.weights.wait()
-        return ((name, host_view(p.detach().cpu())) for name, p in self.named)
 
     def _make_reduction(self) -> None:
         options, process_set = self.options, self.options.process_set
@@ -317,6 +344,7 @@ class GradientSynchronizer:
         before = self.reduction
         self.named = [*self.named, *named]
         self._make_reduction()
+        self._find_others()
         if before is not None and self._reduction is not None:
             self._reduction.observers.extend(before.observers)
             before.abandon()
@@ -335,6 +363,76 @@ class GradientSynchronizer:
         self.named = [(name, p) for name, p in self.named if p not in removed]
         self.add_parameters([])
 
+    # --- several optimizers for the same parameters -------------------------------------
+
+    def _find_others(self) -> None:
+        """Find the synchronizers that have some of these parameters, and claim them."""
+        for other in self._others:
+            other._others.discard(self)
+        self._others = weakref.WeakSet(x for x in synchronizers_of(self.named) if x is not self)
+        for other in self._others:
+            other._others.add(self)
+        self._claim()
+
+    def _claim(self) -> None:
+        """Become the synchronizer that reduces the next gradients of these parameters."""
+        self._claimant, self._defers = lambda: None, False
+        own = {id(p) for _, p in self.named} if self._others else set()
+        for other in self._others:
+            has_more = any(p.requires_grad and id(p) not in own for _, p in other.named)
+            if not has_more or not self._averages_like(other):
+                other.suspend(self)
+            elif other._claimant() in (None, self):
+                self._defers = other._defers = True
+
+    def _averages_like(self, other: object) -> bool:
+        """Return whether either synchronizer may reduce gradients again after the other."""
+        if not isinstance(other, GradientSynchronizer) or self.passes != other.passes:
+            return False
+        mine, theirs = self.options, other.options
+        return (
+            self.sharded is other.sharded is None
+            and mine.op is theirs.op is Op.AVERAGE
+            and mine.process_set is theirs.process_set
+            and mine.compression == theirs.compression
+        )
+
+    def suspend(self, claimant: object) -> None:
+        """Leave the gradients to another optimizer, until this one is used again.
+
+        Raises:
+            HpcDlError: A reduction is in progress.
+        """
+        if self._claimant() is None and self._reduction is not None:
+            self._check_not_reducing(self._reduction)
+            self.begin_step()
+            self.wait_for_weights()
+            for _, p in self.named if self.sharded is not None else ():
+                if p.grad is not None and _is_sharded(p.grad):
+                    p.grad = None  # Autograd cannot accumulate into it.
+        self._claimant, self.synchronized = weakref.ref(claimant), False
+
+    def claim_for_step(self, recomputes: bool = False) -> None:
+        """Claim the parameters for a step, if another optimizer has suspended this one.
+
+        Args:
+            recomputes: Whether the step has a closure, which may compute the gradients.
+
+        Raises:
+            HpcDlError: The other optimizer has reduced the gradients in a different way.
+        """
+        if (claimant := self._claimant()) is None:
+            return
+        is_used = isinstance(claimant, GradientSynchronizer) and claimant.has_gradients()
+        if self.combines and (is_used or not recomputes) and not self._averages_like(claimant):
+            raise HpcDlError(
+                "these gradients were computed for another optimizer, which has some of the same "
+                "parameters, and is sharded or reduces with other options. Gradients belong to the "
+                "optimizer that was wrapped or cleared last, so call zero_grad() of this optimizer "
+                "before backward(), and give each optimizer its own backward pass"
+            )
+        self._claim()
+
     # --- during backward ----------------------------------------------------------------
 
     def _hook_parameters(self) -> None:
@@ -348,7 +446,8 @@ class GradientSynchronizer:
 
     def _on_gradients(self) -> None:
         """Handle a batch of gradients during backward, and queue the final callback."""
-        if self._optimizer() is None:  # It was replaced, but has not been collected yet.
+        # The optimizer may have been replaced, and not been collected yet.
+        if self._optimizer() is None or self._claimant() is not None:
             self._ready.reset()
             return
         with self._in_hook:  # Autograd has a thread for the CPU and one for each device.
@@ -399,15 +498,16 @@ class GradientSynchronizer:
                     f"the gradient of {self._name(p)!r} was computed {count} times since the "
                     f"last step(); backward_passes_per_step is {self.passes}. Call step(), or "
                     "zero_grad() of this optimizer, after each backward(), or raise "
-                    "backward_passes_per_step"
+                    f"backward_passes_per_step. {_INPUT_GRADIENTS}"
                 )
             if late:
                 self._collect_late(p)
             elif count == self.passes or each_pass:
                 complete.append(p)
         if complete:
-            self._samples.scale(complete, wait=self.sharded is not None)
             self._completed += len(complete)
+        if complete and not self._defers:
+            self._samples.scale(complete, wait=self.sharded is not None)
             self._reduction.complete(complete)  # type: ignore[union-attr]
         self._ready.batch = self._reduction.next_batch  # type: ignore[union-attr]
 
@@ -440,7 +540,12 @@ class GradientSynchronizer:
             self._unreduced = _with_versions(complete)
             return
         self._unreduced.clear()
-        self._reduce()
+        try:
+            self._reduce()
+        except MismatchError as error:
+            error.add_note(f"This rank is reducing gradients in backward(). {_INPUT_GRADIENTS}")
+            raise
+        self._watch_final()
         if not each_pass:
             first = next(p for p, count in counts.items() if count == self.passes)
             self._reduced = first, first.grad
@@ -489,6 +594,14 @@ class GradientSynchronizer:
 
     # --- gradients after the reduction --------------------------------------------------
 
+    def _watch_final(self) -> None:
+        """Note the versions of the reduced gradients, to see whether the script changes them."""
+        watched = [p for p, count in self._passes_done.items() if count]
+        if self._has_reduced and not self._incomplete:  # In a usual step, one is enough.
+            del watched[1:]
+        # Another synchronizer would be taken for the script.
+        self._final, self._has_reduced = [] if self._defers else _with_versions(watched), True
+
     def _is_same_step(self, p: torch.Tensor, grad: torch.Tensor | None) -> bool:
         """Return whether the gradients are still those that were reduced; if not, start a new step.
 
@@ -508,10 +621,15 @@ class GradientSynchronizer:
         self._late[p] = self._late[p] + new if p in self._late else new
         p.grad = None if reduced is None else reduced.clone()
 
-    def _reduce_late(self, reduction: GradientReduction) -> None:
-        """Reduce the late gradients of all ranks. Collective: every rank must call it."""
+    def _reduce_late(self, reduction: GradientReduction, changed: bool, missed: bool) -> None:
+        """Reduce the late gradients of all ranks. Collective: every rank must call it.
+
+        Args:
+            changed: Whether the script has changed this rank's reduced gradients.
+            missed: Whether it has had no chance to, because ``step`` has reduced them.
+        """
         try:
-            self._reduces_late = reduction.any_rank([bool(self._late)])[0]
+            flags = reduction.any_rank([bool(self._late), changed, missed])
         except MismatchError as error:
             # On a device, the other ranks do not look for this unless the first step had it.
             error.add_note(
@@ -520,11 +638,23 @@ class GradientSynchronizer:
                 "often on all ranks"
             )
             raise
+        self._reduces_late, any_changed, any_missed = flags
+        if any_changed and any_missed:
+            self._refuse_uneven_changes()
         if not self._reduces_late:  # The usual case: a parameter is unused.
             return
         reduction.stop_tracking_passes()
         late = {p: self._samples.scaled(gradient) for p, gradient in self._late.items()}
         reduction.add(reduction.combine({p: late.get(p) for _, p in self.named}))
+
+    def _refuse_uneven_changes(self) -> NoReturn:
+        self.begin_step()
+        raise HpcDlError(
+            "a rank has skipped backward(), or some of its passes, so it gets the reduced "
+            "gradients only in step(), too late to clip or scale them as the other ranks do. Call "
+            "optimizer.synchronize() on all ranks before clipping, or call backward() on a loss "
+            "that is multiplied by zero instead of skipping it"
+        )
 
     # --- in the methods of the optimizer ------------------------------------------------
 
@@ -540,20 +670,42 @@ class GradientSynchronizer:
                 "weights; use op=Average, or remove the call"
             )
         is_late = self._reduced is not None and self._is_same_step(*self._reduced)
-        self._samples.count(number, is_late)
+        has_passes = not self._reduces_each_pass and any(self._passes_done.values())
+        self._samples.count(number, is_late, has_passes)
 
-    def synchronize(self) -> None:
-        """Reduce any remaining gradients, for the optimizer's ``synchronize()`` and ``step()``."""
-        reduction = self.reduction
+    def weighted(self, loss: torch.Tensor) -> torch.Tensor:
+        """Return this rank's loss with the weight that its reduced gradients have had."""
+        return self._samples.scaled(loss)
+
+    def synchronize(self, in_step: bool = False) -> None:
+        """Reduce any remaining gradients, for the optimizer's ``synchronize()`` and ``step()``.
+
+        Args:
+            in_step: Whether the update follows at once, so the script cannot change the results.
+
+        Raises:
+            HpcDlError: The script has changed the reduced gradients on only some ranks.
+        """
+        reduction, was_suspended = self.reduction, self._claimant() is not None
+        self.claim_for_step()
         if reduction is not None:
             if self._ready:  # An exception has ended backward().
                 self._count_passes()
             self._check_unreduced()
             self._warn_of_local_changes()
+            changed = not self._late and any(
+                p.grad is not grad or grad._version != version for p, grad, version in self._final
+            )
+            self._script_changes_gradients |= changed
+            missed = False
             if self._reduced is None and not self._pass_reduced:
                 self._reduce()
+                missed = in_step and not was_suspended
             if (self._incomplete or self._late) and not self._reduces_late:
-                self._reduce_late(reduction)
+                self._reduce_late(reduction, changed, missed)
+            elif missed and self._script_changes_gradients and self._has_only_others_gradients():
+                # On a device, the other ranks do not wait to learn that this one is incomplete.
+                self._refuse_uneven_changes()
             self.begin_step()
         else:
             if self.options.sparse_as_dense:
@@ -562,10 +714,19 @@ class GradientSynchronizer:
             if self._group.comm.size == 1:
                 end_step(self._group, time.perf_counter())
 
+    def _has_only_others_gradients(self) -> bool:
+        """Return whether this rank has skipped a backward pass in which others have reduced."""
+        if self.has_gradients() or (self._reduces_late and not self._reduces_each_pass):
+            return False
+        gradients = [p.grad for p in self._passes_done if p.grad is not None]
+        return any(_is_sharded(x) or bool(to_dense(x).any()) for x in gradients)
+
     def synchronize_for_clipping(self) -> None:
         """Reduce the gradients before a pipeline clips them, unless the script has done so."""
         optimizer: Any = self._optimizer()
-        if optimizer is not None and (not self.synchronized or self.has_gradients()):
+        if isinstance(claimant := self._claimant(), GradientSynchronizer):
+            claimant.synchronize_for_clipping()
+        elif optimizer is not None and (not self.synchronized or self.has_gradients()):
             optimizer.synchronize()
             self.synchronized_for_clipping = True
 
@@ -603,7 +764,11 @@ class GradientSynchronizer:
         """Run the wrapped optimizer's step; with Adasum, combine the updates of all ranks."""
         if self._guard is None:
             self.start()
-        return own_step() if self._adasum is None else self._adasum.step(own_step)
+        self.is_stepping = True
+        try:
+            return own_step() if self._adasum is None else self._adasum.step(own_step)
+        finally:
+            self.is_stepping = False
 
     def after_optimizer_step(self) -> None:
         """Run the replica guard after an optimizer step, if a check is due."""
@@ -612,7 +777,7 @@ class GradientSynchronizer:
             self._guard.after_step()
 
     def clear(self) -> None:
-        """Discard the gradients of this step.
+        """Discard the gradients of this step, and claim the next ones.
 
         Raises:
             HpcDlError: A reduction is in progress.
@@ -620,13 +785,17 @@ class GradientSynchronizer:
         reduction = self.reduction
         if reduction is not None:
             self._hook_parameters()
-            if self._reduced is None and reduction.has_begun:
-                raise HpcDlError(
-                    "zero_grad() was called between backward() and step(), while gradients are "
-                    "being reduced; call step() or synchronize() first"
-                )
+            self._check_not_reducing(reduction)
             self.begin_step()
+        self._claim()
         self.synchronized = False
+
+    def _check_not_reducing(self, reduction: GradientReduction) -> None:
+        if self._reduced is None and reduction.has_begun:
+            raise HpcDlError(
+                "zero_grad() was called between backward() and step(), while gradients are "
+                "being reduced; call step() or synchronize() first"
+            )
 
     def abandon(self) -> None:
         """Discard a step in progress. Collective: every rank must call it."""
@@ -656,7 +825,7 @@ class GradientSynchronizer:
         self._completed = 0
         if self._reduction is not None:
             self._reduction.begin_step()
-        self._callback_queued, self._reduced = False, None
+        self._callback_queued, self._reduced, self._final = False, None, []
         self._unreduced.clear()
         self._pass_reduced, self._accumulated = False, []
         if self._open is not None:
@@ -687,6 +856,13 @@ class GradientSynchronizer:
 
     # Released names.
     finish, end_step = synchronize, after_optimizer_step
+
+
+def synchronizers_of(named: NamedParameters) -> list[GradientSynchronizer]:
+    """Return the synchronizers of this job that have any of these parameters."""
+    known = [x for x in current().optimizers if isinstance(x, GradientSynchronizer)]
+    wanted = {id(p) for _, p in named} if known else set()
+    return [x for x in known if any(id(p) in wanted for _, p in x.named)]
 
 
 def _is_sharded(grad: torch.Tensor) -> bool:

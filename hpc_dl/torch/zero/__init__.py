@@ -56,8 +56,10 @@ def sharded_parameters(
         )
     if not options.process_set.included() or options.process_set.is_single():
         return None
-    scope, needs_parameters = find_sharding(optimizer, type(optimizer), optimizer.param_groups)
     group, names = options.process_set.group(), {p: name for name, p in named}
+    scope, needs_parameters = find_sharding(
+        optimizer, type(optimizer), optimizer.param_groups, group
+    )
     parameters: ShardedParameters
     state = StateOfRows(optimizer.state)
     if group.is_elastic:

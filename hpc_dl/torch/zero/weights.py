@@ -137,7 +137,8 @@ class WeightBuffer:
                 raise HpcDlError(
                     f"the memory of {names[p]!r} was replaced after the optimizer was wrapped "
                     "with shard=..., as model.to(), half() and `p.data = ...` do; convert and "
-                    "move the model first, and change weights in place"
+                    "move the model first, and change weights in place. Wrapping another optimizer "
+                    "with shard=... also moves them, so wrap that one when this one is done"
                 )
 
 
