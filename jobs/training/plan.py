@@ -5,6 +5,7 @@ import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import tee
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,6 +16,7 @@ from hpc_dl.data import Batch, Blocks, Images, ShardedSampler, shard_indices
 from hpc_dl.data.batches import read_batches, split_indices
 from hpc_dl.data.images import Indices
 from hpc_dl.data.sampling.batch_split import Balance, parse_balance
+from hpc_dl.data.sampling.costs import Costs
 from hpc_dl.errors import OptionError, ReplicaDivergenceError
 from hpc_dl.jobs.training import membership
 from hpc_dl.observe import git_commit, versions
@@ -22,6 +24,8 @@ from hpc_dl.observe import git_commit, versions
 log = logging.getLogger("hpc_dl")
 #: Reads batches with ``images`` and ``labels``; takes the arguments of `read_batches`.
 Reader = Callable[[Images, Iterable[Indices], int, int], Iterator[Any]]
+#: Micro-batches are padded to a multiple of this, which limits the number of shapes.
+PADDING_MULTIPLE = 16
 
 
 class Outcome(NamedTuple):
@@ -66,6 +70,8 @@ class TrainingPlan:
             one batch, which the training loop splits into `passes` micro-batches.
         pads_test: Whether the training loop pads test batches to a multiple of ``parts``. No test
             sample is dropped then, and all ranks get equally many batches, which may be empty.
+        lengths: The number of tokens in each sample of ``train``, if the rest is padding. Unless
+            ``balance`` is set, each global batch is then dealt by length; see `padded_lengths`.
     """
 
     train: Images
@@ -86,6 +92,7 @@ class TrainingPlan:
     blocks: Blocks | None = None
     accumulate: int = 1
     pads_test: bool = False
+    lengths: Indices | None = None
 
     def __post_init__(self) -> None:
         if len(self.train) < self.size:
@@ -105,6 +112,7 @@ class TrainingPlan:
         """The ratio of the learning rate at the current world size to the planned one."""
         self.members: tuple[int, ...] = ()
         """The stable member IDs of an elastic job."""
+        self._indices: Indices = np.empty(0, np.int64)  # The current batch of `counted_batches`.
 
     @property
     def step_size(self) -> int:
@@ -127,6 +135,16 @@ class TrainingPlan:
         """
         mean = round(samples * self.size / self.sampler.weight) // self.size
         return max(1, min(self.accumulate, mean // self.smallest_batch))
+
+    def padded_lengths(self, passes: int) -> Sequence[int | None]:
+        """Return the length to which each micro-batch of the current step can be cut, or None.
+
+        The lengths are known on the host, so cutting the padding does not wait for the device.
+        """
+        if self.lengths is None:
+            return [None] * passes
+        parts = np.array_split(self.lengths[self._indices], passes)
+        return [-(-int(part.max()) // PADDING_MULTIPLE) * PADDING_MULTIPLE for part in parts]
 
     @cached_property
     def _draws(self) -> int:
@@ -157,7 +175,15 @@ class TrainingPlan:
             global_batch=self.keeps_batch,
             balance=self._balance,
             blocks=self._blocks,
+            costs=self._costs,
         )
+
+    @property
+    def _costs(self) -> Costs | None:
+        if self.lengths is None or self._balance is not None:
+            return None
+        # All ranks need equally many micro-batches, and none may exceed --batch-size.
+        return Costs(self.lengths, equal_counts=True)
 
     @property
     def _blocks(self) -> Blocks | None:
@@ -218,7 +244,8 @@ class TrainingPlan:
 
     def counted_batches(self, read: Reader = read_batches) -> Iterator[Any]:
         """Yield the remaining batches of the epoch, and mark each as consumed."""
-        for batch in self.sampler.count(_RestOfEpoch(self, read)):
+        for batch, indices in self.sampler.count(_RestOfEpoch(self, read)):
+            self._indices = indices
             # A membership change can leave a final batch that is too small. All ranks skip it.
             if membership.communicator() is None or len(batch.labels) >= self.smallest_batch:
                 yield batch
@@ -259,13 +286,15 @@ class TrainingPlan:
 
 
 class _RestOfEpoch:
-    """A re-iterable view of this rank's remaining batches in the current epoch."""
+    """A re-iterable view of this rank's remaining batches in the epoch, each with its indices."""
 
     def __init__(self, plan: TrainingPlan, read: Reader):
         self._plan, self._read = plan, read
 
-    def __iter__(self) -> Iterator[Any]:
-        return self._plan.training_batches(self._plan.sampler.epoch, self._read)
+    def __iter__(self) -> Iterator[tuple[Any, Indices]]:
+        plan, epoch = self._plan, self._plan.sampler.epoch
+        to_read, indices = tee(plan.sampler.batches.of(epoch))
+        return zip(self._read(plan.train, to_read, epoch, plan.ahead), indices, strict=False)
 
 
 def facts(

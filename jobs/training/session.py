@@ -39,7 +39,7 @@ FORMER_VALUES: dict[str, Any] = {"precision": "fp32", "accumulate": 1, "compile"
 FORMER_VALUES |= {"config": None, "tensor": 1, "fsdp": 1, "activation_checkpointing": False}
 FORMER_VALUES |= {"format": None, "column": None, "prompt_column": [], "completion_column": None}
 FORMER_VALUES |= {"role": [], "chat_template": None, "packing": None, "skip_broken": False}
-FORMER_VALUES |= {"legacy_tokens": True}
+FORMER_VALUES |= {"legacy_tokens": True, "optimizer": "adamw"}
 #: Options that affect only speed, and are ignored when matching runs.
 SPEED_ONLY = frozenset({"workers", "compile"})
 NO_OPTIONS: Mapping[str, Any] = MappingProxyType({})

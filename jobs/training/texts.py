@@ -14,13 +14,20 @@ import numpy as np
 from hpc_dl import world
 from hpc_dl.checkpoint.format.files import write_durably
 from hpc_dl.data import Bytes, Corpus, Images, Tokenizer, python_topics, split_text, tokenize
+from hpc_dl.data.images import Indices
 from hpc_dl.data.listing import TEST, shortened
 from hpc_dl.data.packed.manifest import MANIFEST, is_packed, read_manifest
 from hpc_dl.data.packing.conversations import describe_losses
 from hpc_dl.data.packing.options import PackOptions, flag
 from hpc_dl.data.text.chat import TEMPLATE_FILE, ChatEncoder
 from hpc_dl.data.text.files import find_texts, printable
-from hpc_dl.data.text.loading import Examples, TextLoader, find_text_files, split_examples
+from hpc_dl.data.text.loading import (
+    Examples,
+    ExampleSequences,
+    TextLoader,
+    find_text_files,
+    split_examples,
+)
 from hpc_dl.data.text.sequences import IsolatedDocuments, describe_example, first_example
 from hpc_dl.data.text.token_shards import (
     packed_context,
@@ -54,6 +61,8 @@ class TrainingText(NamedTuple):
     """Renders prompts, if the data are conversations."""
     report: str = ""
     """The counts of the conversations, to print at the start."""
+    lengths: Indices | None = None
+    """The number of tokens in each training sequence, if it is one conversation and padding."""
 
 
 def one_first(load: Callable[[], T]) -> T:
@@ -143,7 +152,7 @@ def load_text(
         start = () if options.legacy_tokens else getattr(tokenizer, "start", ())
     if (folder is not None or not given) and (name := _first_set(options)):
         raise OptionError(f"{name} applies only to files that are passed to --data; omit it")
-    chat, report, path = None, "", getattr(tokenizer, "path", None)
+    chat, report, lengths, path = None, "", None, getattr(tokenizer, "path", None)
     if folder is not None:
         corpus, text = packed_corpus(folder, context, most_tested), str(folder)
         details = read_manifest(folder).details
@@ -166,6 +175,8 @@ def load_text(
         corpus = split_examples(found, tokenizer, context, options.packs_examples, most_tested)
         chat, text = ChatEncoder(path, tokenizer.end, found.counts.template), "the data"
         report, packing = _report(found, corpus, context), packing or "isolated"
+        if isinstance(corpus.train, ExampleSequences) and not options.packs_examples:
+            lengths = corpus.train.token_counts
         # A trained token is stored as twice its ID plus one.
         if options.chat_template and 2 * tokenizer.end + 1 not in found.values[:MOST_TESTED]:
             report += (
@@ -189,7 +200,7 @@ def load_text(
         )
     if not len(corpus.test) and world.rank() == 0:
         log.warning("there will be no test loss, because %s is too small to hold a part out", text)
-    return TrainingText(corpus, packing or "joined", chat, report)
+    return TrainingText(corpus, packing or "joined", chat, report, lengths)
 
 
 def _first_set(options: PackOptions) -> str | None:

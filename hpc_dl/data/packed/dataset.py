@@ -231,16 +231,21 @@ class PackedDataset:
         )
 
     def sampler(
-        self, batch_size: int, *, window: int = 256, fixed: bool | None = None, **options: Any
+        self,
+        batch_size: int | None = None,
+        *,
+        window: int = 256,
+        fixed: bool | None = None,
+        **options: Any,
     ) -> ShardedSampler:
         """Return a sampler that gives each node its own shards. Every rank must call it.
 
         Args:
-            batch_size: Batch size per rank.
+            batch_size: Batch size per rank. Omit it with ``budget``.
             window: Size of each node's shuffle window, in blocks. It should fit in the page cache.
             fixed: Assign the same shards to a node in every epoch. By default, this is done if
                 staging copied only part of the dataset to a node.
-            **options: Passed to ``ShardedSampler``, such as ``seed`` and ``remainder``.
+            **options: Passed to ``ShardedSampler``, such as ``seed``, ``remainder`` and ``costs``.
 
         Raises:
             DataError: The ranks have different datasets.

@@ -152,10 +152,14 @@ class Division:
     """The batch size of each rank, or () for an even split."""
     least: int = 1
     """The minimum per-rank batch size in a short last step, if there are enough samples."""
+    has_budget: bool = False
+    """Whether a budget decides the length of each global batch. Only `shared` then applies."""
 
     def shared(self, left: int) -> int:
         """Return how many of the ``left`` remaining samples are distributed."""
         left = max(0, left)
+        if self.has_budget:
+            return left if left >= self.size else count_shared(left, self.size, self.remainder)
         # Only the last step has a remainder: the ranks need not divide a global batch.
         last = left % self.per_step
         if self.waits and self.remainder == "uneven" and last < self.size:

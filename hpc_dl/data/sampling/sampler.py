@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import accumulate, islice
 from typing import Any, TypeVar
 
 import numpy as np
@@ -16,6 +17,7 @@ from hpc_dl.data.batches import generator_reset, keep_order
 from hpc_dl.data.images import Indices
 from hpc_dl.data.sampling.batch_split import Balance, Division, parse_balance
 from hpc_dl.data.sampling.blocks import BlockOrder, Blocks
+from hpc_dl.data.sampling.costs import Costs, Dealer, DealtEpoch, check_ranks_agree, run_of
 from hpc_dl.data.sampling.order import Order, Remainder, check_shard, take_shard
 from hpc_dl.data.sampling.speed import SharesBySpeed, check_world
 from hpc_dl.data.sampling.state import (
@@ -52,6 +54,12 @@ class ShardedSampler:
     4
     >>> list(sampler)
     [4, 6]
+
+    With ``costs``, the ranks get nearly equal total costs instead of equally many samples:
+
+    >>> sizes = [9, 2, 3, 4]
+    >>> [list(ShardedSampler(4, r, 2, 2, shuffle=False, costs=sizes).batches) for r in range(2)]
+    [[[0]], [[1, 2, 3]]]
     """
 
     def __init__(
@@ -59,7 +67,7 @@ class ShardedSampler:
         samples: int,
         rank: int,
         size: int,
-        batch_size: int,
+        batch_size: int | None = None,
         *,
         seed: int = 0,
         shuffle: bool = True,
@@ -70,6 +78,8 @@ class ShardedSampler:
         global_batch: bool = False,
         balance: str | Balance | None = None,
         blocks: Blocks | None = None,
+        costs: ArrayLike | Costs | None = None,
+        budget: float | None = None,
     ):
         """Start at epoch 0.
 
@@ -77,7 +87,7 @@ class ShardedSampler:
             samples: Number of samples in the dataset.
             rank: This rank, such as ``hvd.rank()``.
             size: Number of ranks, such as ``hvd.size()``.
-            batch_size: Batch size per rank.
+            batch_size: Batch size per rank; with ``costs``, its mean. Omit it with ``budget``.
             seed: Seed for shuffling. It must be the same on all ranks.
             shuffle: If False, every epoch uses the order 0, 1, 2, ...
             remainder: How to handle samples that do not divide evenly; see `shard_indices`. With
@@ -93,12 +103,24 @@ class ShardedSampler:
                 multiply the loss by `weight`.
             blocks: Shard layout of the dataset. Each node then reads its own shards block by block,
                 and the order also depends on the nodes. ``PackedDataset.sampler`` sets this.
+            costs: The cost of each sample, such as its number of atoms or tokens. Each global batch
+                is dealt so that the ranks' totals are nearly equal; with ``blocks``, within each
+                node. Use `batches`, and multiply the loss by `weight`. The array is not copied.
+                If the sampler shards over all ranks of the job, they compare their costs, so
+                every rank must create it.
+            budget: The largest total of ``costs`` in a rank's batch. Each step then takes as many
+                samples as fit, and all ranks take equally many steps. `steps`, `step` and the
+                length of a loader have to cut the whole epoch into batches when first used.
 
         Raises:
-            OptionError: A number is out of range, options conflict, or the limits of ``balance``
-                cannot be met.
+            OptionError: A number is out of range, options conflict, the limits of ``balance``
+                cannot be met, the costs are invalid or differ between the ranks, or a sample
+                exceeds the budget.
         """
         check_shard("ShardedSampler", samples, rank, size, remainder)
+        _check_batching(batch_size, global_batch, balance, costs is not None, budget)
+        if batch_size is None:
+            batch_size = 1  # The fewest samples that a budget gives to a rank.
         least = size if global_batch else 1
         if batch_size < least:
             raise OptionError(f"ShardedSampler(batch_size={batch_size}): must be at least {least}")
@@ -108,8 +130,16 @@ class ShardedSampler:
         per_step = batch_size * (1 if global_batch else size)
         shares = parse_balance(balance)
         division = Division(rank, size, per_step, remainder, least=shares.smallest if shares else 1)
+        division = replace(division, has_budget=budget is not None)
         if blocks is not None:
             blocks.check(samples, size)
+        self._costs = costs if costs is None or isinstance(costs, Costs) else Costs(costs)
+        if self._costs is not None:
+            self._costs.check(samples, budget)
+            check_ranks_agree(self._costs, budget, rank, size)
+        self._budget = None if budget is None else float(budget)
+        self._last_dealt: tuple[EpochSegment, DealtEpoch] | None = None
+        self._full_steps: tuple[object, int] = None, 0
         if shares is not None:
             if blocks is not None and any(blocks.nodes_of(range(size))):
                 raise OptionError(
@@ -139,7 +169,15 @@ class ShardedSampler:
         self._before_batches: Callable[[], object] | None = None  # called when a loader begins
         self._skip_list: SkipList | None = None
         self._name = ""
-        self._warn_of_uneven_steps()
+        if budget is None:
+            self._warn_of_uneven_steps()
+        nodes = blocks.nodes_of(range(size)) if blocks and rank == 0 and self._costs else ()
+        if len(set(nodes)) == size > 1:
+            log.warning(
+                "ShardedSampler: costs are balanced within each node, but every node has one rank. "
+                "To balance across nodes, which then read all shards, pass "
+                "blocks=data.blocks([0] * size)"
+            )
 
     def _warn_of_uneven_steps(self) -> None:
         rank, size, per_step = self._division.rank, self._division.size, self._division.per_step
@@ -163,12 +201,22 @@ class ShardedSampler:
     @property
     def step(self) -> int:
         """Index of the next step within its epoch; ``steps - step`` steps remain."""
+        if self._budget is not None:  # A run that was resumed on fewer ranks may have more left.
+            return max(0, self.steps - self._steps_left)
         return self.steps - self._division.steps(self._left)
 
     @property
     def steps(self) -> int:
-        """Number of steps in a full epoch."""
-        return self._division.steps(self._order.length)
+        """Number of steps in a full epoch. With ``budget``, it differs between epochs."""
+        if self._budget is None:
+            return self._division.steps(self._order.length)
+        if not self._segment.rest and not len(self._segment.returned):
+            return self._own_steps
+        # The segment is only a part of its epoch, as after a change of the ranks.
+        if self._full_steps[0] != (key := (self.epoch, self._numbers)):
+            whole = self._assigned(EpochSegment(self.epoch))
+            self._full_steps = key, self._dealt(whole).count_steps(0)
+        return self._full_steps[1]
 
     @property
     def size(self) -> int:
@@ -187,23 +235,49 @@ class ShardedSampler:
 
     @property
     def own_batch_size(self) -> int:
-        """This rank's batch size. The last batch of an epoch may be smaller."""
+        """This rank's batch size. The last batch of an epoch may be smaller.
+
+        With ``costs``, it changes in every step, and equals `next_batch_size`.
+        """
+        if self._costs is not None:
+            return self.next_batch_size
         return self._division_at(self._position).own(self._division.per_step)
 
     @property
     def next_batch_size(self) -> int:
         """This rank's batch size in the next step, for ``optimizer.count_samples``."""
+        if self._costs is not None:
+            return len(self._dealt().step(self._position.consumed).own)
         left = min(self._division.per_step, self._shared(self._position.consumed))
         return self._division_at(self._position).own(left)
 
     def __len__(self) -> int:
         """Return the number of samples that this rank gets in a full epoch."""
+        if self._costs is not None:
+            return self._dealt().own_samples
         return self._division.own(self._shared())
 
     @property
     def _own_steps(self) -> int:
+        if self._budget is not None:
+            return self._dealt().count_steps(0)
         left = self._segment.count(self._order.length)
         return self._division.steps(left, self._division.rank)
+
+    @property
+    def _steps_left(self) -> int:
+        """The number of this rank's remaining batches."""
+        if self._budget is not None:
+            return self._dealt().count_steps(self._position.consumed)
+        return self._division.steps(self._left, self._division.rank)
+
+    def _next_lengths(self, steps: int = 1) -> list[int]:
+        """Return the lengths of the next global batches, as far as the epoch has any."""
+        consumed, per_step = self._position.consumed, self._division.per_step
+        if self._budget is not None:
+            return [step.samples for step in islice(self._dealt().steps(consumed), steps)]
+        whole, last = divmod(min(steps * per_step, self._shared(consumed)), per_step)
+        return [per_step] * whole + [last] * (last > 0)
 
     def _shared(self, consumed: int = 0) -> int:
         """Return how many samples remain to be distributed after ``consumed``."""
@@ -227,7 +301,12 @@ class ShardedSampler:
         return Batches(self)
 
     def __iter__(self) -> Iterator[int]:
-        """Yield this rank's remaining sample indices for the epoch."""
+        """Yield this rank's remaining sample indices for the epoch.
+
+        Raises:
+            OptionError: With ``costs``, a loader could not tell where a batch ends.
+        """
+        self._refuse_single_indices("iterating over the sampler")
         for batch in self.batches:
             yield from batch
 
@@ -235,8 +314,10 @@ class ShardedSampler:
         """Return this rank's remaining indices for the epoch, or all of them for another epoch.
 
         Raises:
-            OptionError: With ``balance``, the indices are not known in advance.
+            OptionError: With ``balance``, the indices are not known in advance. With ``costs``,
+                one array could not tell where a batch ends.
         """
+        self._refuse_single_indices("rest()")
         if self._balance is not None:
             raise OptionError(
                 f"rest() is not supported with balance={self._balance}, because later batch sizes "
@@ -245,12 +326,21 @@ class ShardedSampler:
             )
         return np.concatenate([NO_SAMPLES, *self._own_batches(epoch)])
 
+    def _refuse_single_indices(self, what: str) -> None:
+        if self._costs is not None:
+            raise OptionError(
+                f"{what} is not supported with costs, because the batches differ in size; iterate "
+                "over sampler.batches, or pass it to a loader as batch_sampler"
+            )
+
     def _own_batches(self, epoch: int | None = None) -> Iterator[Indices]:
         """Return an iterator over this rank's remaining batches; see `rest`."""
         segment, start = self._segment, self._position.consumed
         if epoch is not None and epoch != self.epoch:
             segment, start = self._assigned(EpochSegment(epoch)), 0
         self._was_read = True
+        if self._costs is not None:
+            return self._dealt(segment).batches(start)
         samples = self._samples(segment)
         if self._shares is None:
             return self._division.batches(samples, start)
@@ -275,6 +365,23 @@ class ShardedSampler:
             batch = replace(division, shares=present).batch(samples, first, end)
             if len(batch):
                 yield batch
+
+    def _dealt(self, segment: EpochSegment | None = None) -> DealtEpoch:
+        """Return the steps of a segment under ``costs``. Those of the current one are kept."""
+        assert self._costs is not None
+        segment = self._segment if segment is None else segment
+        last = self._last_dealt
+        if last is not None and last[0] is segment and last[1].dealer.division is self._division:
+            return last[1]
+        del last
+        if is_current := segment is self._segment:
+            self._last_dealt = None  # so that two epoch orders are not in memory at once
+        nodes = self._block_order.blocks.nodes_of(self._numbers) if self._block_order else ()
+        dealer = Dealer(self._costs, self._budget, self._division, nodes)
+        dealt = DealtEpoch(dealer, self._samples(segment))
+        if is_current:
+            self._last_dealt = segment, dealt
+        return dealt
 
     def _division_at(self, position: Position) -> Division:
         """Return the split of the global batch at ``position``."""
@@ -323,6 +430,11 @@ class ShardedSampler:
         for call in deferred:
             call()
         given = getattr(loader, "batch_size", None)
+        if given is not None and self._costs is not None:
+            raise OptionError(
+                "with costs, the batches differ in size; pass batch_sampler=sampler.batches to "
+                "the loader instead of batch_size"
+            )
         if given is not None and (self._global_batch or self._balance is not None):
             change = "grow when ranks fail" if self._global_batch else "depend on the ranks' speed"
             option = "global_batch=True" if self._global_batch else f"balance={self._balance}"
@@ -358,14 +470,17 @@ class ShardedSampler:
     def _count_batches(self, loader: Iterable[T]) -> Iterator[T]:
         """Yield the batches of a loader until it ends, or the samples are redistributed."""
         epoch = self.epoch
-        expected = self._division.steps(self._left, self._division.rank)
+        # The batches of a budget are not counted in advance: they end when the samples do.
+        expected = self._steps_left if self._budget is None else None
         seen = 0
         if self._shares is not None:
             self._shares.begin_step()
         for batch in timed(loader):
             self._before_batches = None  # a loader with batches of its own never asks for any
             seen += 1
-            if seen > expected:
+            if expected is None and (self.epoch != epoch or not self._next_lengths()):
+                expected = seen - 1
+            if expected is not None and seen > expected:
                 break
             if not self._was_read:
                 raise OptionError(
@@ -376,7 +491,8 @@ class ShardedSampler:
             segment, began = self._segment, self._position
             is_dropped = self._skip_list is not None and self._skip_list.drops(self._next_span())
             own, samples = self.next_batch_size, self.advance()
-            position, self._all_have_batch = self._position, samples >= self._division.size
+            position = self._position
+            self._all_have_batch = samples >= self._division.size or self._budget is not None
             at_end = position.epoch != epoch
             if is_dropped:
                 assert self._skip_list is not None
@@ -400,12 +516,31 @@ class ShardedSampler:
                     "out of the loop after load_state_dict() or set_epoch()"
                 )
         self._before_batches = None  # also where the loop was empty
+        if expected is None:
+            expected = seen + (self._steps_left if self.epoch == epoch else 0)
         if seen != expected:
-            raise OptionError(
-                f"the loader has {'more' if seen > expected else seen} batches, but its sampler "
-                f"has {expected}; create it with this sampler and without drop_last. To drop the "
-                f"last samples of an epoch, pass draws={self._whole_batches} to the sampler"
+            raise self._other_batches(loader, seen, expected)
+
+    def _other_batches(self, loader: object, seen: int, expected: int) -> OptionError:
+        """Return the error for a loader whose number of batches is not the sampler's."""
+        found = (
+            f"the loader has {'more' if seen > expected else seen} batches, but its sampler has "
+            f"{expected}; create it with this sampler"
+        )
+        if self._costs is not None:
+            return OptionError(f"{found}, as batch_sampler=sampler.batches")
+        # Only a missing last batch can be due to drop_last. A wrapped loader does not tell.
+        batches = getattr(loader, "batch_sampler", None)
+        batches = loader if batches is None else batches
+        if seen == expected - 1 and getattr(batches, "drop_last", batches is loader):
+            return OptionError(
+                f"{found} and without drop_last. To drop the last samples of an epoch, pass "
+                f"draws={self._whole_batches} to the sampler"
             )
+        return OptionError(
+            f"{found}, as batch_sampler=sampler.batches. The steps of another batch sampler cannot "
+            "be counted; to form batches by size, pass costs= and budget= to this one"
+        )
 
     @property
     def at_epoch_end(self) -> bool | None:
@@ -424,16 +559,20 @@ class ShardedSampler:
         """
         began = epoch, consumed = self._position
         division = self._division_at(began)
-        samples = min(steps * division.per_step, self._shared(consumed))
-        own = division.own(samples)
+        lengths, dealer = self._next_lengths(steps), None
+        samples = sum(lengths)
+        if self._costs is None:
+            own = division.own(samples)
+        else:
+            dealer = self._dealt().dealer
+            own = sum(len(step.own) for step in islice(self._dealt().steps(consumed), steps))
         self._weight = own * division.size / max(1, samples)
-        for first in range(0, samples if self._members else 0, division.per_step):
-            together = min(division.per_step, samples - first)
-            self._unconfirmed.append(
-                CountedStep(self._segment, consumed + first, together, self._members)
-            )
+        if self._members:
+            for first, length in zip(accumulate(lengths, initial=consumed), lengths, strict=False):
+                step = CountedStep(self._segment, first, length, self._members, dealer)
+                self._unconfirmed.append(step)
         if self._skip_list is not None:
-            indices = partial(self._indices, self._segment, consumed, samples, division)
+            indices = partial(self._indices, self._segment, consumed, lengths, dealer or division)
             self._skip_list.counted.append(CountedBatch(self._next_span(steps), indices))
         self._move(epoch, consumed + samples)
         if self._shares is not None and samples >= division.size:  # Else some ranks have no batch.
@@ -485,16 +624,25 @@ class ShardedSampler:
         """Return the place of the next global batch. Returned samples precede the epoch's rest."""
         segment, consumed = self._segment, self._position.consumed
         start = segment.rest + consumed - len(segment.returned)
-        samples = min(steps * self._division.per_step, self._shared(consumed))
-        return Span(self._name, self.epoch, start, start + samples)
+        return Span(self._name, self.epoch, start, start + sum(self._next_lengths(steps)))
 
     def _indices(
-        self, segment: EpochSegment, start: int, samples: int, division: Division, rank: int | None
+        self,
+        segment: EpochSegment,
+        start: int,
+        lengths: Sequence[int],
+        split: Division | Dealer,
+        rank: int | None,
     ) -> list[int]:
-        """Return the sample indices of an earlier global batch, or one rank's share of them."""
-        every = np.take(self._samples(segment), range(start, start + samples), mode="wrap")
-        own: list[int] = (every if rank is None else every[division.part(samples, rank)]).tolist()
-        return own
+        """Return the sample indices of earlier global batches, or one rank's share of them."""
+        every = run_of(self._samples(segment), start, sum(lengths))
+        if rank is not None and isinstance(split, Dealer):
+            batches = np.split(every, np.cumsum(lengths[:-1], dtype=np.int64))
+            every = np.concatenate([split.part(batch, rank) for batch in batches])
+        elif rank is not None and isinstance(split, Division):
+            every = every[split.part(len(every), rank)]
+        found: list[int] = every.tolist()
+        return found
 
     # --- membership changes ---------------------------------------------------------------
 
@@ -516,18 +664,22 @@ class ShardedSampler:
             raise OptionError(f"{given} is supported only with an all-reduce, not with servers")
         within = self._position.consumed > self._segment.start
         segment = self._segment if within else self._previous_segment
-        consumed = self._position.consumed - segment.start
-        own = -(-consumed // division.per_step) if within else self.steps
-        samples = self._samples(segment)
-        left = [
-            take_shard(samples, old, division.size, division.remainder, segment.start)[
-                lost.get(old, own) * self.batch_size :
+        if self._costs is not None:
+            done = self._position.consumed if within else ALL_USED
+            left = self._dealt(segment).untrained(segment.start, done, lost)
+        else:
+            consumed = self._position.consumed - segment.start
+            own = -(-consumed // division.per_step) if within else self.steps
+            samples = self._samples(segment)
+            left = [
+                take_shard(samples, old, division.size, division.remainder, segment.start)[
+                    lost.get(old, own) * self.batch_size :
+                ]
+                for old in range(division.size)
             ]
-            for old in range(division.size)
-        ]
         kept = [number for old, number in enumerate(self._numbers) if old not in lost]
         self._set_ranks(rank, kept if len(kept) == size else range(size))
-        returned = np.concatenate(left)
+        returned = np.concatenate([NO_SAMPLES, *left])
         if self._division.shared(len(returned)):
             self._begin(EpochSegment(segment.epoch, 0, returned, ALL_USED))
         elif within:
@@ -596,7 +748,7 @@ class ShardedSampler:
         Raises:
             OptionError: Batches were read without counting steps, so the position is unknown.
         """
-        if self._uncounted > len(self.batches):
+        if self._uncounted and self._has_read_over_an_epoch():
             raise OptionError(
                 f"{self._uncounted} batches were read, but no step was counted, so the sampler's "
                 "position is unknown. Iterate over `sampler.count(loader)`, or call "
@@ -606,7 +758,19 @@ class ShardedSampler:
         if self._epoch_end is not None:
             segment = EpochSegment(self._epoch_end.epoch, 0, NO_SAMPLES, ALL_USED)
             state = SamplerState(self._epoch_end, segment, self._looped)
-        return state.to_json(self._order.identity, self._shards_digest)
+        return state.to_json(self._identity, self._shards_digest)
+
+    def _has_read_over_an_epoch(self) -> bool:
+        """Return whether more batches were read since the last step than a loader can prefetch."""
+        if self._budget is None:
+            return self._uncounted > len(self.batches)
+        # This cuts no more of the epoch into batches than it has to.
+        return next(islice(self._dealt().steps(0), self._uncounted - 1, None), None) is None
+
+    @property
+    def _identity(self) -> Mapping[str, object]:
+        costs = {} if self._costs is None else {"costs": self._costs.digest}
+        return {**self._order.identity, **costs}
 
     @property
     def _shards_digest(self) -> str | None:
@@ -619,11 +783,9 @@ class ShardedSampler:
         consumed. The rest of that epoch may then repeat some samples and miss others.
 
         Raises:
-            OptionError: The saved run used a different sample order.
+            OptionError: The saved run used a different sample order, or different costs.
         """
-        saved = parse_state(
-            state, self._order.identity, self._division.rank == 0, self._shards_digest
-        )
+        saved = parse_state(state, self._identity, self._division.rank == 0, self._shards_digest)
         position, segment, self._looped = saved
         self._begin(segment, position.consumed)
         if self._looped:  # Also if none are left: what follows the loop is still to come.
@@ -633,6 +795,30 @@ class ShardedSampler:
         self._segment = self._segment._replace(start=self._position.consumed)
         self._unconfirmed = []
         self._begin_balance()
+
+
+def _check_batching(
+    batch_size: int | None,
+    global_batch: bool,
+    balance: str | Balance | None,
+    has_costs: bool,
+    budget: float | None,
+) -> None:
+    """Check that the options which decide the batch sizes do not contradict each other."""
+    if budget is None and batch_size is None:
+        raise OptionError("ShardedSampler needs batch_size, or costs and budget")
+    if budget is not None and not has_costs:
+        raise OptionError(f"budget={budget} needs costs; pass the cost of each sample")
+    if budget is not None and (batch_size is not None or global_batch):
+        given = "global_batch=True" if global_batch else f"batch_size={batch_size}"
+        raise OptionError(
+            f"budget={budget} and {given} both decide how many samples a step has; omit one"
+        )
+    if has_costs and balance is not None:
+        raise OptionError(
+            f"balance={balance} is not supported with costs, because it measures speeds in "
+            "samples per second; omit one"
+        )
 
 
 class Batches:
@@ -648,8 +834,7 @@ class Batches:
     @property
     def left(self) -> int:
         """The number of this rank's remaining batches in the epoch."""
-        division = self._sampler._division
-        return division.steps(self._sampler._left, division.rank)
+        return self._sampler._steps_left
 
     def of(self, epoch: int) -> Iterator[Indices]:
         """Return an iterator over the remaining batches of ``epoch``, as arrays."""

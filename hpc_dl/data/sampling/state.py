@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpc_dl.data.images import Indices
+from hpc_dl.data.sampling.costs import Dealer, run_of
 from hpc_dl.errors import OptionError
 
 log = logging.getLogger("hpc_dl")
@@ -86,11 +87,17 @@ class CountedStep(NamedTuple):
     samples: int
     members: tuple[int, ...]
     """The member numbers of the ranks in the step."""
+    dealer: Dealer | None = None
+    """With ``costs``, what has dealt the samples to these ranks."""
 
     def of(self, members: Collection[int], order: Indices) -> Indices:
         """Return the samples of some members, given the epoch order."""
-        every = self.segment.samples(order)[self.start : self.start + self.samples]
+        order = self.segment.samples(order)
+        every = order[self.start : self.start + self.samples]
         ranks = [rank for rank, member in enumerate(self.members) if member in members]
+        if self.dealer is not None:
+            dealt = self.dealer.ranks(run_of(order, self.start, self.samples))
+            return every[np.isin(dealt[: len(every)], ranks)]
         return np.concatenate([NO_SAMPLES, *(every[rank :: len(self.members)] for rank in ranks)])
 
 
@@ -124,12 +131,12 @@ def parse_state(
     """Parse the result of `SamplerState.to_json`, including that of earlier releases.
 
     Args:
-        identity: This run's ``Order.identity``.
+        identity: This run's ``Order.identity``, with the digest of its ``costs`` if it has any.
         warn: Log a warning if the dataset size has changed mid-epoch.
         shards: This run's ``BlockOrder.digest``, or None without ``blocks``.
 
     Raises:
-        OptionError: The saved run used a different sample order.
+        OptionError: The saved run used a different sample order, or different costs.
     """
     now, before = identity["samples"], state.get("samples")
     changed = {"samples"} if before != now else set()
@@ -138,12 +145,20 @@ def parse_state(
     differing = [
         f"{name}={state.get(name)!r} (here {value!r})"
         for name, value in identity.items()
-        if state.get(name) != value and name not in changed
+        if state.get(name) != value and name not in changed and name != "costs"
     ]
     if differing:
         raise OptionError(
             f"the state was saved by a sampler with {', '.join(differing)}. Use the same options, "
             "or call set_epoch() instead to start an epoch in a new order"
+        )
+    # The order does not depend on the costs, so a run may begin or cease to use them.
+    costs, saved = identity.get("costs"), state.get("costs")
+    if costs and saved and costs != saved and not changed:
+        raise OptionError(
+            f"the state was saved by a sampler with other costs (digest {saved}, here {costs}), so "
+            "the samples may not be the same. Use the same data and costs, or call set_epoch() "
+            "instead to start an epoch anew"
         )
     position = Position(int(state["epoch"]), int(state["consumed"]))
     if changed and position.consumed and warn:

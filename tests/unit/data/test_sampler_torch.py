@@ -88,6 +88,29 @@ def test_a_loader_with_another_batch_size_is_refused() -> None:
         next(sampler.count(loader))
 
 
+@pytest.mark.parametrize("batching", [{"batch_size": 3}, {"budget": 12}])
+def test_workers_that_prefetch_keep_each_batch_with_its_weight(batching: dict) -> None:
+    costs = torch.arange(40) % 7 + 1
+    sampler, expected = (ShardedSampler(40, 1, 2, costs=costs, **batching) for _ in range(2))
+    loader = DataLoader(range(40), batch_sampler=sampler.batches, num_workers=1, prefetch_factor=4)  # type: ignore[arg-type]
+    found = [(x.tolist(), sampler.weight, sampler.state_dict()) for x in sampler.count(loader)]
+    loop = expected.count(expected.batches)
+    assert found == [(x, expected.weight, expected.state_dict()) for x in loop]
+    with pytest.raises(OptionError, match=r"with costs.*instead of batch_size"):
+        next(sampler.count(DataLoader(range(40), 3, sampler=sampler)))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("batches", [2, 3, 5])
+def test_another_batch_sampler_is_pointed_to_costs_and_not_to_drop_last(batches: int) -> None:
+    sampler = ShardedSampler(10, 0, 1, 3)
+    with pytest.raises(OptionError, match="pass costs= and budget=") as raised:
+        list(sampler.count(DataLoader(range(10), batch_sampler=[[0]] * batches)))  # type: ignore[arg-type]
+    assert "drop_last" not in str(raised.value)
+    sampler = ShardedSampler(10, 0, 1, 3)
+    with pytest.raises(OptionError, match=r"without drop_last.*draws=9"):
+        list(sampler.count(DataLoader(range(10), 3, sampler=sampler, drop_last=True)))  # type: ignore[arg-type]
+
+
 class Seen:
     """Yields the batches of a loader, and begins its loop late, like ``tqdm``."""
 

@@ -219,3 +219,27 @@ def test_a_packed_set_is_resumed_with_balance_on_several_nodes(
         plan.sampler.load_state_dict(before[0].sampler.state_dict())
         used += [i for batch in plan.training_batches(0) for i in batch.labels]
     assert sorted(used) == [*range(40)]
+
+
+@pytest.mark.parametrize("n", [48, 44])
+def test_conversations_are_dealt_by_length_in_batches_of_the_same_sizes(n: int) -> None:
+    lengths = np.random.default_rng(0).integers(1, 200, n)
+
+    def steps(**options: Any) -> list[Any]:
+        ranks = [
+            TrainingPlan(images(n), None, r, 3, 1, 2, 5, accumulate=2, **options) for r in range(3)
+        ]
+        for plan in ranks:  # as in a checkpoint of a run without lengths
+            plan.sampler.load_state_dict(plans(n, 3, 4)[0].sampler.state_dict())
+        each = [[(x.labels, p.padded_lengths(2)) for x in p.counted_batches()] for p in ranks]
+        return list(zip(*each, strict=True))
+
+    longest = np.zeros(2)
+    for dealt, plain in zip(steps(lengths=lengths), steps(), strict=True):
+        assert sorted(i for x, _ in dealt for i in x) == sorted(i for x, _ in plain for i in x)
+        for (own, padded), (without, uncut) in zip(dealt, plain, strict=True):
+            assert (len(own), uncut) == (len(without), [None, None])
+            for part, length in zip(np.array_split(own, 2), padded, strict=True):
+                assert 0 <= length - lengths[part].max() < 16
+        longest += [max(lengths[x].sum() for x, _ in step) for step in (dealt, plain)]
+    assert longest[0] < longest[1]
