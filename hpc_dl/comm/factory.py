@@ -163,7 +163,7 @@ def start_mpi() -> tuple[Any, bool]:
     if "mpi4py.MPI" not in sys.modules:
         quieten_mpi()
     try:
-        from mpi4py import MPI
+        from hpc_dl.comm.mpi.library import MPI
     except (ImportError, RuntimeError) as error:  # the latter from mpi4py's wheels
         message = "; ".join(str(error).splitlines())
         raise MissingComponentError(
@@ -180,7 +180,7 @@ def start_mpi() -> tuple[Any, bool]:
 
 def _end_mpi() -> None:
     """Finalize MPI, which mpi4py does only if it initialized MPI itself."""
-    from mpi4py import MPI
+    from hpc_dl.comm.mpi.library import MPI
 
     stall.leave_all()  # A peer that waits for this rank in a collective would never finalize.
     if not MPI.Is_finalized():

@@ -32,6 +32,8 @@ def versions() -> dict[str, str]:
         for name in LIBRARIES
         if name in sys.modules
     }
+    if (mpi := sys.modules.get("hpc_dl.comm.mpi.library")) is not None:  # It unlists mpi4py.
+        loaded["mpi4py"] = mpi.VERSION
     if runs_as_horovod():
         loaded.pop("horovod", None)
     return {"python": platform.python_version(), **loaded}

@@ -319,7 +319,7 @@ def check_graph() -> None:
     """Reject a graph that cannot contain a collective."""
     check_outside_xla()
     if current().comm.name == "mpi":
-        from mpi4py import MPI
+        from hpc_dl.comm.mpi.library import MPI
 
         if MPI.Query_thread() < MPI.THREAD_SERIALIZED:
             raise UnsupportedError(

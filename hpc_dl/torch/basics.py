@@ -1,12 +1,14 @@
 """Initialization for PyTorch: connect the ranks and give each one its device."""
 
+import warnings
 from collections.abc import Sequence
 from typing import Any
 
 import torch
 
 from hpc_dl.core.environment import temporary_variables
-from hpc_dl.torch.patches import constant_when_compiled
+from hpc_dl.errors import OptionError
+from hpc_dl.torch.patches import constant_when_compiled, on_unsynchronized_metric
 from hpc_dl.world import ProcessSet, current, init_framework, is_initialized
 from hpc_dl.world.devices import select_torch_device, torch_device
 
@@ -15,6 +17,8 @@ def init(
     comm: Any = None,
     process_sets: Sequence[ProcessSet | Sequence[int]] | str | None = None,
     framework: str | None = "torch",
+    *,
+    process_group: bool = False,
 ) -> None:
     """Connect the ranks of the job, and make each rank's GPU its current device.
 
@@ -27,6 +31,11 @@ def init(
             a list of ranks. By default it follows from the launcher and the hardware.
         process_sets: subsets of the ranks to register, as ``ProcessSet`` objects or lists of ranks.
         framework: the framework for which Horovod must have been built to be chosen.
+        process_group: whether to create the default process group of ``torch.distributed`` too,
+            through which libraries such as torchmetrics communicate. It has the same ranks.
+
+    Raises:
+        OptionError: ``process_group`` is set in an elastic job.
     """
     first = not is_initialized()
     # Counting the GPUs with NVML leaves CUDA unstarted, as Horovod does: the script can still set
@@ -35,6 +44,30 @@ def init(
         init_framework(comm, process_sets, framework)
         if first:
             select_torch_device(current().comm.local_rank)
+    if process_group:
+        _make_process_group()
+    on_unsynchronized_metric(_warn_of_local_metric)
+
+
+def _make_process_group() -> None:
+    from hpc_dl.torch.backend.default_group import make_default_group
+
+    if current().group.is_elastic:
+        raise OptionError(
+            "init(process_group=True): a process group cannot continue after a rank failure, and "
+            "this job is elastic; remove the option, and reduce metrics with hvd.allreduce"
+        )
+    make_default_group(device().type)
+
+
+def _warn_of_local_metric(metric: object) -> None:
+    if is_initialized() and current().comm.size > 1:
+        warnings.warn(
+            f"the torchmetrics metric {type(metric).__name__} covers only this rank's samples, "
+            "because there is no default process group. Call hvd.init(process_group=True) and "
+            "compute it on every rank, or create it with sync_on_compute=False if that is intended",
+            stacklevel=3,
+        )
 
 
 @constant_when_compiled

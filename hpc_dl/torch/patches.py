@@ -8,7 +8,7 @@ import gc
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import cache, partial, wraps
 from typing import Any, TypeVar
 
 import torch
@@ -201,3 +201,23 @@ def is_read_by_scaler() -> bool:
 def live_optimizers() -> list[torch.optim.Optimizer]:
     """Return all optimizers in this process; torch keeps no registry of them."""
     return [x for x in gc.get_objects() if issubclass(type(x), torch.optim.Optimizer)]
+
+
+@cache
+def on_unsynchronized_metric(callback: Callable[[object], None]) -> None:
+    """Call ``callback`` with each torchmetrics metric that would synchronize, but finds no group."""
+
+    def patch(module: Any) -> None:
+        sync = module.Metric.sync
+
+        @wraps(sync)
+        def checked_sync(metric: Any, *arguments: Any, **options: Any) -> None:
+            sync(metric, *arguments, **options)
+            # A script that decides by itself whether it is distributed needs no advice.
+            is_default = metric.distributed_available_fn is module.jit_distributed_available
+            if options.get("should_sync", True) and is_default and not metric._is_synced:
+                callback(metric)
+
+        module.Metric.sync = checked_sync
+
+    when_imported("torchmetrics.metric", patch)

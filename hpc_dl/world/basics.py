@@ -124,7 +124,7 @@ def mpi_enabled() -> bool:
 def mpi_threads_supported() -> bool:
     """Return whether MPI may be called from several threads, as overlapping requires."""
     if _is("mpi"):
-        from mpi4py import MPI
+        from hpc_dl.comm.mpi.library import MPI
 
         return bool(MPI.Query_thread() == MPI.THREAD_MULTIPLE)
     return _ask_horovod("mpi_threads_supported")

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpc_dl.comm.allreduce_by_shares import split_scale
@@ -23,6 +22,7 @@ from hpc_dl.comm.mpi import internode_allreduce, large_count, pairwise
 from hpc_dl.comm.mpi.cuda import CudaMode, choose_cuda_mode
 from hpc_dl.comm.mpi.internode_allreduce import LinkSpeed
 from hpc_dl.comm.mpi.large_count import as_bytes
+from hpc_dl.comm.mpi.library import MPI
 from hpc_dl.comm.mpi.native_allreduce import MPI_OPS, mpi_reduces
 from hpc_dl.comm.mpi.waiting import wait_beside_training
 from hpc_dl.comm.protocol import ANY, FEW_RANKS, Array, Op, Status, Work

@@ -63,6 +63,6 @@ def mpi_library() -> Any:
     Python loads extensions with local symbol scope, so the library's symbols are not global. They
     can be looked up through the extension that links against it.
     """
-    from mpi4py import MPI
+    from hpc_dl.comm.mpi.library import MPI
 
     return ctypes.CDLL(MPI.__file__)

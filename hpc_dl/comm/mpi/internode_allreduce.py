@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from functools import partial
 
 import numpy as np
-from mpi4py import MPI
 
 from hpc_dl.comm.allreduce_by_shares import allreduce_by_shares as by_shares
 from hpc_dl.comm.kernels import reduce_in_place, share_bounds
 from hpc_dl.comm.mpi import native_allreduce
+from hpc_dl.comm.mpi.library import MPI
 from hpc_dl.comm.mpi.pairwise import PIECE_BYTES, UNDER_WAY, Turns
 from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.core.arrays import is_half

@@ -5,8 +5,8 @@ from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
-from mpi4py import MPI
 
+from hpc_dl.comm.mpi.library import MPI
 from hpc_dl.comm.protocol import Array
 
 #: Maximum count or displacement in one call, which is also the chunk size of a broadcast.

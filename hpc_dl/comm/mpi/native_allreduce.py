@@ -5,9 +5,9 @@ Where its arithmetic differs from NumPy's, the values travel in another dtype.
 """
 
 import numpy as np
-from mpi4py import MPI
 
 from hpc_dl.comm.kernels import scale_in_place
+from hpc_dl.comm.mpi.library import MPI
 from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.core.arrays import is_half
 

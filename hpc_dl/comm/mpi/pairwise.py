@@ -14,10 +14,10 @@ from collections import deque
 from collections.abc import Sequence
 
 import numpy as np
-from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpc_dl.comm.mpi import large_count
+from hpc_dl.comm.mpi.library import MPI
 from hpc_dl.comm.mpi.waiting import wait_beside_training
 from hpc_dl.comm.protocol import Array
 

@@ -3,7 +3,7 @@
 import threading
 import time
 
-from mpi4py import MPI
+from hpc_dl.comm.mpi.library import MPI
 
 #: How long a background thread busy-polls, and its longest sleep afterward, in seconds.
 _SPIN_SECONDS, _LONGEST_SLEEP = 5e-5, 2.5e-4

@@ -115,14 +115,14 @@ def _job_of_launcher() -> JobIdentity:
 
 def _size_of_mpi() -> int:
     """Return MPI's world size, for launchers that do not export it."""
-    from mpi4py import MPI
+    from hpc_dl.comm.mpi.library import MPI
 
     return int(MPI.COMM_WORLD.size)
 
 
 def _meet_over_mpi() -> JobIdentity:
     """Create the store on a free port of rank 0's node, and broadcast its address over MPI."""
-    from mpi4py import MPI
+    from hpc_dl.comm.mpi.library import MPI
 
     comm, place = MPI.COMM_WORLD, np.zeros(256, np.uint8)
     node = comm.Split_type(MPI.COMM_TYPE_SHARED)

@@ -227,9 +227,8 @@ class OverMpi:
 
     def __init__(self, ranks: Sequence[int], timeout: timedelta):
         """Connect some ranks of ``MPI.COMM_WORLD``. Collective: each of them must call it."""
-        from mpi4py import MPI
-
         from hpc_dl.comm.mpi.communicator import MpiCommunicator
+        from hpc_dl.comm.mpi.library import MPI
 
         comm = MPI.COMM_WORLD.Create_group(MPI.COMM_WORLD.group.Incl(ranks))
         self._comm = MpiCommunicator(comm)

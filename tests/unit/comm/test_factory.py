@@ -261,6 +261,7 @@ def test_mpi4py_without_its_library(
     (tmp_path / "mpi4py" / "__init__.py").touch()
     (tmp_path / "mpi4py" / "MPI.py").write_text("raise RuntimeError('libmpi.so: not found')")
     monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "hpc_dl.comm.mpi.library", raising=False)
     for name in [name for name in sys.modules if name.partition(".")[0] == "mpi4py"]:
         monkeypatch.delitem(sys.modules, name)
     message = r"finds no MPI library \(libmpi.so: not found\); load the MPI module"
