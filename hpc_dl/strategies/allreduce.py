@@ -23,6 +23,7 @@ from hpc_dl.sync.chunks import ChunkedStep, Chunks, backward_chunks
 from hpc_dl.sync.ordered_calls import OrderedCalls, run_now
 from hpc_dl.sync.speculation import SendPredictor
 from hpc_dl.world import CallSignature
+from hpc_dl.world.collectives import GradientCollectives
 
 
 @dataclass(frozen=True)
@@ -69,6 +70,7 @@ class AllReduceRunner(StrategyRunner):
         self._is_reducing = False
         self._reduced: AverageResult | None = None
         """An average that no step has used yet."""
+        self._collectives = GradientCollectives()
 
     def step(self, samples: float) -> StepResult:
         """Reduce this gradient, and apply its average or, if delayed, the previous one."""
@@ -109,6 +111,9 @@ class AllReduceRunner(StrategyRunner):
             if not self._delayed:
                 average = self._result()
         self._reduced = None
+        if self._average.weights_differ():
+            self._collectives.refuse_unequal_weights()
+        self._collectives.reset()
         if average is None:
             return False
         if average.has_weight:

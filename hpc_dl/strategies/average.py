@@ -159,6 +159,11 @@ class WeightedAverage:
             )
             self._places = dict(zip(self._order, self._buckets.places, strict=True))
 
+    def weights_differ(self) -> bool:
+        """Return whether the ranks that have samples gave different weights in this round."""
+        weights = self._weights[self._weights > 0]
+        return bool(weights.size and weights.min() != weights.max())
+
     def _make_buffers(self, layout: BucketLayout) -> list[Flat]:
         return [flat.zeros(bucket.size, bucket.dtype, self._device) for bucket in layout.buckets]
 

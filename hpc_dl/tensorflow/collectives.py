@@ -182,7 +182,7 @@ def grouped_allreduce(
 def allreduce_dense(
     tensors: Sequence[Any], op: Op, factors: ScaleFactors, name: str | None, process_set: ProcessSet
 ) -> list[Any]:
-    """All-reduce dense tensors. As in Horovod, the gradient is reduced with the same op."""
+    """All-reduce dense tensors. The gradient of a sum, an average or Adasum takes the same op."""
     if not tensors:
         return []
     group = process_set.group()
@@ -234,11 +234,31 @@ def allreduce_dense(
             upstream = tuple(
                 tf.cast(tf.convert_to_tensor(g), t) for g, t in zip(upstream, types, strict=True)
             )
+            if op in (Op.MIN, Op.MAX, Op.PRODUCT):
+                triples = zip(tensors, results, upstream, strict=True)
+                return [_nonlinear_gradient(op, *triple, process_set) for triple in triples]
             return allreduce_dense(upstream, op, factors, label, process_set)
 
         return tuple(outputs), gradient
 
-    return list(run(*tensors))
+    results = list(run(*tensors))
+    return results
+
+
+def _nonlinear_gradient(op: Op, x: Any, result: Any, upstream: Any, process_set: ProcessSet) -> Any:
+    """Return the gradient of a rank's input to a minimum, a maximum or a product."""
+    if op is Op.PRODUCT:
+        # Dividing the result by this rank's factor would fail for zeros.
+        is_own = tf.one_hot(process_set.rank(), process_set.size(), dtype=x.dtype)
+        is_own = tf.reshape(is_own, tf.pad([-1], [[0, tf.rank(x)]], constant_values=1))
+        terms = [upstream, is_own * x]
+        total, factors = allreduce_dense(terms, Op.SUM, ScaleFactors(), None, process_set)
+        return total * tf.reduce_prod(factors * (1 - is_own) + is_own, 0)
+    # As in `tf.reduce_max`, ranks with equal values share the gradient.
+    is_chosen = tf.cast(tf.equal(x, result), x.dtype)
+    terms = [upstream, is_chosen]
+    total, chosen = allreduce_dense(terms, Op.SUM, ScaleFactors(), None, process_set)
+    return total * is_chosen / tf.maximum(tf.stop_gradient(chosen), 1)
 
 
 def allreduce_slices(
@@ -339,7 +359,17 @@ def _gradient_rows(
     rows = [tf.shape(t, out_type=tf.int64)[0] for t in inputs]
     whole = [tf.cast(g, t.dtype) for g, t in zip(upstream, inputs, strict=True)]
     types, shapes = [t.dtype for t in inputs], [t.shape for t in inputs]
-    return _choose_call(process_set, whole)(average, [*rows, *whole], types, shapes)
+
+    @host.with_gradient
+    def run(*gradients: Any) -> Any:
+        def gather(*own: Any) -> list[Any]:
+            gathered = grouped_allgather(own, process_set=process_set)
+            return [tf.ensure_shape(g, t.shape) for g, t in zip(gathered, whole, strict=True)]
+
+        call = _choose_call(process_set, gradients)
+        return tuple(call(average, [*rows, *gradients], types, shapes)), gather
+
+    return list(run(*whole))
 
 
 @host.without_autograph
@@ -365,12 +395,19 @@ def broadcast(
         return [copy if root_in_set(process_set, root_rank) == process_set.rank() else copy * 0]
 
     @host.with_gradient
+    def average_on_root(x: Any) -> Any:
+        def send_again(upstream: Any) -> Any:
+            return broadcast(upstream, root_rank, process_set=process_set)
+
+        return _choose_call(process_set, [x])(average, [x], [x.dtype], [x.shape])[0], send_again
+
+    @host.with_gradient
     def run(x: Any) -> Any:
         call = _choose_call(process_set, [x], name)
 
         def gradient(upstream: Any) -> Any:
             upstream = tf.cast(tf.convert_to_tensor(upstream), x.dtype)
-            return _choose_call(process_set, [x])(average, [upstream], [x.dtype], [x.shape])[0]
+            return average_on_root(tf.ensure_shape(upstream, x.shape))
 
         return call(send, [x], [x.dtype], [x.shape])[0], gradient
 

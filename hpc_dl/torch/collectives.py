@@ -5,6 +5,8 @@ on tensors can be compiled; see ``hpc_dl.torch.operators``.
 
 The gradient of a collective is itself a collective. As in Horovod, the loss of the job is the
 average of the ranks' losses, so the gradients of an all-gather and of a broadcast are averaged.
+The gradient of that gradient is the first collective again, which makes derivatives of any order
+consistent with the first.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,13 +18,16 @@ from torch.compiler import is_dynamo_compiling
 from hpc_dl.comm import Op
 from hpc_dl.core.arrays import concatenate, from_host
 from hpc_dl.core.dynamo import inlined
+from hpc_dl.errors import UnsupportedError
 from hpc_dl.torch.compression import Compression, find_compressor
 from hpc_dl.torch.memory import buffer_of, check_tensor, contiguous_copy, detach
 from hpc_dl.world import Handle, ProcessSet, current, global_process_set
 from hpc_dl.world import collectives as shared
-from hpc_dl.world.collectives import HandleGroup, ScaleFactors, resolve_op
+from hpc_dl.world.collectives import GradientCollectives, HandleGroup, ScaleFactors, resolve_op
 
 Tensor = torch.Tensor
+#: The ops whose gradient depends on the values that were reduced.
+NONLINEAR = (Op.MIN, Op.MAX, Op.PRODUCT)
 
 
 @inlined
@@ -554,19 +559,58 @@ def _differentiable(function: Any, operator: str, tensor: Tensor, *options: Any)
 
 
 class Allreduce(torch.autograd.Function):
-    """Differentiable all-reduce; the gradient is all-reduced with the same op."""
+    """Differentiable all-reduce; the gradient of a sum, an average or Adasum takes the same op."""
 
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, op: Op, factors: ScaleFactors, *rest: Any) -> Any:
         """Reduce a copy of ``tensor``; ``rest`` holds the name, the process set and the shapes."""
         ctx.how = op, factors, rest[1]
-        return allreduce_copy(tensor, op, factors, *rest)
+        result = allreduce_copy(tensor, op, factors, *rest)
+        if op in NONLINEAR:
+            ctx.save_for_backward(tensor, result)
+        return result
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
         """Reduce the gradient."""
+        GradientCollectives.record()
         op, factors, group = ctx.how
-        return allreduce_copy(grads[0], op, factors, None, group), None, None, None, None, None
+        if op in NONLINEAR:
+            tensor, result = ctx.saved_tensors
+            grad = nonlinear_gradient(op, tensor, result, grads[0], group, lambda x: _sum(x, group))
+        else:
+            grad = apply_function(Allreduce, grads[0], op, factors, None, group, None)
+        return grad, None, None, None, None, None
+
+
+def _sum(tensor: Tensor, group: ProcessSet) -> Tensor:
+    total: Tensor = apply_function(Allreduce, tensor, Op.SUM, ScaleFactors(), None, group, None)
+    return total
+
+
+def nonlinear_gradient(
+    op: Op,
+    tensor: Tensor,
+    result: Tensor,
+    grad: Tensor,
+    group: ProcessSet,
+    add_up: Callable[[Tensor], Tensor],
+) -> Tensor:
+    """Return the gradient of a rank's input to a minimum, a maximum or a product.
+
+    Args:
+        add_up: Sums a tensor over the ranks, differentiably.
+    """
+    if op is Op.PRODUCT:
+        # Dividing the result by this rank's factor would fail for zeros.
+        ranks = torch.arange(group.size(), device=tensor.device)
+        is_own = (ranks == group.rank()).view(-1, *[1] * tensor.ndim)
+        sums = add_up(torch.cat([grad[None], torch.where(is_own, tensor, 0)]))
+        return sums[0] * torch.where(is_own, 1, sums[1:]).prod(0).conj()
+    # As in `torch.amax`, ranks with equal values share the gradient.
+    is_chosen = (tensor == result).to(grad.dtype)
+    total, chosen = add_up(torch.stack([grad, is_chosen]))
+    return total * is_chosen / chosen.detach().clamp(min=1)
 
 
 def allreduce_copy(
@@ -588,6 +632,29 @@ def apply_function(function: Any, *args: Any) -> Any:
     return function.apply(*args)
 
 
+class _Adjoint(torch.autograd.Function):
+    """The gradient of a collective, whose own gradient is that collective.
+
+    Autograd would derive another factor from the operations that compute an averaged gradient.
+    """
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        grad: Tensor,
+        gradient: Callable[[Tensor], Tensor],
+        collective: Callable[[Tensor], Tensor],
+    ) -> Tensor:
+        GradientCollectives.record()
+        ctx.collective = collective
+        return gradient(grad)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> Any:
+        GradientCollectives.record()
+        return ctx.collective(grads[0]), None, None
+
+
 class Allgather(torch.autograd.Function):
     """Differentiable all-gather; each rank receives its rows of the averaged gradient."""
 
@@ -602,8 +669,15 @@ class Allgather(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
         """Average the gradient and take this rank's rows."""
-        averaged = allreduce_copy(grads[0], Op.AVERAGE, ScaleFactors(), None, ctx.group)
-        return averaged.narrow(0, *ctx.part), None, None
+        part, group = ctx.part, ctx.group
+
+        def own_rows(grad: Tensor) -> Tensor:
+            return allreduce_copy(grad, Op.AVERAGE, ScaleFactors(), None, group).narrow(0, *part)
+
+        def gather(rows: Tensor) -> Any:
+            return apply_function(Allgather, rows, None, group)
+
+        return apply_function(_Adjoint, grads[0], own_rows, gather), None, None
 
 
 class Broadcast(torch.autograd.Function):
@@ -612,7 +686,7 @@ class Broadcast(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, root: int, name: Any, group: ProcessSet) -> Tensor:
         """Broadcast into a copy of ``tensor``."""
-        ctx.is_root, ctx.group = current().comm.rank == root, group
+        ctx.root, ctx.is_root, ctx.group = root, current().comm.rank == root, group
         buffer, out = buffer_of(contiguous_copy(tensor))
         shared.broadcast_start(buffer, root, name, group).wait()
         return out
@@ -620,8 +694,16 @@ class Broadcast(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
         """Average the gradient on the root, and return zeros on the other ranks."""
-        averaged = allreduce_copy(grads[0], Op.AVERAGE, ScaleFactors(), None, ctx.group)
-        return averaged if ctx.is_root else torch.zeros_like(averaged), None, None, None
+        root, is_root, group = ctx.root, ctx.is_root, ctx.group
+
+        def average_on_root(grad: Tensor) -> Tensor:
+            averaged = allreduce_copy(grad, Op.AVERAGE, ScaleFactors(), None, group)
+            return averaged if is_root else torch.zeros_like(averaged)
+
+        def send(tensor: Tensor) -> Any:
+            return apply_function(Broadcast, tensor, root, None, group)
+
+        return apply_function(_Adjoint, grads[0], average_on_root, send), None, None, None
 
 
 class Alltoall(torch.autograd.Function):
@@ -639,7 +721,8 @@ class Alltoall(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
         """Send the gradients back to the ranks that sent the rows."""
-        returned, _ = shared.alltoall_rows_start(grads[0], ctx.received, None, ctx.group).wait()
+        GradientCollectives.record()
+        returned, _ = apply_function(Alltoall, grads[0], ctx.received, None, ctx.group)
         return returned, None, None, None
 
 
@@ -650,12 +733,26 @@ class Reducescatter(torch.autograd.Function):
     def forward(
         ctx: Any, tensor: Tensor, op: Op, factors: ScaleFactors, name: Any, group: Any
     ) -> Any:
-        ctx.factor = factors.product * (group.size() if op is Op.SUM else 1.0)
-        ctx.group = group
+        ctx.how, ctx.group = (op, factors.product, group.size()), group
         return shared.reducescatter_start(detach(tensor), op, factors, name, group).wait()
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
         """All-gather the scaled gradients of the shards."""
-        whole = shared.allgather_start(grads[0] * ctx.factor, None, ctx.group).wait()
-        return whole, None, None, None, None
+        GradientCollectives.record()
+        scaled = grads[0] * scattered_gradient_factor(*ctx.how)
+        return apply_function(Allgather, scaled, None, ctx.group), None, None, None, None
+
+
+def scattered_gradient_factor(op: Op, scale: float, size: int) -> float:
+    """Return Horovod's factor for the gradient of a reduce-scatter.
+
+    Raises:
+        UnsupportedError: The op is a minimum, a maximum or a product.
+    """
+    if op in NONLINEAR:
+        raise UnsupportedError(
+            f"reducescatter with op={op.value} has no gradient; detach the tensor, or slice the "
+            "result of allreduce"
+        )
+    return scale * (size if op is Op.SUM else 1.0)

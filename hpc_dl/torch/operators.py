@@ -25,11 +25,12 @@ import torch
 from hpc_dl.comm import Op
 from hpc_dl.core.arrays import concatenate, from_host
 from hpc_dl.core.dynamo import note_unknown_length
+from hpc_dl.torch.collectives import NONLINEAR, nonlinear_gradient, scattered_gradient_factor
 from hpc_dl.torch.memory import buffer_of, contiguous_copy
 from hpc_dl.torch.patches import register_collective, traces_scalars
 from hpc_dl.world import ProcessSet, current
 from hpc_dl.world import collectives as shared
-from hpc_dl.world.collectives import ScaleFactors
+from hpc_dl.world.collectives import GradientCollectives, ScaleFactors
 from hpc_dl.world.process_sets import process_set_by_id
 
 Tensor = torch.Tensor
@@ -220,13 +221,37 @@ def _remember(ctx: Any, inputs: Sequence[Any], output: Any) -> None:
     ctx.save_for_backward(*(option for option in options if isinstance(option, Tensor)))
 
 
+def _remember_allreduce(ctx: Any, inputs: Sequence[Any], output: Any) -> None:
+    ctx.inputs, ctx.options = len(inputs), inputs[1:]
+    if Op(inputs[1]) in NONLINEAR:
+        ctx.save_for_backward(inputs[0], output)
+
+
 def _allreduce_gradient(ctx: Any, grad: Tensor) -> Any:
     op, before, after, _, set_id, _ = ctx.options
+    if Op(op) in NONLINEAR:
+
+        def add_up(x: Tensor) -> Any:
+            return ops.allreduce(x, Op.SUM.value, 1.0, 1.0, None, set_id, None)
+
+        tensor, result = ctx.saved_tensors
+        return nonlinear_gradient(Op(op), tensor, result, grad, process_set_by_id(set_id), add_up)
     return ops.allreduce(grad, op, before, after, None, set_id, None)
 
 
 def _allgather_gradient(ctx: Any, grad: Tensor) -> Any:
     return ops.allgather_backward(grad, *ctx.saved_tensors, ctx.rows, ctx.options[-1])
+
+
+def _allgather_again(ctx: Any, grad: Tensor) -> Any:
+    set_id = ctx.options[-1]
+    counts = ops.allgather(grad.detach(), None, set_id)
+    return ops.allgather_rows(grad, counts, ctx.rows, set_id)
+
+
+def _broadcast_again(ctx: Any, grad: Tensor) -> Any:
+    root, set_id = ctx.options
+    return ops.broadcast(grad, root, None, set_id)
 
 
 def _broadcast_gradient(ctx: Any, grad: Tensor) -> Any:
@@ -241,10 +266,8 @@ def _alltoall_gradient(ctx: Any, grad: Tensor) -> Any:
 
 
 def _reducescatter_gradient(ctx: Any, grad: Tensor) -> Any:
-    op, before, after, _, size, _, set_id = ctx.options
-    factor = before * after * (size if Op(op) is Op.SUM else 1.0)
-    counts = ops.allgather(grad.detach() * factor, None, set_id)
-    return ops.allgather_rows(grad, counts, ctx.rows, set_id)
+    op, before, after, _, size, _, _ = ctx.options
+    return _allgather_again(ctx, grad * scattered_gradient_factor(Op(op), before * after, size))
 
 
 def _define(
@@ -252,8 +275,14 @@ def _define(
     kernel: Callable[..., Any],
     fake: Callable[..., Any],
     gradient: Callable[[Any, Tensor], Any] | None = None,
+    remember: Callable[..., None] = _remember,
 ) -> None:
-    name = register_collective(schema, kernel)
+    def run(*arguments: Any) -> Any:
+        if torch._C._current_graph_task_id() != -1:
+            GradientCollectives.record()
+        return kernel(*arguments)
+
+    name = register_collective(schema, run)
     torch.library.register_fake(name, fake)
     if gradient is None:
         return
@@ -261,7 +290,7 @@ def _define(
     def backward(ctx: Any, grad: Tensor) -> tuple[Any, ...]:
         return gradient(ctx, grad), *[None] * (ctx.inputs - 1)
 
-    torch.library.register_autograd(name, backward, setup_context=_remember)
+    torch.library.register_autograd(name, backward, setup_context=remember)
 
 
 _define(
@@ -270,6 +299,7 @@ _define(
     _allreduce,
     _like,
     _allreduce_gradient,
+    _remember_allreduce,
 )
 _define("allgather(Tensor tensor, str? name, int? set_id) -> Tensor", _allgather, _fake_counts)
 _define(
@@ -282,6 +312,7 @@ _define(
     "allgather_backward(Tensor grad, Tensor counts, SymInt rows, int? set_id) -> Tensor",
     _allgather_backward,
     lambda grad, counts, rows, set_id: _with_rows(grad, rows),
+    _allgather_again,
 )
 _define(
     "broadcast(Tensor tensor, int root, str? name, int? set_id) -> Tensor",
@@ -290,7 +321,10 @@ _define(
     _broadcast_gradient,
 )
 _define(
-    "broadcast_backward(Tensor grad, int root, int? set_id) -> Tensor", _broadcast_backward, _like
+    "broadcast_backward(Tensor grad, int root, int? set_id) -> Tensor",
+    _broadcast_backward,
+    _like,
+    _broadcast_again,
 )
 _define(
     "alltoall(Tensor tensor, Tensor? splits, str? name, int? set_id) -> Tensor",

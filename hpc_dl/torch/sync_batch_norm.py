@@ -9,7 +9,6 @@ import functools
 from typing import Any, NamedTuple
 
 import torch
-from torch.autograd.function import once_differentiable
 from torch.compiler import is_dynamo_compiling
 from torch.nn.modules.batchnorm import _BatchNorm
 
@@ -18,7 +17,7 @@ from hpc_dl.core.dynamo import inlined
 from hpc_dl.torch.collectives import allreduce, allreduce_
 from hpc_dl.torch.patches import constant_when_compiled
 from hpc_dl.world import ProcessSet, global_process_set, is_initialized
-from hpc_dl.world.collectives import sum_in_step
+from hpc_dl.world.collectives import GradientCollectives, sum_in_step
 
 Tensor = torch.Tensor
 _FUSED_KERNELS = ("stats", "elemt", "backward_reduce", "backward_elemt")
@@ -43,8 +42,9 @@ class SyncBatchNorm(_BatchNorm):
     contribute no samples.
 
     On an accelerator the layer makes one all-reduce in forward and one in backward, never waits for
-    the device, and uses the fused kernels of ``torch.nn.SyncBatchNorm`` where they exist. Like that
-    class, it does not support double backward.
+    the device, and uses the fused kernels of ``torch.nn.SyncBatchNorm`` where they exist. Unlike
+    that class, it has derivatives of any order; a backward pass with ``create_graph=True`` makes
+    two more all-reduces.
 
     Args:
         num_features: the number of channels, ``C``.
@@ -84,7 +84,7 @@ class SyncBatchNorm(_BatchNorm):
         if not input.is_cpu and has_float64(input.device):
             output, moments = normalize(input, self.weight, self.bias, self.eps, self.process_set)
         else:
-            moments = self._moments(input)
+            moments = _differentiable_moments(input, self.process_set)
             scale = torch.rsqrt(moments.variance + self.eps)
             shift = -moments.mean * scale
             if self.affine:
@@ -93,21 +93,6 @@ class SyncBatchNorm(_BatchNorm):
         if self.training and self.track_running_stats:
             self._track(*(moment.detach() for moment in moments))
         return output
-
-    def _moments(self, x: Tensor) -> Moments:
-        """Return the differentiable statistics of all ranks, without float64.
-
-        This takes two all-reduces, of the values and then of their squared deviations, because a
-        difference of large squares would lose the variance in float32.
-        """
-        wide = x.to(_wide(x))
-        sums = torch.cat([wide.sum(_axes(x)), wide.new_full((1,), x.numel() // x.shape[1])])
-        sums = allreduce(sums, op=Op.SUM, process_set=self.process_set)
-        samples = sums[-1].detach()
-        mean = sums[:-1] / samples.clamp(min=1)
-        squares = (wide - _by_channel(mean, x)).square().sum(_axes(x))
-        squares = allreduce(squares, op=Op.SUM, process_set=self.process_set)
-        return Moments(mean, squares / samples.clamp(min=1), samples)
 
     def _track(self, mean: Tensor, variance: Tensor, samples: Tensor) -> None:
         assert self.running_mean is not None
@@ -158,6 +143,22 @@ class SyncBatchNorm(_BatchNorm):
             setattr(module, name, cls.convert_sync_batchnorm(child, process_set))
         result: torch.nn.Module = module
         return result
+
+
+def _differentiable_moments(x: Tensor, group: ProcessSet) -> Moments:
+    """Return the differentiable statistics of all ranks, without float64.
+
+    This takes two all-reduces, of the values and then of their squared deviations, because a
+    difference of large squares would lose the variance in float32.
+    """
+    wide = x.to(_wide(x))
+    sums = torch.cat([wide.sum(_axes(x)), wide.new_full((1,), x.numel() // x.shape[1])])
+    sums = allreduce(sums, op=Op.SUM, process_set=group)
+    samples = sums[-1].detach()
+    mean = sums[:-1] / samples.clamp(min=1)
+    squares = (wide - _by_channel(mean, x)).square().sum(_axes(x))
+    squares = allreduce(squares, op=Op.SUM, process_set=group)
+    return Moments(mean, squares / samples.clamp(min=1), samples)
 
 
 # --- accelerators -------------------------------------------------------------------------
@@ -238,7 +239,7 @@ class _Normalize(torch.autograd.Function):
         mean = moments.mean.to(_wide(x))
         invstd = (moments.variance + eps).rsqrt_().to(mean.dtype)
         ctx.save_for_backward(x, weight, mean, invstd)
-        ctx.samples, ctx.group = moments.samples, group
+        ctx.samples, ctx.eps, ctx.group = moments.samples, eps, group
         if not x.numel():
             return torch.empty_like(x)
         if _is_fused(x):
@@ -248,11 +249,16 @@ class _Normalize(torch.autograd.Function):
         return (y if bias is None else y.add_(_by_channel(bias, x))).to(x.dtype)
 
     @staticmethod
-    @once_differentiable
     @inlined
     def backward(ctx: Any, grad: Tensor) -> Any:
         x, weight, mean, invstd = ctx.saved_tensors
         needs_input, needs_weight, needs_bias = ctx.needs_input_grad[:3]
+        if not is_dynamo_compiling() and torch.is_grad_enabled():  # create_graph=True
+            grad_input, grad_weight, grad_bias = _differentiable_gradients(
+                grad, x, weight, ctx.eps, ctx.group
+            )
+            grads = grad_weight if needs_weight else None, grad_bias if needs_bias else None
+            return grad_input, *grads, None, None, None
         grad, is_fused = _dense(grad), x.numel() > 0 and _is_fused(x)
         if is_fused:
             sum_dy, sum_dy_xmu, grad_weight, grad_bias = torch.batch_norm_backward_reduce(
@@ -281,8 +287,22 @@ class _Normalize(torch.autograd.Function):
                 projection = centered.mul_(_by_channel(mean_dy_xmu * invstd.square(), x))
                 grad_input = (grad - _by_channel(mean_dy, x)).sub_(projection)
                 grad_input = grad_input.mul_(_by_channel(scale, x)).to(x.dtype)
-        grads = grad_input, grad_weight if needs_weight else None, grad_bias if needs_bias else None
-        return *grads, None, None, None
+        grads = grad_weight if needs_weight else None, grad_bias if needs_bias else None
+        return grad_input, *grads, None, None, None
+
+
+def _differentiable_gradients(
+    grad: Tensor, x: Tensor, weight: Tensor | None, eps: float, group: ProcessSet
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the gradients of the input, the weight and the bias, with a graph of their own."""
+    moments = _differentiable_moments(x, group)
+    invstd = _by_channel(torch.rsqrt(moments.variance + eps), x)
+    normalized, grad = (x - _by_channel(moments.mean, x)) * invstd, grad.to(_wide(x))
+    grad_bias, grad_weight = grad.sum(_axes(x)), (grad * normalized).sum(_axes(x))
+    sums = allreduce(torch.stack([grad_bias, grad_weight]), op=Op.SUM, process_set=group)
+    mean, projection = (_by_channel(each / moments.samples.clamp(min=1), x) for each in sums)
+    scale = invstd if weight is None else invstd * _by_channel(weight, x)
+    return ((grad - mean - normalized * projection) * scale).to(x.dtype), grad_weight, grad_bias
 
 
 def _sum_gradients(sums: Tensor, group: ProcessSet) -> Tensor:
@@ -292,6 +312,7 @@ def _sum_gradients(sums: Tensor, group: ProcessSet) -> Tensor:
 
         sums = ops.sum_in_step(sums, "batch norm", group.process_set_id)
     else:
+        GradientCollectives.record()
         sum_in_step(group.group(), sums, "batch norm")
     return sums
 

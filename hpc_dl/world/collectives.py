@@ -282,6 +282,37 @@ def _splits(array: Array, splits: Any, size: int) -> Array:
     return rows
 
 
+class GradientCollectives:
+    """Detects whether backward has run a collective, as that of synchronized batch norm.
+
+    A rank's gradients then contain the other ranks' losses, so multiplying them afterwards does not
+    weight its own loss.
+    """
+
+    _total = 0
+
+    def __init__(self) -> None:
+        self.reset()
+
+    @classmethod
+    def record(cls) -> None:
+        """Count one collective of a backward pass."""
+        cls._total += 1
+
+    def reset(self) -> None:
+        """Forget the collectives so far."""
+        self._before = self._total
+
+    def refuse_unequal_weights(self) -> None:
+        """Raise ``OptionError`` if backward has run a collective since the last ``reset``."""
+        if self._total != self._before:
+            raise OptionError(
+                "count_samples() differs between the ranks, but backward has already mixed their "
+                "gradients in a collective, as SyncBatchNorm does. Remove the call, and multiply "
+                "the loss by sampler.weight, which is this rank's sample count over the mean count"
+            )
+
+
 class ScaleFactors(NamedTuple):
     """Horovod's ``prescale_factor`` and ``postscale_factor``."""
 

@@ -177,6 +177,40 @@ def test_gradients_are_horovods(mode):
     np.testing.assert_allclose(scattered[:, 0], [n * (r + 1.0) for r in ranks()])
 
 
+@pytest.mark.parametrize(
+    "name", ["sum", "max", "product", "allgather", "broadcast", "alltoall", "reducescatter"]
+)
+def test_second_derivatives_equal_one_process(mode, name):
+    n, rank = hvd.size(), hvd.rank()
+    # The call, all ranks' results in one process, and the factor of Horovod's gradient.
+    call, alone, factor = {
+        "sum": (lambda x: hvd.allreduce(x, op=hvd.Sum), lambda x: [tf.reduce_sum(x, 0)] * n, 1),
+        "max": (lambda x: hvd.allreduce(x, op=hvd.Max), lambda x: [tf.reduce_max(x, 0)] * n, 1),
+        "product": (
+            lambda x: hvd.allreduce(x, op=hvd.Product),
+            lambda x: [tf.reduce_prod(x, 0)] * n,
+            1,
+        ),
+        "allgather": (hvd.allgather, lambda x: [x] * n, 1 / n),
+        "broadcast": (lambda x: hvd.broadcast(x, 0), lambda x: [x[0]] * n, 1 / n),
+        "alltoall": (hvd.alltoall, lambda x: x, 1),
+        "reducescatter": (hvd.reducescatter, lambda x: tf.reduce_mean(x, 0), n),
+    }[name]
+
+    def second(function, factor, x):
+        with tf.GradientTape() as outer:
+            outer.watch(x)
+            with tf.GradientTape() as inner:
+                inner.watch(x)
+                energy = factor * tf.reduce_sum(tf.cos(function(tf.sin(x))))
+            loss = tf.reduce_sum(tf.sin(inner.gradient(energy, x)))
+        return outer.gradient(loss, x)
+
+    x = tf.constant(np.random.default_rng(0).random((n, n, 2)) + 0.5)
+    found = mode(lambda x: second(call, 1, x))(x[rank])
+    np.testing.assert_allclose(found, second(alone, factor, x)[rank], rtol=1e-9)
+
+
 def test_collectives_of_a_graph_keep_the_order_of_the_program():
     """Without dependencies between them, each rank could run them in another order."""
     weight = tf.Variable(1.0)

@@ -89,7 +89,7 @@ FAULTS = (
     Fault(
         "gradient of a part",
         "hpc_dl/torch/collectives.py",
-        "returned, _ = shared.alltoall_rows_start(grads[0], ctx.received, None, ctx.group).wait()",
+        "returned, _ = apply_function(Alltoall, grads[0], ctx.received, None, ctx.group)",
         "returned = grads[0]",
         "parallel/test_torch*.py",
     ),

@@ -10,7 +10,7 @@ from hpc_dl.comm import Op, Work
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.errors import OptionError
 from hpc_dl.world import ProcessSet
-from hpc_dl.world.collectives import allreduce_start
+from hpc_dl.world.collectives import GradientCollectives, allreduce_start
 
 
 class SampleWeights:
@@ -27,17 +27,21 @@ class SampleWeights:
         self._since: tuple[int, int] | None = None
         """The join count and generation since which all ranks have known the same mean."""
         self._own = self._mean = 0.0
-        self._result = np.zeros(1)
-        """This rank's sample count, which the all-reduce replaces with the mean."""
+        self._result = np.zeros(3)
+        """This rank's sample count, its square and 1, which the all-reduce replaces with means."""
+        self._is_counted = False
+        """Whether the script has given a count since the last reduction."""
+        self._collectives = GradientCollectives()
         self._work: Work | None = None
         self._scaled = set[torch.Tensor]()
         """Parameters whose gradients have already been scaled in this step."""
 
-    def count(self, number: float, is_late: bool) -> None:
+    def count(self, number: float, is_late: bool, has_passes: bool = False) -> None:
         """Set this rank's sample count from this step on. All ranks must start in the same step.
 
         Args:
             is_late: Whether this step's gradients have already been reduced.
+            has_passes: Whether this step has accumulated gradients that have not been sent.
 
         Raises:
             OptionError: The count is not positive, or differs from that of gradients already sent.
@@ -49,7 +53,13 @@ class SampleWeights:
                 f"count_samples({number:g}) between backward(), which has reduced the gradients, "
                 "and step(): call it before backward()"
             )
-        self._own = float(number)
+        if number != self._own and has_passes and self._is_counted:
+            raise OptionError(
+                f"count_samples({number:g}) after count_samples({self._own:g}) in the same step, "
+                "which has one count for all its backward passes. Call it once in each step, or "
+                "multiply each pass's loss by sampler.weight instead"
+            )
+        self._own, self._is_counted = float(number), True
 
     def begin_like(self, other: "SampleWeights") -> None:
         """Copy the sample count of another optimizer."""
@@ -68,7 +78,7 @@ class SampleWeights:
             if self._since != (since := (group.joins, group.generation)):
                 self._since, self._mean = since, 0.0
                 self._name = group.name("samples", None)
-            self._result[0] = self._own
+            self._result[:] = self._own, self._own**2, 1
             # Not the sum: after a rank failure, some ranks learn the new divisor sooner than
             # others.
             self._work = allreduce_start(
@@ -85,12 +95,22 @@ class SampleWeights:
         if self._work is not None:
             mean = self._new_mean()
             _multiply([p for p in parameters if p.grad is not None], self._mean / mean)
-            self._mean = mean
+            self._mean, self._is_counted = mean, False
+            self._check_collectives()
             self.forget()
 
     def scaled(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Return a late gradient, which is reduced after the others of its step, scaled."""
-        return gradient * (self._own / self._mean) if self._own else gradient
+        """Return a closure's loss, or a gradient that came after the reduction, weighted."""
+        if not self._mean:
+            return gradient
+        self._check_collectives()
+        return gradient * (self._own / self._mean)
+
+    def _check_collectives(self) -> None:
+        # Every rank can tell from the variance whether the counts differ. Joined ranks send zeros.
+        mean, mean_square, share = self._result
+        if mean_square * share > mean**2 * (1 + 1e-12):
+            self._collectives.refuse_unequal_weights()
 
     def forget(self) -> None:
         """Reset the per-step state."""
@@ -99,6 +119,7 @@ class SampleWeights:
                 self._work.wait()
         self._work = None
         self._scaled.clear()
+        self._collectives.reset()
 
     def _new_mean(self) -> float:
         assert self._work is not None
