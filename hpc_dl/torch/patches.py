@@ -205,7 +205,7 @@ def live_optimizers() -> list[torch.optim.Optimizer]:
 
 @cache
 def on_unsynchronized_metric(callback: Callable[[object], None]) -> None:
-    """Call ``callback`` with each torchmetrics metric that would synchronize, but finds no group."""
+    """Call ``callback`` with each torchmetrics metric that finds no group to synchronize with."""
 
     def patch(module: Any) -> None:
         sync = module.Metric.sync
