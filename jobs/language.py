@@ -7,6 +7,7 @@ build, train, and save.
 
 import codecs
 import json
+import logging
 import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from hpc_dl.jobs.training.texts import TrainingText
     from hpc_dl.jobs.training.torch_loop import Learner
 
+log = logging.getLogger("hpc_dl")
 #: A Transformers model, GPT-2 weights for the bundled GPT, or None for a new bundled GPT.
 Source: TypeAlias = "CausalLM | Pretrained | None"
 #: Adam's beta1 and beta2.
@@ -87,6 +89,7 @@ class Options(NamedTuple):
     chat_template: str | None = None
     packing: str | None = None
     skip_broken: bool = False
+    optimizer: str = "adamw"
     legacy_tokens: bool = False
     """Whether the run began before tables and beginning-of-text tokens were supported."""
 
@@ -202,6 +205,17 @@ def check_pipeline(own: Options, compute: ComputeOptions) -> None:
         )
 
 
+def check_optimizer(own: Options) -> None:
+    """Reject an optimizer that this version of PyTorch lacks."""
+    import torch
+
+    if own.optimizer == "muon" and not hasattr(torch.optim, "Muon"):
+        raise OptionError(
+            f"--optimizer muon needs PyTorch 2.9 or newer, and this is {torch.__version__}; "
+            "upgrade it, or remove the option"
+        )
+
+
 def microbatches(own: Options, batch_size: int) -> int:
     """Return the number of micro-batches into which a batch is split."""
     if own.microbatches is None:
@@ -222,6 +236,7 @@ def load_data(
     tokenizer: Tokenizer,
     mesh: world.Mesh | None,
     is_transformers: bool,
+    is_compiled: bool = False,
 ) -> tuple["TrainingText", TrainingPlan]:
     """Load the text, and plan this rank's batches."""
     from hpc_dl.jobs.training.texts import load_text
@@ -251,6 +266,8 @@ def load_data(
             f"{size * parts * accumulate} micro-batches of a step; use more text or a shorter "
             "--context"
         )
+    # Meshes and compiled blocks need one shape, and only an all-reduce waits for the longest.
+    by_length = mesh is None and not is_compiled and make(common.strategy).name == "allreduce"
     return text, TrainingPlan(
         corpus.train,
         corpus.test if len(corpus.test) else None,
@@ -267,6 +284,7 @@ def load_data(
         parts=parts,
         accumulate=accumulate,
         pads_test=mesh is not None,
+        lengths=text.lengths if by_length else None,
     )
 
 
@@ -285,10 +303,11 @@ def build(
 
     import hpc_dl.torch as hvd
     from hpc_dl.jobs.models.gpt_torch import GPT, Sizes
-    from hpc_dl.jobs.training.causal_lm import CausalLM, MeshAdamW, flops_per_token
+    from hpc_dl.jobs.training.causal_lm import CausalLM, MeshAdamW, MeshMuon, flops_per_token
     from hpc_dl.jobs.training.compute_torch import compile_blocks, fused_options
     from hpc_dl.jobs.training.gpt2_files import load_weights
     from hpc_dl.jobs.training.gpt_pipeline import divide
+    from hpc_dl.jobs.training.muon import MOMENTUM, MuonAdamW, hidden_matrices
     from hpc_dl.jobs.training.torch_loop import Learner, own_device
 
     def next_token_loss(logits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
@@ -339,24 +358,29 @@ def build(
 
     # Apply weight decay to matrices, but not to biases and normalization parameters.
     parameters = [p for p in (parallel or model).parameters() if p.requires_grad]
+    matrices = hidden_matrices(model) if own.optimizer == "muon" else set()
     groups: list[dict[str, Any]] = [
-        {"params": [p for p in parameters if p.ndim > 1]},
+        {"params": [p for p in parameters if p.ndim > 1 and p not in matrices]},
         {"params": [p for p in parameters if p.ndim <= 1], "weight_decay": 0.0},
     ]
     betas = (optimizer_momentum(common.compression, MEAN), SQUARES)
     settings: dict[str, Any] = {"weight_decay": own.weight_decay}
-    settings |= fused_options(torch.optim.AdamW, compute.steps_locally)
+    kinds: Any = torch.optim.AdamW, MeshAdamW
+    if own.optimizer == "muon":
+        kinds = MuonAdamW, MeshMuon
+        groups.append({"params": [p for p in parameters if p in matrices], "use_muon": True})
+        settings["momentum"] = optimizer_momentum(common.compression, MOMENTUM)
+    plain, on_mesh = kinds
+    settings |= fused_options(plain, compute.steps_locally)
     optimizer: Any
     if parallel is not None and has_rounds:
-        optimizer = hvd.DistributedOptimizer(
-            torch.optim.AdamW(groups, common.lr, betas, **settings)
-        )
+        optimizer = hvd.DistributedOptimizer(plain(groups, common.lr, betas, **settings))
     elif parallel is not None:  # The model reduces its gradients itself.
-        optimizer = MeshAdamW(groups, common.lr, betas, **settings)
+        optimizer = on_mesh(groups, common.lr, betas, **settings)
         optimizer.compression = parallel.compression
     else:
         optimizer = hvd.DistributedOptimizer(
-            torch.optim.AdamW(groups, common.lr, betas, **settings),
+            plain(groups, common.lr, betas, **settings),
             named_parameters=model.named_parameters(),
             compression=common.compression,
             strategy=common.strategy,
@@ -373,9 +397,10 @@ def build(
 
 
 def mask_loss(
-    learner: "Learner", common: JobOptions, text: "TrainingText", plan: TrainingPlan
+    learner: "Learner", common: JobOptions, text: "TrainingText", plan: TrainingPlan, context: int
 ) -> "Learner":
     """Make the loss the mean over the trained tokens, and check that the model can be packed."""
+    from hpc_dl.jobs.training.packed_attention import CHUNK, use_packed_attention
     from hpc_dl.jobs.training.torch_loop import isolates_examples
 
     if text.packing == "joined":
@@ -388,12 +413,18 @@ def mask_loss(
             "older versions of Transformers do; pass --packing "
             + ("joined" if text.chat is None else "none")
         )
+    is_long = text.packing == "isolated" and context > CHUNK
+    if is_long and not use_packed_attention(learner.model) and world.rank() == 0:
+        log.warning(
+            "this model has its own attention code, which needs memory that is quadratic in "
+            "--context; if it runs out, lower --context or pass --activation-checkpointing"
+        )
     return learner
 
 
 def train(learner: "Learner", plan: TrainingPlan, running: Session) -> dict[str, Any]:
     """Train from the latest checkpoint, and return the contents of summary.json."""
-    from hpc_dl.jobs.training.causal_lm import MeshAdamW
+    from hpc_dl.jobs.training.causal_lm import MeshStatistics
     from hpc_dl.jobs.training.compute_torch import peak_memory
     from hpc_dl.jobs.training.torch_loop import fit
 
@@ -402,7 +433,7 @@ def train(learner: "Learner", plan: TrainingPlan, running: Session) -> dict[str,
     summary["peak_memory_bytes"] = max(world.allgather_object(peak_memory()))
     if outcome.test_loss is not None:
         summary["test_perplexity"] = math.exp(min(outcome.test_loss, 700))
-    if isinstance(learner.optimizer, MeshAdamW) and learner.optimizer.compression is None:
+    if isinstance(learner.optimizer, MeshStatistics) and learner.optimizer.compression is None:
         del summary["bytes_sent"], summary["bytes_dense"]  # FSDP does not count them.
     return summary
 
@@ -556,11 +587,19 @@ def _check_encoding(ctx: click.Context, parameter: click.Parameter, value: str) 
     help="Epochs of learning-rate warm-up. Default: 1/20 of all epochs.",
 )
 @click.option(
+    "--optimizer",
+    type=click.Choice(["adamw", "muon"]),
+    default="adamw",
+    show_default=True,
+    help="With muon, the matrices of the layers are trained with Muon, scaled to share --lr with "
+    "AdamW, which trains all other parameters. Needs PyTorch 2.9.",
+)
+@click.option(
     "--weight-decay",
     type=click.FloatRange(min=0),
     default=0.1,
     show_default=True,
-    help="Weight decay of AdamW.",
+    help="Decoupled weight decay of the matrices.",
 )
 @click.option(
     "--clip-norm",
@@ -686,6 +725,7 @@ def main(generate: str | None, generate_tokens: int, **given: object) -> None:
 
     # Whatever can be wrong with the model or the layout is refused before data or weights are read.
     defaults = compute.defaults()
+    check_optimizer(own)
     source = open_model(own, common.run_dir, lora is not None)
     common, own = follow_model(common, own, source, chosen)
     texts = [Path(path) for path in own.data]
@@ -707,7 +747,9 @@ def main(generate: str | None, generate_tokens: int, **given: object) -> None:
         "legacy_tokens", "language", options, common.run_dir, resume, defaults
     ):
         own, options["legacy_tokens"] = own._replace(legacy_tokens=True), True
-    text, plan = load_data(common, own, compute.accumulate, tokenizer, mesh, causal is not None)
+    text, plan = load_data(
+        common, own, compute.accumulate, tokenizer, mesh, causal is not None, compute.compile
+    )
     again = continue_text if generate is not None else None
     with session(
         "language", options, plan, common.run_dir, common.saving, again, defaults=defaults
@@ -715,7 +757,7 @@ def main(generate: str | None, generate_tokens: int, **given: object) -> None:
         assert running.folder is not None
         announce(text, tokenizer)
         learner = build(common, own, compute.for_session(running), source, tokenizer, mesh, plan)
-        learner = mask_loss(learner, common, text, plan)
+        learner = mask_loss(learner, common, text, plan, context)
         if world.rank() == 0:  # `hpc-dl checkpoint export` needs these before the run is complete.
             if causal is not None:
                 causal.save_tokenizer(running.folder / MODEL)

@@ -204,7 +204,10 @@ class _Loop:
         per_rank = _label_count(batch.labels) if weighs_labels else None
         if per_rank is not None and self._learner.shares_batch and plan.size > 1:
             per_rank = hvd.allreduce(per_rank, op=hvd.Average, name="labels")
-        for images, labels in zip(*(x.tensor_split(passes) for x in batch), strict=True):
+        parts = (x.tensor_split(passes) for x in batch)
+        for images, labels, length in zip(*parts, plan.padded_lengths(passes), strict=True):
+            if length is not None:  # What follows is padding, which no earlier token attends to.
+                images, labels = images[..., :length], labels[..., :length].contiguous()
             if per_rank is None:
                 loss, right = self._learn(images, labels, len(labels) / samples)
             else:
