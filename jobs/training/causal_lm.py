@@ -35,8 +35,10 @@ from hpc_dl.data.text.tokens import bytes_as_json
 from hpc_dl.errors import CheckpointError, OptionError
 from hpc_dl.jobs.models.gpt_torch import Cache, Sizes
 from hpc_dl.jobs.training.lora import MERGED, LoraOptions
+from hpc_dl.jobs.training.muon import MuonAdamW
 from hpc_dl.jobs.training.session import CHECKPOINTS
 from hpc_dl.sync.traffic import Traffic
+from hpc_dl.torch.parallel.architectures import warn_if_text_only, why_not_causal
 from hpc_dl.torch.pipelining.ties import move_keeping_ties
 from hpc_dl.world.layout import check_layout
 
@@ -121,12 +123,10 @@ class CausalLM:
                 patterns = (*DESCRIPTION_PATTERNS, *SUPPORT_PATTERNS)
                 path = self._folder = shared_folder(name, patterns)
             self.config = self._read_config(path)
-        if type(self.config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING or not _is_causal(
-            self.config
-        ):
+        if reason := why_not_causal(self.config):
             raise OptionError(
-                f"{name} is a {self.config.model_type} model, which does not predict the next "
-                "token; pass a causal language model, such as HuggingFaceTB/SmolLM2-135M-Instruct"
+                f"{name} is {reason}; pass a causal language model, such as "
+                "HuggingFaceTB/SmolLM2-135M-Instruct"
             )
         if pretrained and getattr(self.config, "quantization_config", None):
             raise OptionError(
@@ -275,6 +275,7 @@ class CausalLM:
                 raise OptionError(f"{self.name} lacks the weight {missing[0]}; use its own config")
         else:
             model = factory.from_config(self.config, **dtype)
+        warn_if_text_only(self.config, model)
         if activation_checkpointing:
             model.gradient_checkpointing_enable({"use_reentrant": False})
         if self._lora is not None:
@@ -331,14 +332,6 @@ class CausalLM:
         write_durably(folder / "tokenizer_config.json", [json.dumps(settings).encode()])
 
 
-def _is_causal(config: Any) -> bool:
-    """Return False for BERT, BART and their like, whose causal heads attend in both directions."""
-    from transformers import MODEL_FOR_MASKED_LM_MAPPING
-
-    is_encoder = type(config) in MODEL_FOR_MASKED_LM_MAPPING or config.is_encoder_decoder
-    return not is_encoder or bool(getattr(config, "is_decoder", False))
-
-
 def _size_entries(config: Any, sizes: Sizes) -> dict[str, Any]:
     """Return the entries that give a model type these sizes, under the names that it uses."""
     wanted = {
@@ -355,6 +348,8 @@ def _size_entries(config: Any, sizes: Sizes) -> dict[str, Any]:
         "head_dim": sizes.width // sizes.heads,
     }
     named = {config.attribute_map.get(name, name): size for name, size in wanted.items()}
+    if hasattr(config, "qk_rope_head_dim"):  # Latent attention derives head_dim from its own sizes.
+        del named[config.attribute_map.get("head_dim", "head_dim")]
     return {name: size for name, size in named.items() if name in config.to_dict()}
 
 
@@ -384,8 +379,8 @@ def flops_per_token(model: nn.Module | None, sizes: Sizes, context: int) -> floa
     return 6 * weights + attention
 
 
-class MeshAdamW(torch.optim.AdamW):
-    """AdamW for a model on a mesh, with the statistics that the loop reads from its optimizer."""
+class MeshStatistics:
+    """The statistics that the loop reads from its optimizer, for a model on a mesh."""
 
     compression: Any = None
     """The ``compression`` of the model, which counts the bytes sent between replicas."""
@@ -404,6 +399,14 @@ class MeshAdamW(torch.optim.AdamW):
 
     def report_loss(self, loss: float) -> None:
         """Ignore the loss, which only ``compression="auto"`` needs."""
+
+
+class MeshAdamW(MeshStatistics, torch.optim.AdamW):
+    """AdamW for a model on a mesh."""
+
+
+class MeshMuon(MeshStatistics, MuonAdamW):
+    """Muon and AdamW for a model on a mesh."""
 
 
 def save_parallel(model: Any, run: Path, step: int | None, merge: bool = False) -> None:

@@ -1,7 +1,7 @@
 """The language job's options for LoRA, and the adapter that they describe."""
 
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Self
 
 import click
@@ -60,12 +60,6 @@ class LoraOptions(NamedTuple):
             ) from error
         names = [name.strip() for name in self.lora_targets.split(",")]
         layers = dict(model.named_modules())
-        for name in [] if names == [_ALL_LINEAR] else names:
-            # peft ignores a misspelled name as long as another one matches.
-            if not any(f".{path}".endswith(f".{name}") for path in layers if path):
-                linear = (p for p, m in layers.items() if getattr(m, "weight", None) is not None)
-                known = {p.rpartition(".")[2] for p in linear if layers[p].weight.ndim == 2}
-                raise OptionError.unknown("--lora-targets layer", name, known)
         config = peft.LoraConfig(
             task_type="CAUSAL_LM",
             r=self.lora,
@@ -77,12 +71,31 @@ class LoraOptions(NamedTuple):
             warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it for GPT-2.
             torch.default_generator.manual_seed(torch.initial_seed())
             try:
-                return peft.get_peft_model(model, config)
+                adapted = peft.get_peft_model(model, config)
             except ValueError as error:
+                if all(_is_missing(name, layers) for name in names):
+                    _check_targets(names, layers)
                 raise OptionError(
                     f"--lora cannot adapt {self.lora_targets} ({str(error).splitlines()[0]}); name "
                     "the model's linear layers with --lora-targets"
                 ) from error
+        # peft replaces the names of experts' layers by those of their fused weights, and ignores a
+        # misspelled name as long as another one matches.
+        kept = adapted.peft_config["default"].target_modules
+        _check_targets([name for name in names if name in kept], layers)
+        return adapted
+
+
+def _is_missing(name: str, layers: Mapping[str, Any]) -> bool:
+    return name != _ALL_LINEAR and not any(f".{path}".endswith(f".{name}") for path in layers)
+
+
+def _check_targets(names: Sequence[str], layers: Mapping[str, Any]) -> None:
+    for name in names:
+        if _is_missing(name, layers):
+            linear = (p for p, m in layers.items() if getattr(m, "weight", None) is not None)
+            known = {p.rpartition(".")[2] for p in linear if layers[p].weight.ndim == 2}
+            raise OptionError.unknown("--lora-targets layer", name, known)
 
 
 def lora_options(command: Callable[..., Any]) -> Callable[..., Any]:

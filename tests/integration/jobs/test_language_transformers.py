@@ -177,6 +177,32 @@ def test_sharded_workers_train_like_whole_ones_and_resume(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
+def test_muon_trains_the_same_model_under_every_layout_and_resumes(tmp_path: Path) -> None:
+    muon = (*TUNE, "--optimizer", "muon")
+    saving = ("--batch-size", 4, "--fsdp", 2, "--checkpoint-every", 2, "--run-dir", "resumed")
+    runs = {
+        "replicas": (*muon, "--batch-size", 4),
+        "zero": (*muon, "--batch-size", 4, "--shard", "optimizer"),
+        "fsdp": (*muon, "--batch-size", 4, "--fsdp", 2),
+        "tensor": (*muon, "--batch-size", 8, "--tensor", 2),
+        "pipeline": (*muon, "--batch-size", 8, "--pipeline", 2),
+        "first": (*muon, *saving),
+        "resumed": (*muon, *saving, "--resume", 4),
+        "bundled": ("--data", "text.txt", *NEW, "--optimizer", "muon", "--pipeline", 2),
+        "diloco": (*muon, "--batch-size", 4, "--fsdp", 2, "--strategy", "diloco:every=2"),
+    }
+    done = launch(prepare(tmp_path), runs)
+    alone = launch(tmp_path, {"alone": (*muon, "--batch-size", 8)}, ranks=1)["alone"]
+    for name in ("replicas", "zero", "fsdp", "tensor", "pipeline"):
+        assert_same_training(done[name], alone)
+    assert "resumes" in done["resumed"].out
+    assert losses(done["resumed"]) == losses(done["fsdp"])
+    for name in ("bundled", "diloco"):
+        assert losses(done[name])[1] < losses(done[name])[0]
+
+
+@pytest.mark.slow
 def test_a_gpt2_run_keeps_its_implementation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
