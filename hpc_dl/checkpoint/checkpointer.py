@@ -24,7 +24,12 @@ from hpc_dl.checkpoint.divergence import (
 from hpc_dl.checkpoint.format.manifest import facts
 from hpc_dl.checkpoint.lock import Lock
 from hpc_dl.checkpoint.membership import ElasticRanks, FixedRanks, FollowsMembers
-from hpc_dl.checkpoint.model_metadata import MODELS_KEY, describe_models
+from hpc_dl.checkpoint.model_metadata import (
+    MODELS_KEY,
+    PARAMETERS_KEY,
+    describe_models,
+    describe_parameters,
+)
 from hpc_dl.checkpoint.node_local.nodes import open_level
 from hpc_dl.checkpoint.ownership import own_directory, owner_facts
 from hpc_dl.checkpoint.planner import Planner
@@ -224,6 +229,8 @@ class Checkpointer:
         """
         self._tracked.add(things)
         self._folder.models.update(describe_models(things))
+        for name, part in self._tracked.modules().items():
+            self._folder.parameters[name] = describe_parameters(part)
         self.monitor.reset(self._last_step)
         self._membership.track(self._tracked, things.values())
         for name, thing in things.items() if self.policy.rolls_back else ():
@@ -1138,6 +1145,9 @@ class CheckpointDirectory:
         self.models: dict[str, Any] = {}
         """The configurations of the tracked models, which `track` may add after the opening."""
         self._facts[MODELS_KEY] = self.models
+        self.parameters: dict[str, dict[str, bool]] = {}
+        """The parameters of the tracked torch modules, with which an export names an average."""
+        self._facts[PARAMETERS_KEY] = self.parameters
 
     def open(self, comm: Communicator, redundant: bool = True) -> Destination:
         """Open the directory. Collective: every rank of ``comm`` must call it.

@@ -20,6 +20,8 @@ CLASSES = "classes.json"
 MODEL = "model"
 #: The key in a manifest's facts for the `ModelDescription` of each tracked model.
 MODELS_KEY = "models"
+#: The key in a manifest's facts for the result of `describe_parameters` for each torch module.
+PARAMETERS_KEY = "parameters"
 
 
 class FrozenBase(NamedTuple):
@@ -78,6 +80,11 @@ class ModelDescription(NamedTuple):
                 f"{file} cannot be read ({error}); pass a model's directory or its {CONFIG}"
             ) from error
         return cls(config, settings, str(folder))
+
+
+def describe_parameters(part: Any) -> dict[str, bool]:
+    """Return whether each parameter of a tracked model is trained, by name and in order."""
+    return {name: bool(p.requires_grad) for name, p in part.named_parameters()}
 
 
 def describe_models(things: Mapping[Any, object], prefix: str = "") -> dict[str, Any]:

@@ -61,6 +61,14 @@ class TrackedObjects:
             for name, parameter in getattr(part, "named_parameters", tuple)():
                 yield f"{prefix}/{name}", parameter
 
+    def modules(self) -> dict[str, Part]:
+        """Return the parts of the torch modules by path."""
+        return {
+            name: part
+            for name, part in self._leaves
+            if isinstance(part, LibraryPart) and isinstance(part, HasNames)
+        }
+
     def sync(self) -> None:
         """Make the parameters hold their current values, as Keras on JAX does only on request."""
         for _, part in self._leaves:

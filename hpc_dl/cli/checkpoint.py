@@ -10,6 +10,7 @@ import click
 from rich.table import Table
 
 from hpc_dl.checkpoint.export.global_model import exported_weights
+from hpc_dl.checkpoint.export.standalone import as_model, check_safetensors_types, export_warnings
 from hpc_dl.checkpoint.export.tokenizer import SUPPORT_PATTERNS, source_folder, tokenizer_mismatch
 from hpc_dl.checkpoint.export.weights import (
     FLOAT_TYPES,
@@ -22,7 +23,13 @@ from hpc_dl.checkpoint.export.weights import (
 from hpc_dl.checkpoint.format.reader import CheckpointFiles
 from hpc_dl.checkpoint.format.tensors import type_name, write_tensors
 from hpc_dl.checkpoint.lock import Lock
-from hpc_dl.checkpoint.model_metadata import MODEL, MODELS_KEY, ModelDescription, model_metadata
+from hpc_dl.checkpoint.model_metadata import (
+    MODEL,
+    MODELS_KEY,
+    PARAMETERS_KEY,
+    ModelDescription,
+    model_metadata,
+)
 from hpc_dl.checkpoint.node_local.nodes import node_folder
 from hpc_dl.checkpoint.node_local.redundancy import LAYOUT_KEY
 from hpc_dl.checkpoint.store import MANIFEST, Contents, Entry, Store
@@ -154,7 +161,7 @@ def show_command(folder: Path, step: int | None, as_json: bool) -> None:
         click.echo(json.dumps(facts, indent=2))
         return
     out = console(markup=False)
-    hidden = (LAYOUT_KEY, MODELS_KEY)
+    hidden = (LAYOUT_KEY, MODELS_KEY, PARAMETERS_KEY)
     facts = {key: value for key, value in entry.manifest.facts.items() if key not in hidden}
     for key, value in {**_summary(entry), **facts}.items():
         if value is not None:
@@ -223,7 +230,8 @@ def prune_command(folder: Path, keep: int, node_local: Path | None) -> None:
     "--part",
     default="model",
     show_default=True,
-    help="Tracked object to export, by its name in track(), or a path such as app/model.",
+    help="Tracked object to export, by its name in track(), or a path such as app/model. "
+    "It may end in a submodule, as in average/module.",
 )
 @step_option
 @click.option(
@@ -311,7 +319,8 @@ def export_command(
         if optimizers:
             click.echo(f"{target}: the state of {', '.join(optimizers)}")
     else:
-        write_tensors(target, weights, model_metadata(source.root))
+        check_safetensors_types(weights)
+        write_tensors(target, weights, model_metadata(source.root), is_export=True)
     size = f"{sum(map(byte_count, weights.values())) / 1e6:.1f} MB"
     click.echo(f"{target}: {plural(len(weights), 'tensor')} of {source.name}, {size}")
     if kind != "transformers" and source.description and source.description.base:
@@ -345,8 +354,14 @@ def _open_checkpoint(folder: Path, part: str, step: int | None) -> _Source:
     store, entry = _find_entry(folder, step)
     store.verify(entry)
     files = CheckpointFiles(entry.folder, entry.manifest)
-    recorded = entry.manifest.facts.get(MODELS_KEY, {}).get(part)
     weights, is_local = exported_weights(files, part)
+    model = part
+    if (named := as_model(files, part, weights)) is not None:
+        model, weights = named
+        click.echo(f"{part}: named in the order of {model}.parameters(), with that model's buffers")
+    recorded = entry.manifest.facts.get(MODELS_KEY, {}).get(model)
+    for warning in export_warnings(files, model):
+        click.echo(f"Warning: {warning}", err=True)
     if is_local:
         click.echo(
             f"Warning: step {entry.step} was saved between the rounds of a strategy, and has no "

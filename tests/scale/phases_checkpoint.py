@@ -59,7 +59,7 @@ def _of_subtree(own, ranks):
     if own is None:
         return None
     if isinstance(own, list):  # no copies to compare, and no other structure
-        return [{}, []]
+        return [{}, [], False]
     if "entries" in own:
         return {**own, "entries": dict.fromkeys(own["entries"], ranks[0])}
     if "written" in own:

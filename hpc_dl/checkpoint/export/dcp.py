@@ -19,12 +19,14 @@ import torch
 from hpc_dl.checkpoint.coordination import job_group
 from hpc_dl.checkpoint.export.pickle_parser import Name, Record, parse
 from hpc_dl.checkpoint.format.files import disk_error
-from hpc_dl.checkpoint.format.reader import Box, CheckpointFiles, FileRange, TensorInFiles
+from hpc_dl.checkpoint.format.layouts import TensorComponents
+from hpc_dl.checkpoint.format.reader import Box, CheckpointFiles, FileRange, TensorInFiles, restored
 from hpc_dl.checkpoint.format.tensors import Array, type_of
 from hpc_dl.checkpoint.format.tree import tensor_of, torch_type
 from hpc_dl.checkpoint.parts import part_of
 from hpc_dl.checkpoint.parts.base import leaves_of
 from hpc_dl.checkpoint.parts.on_torch import BY_NAME, NAMES, Optimizer, by_name
+from hpc_dl.checkpoint.script_code import with_code
 from hpc_dl.checkpoint.tracked import HasNames
 from hpc_dl.checkpoint.workers import inner_state
 from hpc_dl.core.arrays import StoredTensor
@@ -275,7 +277,7 @@ def optimizers_for_dcp(state: Mapping[str, Any]) -> dict[str, Any]:
                     for n, group in enumerate(saved["param_groups"])
                 ],
             }
-    return found
+    return {part: with_code(saved, {}, part) for part, saved in found.items()}  # It has no code.
 
 
 def write_dcp(folder: Path, state: Mapping[str, Any]) -> None:
@@ -293,6 +295,8 @@ def write_dcp(folder: Path, state: Mapping[str, Any]) -> None:
     sources: dict[int, StoredTensor] = {}
 
     def placeholder(value: Any) -> Any:
+        if isinstance(value, TensorComponents):  # DCP has only dense tensors.
+            return restored(value).to_dense()
         if not isinstance(value, StoredTensor):
             return value
         tensor = torch.empty(value.shape, dtype=torch_type(value.dtype), device="meta")

@@ -31,7 +31,7 @@ def exported_weights(files: CheckpointFiles, part: str) -> tuple[Weights, bool]:
     paths = {"/".join(place): tensor.key[0] for place, tensor in tensors.items()}
     saved = [
         (paths.get(entry.get(PARAMETER_PATH, "")), tensors[(*place, GLOBAL_WEIGHTS)])
-        for place, entry in _dicts(manifest.union or first)
+        for place, entry in nested_dicts(manifest.union or first)
         if (*place, GLOBAL_WEIGHTS) in tensors
     ]
     global_weights = dict(saved)
@@ -43,7 +43,9 @@ def exported_weights(files: CheckpointFiles, part: str) -> tuple[Weights, bool]:
     own_paths = {x.key[0] for x in own.values()}
     # Buffers, such as the statistics of batch normalization, always stay those of rank 0.
     is_global = None not in global_weights and not own_paths.isdisjoint(global_weights)
-    is_unfinished = any(x.get("finished") is False and "strategy" in x for _, x in _dicts(first))
+    is_unfinished = any(
+        x.get("finished") is False and "strategy" in x for _, x in nested_dicts(first)
+    )
     return weights, is_unfinished and not is_global and not own_paths.isdisjoint(local)
 
 
@@ -51,7 +53,7 @@ def _cast(values: StoredTensor, like: StoredTensor) -> StoredTensor:
     return ComputedTensor(like.shape, like.dtype, lambda: values)
 
 
-def _dicts(
+def nested_dicts(
     node: Json, place: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], dict[str, Json]]]:
     """Yield the nested dicts of a structure with their positions; this needs no framework."""
@@ -59,4 +61,4 @@ def _dicts(
         entries = {str(key): value for key, value in node["dict"]}
         yield place, entries
         for key, value in entries.items():
-            yield from _dicts(value, (*place, key))
+            yield from nested_dicts(value, (*place, key))

@@ -10,6 +10,7 @@ import numpy as np
 
 from hpc_dl.checkpoint.format.files import write_durably
 from hpc_dl.checkpoint.format.tensors import Array, Type, type_name, type_of
+from hpc_dl.checkpoint.format.tree import VALUES
 from hpc_dl.core.arrays import StoredTensor, read_box
 from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.errors import OptionError
@@ -44,17 +45,23 @@ def select_part(tensors: Mapping[tuple[str, ...], StoredTensor], part: str) -> W
 
     Args:
         tensors: The tensors of a checkpoint, by their position in its nested state.
-        part: The object's name, or a path such as ``app/model``.
+        part: The object's name, or a path such as ``app/model``, whose last part may be
+            a submodule.
 
     Raises:
         OptionError: The checkpoint has no such object.
     """
+    tensors = {tuple(key for key in place if key != VALUES): x for place, x in tensors.items()}
     chosen = {
-        place[depth:]: tensor
+        place[depth:] or place[-1:]: tensor
         for place, tensor in tensors.items()
         for depth in range(1, len(place) + 1)
         if "/".join(place[:depth]) == part
     }
+    if not chosen:  # The names within a module are joined by dots.
+        paths = {"/".join(map(uncompiled_name, place)): x for place, x in tensors.items()}
+        prefix = f"{part}."
+        chosen = {(k.removeprefix(prefix),): x for k, x in paths.items() if k.startswith(prefix)}
     if not chosen:
         raise OptionError.unknown("part", part, {place[0] for place in tensors})
     if all(place[1:] and place[0] in ("variables", "optimizer", "fit") for place in chosen):
@@ -63,9 +70,14 @@ def select_part(tensors: Mapping[tuple[str, ...], StoredTensor], part: str) -> W
 
 
 def cast_weights(weights: Weights, dtype: str | None) -> Weights:
-    """Return the weights with their floating-point tensors as ``dtype``, unless it is None."""
+    """Return the weights with their floating-point tensors as ``dtype``, unless it is None.
+
+    Of the complex types, only complex128 is cast, to complex64 for "float32".
+    """
 
     def cast(tensor: StoredTensor) -> StoredTensor:
+        if (dtype, type_name(tensor.dtype)) == ("float32", "complex128"):
+            return ComputedTensor(tensor.shape, type_of("complex64"), lambda: tensor)
         if dtype is None or type_name(tensor.dtype) not in FLOAT_TYPES:
             return tensor
         return ComputedTensor(tensor.shape, type_of(dtype), lambda: tensor)

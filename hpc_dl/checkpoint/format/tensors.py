@@ -40,7 +40,16 @@ TYPES = {
     "F8_E4M3": "float8_e4m3fn",
     "F8_E5M2": "float8_e5m2",
 }
+#: The types that the format has gained since. Only exports use them, so that earlier releases can
+#: still read the shards of a checkpoint.
+_LATER_TYPES = {
+    "C64": "complex64",
+    "F8_E4M3FNUZ": "float8_e4m3fnuz",
+    "F8_E5M2FNUZ": "float8_e5m2fnuz",
+}
 _NAMES = {dtype: name for name, dtype in TYPES.items()}
+_ALL_TYPES = TYPES | _LATER_TYPES
+_ALL_NAMES = {dtype: name for name, dtype in _ALL_TYPES.items()}
 
 #: Arrays of other types are stored as their bytes (U8, one dimension more); their type is in the
 #: header's metadata, under this prefix and the array's name.
@@ -59,6 +68,11 @@ def type_name(dtype: Type) -> str:
     """
     named = is_ml_dtype(dtype) or (dtype.isnative and dtype.kind in "biufc")
     return dtype.name if named else dtype.str
+
+
+def has_safetensors_type(dtype: Type) -> bool:
+    """Return whether an export can store a dtype as itself, rather than as bytes."""
+    return type_name(dtype) in _ALL_NAMES
 
 
 def is_ml_dtype(dtype: Type) -> bool:
@@ -99,6 +113,7 @@ def write_tensors(
     path: Path,
     tensors: Mapping[str, Array | StoredTensor | ChunkedTensor],
     metadata: Mapping[str, str],
+    is_export: bool = False,
 ) -> Written:
     """Write tensors durably to one safetensors file.
 
@@ -106,25 +121,28 @@ def write_tensors(
         tensors: Tensors by name, of any dtype but objects and records. A `StoredTensor` is streamed
             in chunks.
         metadata: Strings for the header.
+        is_export: Use all types of the format, for other libraries to read.
 
     Raises:
         CheckpointError: The file cannot be written, or its header would be too long.
     """
-    return write_durably(path, encode_tensors(str(path), tensors, metadata))
+    return write_durably(path, encode_tensors(str(path), tensors, metadata, is_export))
 
 
 def encode_tensors(
     what: str,
     tensors: Mapping[str, Array | StoredTensor | ChunkedTensor],
     metadata: Mapping[str, str],
+    is_export: bool = False,
 ) -> Iterator[bytes | memoryview]:
     """Return the chunks of the file that `write_tensors` writes; errors call it ``what``."""
     # With the widest types first, each array is aligned for its type.
     names = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))
     texts, header, end = dict(metadata), {}, 0
+    known = _ALL_NAMES if is_export else _NAMES
     for name in names:
         array = tensors[name]
-        shape, stored = array.shape, _NAMES.get(type_name(array.dtype))
+        shape, stored = array.shape, known.get(type_name(array.dtype))
         if stored is None:
             texts[_TYPE_OF + name] = type_name(array.dtype)
             shape, stored = (*shape, array.dtype.itemsize), "U8"
@@ -308,7 +326,7 @@ class TensorFile:
 
 def _location(entry: Mapping[str, Any], true_type: str | None, data: int) -> TensorLocation:
     """Validate a header entry; raises ``ValueError``, ``TypeError`` or ``KeyError``."""
-    dtype, shape = type_named(TYPES[entry["dtype"]]), tuple(entry["shape"])
+    dtype, shape = type_named(_ALL_TYPES[entry["dtype"]]), tuple(entry["shape"])
     begin, end = entry["data_offsets"]
     if not all(type(number) is int and 0 <= number < 2**63 for number in (*shape, begin, end)):
         raise ValueError("a size is not a number")

@@ -250,3 +250,48 @@ def test_of_copies_that_differ_that_of_the_first_rank_is_saved(
     files = save_states(tmp_path, [{"x": part} for part in parts])
     assert files.tensors()["x",][1].read().tolist() == [0, 0, 2, 2]
     assert "replicas of the same shard differ for 1 tensors, such as x" in caplog.text
+
+
+class Stream:
+    def __init__(self, state: Any):
+        self.state = state
+
+    def state_dict(self) -> Any:
+        return self.state
+
+    def load_state_dict(self, state: Any) -> None:
+        self.state = state
+
+
+@pytest.mark.parametrize("few_ranks", [16, 1], ids=["small", "large"])
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_state_that_differs_between_ranks_is_named_on_another_size(
+    tmp_path: Path, is_sharded: bool, few_ranks: int, monkeypatch, caplog
+) -> None:
+    monkeypatch.setattr("hpc_dl.checkpoint.restore.FEW_RANKS", few_ranks)
+
+    def warnings_on(size: int) -> list[str]:
+        def main(rank: int) -> None:
+            things = {
+                "position": Stream({"at": [1, rank // 2]}),  # Only the last rank differs.
+                "momentum": Stream({0: np.full(2, rank)}),
+                "alike": Stream({"seen": {"a", "b"}, "x": np.eye(2).T, f"only {rank}": np.ones(1)}),
+                "progress": {"best": rank},
+                "model": Model(rank if is_sharded else 0, (1, size if is_sharded else 1, 1)),
+            }
+            if not is_sharded:
+                del things["alike"].state[f"only {rank}"]
+            with Checkpointer(tmp_path).track(**things) as checkpoint:
+                if checkpoint.restore() is None:
+                    checkpoint.save(1)
+                assert things["progress"] == {"best": rank if size == 3 else 0}
+
+        caplog.clear()
+        on_ranks(size, main)
+        return [text for text in caplog.messages if "differed" in text]
+
+    assert warnings_on(3) == warnings_on(3) == []
+    for size in (1, 2, 4):
+        (warning,) = warnings_on(size)
+        assert "of momentum, position, progress differed between the 3 ranks" in warning
+        assert "(momentum/0; position/at; progress/best)" in warning
