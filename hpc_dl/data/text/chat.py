@@ -4,10 +4,11 @@ Transformers renders the template. If it has ``{% generation %}`` markers, they 
 Otherwise an answer is the text that its message adds to the prompt that asks for it.
 """
 
+import logging
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,9 +17,11 @@ from numpy.typing import NDArray
 
 from hpc_dl.core.hub import TOKENIZER_PATTERNS, import_transformers, model_folder
 from hpc_dl.data.text.files import read_text
-from hpc_dl.data.text.schema import Conversation, Message, RowError
+from hpc_dl.data.text.schema import LOSS_FLAGS, Conversation, Message, RowError
 from hpc_dl.data.text.tokens import TOKENIZER_CONFIG, TOKENIZER_FILE, Bytes, TokenizerFile, Tokens
 from hpc_dl.errors import OptionError
+
+log = logging.getLogger("hpc_dl")
 
 #: The value of ``--chat-template`` that concatenates a prompt and its completion.
 NO_TEMPLATE = "none"
@@ -30,6 +33,10 @@ _ADD_MARKERS = (
     "{% generation %} and {% endgeneration %}"
 )
 _NOT_FOUND = f"has an answer that cannot be found in what the chat template renders; {_ADD_MARKERS}"
+#: The fields in which datasets keep the reasoning before an answer.
+_REASONING = ("reasoning_content", "reasoning", "thinking")
+#: The fields of a message that are read or checked here.
+_KNOWN_FIELDS = {"role", "content", "tool_calls", *_REASONING, *LOSS_FLAGS}
 
 
 class Example(NamedTuple):
@@ -50,7 +57,7 @@ class ChatEncoder:
     template: str | None
     """None concatenates the prompt and the completion, as for a base model."""
     _rendered: set[str] = field(default_factory=set, repr=False, compare=False)
-    """The roles and fields that the template is known to render."""
+    """The checks that need not be repeated for other rows."""
 
     def encode(self, chat: Conversation) -> list[Example]:
         """Return the examples of a conversation; several if the template rewrites earlier turns.
@@ -59,6 +66,7 @@ class ChatEncoder:
             RowError: The template rejects the conversation or drops a part of it, or the answers
                 cannot be found.
         """
+        self._report_unused_fields(chat)
         if self.template is None:
             return [self._concatenated(chat)]
         if _MARKERS.search(self.template):
@@ -146,37 +154,56 @@ class ChatEncoder:
             self._rendered.add("end")
 
     def _check_complete(self, chat: Conversation) -> None:
-        """Refuse a template that ignores a role or tools, as many do without an error."""
+        """Refuse a template that drops a part of a conversation, as many do without an error.
+
+        What it drops may depend on the position and on the other messages, so each row is rendered
+        once more, with a unique tag in each of its texts.
+        """
         messages = chat.messages[: chat.trained[-1] + 1]
-        changes: dict[str, tuple[list[Message], object]] = {}
-        if chat.tools:
-            changes["tools"] = messages, None
-        if messages[-1].get("reasoning_content"):  # That of earlier turns is dropped on purpose.
-            last = {key: x for key, x in messages[-1].items() if key != "reasoning_content"}
-            changes["reasoning_content"] = [*messages[:-1], last], chat.tools
-        for number, message in enumerate(messages):
-            if message.get("tool_calls"):
-                name = "tool calls"
-                other = {key: x for key, x in message.items() if key != "tool_calls"}
-            else:
-                name = f"{message['role']} messages"
-                other = {**message, "content": message["content"] + " changed"}
-            if name not in self._rendered:
-                changes[name] = [*messages[:number], other, *messages[number + 1 :]], chat.tools
-        for name in sorted(changes.keys() - self._rendered):
-            try:
-                is_ignored = self._text(*changes[name]) == self._text(messages, chat.tools)
-            except RowError:  # The template reads what was changed.
-                is_ignored = False
-            if is_ignored:
-                raise RowError(
-                    f"has {name}, which the chat template does not render; remove them, or pass "
-                    "--chat-template"
-                )
-            self._rendered.add(name)
+        if chat.tools and "tools" not in self._rendered:
+            if self._probe(messages, None) == self._text(messages, chat.tools):
+                raise _not_rendered("tools")
+            self._rendered.add("tools")
+        tagged, tags = _tagged(messages)
+        text = self._probe(tagged, chat.tools)
+        for tag, (number, what) in tags.items():
+            if text is None or tag in text:
+                continue
+            if what in _REASONING and number != chat.trained[-1]:
+                continue  # That of earlier turns is dropped on purpose.
+            end = next(answer for answer in chat.trained if answer >= number) + 1
+            if end < len(tagged) and not _MARKERS.search(self.template or ""):
+                # It may be in an earlier example, which ends with the next answer.
+                earlier = self._probe(tagged[:end], chat.tools)
+                if earlier is None or tag in earlier:
+                    continue
+            raise _not_rendered(what, f" (in message {number + 1})")
+
+    def _probe(self, messages: Sequence[Message], tools: object) -> str | None:
+        """Render changed messages. None means that the template has noticed the change."""
+        try:
+            return self._text(messages, tools)
+        except RowError:
+            return None
+
+    def _report_unused_fields(self, chat: Conversation) -> None:
+        """Warn once of each field of an answer that has no effect; it might be meant as a mask."""
+        for number in chat.trained:
+            for name, value in chat.messages[number].items():
+                key = f"field {name}"
+                if name in _KNOWN_FIELDS or key in self._rendered or value in ("", [], {}):
+                    continue
+                self._rendered.add(key)
+                if not re.search(rf"\b{re.escape(str(name))}\b", self.template or ""):
+                    log.warning(
+                        "the field %r of the answers is ignored, because the chat template does "
+                        'not read it; to leave an answer out of the loss, give it "weight": 0',
+                        name,
+                    )
 
     def _concatenated(self, chat: Conversation) -> Example:
-        if [message["role"] for message in chat.messages] != ["user", "assistant"] or chat.tools:
+        has_more = chat.tools or any(map(chat.messages[-1].get, ("tool_calls", *_REASONING)))
+        if [message["role"] for message in chat.messages] != ["user", "assistant"] or has_more:
             raise RowError(
                 f"is more than a prompt and its completion, which --chat-template {NO_TEMPLATE} "
                 "needs; pass a template"
@@ -197,6 +224,53 @@ class ChatEncoder:
             return np.array([*tokenizer.start, *tokenizer.encode(text)], np.int64)
         rendered = self._text([{"role": "user", "content": text}], None, asks=True)
         return self._tokenized(rendered, [(0, 0)]).tokens
+
+
+def _not_rendered(what: str, where: str = "") -> RowError:
+    return RowError(
+        f"has {what}, which the chat template does not render{where}; remove them, or pass "
+        "--chat-template"
+    )
+
+
+def _tagged(messages: Sequence[Message]) -> tuple[list[Message], dict[str, tuple[int, str]]]:
+    """Return messages with a tag in each text and tool call, and each tag's message and kind."""
+    tags: dict[str, tuple[int, str]] = {}
+
+    def new_tag(number: int, what: str) -> str:
+        tag = f"90817{len(tags):06}26354"  # Digits survive quoting and changes of case.
+        tags[tag] = number, what
+        return tag
+
+    tagged = []
+    for number, message in enumerate(messages):
+        copy, calls = dict(message), message.get("tool_calls")
+        if message["content"].strip():
+            what = "text beside tool calls" if calls else f"{message['role']} messages"
+            copy["content"] += new_tag(number, what)
+        # A dataset may repeat the reasoning under several names, for several templates.
+        if names := [name for name in _REASONING if message.get(name)]:
+            tag = new_tag(number, names[0])
+            copy |= {name: f"{message[name]}{tag}" for name in names}
+        if calls:
+            copy["tool_calls"] = _with_tag(calls, partial(new_tag, number, "tool calls"))
+        tagged.append(copy)
+    return tagged, tags
+
+
+def _with_tag(calls: Any, new_tag: Callable[[], str]) -> Any:
+    """Tag each tool call in its name and in its arguments; a template may show only one of them."""
+    if isinstance(calls, list):
+        return [_with_tag(call, new_tag) for call in calls]
+    if not isinstance(calls, dict):
+        return f"{calls}{new_tag()}"
+    if isinstance(calls.get("function"), dict):
+        return {**calls, "function": _with_tag(calls["function"], new_tag)}
+    tag, arguments = new_tag(), calls.get("arguments")
+    tagged = {**calls, "name": f"{calls.get('name', '')}{tag}"}
+    return (
+        {**tagged, "arguments": {**arguments, tag: tag}} if isinstance(arguments, dict) else tagged
+    )
 
 
 def chat_encoder(path: Path | None, end: int, template: str | None, data: str) -> ChatEncoder:

@@ -45,6 +45,8 @@ log = logging.getLogger("hpc_dl")
 #: Up to this many bytes of text, each process tokenizes without a cache.
 SMALL = 4_000_000
 _READERS = {"csv": read_csv, "parquet": read_parquet, "arrow": read_arrow}
+#: It increases when the same rows give other examples, so that an earlier cache is not used.
+_EXAMPLES_VERSION = 2
 #: Fields that hold the document of a row in runs of earlier versions, in order of preference.
 _TEXT_FIELDS: tuple[str, ...] = ("text", "content")
 
@@ -97,6 +99,9 @@ class ExampleSequences:
             self._order[begin : begin + GROUP] = group[list(chain.from_iterable(sequences))]
             sizes += map(len, sequences)
         self._bounds = np.cumsum([0, *sizes])
+        ends = np.cumsum(np.r_[0, lengths[self._order]])
+        self.token_counts: Indices = np.diff(ends[self._bounds])
+        """The number of tokens in each sequence, without its padding."""
 
     def __len__(self) -> int:
         """Return the number of sequences."""
@@ -352,7 +357,9 @@ class TextLoader:
         contents = [
             hashlib.sha256(file.read_bytes()).hexdigest() for file in files if file.is_file()
         ]
-        return self._path(".examples", contents, self._options, self._skip_broken)
+        return self._path(
+            ".examples", _EXAMPLES_VERSION, contents, self._options, self._skip_broken
+        )
 
     def _path(self, suffix: str, *facts: object) -> Path | None:
         """Return the cache file for the files and some facts; None if the files are small."""

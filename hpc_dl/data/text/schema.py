@@ -28,7 +28,13 @@ _OTHER_KINDS = {
     **dict.fromkeys(("image", "images", "videos", "audios"), "its media would be ignored"),
 }
 #: The start of a list of messages that is stored as a string, as in a CSV file.
-_SERIALIZED = re.compile(r"""\s*\[\s*\{\s*["'](role|content|from|value)["']\s*:""")
+_SERIALIZED = re.compile(r"""\s*\[\s*\{\s*["']""")
+#: The start of such a list if its first field is a usual role.
+_CONVERSATION = re.compile(
+    _SERIALIZED.pattern + rf"""(role|from)["']\s*:\s*["']({"|".join([*ROLES, *_SPEAKERS])})["']"""
+)
+#: The fields that leave a message out of the loss: OpenAI's, axolotl's and ms-swift's.
+LOSS_FLAGS = ("weight", "train", "training", "loss")
 
 
 class RowError(ValueError):
@@ -71,7 +77,8 @@ class Schema(NamedTuple):
         else:
             assert self.completion is not None
             given = _turns(row, self.prompt, "user", roles)
-            answers = _turns(row, (self.completion,), "assistant", roles)
+            is_chat = any(_holds_turns(row.get(name), "user", roles, False) for name in self.prompt)
+            answers = _turns(row, (self.completion,), "assistant", roles, is_chat)
             if not given:
                 raise RowError(f"has no value in the column {self.prompt[0]}")
         system = _turns(row, (self.system,), "system", roles) if self.system else []
@@ -160,9 +167,45 @@ def _by_convention(path: str, named: Mapping[str, str]) -> Schema:
 
 
 def _is_list_of_messages(value: object) -> bool:
+    """Return whether a value has the form of a list of messages, whatever their roles are."""
     if isinstance(value, str):
-        return _SERIALIZED.match(value) is not None
+        return _CONVERSATION.match(value) is not None or bool(_serialized_speakers(value))
     return isinstance(value, list) and bool(value) and isinstance(value[0], dict)
+
+
+def _serialized_speakers(text: str) -> list[str]:
+    """Return the names of the roles if a string is a list with messages, and not other JSON."""
+    try:
+        listed = _parsed(text, "") if _SERIALIZED.match(text) else None
+    except RowError:
+        return []
+    if not isinstance(listed, list) or not all(isinstance(each, dict) for each in listed):
+        return []
+    return [
+        str(each[speaker])
+        for each in listed
+        for speaker, content in (("role", "content"), ("from", "value"))
+        if each.get(speaker) is not None and (content in each or each.get("tool_calls"))
+    ]
+
+
+def _role(name: str, roles: Mapping[str, str]) -> str:
+    name = name.strip().lower()
+    return roles.get(name, _SPEAKERS.get(name, name))
+
+
+def _holds_turns(value: object, role: str, roles: Mapping[str, str], is_chat: bool) -> bool:
+    """Return whether a prompt or a completion is a list of messages, rather than their text.
+
+    The text may be JSON itself, as in an extraction task. After a prompt that is text, only a list
+    that starts with a message of the assistant can be meant as messages.
+    """
+    if is_chat or not isinstance(value, str):
+        return _is_list_of_messages(value)
+    speakers = [_role(name, roles) for name in _serialized_speakers(value)]
+    if role == "assistant":
+        return speakers[:1] == [role]
+    return _CONVERSATION.match(value) is not None or any(name in ROLES for name in speakers)
 
 
 def _parsed(value: Any, column: str) -> Any:
@@ -179,11 +222,15 @@ def _parsed(value: Any, column: str) -> Any:
 
 
 def _turns(
-    row: Mapping[str, Any], columns: Collection[str], role: str, roles: Mapping[str, str]
+    row: Mapping[str, Any],
+    columns: Collection[str],
+    role: str,
+    roles: Mapping[str, str],
+    is_chat: bool = False,
 ) -> list[Message]:
     """Return the messages in a column, or one message with the strings of several columns."""
     values = {name: row[name] for name in columns if row.get(name) not in (None, "")}
-    if len(values) == 1 and _is_list_of_messages(*values.values()):
+    if len(values) == 1 and _holds_turns(next(iter(values.values())), role, roles, is_chat):
         ((name, value),) = values.items()
         return _messages(value, name, roles)
     texts = [_content(value, f"the column {name}") for name, value in values.items()]
@@ -206,7 +253,7 @@ def _messages(value: Any, column: str, roles: Mapping[str, str]) -> list[Message
                 "or from and value"
             )
         name = str(message.pop(keys[0])).strip()
-        role = roles.get(name.lower(), _SPEAKERS.get(name.lower(), name.lower()))
+        role = _role(name, roles)
         if role not in ROLES:
             raise RowError(
                 f"has the unknown role {name!r}; pass --role {name}=ROLE, where ROLE is one of "
@@ -239,11 +286,15 @@ def _content(value: Any, where: str) -> str:
 
 
 def _is_trained(message: Message) -> bool:
-    """Return whether a message is an answer, unless OpenAI's field ``weight`` excludes it."""
-    if message.get("weight", 1) not in (0, 1):
-        raise RowError(f"has a message of weight {message['weight']!r}, which must be 0 or 1")
+    """Return whether a message is an answer, unless one of the `LOSS_FLAGS` excludes it."""
+    flags = {name: message[name] for name in LOSS_FLAGS if name in message}
+    for name, value in flags.items():
+        if value not in (0, 1):
+            raise RowError(
+                f"has a message of {name} {value!r}, which must be 0 or 1, or false or true"
+            )
     is_empty = not message["content"].strip() and not message.get("tool_calls")
-    return message["role"] == "assistant" and message.get("weight", 1) == 1 and not is_empty
+    return message["role"] == "assistant" and all(flags.values()) and not is_empty
 
 
 def without_surrogates(text: str) -> str:

@@ -185,6 +185,65 @@ def test_a_tool_call_in_parquet_has_only_its_own_arguments(read, words, tmp_path
 
 
 SYSTEM = {"role": "system", "content": "Be brief"}
+#: Like gpt-oss, it renders only the first tool call; like Llama 3.1, no text beside it.
+FIRST_CALL = TEMPLATE.replace(
+    "{{ m.content }}", "{{ m.tool_calls[0].function.name if m.tool_calls else m.content }}"
+)
+FIRST_SYSTEM = TEMPLATE.replace(
+    "{{ m.content }}", "{{ m.content if loop.first or m.role != 'system' }}"
+)
+
+
+def answer(content: str, **fields: Any) -> dict[str, Any]:
+    return {"role": "assistant", "content": content, **fields}
+
+
+@pytest.mark.parametrize("template", [TEMPLATE, MARKED], ids=["plain", "marked"])
+@pytest.mark.parametrize("flag", ["weight", "train", "training", "loss"])
+def test_an_answer_can_be_left_out_of_the_loss(flag, template, words, tmp_path: Path) -> None:
+    messages = [*turns("a"), answer("b", **{flag: False}), *turns("c"), answer("d", **{flag: True})]
+    source = save(tmp_path / "a.jsonl", [{"messages": messages}])
+    found = through_job(source, words, chat_template=str(write(tmp_path / "t.jinja", template)))
+    assert found == ["<s>u:a</s>a:b</s>u:c</s>a:[[d</s>]]"]
+
+
+def test_a_field_without_effect_is_named_once(words, tmp_path: Path, caplog) -> None:
+    rows = [{"messages": [*turns("a"), answer("b", loss_mask=0, annotations=[])]}] * 3
+    through_job(save(tmp_path / "a.jsonl", rows), words)
+    (warning,) = (text for text in caplog.messages if "is ignored" in text)
+    assert "'loss_mask'" in warning
+
+
+@pytest.mark.parametrize(
+    ("messages", "template", "said"),
+    [
+        ([*turns("a"), answer("b", thinking="c")], TEMPLATE, "thinking"),
+        ([*turns("a"), answer("", tool_calls=CALL["tool_calls"] * 2)], FIRST_CALL, "tool calls"),
+        ([*turns("a"), {**CALL, "content": "b"}], FIRST_CALL, "text beside tool calls"),
+        ([*turns("a", "b"), SYSTEM, *turns("c", "d")], FIRST_SYSTEM, "system messages"),
+    ],
+)
+def test_each_row_is_checked_for_parts_that_the_template_drops(
+    messages, template, said, words, tmp_path: Path
+) -> None:
+    fine = [SYSTEM, *turns("a"), CALL if template is FIRST_CALL else answer("b")]
+    source = save(tmp_path / "a.jsonl", [{"messages": fine}, {"messages": messages}])
+    with pytest.raises(DataError, match=f"row 2: has {said}, which the chat template does not"):
+        through_job(source, words, chat_template=str(write(tmp_path / "t.jinja", template)))
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "a.csv"])
+def test_a_prompt_or_a_completion_may_be_json(name: str, words, tmp_path: Path) -> None:
+    values = [
+        [{"value": 3, "unit": "kg"}],
+        [{"role": "author", "content": "A"}],
+        [{"from": "Rome", "to": "Oslo"}],
+        [{"content": "x"}, 1],
+    ]
+    pairs = [(json.dumps(value),) * 2 for value in values]
+    pairs += [("Write a dialogue", json.dumps(turns("a", "b"))), ("Go on", '[{"value": 3')]
+    source = save(tmp_path / name, [{"prompt": a, "completion": b} for a, b in pairs])
+    assert through_job(source, words) == sorted(f"<s>u:{a}</s>a:[[{b}</s>]]" for a, b in pairs)
 
 
 @BOTH
@@ -193,6 +252,7 @@ SYSTEM = {"role": "system", "content": "Be brief"}
     [
         ([{"from": "bot", "value": "a"}], TEMPLATE, "unknown role 'bot'; pass --role bot=ROLE"),
         (turns("a"), TEMPLATE, "nothing to train on"),
+        ([*turns("a"), answer("b", train="no")], TEMPLATE, "train 'no', which must be 0 or 1"),
         ([{**SYSTEM, "function_call": {"name": "f"}}], TEMPLATE, "convert it to tool_calls"),
         (
             [*turns("a"), {"role": "assistant", "content": "b", "reasoning_content": "c"}],
