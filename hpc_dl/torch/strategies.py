@@ -4,10 +4,12 @@
 """
 
 import copy
+import inspect
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -66,6 +68,10 @@ _ON_SERVERS = "state_on_servers"
 _STEPS = "strategy_steps"
 #: The key of the global state in a ``state_dict`` that does not have torch's format.
 _GLOBAL_STATE = "strategy_state"
+_ONE_GRADIENT = (
+    "A strategy calls the closure once, and then steps without it; for an optimizer that calls the "
+    "closure itself, use strategy='allreduce'"
+)
 #: The global state by parameter, and then by its name in the optimizer's state.
 GlobalEntries = dict[torch.Tensor, dict[str, torch.Tensor]]
 
@@ -97,6 +103,9 @@ def wrap_with_strategy(
             "LBFGS computes several gradients per step, but a strategy uses only one; use "
             "strategy='allreduce', or another optimizer"
         )
+    closure = inspect.signature(kind.step).parameters.get("closure")
+    if closure is not None and closure.default is closure.empty:
+        raise OptionError(f"{kind.__name__}.step() requires a closure. {_ONE_GRADIENT}")
     if not isinstance(compression, Policy):
         raise UnsupportedError(
             f"compression={compression!r} is a Horovod-style compressor, which is supported only "
@@ -176,6 +185,16 @@ def _check_divisible(optimizer: torch.optim.Optimizer, strategy: Strategy) -> No
         )
 
 
+@calls_user_code
+def _step_after_closure(step: Callable[[], Any]) -> None:
+    """Take a step, whose signature does not show whether it needs the closure, as SAM's does."""
+    try:
+        step()
+    except Exception as error:
+        error.add_note(_ONE_GRADIENT)
+        raise
+
+
 def _refuse_inner_step(inner: torch.optim.Optimizer, *_: Any) -> None:
     raise OptionError(
         f"the {type(inner).__name__} within this optimizer is updating the weights outside step(), "
@@ -219,7 +238,10 @@ class _StrategyOptimizer(SharedParamGroups):
             is_final = self._end_backward() and not self._overflowed
             self._update_model()
             self._hand_over_loaded_state()
-            with with_attribute(self, "_own_step", keep_compiling(super().step)):
+            own_step = keep_compiling(super().step)
+            if closure is not None:
+                own_step = partial(_step_after_closure, own_step)
+            with with_attribute(self, "_own_step", own_step):
                 self._strategy_session.step(self._model, is_final, self._overflowed)
         self._notify_schedules()
         return loss

@@ -295,6 +295,41 @@ def test_an_inner_optimizer_cannot_bypass_a_strategy():
     optimizer.finish()
 
 
+def test_a_strategy_explains_that_it_passes_on_no_closure():
+    class Requires(SGD):
+        def step(self, closure):
+            closure()
+
+    class Expects(SGD):
+        def step(self, closure=None):
+            closure()
+
+    run = Run()
+    with pytest.raises(OptionError, match="requires a closure"):
+        run.optimizer(Requires, **DILOCO)
+    optimizer = run.optimizer(Expects, **DILOCO)
+    with pytest.raises(TypeError) as raised:
+        optimizer.step(run.backward)
+    assert "steps without it" in "".join(raised.value.__notes__)
+    optimizer.finish()
+
+
+@several_ranks
+@pytest.mark.filterwarnings("ignore:Using backward.. with create_graph")
+def test_an_optimizer_learns_why_it_cannot_differentiate_gradients():
+    class SecondOrder(SGD):
+        def step(self, closure=None):
+            p = self.param_groups[0]["params"][1]
+            torch.autograd.grad(p.grad, p, torch.ones_like(p))
+
+    run = Run()
+    optimizer = run.optimizer(SecondOrder)
+    run.net(run.x).square().mean().backward(create_graph=True)
+    with pytest.raises(RuntimeError) as raised:
+        optimizer.step()
+    assert "have no graph" in "".join(raised.value.__notes__)
+
+
 # --- optimizers that communicate or couple their parameters -------------------------------------
 
 
@@ -441,7 +476,9 @@ def test_a_rank_on_an_accelerator_notices_by_itself_that_it_has_not_clipped(devi
     assert hvd.allgather_object(raised)[1]
 
 
-@pytest.mark.parametrize(("clip", "synchronizes"), [(clip_grad_norm_, True), (lambda *_: None, False)])
+@pytest.mark.parametrize(
+    ("clip", "synchronizes"), [(clip_grad_norm_, True), (lambda *_: None, False)]
+)
 def test_a_rank_may_skip_backward(clip, synchronizes, device):
     run = Run(device=device)
     skip_one_backward(run, run.optimizer(sgd), 2, clip, synchronizes)

@@ -218,6 +218,8 @@ class GradientSynchronizer:
         self._script_changes_gradients = False
         """Whether the script has ever changed those before ``step``, as clipping does."""
         self._has_reduced = False
+        self._creates_graph = False
+        """Whether the last backward pass had ``create_graph=True``."""
         self._others = weakref.WeakSet[GradientSynchronizer]()
         """The synchronizers that have some of the same parameters."""
         self._claimant: Callable[[], object] = lambda: None
@@ -453,6 +455,7 @@ class GradientSynchronizer:
         with self._in_hook:  # Autograd has a thread for the CPU and one for each device.
             if not self._callback_queued:
                 self._refuse_capture()
+                self._creates_graph = torch.is_grad_enabled()
             if self._open is not None:
                 self._open.close()
             self._pass_reduced, self._accumulated = False, []
@@ -767,6 +770,13 @@ class GradientSynchronizer:
         self.is_stepping = True
         try:
             return own_step() if self._adasum is None else self._adasum.step(own_step)
+        except RuntimeError as error:
+            if self._creates_graph:
+                error.add_note(
+                    "Reduced gradients have no graph, even after backward(create_graph=True), so "
+                    "DistributedOptimizer does not support optimizers that differentiate p.grad"
+                )
+            raise
         finally:
             self.is_stepping = False
 
