@@ -91,15 +91,20 @@ def communicates(optimizer: torch.optim.Optimizer, kind: type, groups: Groups) -
     return False
 
 
-def find_coupling(optimizer: torch.optim.Optimizer, kind: type, groups: Groups) -> str | None:
+def find_coupling(
+    optimizer: torch.optim.Optimizer, kind: type, groups: Groups, may_count: bool = False
+) -> str | None:
     """Return why parameters cannot be divided among copies of an optimizer, if a trial shows it.
 
     Any exception from the optimizer's step is passed on.
+
+    Args:
+        may_count: Whether each copy may record numbers that depend only on which parameters it has.
     """
     recipe = _recipe(optimizer, kind)
     for options, shapes in _trials(groups):
         with _isolated():
-            if reason := _try_group(recipe, options, shapes):
+            if reason := _try_group(recipe, options, shapes, may_count):
                 return reason
     return None
 
@@ -206,10 +211,13 @@ def _trial_shapes(parameters: Sequence[torch.Tensor]) -> list[tuple[int, ...]]:
 
 
 def _try_group(
-    recipe: Recipe, options: Mapping[str, Any], shapes: Mapping[int, tuple[int, ...]]
+    recipe: Recipe,
+    options: Mapping[str, Any],
+    shapes: Mapping[int, tuple[int, ...]],
+    may_count: bool,
 ) -> str | None:
     """Compare parameters that are trained together and alone, and describe any difference."""
-    together = _train(recipe, options, shapes)
+    together, others = _train(recipe, options, shapes), []
     for number, shape in shapes.items():
         alone = _train(recipe, options, {number: shape})
         path = _path(together, number)
@@ -220,8 +228,12 @@ def _try_group(
             varied = _train(recipe, options, dict(reversed(list(shapes.items()))), factors)
             if not _equal(path, _path(varied, number)) or not _is_near(path, _path(alone, number)):
                 return "the update of a parameter depends on the others, or is random"
-        if not _equal(together.options, alone.options) or not _equal(
-            together.attributes, alone.attributes
+        others.append(alone)
+    if may_count:
+        others = [_train(recipe, options, shapes, dict.fromkeys(shapes, -3.0))]
+    for run in others:
+        if not _equal(together.options, run.options) or not _equal(
+            together.attributes, run.attributes
         ):
             return "it keeps statistics over all parameters, which no rank has"
     return None

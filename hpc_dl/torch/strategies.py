@@ -176,7 +176,7 @@ def _check_divisible(optimizer: torch.optim.Optimizer, strategy: Strategy) -> No
     # Unlike ZeRO, servers promise no exact result, so a failed or random trial is no objection.
     with suppress(Exception):
         if reason is None and not trials.is_random(*arguments):
-            reason = trials.find_coupling(*arguments)
+            reason = trials.find_coupling(*arguments, may_count=True)
     if reason is not None:
         raise OptionError(
             f"{type(optimizer).__name__} cannot run on the servers of strategy {strategy.name!r}, "

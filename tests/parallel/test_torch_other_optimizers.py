@@ -426,6 +426,26 @@ def test_coupling_is_not_taken_for_rounding(factor, options):
         Run().optimizer(partial(Batched, factor=factor), **options)
 
 
+def test_servers_may_count_their_parameters_but_keep_no_statistics_of_them():
+    class Records(SGD):
+        def step(self, closure=None):
+            for group in self.param_groups:
+                group["total"] = sum(float(self.measure(p)) for p in group["params"])
+            super().step()
+
+    def script(run):
+        optimizer = run.optimizer(counts, strategy="parameter_server")
+        run.train(optimizer)
+        if not run.is_control:
+            optimizer.finish()
+
+    counts = type("Counts", (Records,), {"measure": staticmethod(torch.numel)})
+    sums = type("Sums", (Records,), {"measure": staticmethod(lambda p: p.grad.sum())})
+    assert_like_one_process(script)
+    with pytest.raises(OptionError, match="statistics over all parameters"):
+        Run().optimizer(sums, strategy="parameter_server")
+
+
 # --- backward passes that are skipped, or are not meant for training ----------------------------
 
 

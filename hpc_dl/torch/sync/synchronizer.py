@@ -323,7 +323,7 @@ class GradientSynchronizer:
         """
         if self._reduction is None or self._device is None or self.passes > 1 or not self._hooks:
             return None
-        return self._reduction.observers
+        return self._reduction.observers if self._claimant() is None else None
 
     def copy_for(
         self, optimizer: torch.optim.Optimizer, memo: dict[int, Any]
