@@ -28,6 +28,7 @@ nav:
       - large-models.md
       - fine-tuning.md
       - pipelines.md
+      - science.md
       - slow-networks.md
       - elastic.md
       - monitoring.md

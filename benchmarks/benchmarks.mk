@@ -100,6 +100,9 @@ bench-slow-ranks: .venv/stamp-all  ## straggler detection for slow data, CPUs an
 bench-balance: .venv/stamp-all  ## time to a target loss with dynamic batch sizes and a straggler
 	$(PYTHON) benchmarks/balance.py
 
+bench-sizes: .venv/stamp-all  ## waiting and step time with samples of different sizes, against DistributedSampler
+	$(PYTHON) benchmarks/sizes.py
+
 bench-health: .venv/stamp-all  ## hang diagnosis, rollback, preflight and goodput (root)
 	$(PYTHON) benchmarks/health/hangs.py
 	$(PYTHON) benchmarks/health/divergence.py

@@ -39,6 +39,14 @@ ELSEWHERE = {
     "hpc-dl launch -n 2 --servers 2 jobs/digits.py --epochs 3 "
     "--strategy parameter_server:replicas=1": "tests/integration/jobs/test_servers.py, with faults",
     "hpc-dl launch -n 2 --elastic 1:2 examples/elastic/digits.py": "test_examples_elastic.py",
+    **dict.fromkeys(
+        (
+            "hpc-dl launch -n 2 examples/science/forces.py",
+            "hpc-dl checkpoint export --to potential.safetensors checkpoints",
+            "python examples/science/predict.py potential.safetensors",
+        ),
+        "test_examples_science.py",
+    ),
     "hpc-dl launch -n 2 benchmarks/keras_divergence.py": "test_examples_keras.py",
     "hpc-dl launch -n 2 examples/scripts/train_ddp.py": "test_examples_torch.py",
     **dict.fromkeys(

@@ -19,6 +19,7 @@ from hpc_dl.data import Blocks, PackedDataset, PackedLoader, ShardedSampler
 from hpc_dl.data.sampling import costs as by_cost
 from hpc_dl.data.sampling import partition
 from hpc_dl.errors import OptionError
+from hpc_dl.testing.members import run_elastic_members
 from unit.data.test_packed_reader import numbered
 from unit.data.test_sampler_balance import begin_world_of_thread
 from unit.data.test_sampler_elastic import EVENT, Job
@@ -126,10 +127,8 @@ def test_resuming_is_exact_and_uses_each_sample_once_on_any_size(
     whole, stopped = (job(costs, size, nodes, **batching) for _ in range(2))
     expected = train(whole)
     before = expected[:stop]
-    for sampler in stopped:  # The state is taken inside the loop, also in an epoch's last step.
-        for _ in islice(loop := sampler.count(sampler.batches), len(before)):
-            state = json.loads(json.dumps(sampler.state_dict()))
-        loop.close()
+    for _ in islice(stopped[0].count(stopped[0].batches), stop):  # also in an epoch's last step
+        state = json.loads(json.dumps(stopped[0].state_dict()))
     same, resized = (job(costs, ranks, nodes, **batching) for ranks in (size, other))
     for sampler in (*same, *resized):
         sampler.load_state_dict(state)
@@ -324,6 +323,16 @@ def test_costs_that_differ_between_ranks_are_refused_on_all(last: dict) -> None:
             ShardedSampler(3, comm.rank, 3, **options | (last if comm.rank == 2 else {}))
 
     run_threads(3, on_rank)
+
+
+def test_the_ranks_of_an_elastic_job_compare_their_costs() -> None:
+    def on_rank(comm: Communicator, member: object) -> None:
+        begin_world_of_thread(comm)
+        ShardedSampler(2, comm.rank, 2, 1, costs=[1, 2])
+        with pytest.raises(OptionError, match="rank 1 has costs"):
+            ShardedSampler(2, comm.rank, 2, 1, costs=[1, comm.rank])
+
+    run_elastic_members(2, on_rank)
 
 
 def test_nodes_of_one_rank_are_told_that_they_cannot_balance(
