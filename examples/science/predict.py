@@ -14,5 +14,6 @@ parser.add_argument("weights", help="the file from `hpc-dl checkpoint export`")
 
 model = Potential().eval()
 model.load_state_dict(load_file(parser.parse_args().weights))
+batch = collate(clusters(100, seed=1))
 with torch.no_grad():
-    print(describe(error_sums(model, collate(clusters(100, seed=1)))))
+    print(describe(error_sums(model, batch)))
