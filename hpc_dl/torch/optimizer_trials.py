@@ -84,7 +84,8 @@ def communicates(optimizer: torch.optim.Optimizer, kind: type, groups: Groups) -
         return False
     try:
         for options, shapes in _trials(groups):
-            with suppress(Exception), _isolated(), _StopFunctions(), _StopOperators():
+            operators = _StopOperators()  # type: ignore[no-untyped-call]
+            with suppress(Exception), _isolated(), _StopFunctions(), operators:
                 _train(recipe, options, shapes)
     except _Collective:
         return True

@@ -238,7 +238,7 @@ class _StrategyOptimizer(SharedParamGroups):
             is_final = self._end_backward() and not self._overflowed
             self._update_model()
             self._hand_over_loaded_state()
-            own_step = keep_compiling(super().step)
+            own_step: Callable[[], Any] = keep_compiling(super().step)
             if closure is not None:
                 own_step = partial(_step_after_closure, own_step)
             with with_attribute(self, "_own_step", own_step):

@@ -488,7 +488,8 @@ def test_a_rank_on_an_accelerator_notices_by_itself_that_it_has_not_clipped(devi
         optimizer.zero_grad()
         if (step, hvd.rank()) != (2, 1):
             run.backward()
-        clip_grad_norm_(run.net.parameters(), 1e-3)
+        # Unlike CUDA's, the simulator's foreach kernels leave the version counters as they are.
+        clip_grad_norm_(run.net.parameters(), 1e-3, foreach=False)
         try:
             optimizer.step()
         except HpcDlError as error:
