@@ -845,9 +845,8 @@ class Checkpointer:
         self._reopen_if_membership_changed()
         self._membership.follow(self._tracked.by_name.values())
         store, ranks, _, level, _ = self._writer.destination
-        found = self._on_all_ranks(
-            restore, store, ranks, step, level, skip, self._tracked.needs, self._offending_step
-        )
+        read = partial(restore, before=self._offending_step, may_differ=self._tracked.may_differ())
+        found = self._on_all_ranks(read, store, ranks, step, level, skip, self._tracked.needs)
         if found is None:
             self.monitor.reset(self._last_step)
             return None

@@ -50,15 +50,19 @@ def _without_tensors(node: Json) -> Json:
     return kind if kind in ("array", "torch") else [kind, _without_tensors(value), node.get(AS)]
 
 
-def warn_of_differences(paths: Iterable[str], manifest: Manifest, size: int) -> None:
-    """Log one warning that names each tracked object with `differing_paths`."""
+def warn_of_differences(
+    paths: Iterable[str], manifest: Manifest, size: int, may_differ: Iterable[str]
+) -> None:
+    """Log one warning that names the objects with `differing_paths`, unless they ``may_differ``."""
+    exempt = tuple(f"{name}/" for name in may_differ)
     by_object: dict[str, list[str]] = {}
     for path in sorted(paths):
-        by_object.setdefault(path.partition("/")[0], []).append(path)
+        if not f"{path}/".startswith(exempt):
+            by_object.setdefault(path.partition("/")[0], []).append(path)
     if by_object:
         log.warning(
             "the state of %s differed between the %d ranks that saved step %d (%s). With a world "
-            "size of %d, every rank continues with the lowest rank's values. To keep those of each "
+            "size of %d, every rank loads the lowest rank's values. To keep those of each "
             "rank, resume on %d ranks, or give the object rank_state() and load_rank_states()",
             *(", ".join(by_object), manifest.size, manifest.step),
             *("; ".join(shortened(own, 2) for own in by_object.values()), size, manifest.size),

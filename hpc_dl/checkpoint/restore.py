@@ -51,6 +51,7 @@ def restore(
     skip: Container[int] = (),
     needs: Callable[[], Needs] = Needs,
     before: int | None = None,
+    may_differ: Sequence[str] = (),
 ) -> Restored | None:
     """Read the newest intact checkpoint with finite parameters. Collective.
 
@@ -62,6 +63,7 @@ def restore(
         skip: Steps that are known to have diverged, although their manifests do not say so.
         needs: Describes the objects that will load the state. It is called only in large jobs.
         before: Consider only checkpoints of earlier steps.
+        may_differ: The objects of which another world size needs no warning.
 
     Returns:
         None if there is no checkpoint with finite parameters.
@@ -80,12 +82,12 @@ def restore(
     for candidate in candidates:
         try:
             if isinstance(candidate, str):
-                return _read_from_store(Path(candidate), store, ranks, needs)
+                return _read_from_store(Path(candidate), store, ranks, needs, may_differ)
             assert level is not None
             found = read_from_nodes(NodeCheckpoint(*candidate), level, ranks, store)
             if isinstance(found, Path):
-                return _read_from_store(found, store, ranks, needs)
-            return _restored(*found, ranks)
+                return _read_from_store(found, store, ranks, needs, may_differ)
+            return _restored(*found, ranks, may_differ)
         except RankOutOfMemoryError:
             raise  # The checkpoint may be intact, and resuming an older one would prune it.
         except (CheckpointError, MissingComponentError) as error:
@@ -167,9 +169,9 @@ def _candidates(
 
 
 def _read_from_store(
-    folder: Path, store: Store, ranks: Ranks, needs: Callable[[], Needs]
+    folder: Path, store: Store, ranks: Ranks, needs: Callable[[], Needs], may_differ: Sequence[str]
 ) -> Restored:
-    entry, files = _verify(store, ranks, folder)
+    entry, files = _verify(store, ranks, folder, may_differ)
     own, what = entry.manifest.size == ranks.size, f"reading {folder.name}"
     if _is_large(entry.manifest, ranks):
         state, union, rank_states = read_together(what, files, ranks, needs)
@@ -189,7 +191,9 @@ def _is_large(manifest: Manifest, ranks: Ranks) -> bool:
     return max(manifest.size, ranks.size) > FEW_RANKS
 
 
-def _verify(store: Store, ranks: Ranks, folder: Path) -> tuple[Entry, CheckpointFiles]:
+def _verify(
+    store: Store, ranks: Ranks, folder: Path, may_differ: Sequence[str]
+) -> tuple[Entry, CheckpointFiles]:
     """Verify a checkpoint, and warn of the state that a new world size loses.
 
     Each file is read by one rank.
@@ -214,14 +218,16 @@ def _verify(store: Store, ranks: Ranks, folder: Path) -> tuple[Entry, Checkpoint
         return differing_paths(entry.manifest, read_structure(files.file(0)), structures)
 
     def report(paths: dict[str, None]) -> None:
-        warn_of_differences(paths, found[0][0].manifest, ranks.size)
+        warn_of_differences(paths, found[0][0].manifest, ranks.size, may_differ)
 
     text = ranks.run_and_reduce(what, lambda: None, finish=read_manifest)
     ranks.run_and_reduce(what, verify, operator.ior, report)
     return found[0]
 
 
-def _restored(manifest: Manifest, flats: Sequence[Flat], ranks: Ranks) -> Restored:
+def _restored(
+    manifest: Manifest, flats: Sequence[Flat], ranks: Ranks, may_differ: Sequence[str]
+) -> Restored:
     states: list[Any] = []
 
     def unpack() -> None:
@@ -230,5 +236,5 @@ def _restored(manifest: Manifest, flats: Sequence[Flat], ranks: Ranks) -> Restor
     ranks.run_and_reduce(f"reading step {manifest.step}", unpack)
     if manifest.size != ranks.size and ranks.rank == 0:
         paths = differing_paths(manifest, flats[0].structure, (flat.structure for flat in flats))
-        warn_of_differences(paths, manifest, ranks.size)
+        warn_of_differences(paths, manifest, ranks.size, may_differ)
     return Restored(manifest.step, manifest.size == ranks.size, states)

@@ -16,6 +16,8 @@ from hpc_dl.checkpoint.parts.base import (
     LibraryPart,
     NamedParts,
     Part,
+    PerRank,
+    StateDictPart,
     entries_of_all,
     leaves_of,
     reads_parts,
@@ -68,6 +70,21 @@ class TrackedObjects:
             for name, part in self._leaves
             if isinstance(part, LibraryPart) and isinstance(part, HasNames)
         }
+
+    def may_differ(self) -> list[str]:
+        """Return the paths of the objects that lose nothing if all ranks get rank 0's state.
+
+        They redistribute their per-rank state themselves, or only rank 0's matters.
+        """
+        return [
+            name
+            for name, part in self._leaves
+            if isinstance(part, StateDictPart)
+            and (
+                isinstance(part.thing, PerRank)
+                or getattr(part.thing, "_first_rank_suffices", False)
+            )
+        ]
 
     def sync(self) -> None:
         """Make the parameters hold their current values, as Keras on JAX does only on request."""

@@ -36,6 +36,9 @@ class Run:
     ...     run.finish({"job": "my job"})
     """
 
+    #: The ranks' timings differ, but a `Checkpointer` need not warn of that on another world size.
+    _first_rank_suffices = True
+
     def __init__(
         self,
         folder: Path | None,

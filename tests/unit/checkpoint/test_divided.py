@@ -26,6 +26,7 @@ from hpc_dl.checkpoint.writer import Writer
 from hpc_dl.cli import main as cli
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.errors import UnsupportedError
+from hpc_dl.observe.run import Run
 
 SHAPES = {"0.w": (7, 5), "0.b": (5,), "1.w": (5, 3, 2), "1.b": (3,), "2.w": (300, 200)}
 
@@ -263,6 +264,14 @@ class Stream:
         self.state = state
 
 
+class Redistributed(Stream):
+    def rank_state(self) -> Any:
+        return self.state
+
+    def load_rank_states(self, states: Sequence[Any], rank: int, size: int) -> None:
+        self.state = states[rank % len(states)]
+
+
 @pytest.mark.parametrize("few_ranks", [16, 1], ids=["small", "large"])
 @pytest.mark.parametrize("is_sharded", [False, True])
 def test_state_that_differs_between_ranks_is_named_on_another_size(
@@ -277,8 +286,11 @@ def test_state_that_differs_between_ranks_is_named_on_another_size(
                 "momentum": Stream({0: np.full(2, rank)}),
                 "alike": Stream({"seen": {"a", "b"}, "x": np.eye(2).T, f"only {rank}": np.ones(1)}),
                 "progress": {"best": rank},
+                "own": Redistributed({"at": rank}),
+                "run": Run(None, epochs=1, steps=1),
                 "model": Model(rank if is_sharded else 0, (1, size if is_sharded else 1, 1)),
             }
+            things["run"]._steps = rank
             if not is_sharded:
                 del things["alike"].state[f"only {rank}"]
             with Checkpointer(tmp_path).track(**things) as checkpoint:
