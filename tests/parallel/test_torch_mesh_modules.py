@@ -87,6 +87,19 @@ def test_ranks_that_run_different_blocks_all_raise(shard, usual, other, predicts
         model.step({"x": inputs(), **(other if hvd.rank() == 1 else usual)})
 
 
+@pytest.mark.usefixtures("_several_ranks")
+@pytest.mark.parametrize("route", ["trunk.0 trunk.1 heads.b", "trunk.0 trunk.1"])
+@pytest.mark.parametrize("is_direct", [False, True])
+def test_different_blocks_also_raise_without_gradients(route, is_direct, device):
+    model = hvd.parallelize(Routed(), device=device)
+    model._order.predicts = True
+    run = torch.no_grad()(lambda batch: model(**batch)) if is_direct else model.evaluate
+    batch = {"x": inputs().to(device)}
+    run(batch)
+    with pytest.raises(MismatchError, match="run different blocks"):
+        run({**batch, "route": route} if hvd.rank() == 1 else batch)
+
+
 @needs_unused_parameters
 def test_ranks_may_differ_in_the_modules_that_are_no_blocks(device):
     model = hvd.parallelize(Routed(), blocks=["trunk.*"], device=device)
@@ -95,7 +108,7 @@ def test_ranks_may_differ_in_the_modules_that_are_no_blocks(device):
 
 
 @pytest.mark.usefixtures("_several_ranks")
-def test_a_repeated_order_needs_two_agreements_and_all_ranks_may_change_it(
+def test_a_repeated_order_needs_one_agreement_and_all_ranks_may_change_it(
     device, counted, monkeypatch
 ):
     model, agree, agreed = hvd.parallelize(Routed(), device=device), blocks._agree, []
@@ -106,7 +119,7 @@ def test_a_repeated_order_needs_two_agreements_and_all_ranks_may_change_it(
     agreed.clear()
     with counted() as c:
         model.step(batch)
-    assert (len(agreed), c.syncs) == (2, 0)
+    assert (len(agreed), c.syncs) == (1, 0)
     for route in ("trunk.1 heads.a", "trunk.0 trunk.0 trunk.1 heads.a"):
         model.zero_grad()
         assert_step_equals_one_process(model, Routed(), lambda _, route=route: {"route": route})

@@ -29,7 +29,7 @@ _SAME_BLOCKS = (
     "same ones. Name only such modules in parallelize(blocks=[...]); ranks may differ in how they "
     "use all others"
 )
-_END = "the end of the forward pass"
+_REACHING = "reaching"
 
 
 def choose_blocks(root: nn.Module, patterns: Sequence[str] | None) -> list[nn.Module]:
@@ -98,10 +98,10 @@ class BlockOrder:
     """Makes the data-parallel ranks agree on each block before FSDP gathers it.
 
     Agreements run on the host, and never wait for a device. On an accelerator, one per block would
-    still hold back the host, so a forward pass that repeats the previous order has only one, at its
-    end. A rank that deviates from that order first issues the all-gathers that the others may have
-    started, and then meets them at that agreement. If all have deviated alike, they go on, and
-    agree on every block from then on. A backward pass has one agreement.
+    still hold back the host, so a micro-batch that repeats the previous order has only one, between
+    its forward and backward pass. A rank that deviates from that order first issues the all-gathers
+    that the others may have started, and then meets them at that agreement. If all have deviated
+    alike, they go on, and agree on every block from then on.
     """
 
     def __init__(self, root: nn.Module, mesh: Mesh, predicts: bool):
@@ -113,7 +113,7 @@ class BlockOrder:
         """
         self.predicts = predicts
         self._names = _sharded_blocks(root)
-        self._data, self._shards, self._is_evaluating = mesh.data, mesh.data, False
+        self._data, self._shards, self._shares_loss = mesh.data, mesh.data, False
         self._is_sharded = mesh.shard_size > 1
         if self._is_sharded and mesh.shard_size < mesh.data_size:
             groups = mesh.ranks.transpose(0, 1, 3, 2).reshape(-1, mesh.shard_size)
@@ -125,7 +125,9 @@ class BlockOrder:
         """The ranks that must agree, during a forward pass that needs it."""
         self._expected: list[Any] | None = None
         self._called: list[Any] = []
-        self._results: list[tuple[str, list[Node]]] = []
+        self._unconfirmed: list[str] = []
+        """Describes the latest forward pass, until the ranks have agreed on it."""
+        self._results: list[tuple[str, list[Node]]] | None = None
         """The autograd nodes of each block's outputs, until the backward pass begins."""
         root.register_forward_pre_hook(self._begin)
         root.register_forward_hook(self._end, prepend=True)
@@ -134,20 +136,30 @@ class BlockOrder:
             block.register_forward_hook(self._after_block)
 
     @contextmanager
-    def evaluating(self) -> Iterator[None]:
-        """Include all replicas in passes without gradients, because they share a loss."""
-        self._is_evaluating = True
+    def sharing_loss(self) -> Iterator[None]:
+        """Check the passes of ``step`` or ``evaluate``, in which all replicas take part.
+
+        After a forward pass, ranks may still owe all-reduces for the means in the other ranks'
+        losses. So the agreement on that pass waits for the next one, or for the backward pass.
+        """
+        self._shares_loss = True
         try:
             yield
+            self._confirm()
+        except MismatchError as error:
+            if _REACHING in str(error) and _SAME_BLOCKS not in str(error):
+                raise _different_blocks(error) from None  # This rank was at another collective.
+            raise
         finally:
-            self._is_evaluating = False
+            self._shares_loss, self._unconfirmed = False, []
 
     def _begin(self, root: nn.Module, _: Any) -> None:
+        self._confirm()
         has_gradients = torch.is_grad_enabled()
-        self._ranks = self._data if has_gradients or self._is_evaluating else self._shards
+        self._ranks = self._data if has_gradients or self._shares_loss else self._shards
         if not (has_gradients or self._is_sharded):
             self._ranks = None  # Such a pass has no collectives.
-        self._mode = root.training, has_gradients, self._is_evaluating
+        self._mode = root.training, has_gradients, self._shares_loss
         self._expected = self._orders.get(self._mode) if self.predicts else None
         self._called = []
         if has_gradients:
@@ -158,18 +170,24 @@ class BlockOrder:
             return
         position = len(self._called)
         if self._expected is None or self._expected[position : position + 1] != [block]:
-            self._agree_on(f"the block {self._names[block]}")
+            self._catch_up()
+            _agree(self._ranks, f"the block {self._names[block]}, after {position} others")
         self._called.append(block)
 
     def _after_block(self, block: nn.Module, _: Any, output: Any) -> None:
-        if self._ranks is not None and self._mode[1]:
+        if self._ranks is not None and self._results is not None and self._mode[1]:
             nodes = [x.grad_fn for x in tensors_in(output) if x.grad_fn is not None]
             self._results.append((self._names[block], nodes))
 
     def _end(self, _: nn.Module, __: Any, output: Any) -> None:
         if self._ranks is None:
             return
-        self._agree_on(_END)
+        self._catch_up()
+        end = f"the end of a forward pass through {len(self._called)} blocks"
+        if self._shares_loss:
+            self._unconfirmed = [end]
+        else:
+            _agree(self._ranks, end)
         self._ranks = None
         if self._orders.setdefault(self._mode, self._called) != self._called:
             self._orders[self._mode] = None
@@ -177,26 +195,29 @@ class BlockOrder:
             if x.grad_fn is not None:
                 x.register_hook(self._before_backward)
 
-    def _agree_on(self, what: str) -> None:
-        assert self._ranks is not None
+    def _catch_up(self) -> None:
         for block in (self._expected or [])[len(self._called) :]:
             block.unshard()
             block.reshard()
         self._expected = None
-        _agree(self._ranks, f"{what}, after {len(self._called)} blocks")
+
+    def _confirm(self, *more: str) -> None:
+        events, self._unconfirmed = [*self._unconfirmed, *more], []
+        if events:
+            _agree(self._data, ", and ".join(events))
 
     def _before_backward(self, _: torch.Tensor) -> None:
-        results, self._results = self._results, []
-        if results:
+        results, self._results = self._results, None
+        if results is not None:
             unused = [name for name, nodes in results if not any(map(will_run_backward, nodes))]
-            _agree(self._data, f"a backward pass that skips {', '.join(unused) or 'no block'}")
+            self._confirm(f"a backward pass that skips {', '.join(unused) or 'no block'}")
 
 
 def _agree(ranks: ProcessSet, what: str) -> None:
     group = ranks.group()
 
     def compare() -> None:
-        group.agree(CallSignature("reaching", what))
+        group.agree(CallSignature(_REACHING, what))
         # Horovod leaves the comparison to its own collectives, of which this is none.
         if group.comm.negotiates and len(texts := set(allgather_text(group.comm, what))) > 1:
             raise MismatchError(f"the ranks have reached {' and '.join(sorted(texts)[:2])}")
@@ -204,7 +225,11 @@ def _agree(ranks: ProcessSet, what: str) -> None:
     try:
         group.comm.run(compare)
     except MismatchError as error:
-        raise MismatchError(f"the ranks run different blocks. {_SAME_BLOCKS}. {error}") from None
+        raise _different_blocks(error) from None
+
+
+def _different_blocks(error: MismatchError) -> MismatchError:
+    return MismatchError(f"the ranks run different blocks. {_SAME_BLOCKS}. In detail, {error}")
 
 
 class BlockBounds:

@@ -27,20 +27,6 @@ log = logging.getLogger("hpc_dl")
 Batch = Mapping[str, Any]
 
 
-@contextmanager
-def _explaining_shards() -> Iterator[None]:
-    """Add the likely cause to torch's error about an operation on a sharded weight."""
-    try:
-        yield
-    except RuntimeError as error:
-        if "mixed torch.Tensor and DTensor" in str(error):
-            error.add_note(
-                "A block's weights are gathered only while it runs. If the model uses one outside "
-                "its block, name the blocks with parallelize(blocks=[...]), and leave that one out"
-            )
-        raise
-
-
 class ParallelModel:
     """This rank's part of a model, as returned by ``hvd.parallelize``.
 
@@ -103,8 +89,22 @@ class ParallelModel:
         if self._checks_batch_norm:
             self._checks_batch_norm = False
             self._warn_of_batch_norm()
-        with self._same_dropout(), chunked_loss(self.module), _explaining_shards():
+        with self._same_dropout(), chunked_loss(self.module), self._checking_blocks():
             return self._pipeline.step(inputs, scaler=scaler)
+
+    @contextmanager
+    def _checking_blocks(self) -> Iterator[None]:
+        """Compare the ranks' blocks, and explain torch's error about a weight that is sharded."""
+        try:
+            with nullcontext() if self._order is None else self._order.sharing_loss():
+                yield
+        except RuntimeError as error:
+            if "mixed torch.Tensor and DTensor" in str(error):
+                error.add_note(
+                    "A block's weights are gathered only while it runs. If the model uses one "
+                    "outside its block, leave that block out of parallelize(blocks=[...])"
+                )
+            raise
 
     def _warn_of_batch_norm(self) -> None:
         norms = [m for m in self._modules if isinstance(m, _BatchNorm) and m.training]
@@ -125,9 +125,8 @@ class ParallelModel:
                 differ between data-parallel ranks. The batches are weighted by their labels.
         """
         modes = [module.training for module in self._modules]
-        together = nullcontext() if self._order is None else self._order.evaluating()
         try:
-            with chunked_loss(self._pipeline.eval().module), together, _explaining_shards():
+            with chunked_loss(self._pipeline.eval().module), self._checking_blocks():
                 if isinstance(batch, Mapping) or not isinstance(batch, Iterable):
                     return self._pipeline.evaluate(self._inputs(batch))
                 return self._pipeline._evaluate_all(map(self._inputs, batch))

@@ -25,6 +25,7 @@ from torch.utils._pytree import tree_map, tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
 from hpc_dl.core.dynamo import inlined
+from hpc_dl.errors import MismatchError
 from hpc_dl.torch.pipelining.tracing import (
     LABEL_LOSSES,
     is_random,
@@ -192,6 +193,9 @@ class BatchMeans(TorchFunctionMode):
         try:
             with self:
                 yield
+        except MismatchError:
+            self._sum = None  # All ranks raise this, at different rounds.
+            raise
         finally:
             self._tape = []
             if self._sum is not None:

@@ -389,7 +389,7 @@ class Pipeline:
             last = self._layout.rank_of(self._layout.last)
             dist.broadcast(value, dist.get_global_rank(self._group, last), self._group)
         if self._is_global and self.mesh.data_size > 1:
-            value = allreduce(value, op=Op.AVERAGE, process_set=self.mesh.data)
+            value = allreduce(value, name="model.loss", op=Op.AVERAGE, process_set=self.mesh.data)
         return value[0]
 
     def prepare(self, microbatch: Any) -> Program:

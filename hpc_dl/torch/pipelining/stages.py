@@ -191,7 +191,8 @@ class Stages:
         """Prepare a pass over some micro-batches, and free its state afterwards."""
         mesh, means = self._layout.mesh, self.rank.means
         replicas = mesh.data_size if with_replicas else 1
-        total = partial(allreduce, op=Op.SUM, process_set=mesh.data) if replicas > 1 else None
+        add = partial(allreduce, name="model.loss counts", op=Op.SUM, process_set=mesh.data)
+        total = add if replicas > 1 else None
         inputs, self._weights = batch
         self._program, self._inputs, self._targets = program, inputs, targets
         self.ties.begin()

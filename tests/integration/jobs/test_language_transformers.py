@@ -203,6 +203,22 @@ def test_muon_trains_the_same_model_under_every_layout_and_resumes(tmp_path: Pat
 
 
 @pytest.mark.slow
+def test_long_packed_sequences_train_alike_under_every_layout(tmp_path: Path) -> None:
+    sizes = ("--layers", 2, "--width", 16, "--heads", 2, "--context", 1100, "--steps", 2)
+    packed = ("--config", "llama", "--data", "text.jsonl", "--packing", "isolated", *sizes)
+    packed += ("--epochs", 1, "--lr", 0.01, "--generate-tokens", 2, "--batch-size", 2)
+    runs = {
+        "tensor": (*packed, "--tensor", 2, "--activation-checkpointing"),
+        "pipeline": (*packed, "--pipeline", 2),
+        "compiled": (*packed, "--tensor", 2, "--compile"),
+    }
+    done = launch(prepare(tmp_path), runs)
+    for name in ("pipeline", "compiled"):
+        assert losses(done[name]) == pytest.approx(losses(done["tensor"]), rel=1e-4)
+        assert "quadratic" not in done[name].out
+
+
+@pytest.mark.slow
 def test_a_gpt2_run_keeps_its_implementation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
