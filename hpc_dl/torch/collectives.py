@@ -18,16 +18,14 @@ from torch.compiler import is_dynamo_compiling
 from hpc_dl.comm import Op
 from hpc_dl.core.arrays import concatenate, from_host
 from hpc_dl.core.dynamo import inlined
-from hpc_dl.errors import UnsupportedError
 from hpc_dl.torch.compression import Compression, find_compressor
+from hpc_dl.torch.derivatives import NONLINEAR, nonlinear_gradient, scattered_gradient_factor
 from hpc_dl.torch.memory import buffer_of, check_tensor, contiguous_copy, detach
 from hpc_dl.world import Handle, ProcessSet, current, global_process_set
 from hpc_dl.world import collectives as shared
 from hpc_dl.world.collectives import GradientCollectives, HandleGroup, ScaleFactors, resolve_op
 
 Tensor = torch.Tensor
-#: The ops whose gradient depends on the values that were reduced.
-NONLINEAR = (Op.MIN, Op.MAX, Op.PRODUCT)
 
 
 @inlined
@@ -588,31 +586,6 @@ def _sum(tensor: Tensor, group: ProcessSet) -> Tensor:
     return total
 
 
-def nonlinear_gradient(
-    op: Op,
-    tensor: Tensor,
-    result: Tensor,
-    grad: Tensor,
-    group: ProcessSet,
-    add_up: Callable[[Tensor], Tensor],
-) -> Tensor:
-    """Return the gradient of a rank's input to a minimum, a maximum or a product.
-
-    Args:
-        add_up: Sums a tensor over the ranks, differentiably.
-    """
-    if op is Op.PRODUCT:
-        # Dividing the result by this rank's factor would fail for zeros.
-        ranks = torch.arange(group.size(), device=tensor.device)
-        is_own = (ranks == group.rank()).view(-1, *[1] * tensor.ndim)
-        sums = add_up(torch.cat([grad[None], torch.where(is_own, tensor, 0)]))
-        return sums[0] * torch.where(is_own, 1, sums[1:]).prod(0).conj()
-    # As in `torch.amax`, ranks with equal values share the gradient.
-    is_chosen = (tensor == result).to(grad.dtype)
-    total, chosen = add_up(torch.stack([grad, is_chosen]))
-    return total * is_chosen / chosen.detach().clamp(min=1)
-
-
 def allreduce_copy(
     tensor: Tensor,
     op: Op,
@@ -742,17 +715,3 @@ class Reducescatter(torch.autograd.Function):
         GradientCollectives.record()
         scaled = grads[0] * scattered_gradient_factor(*ctx.how)
         return apply_function(Allgather, scaled, None, ctx.group), None, None, None, None
-
-
-def scattered_gradient_factor(op: Op, scale: float, size: int) -> float:
-    """Return Horovod's factor for the gradient of a reduce-scatter.
-
-    Raises:
-        UnsupportedError: The op is a minimum, a maximum or a product.
-    """
-    if op in NONLINEAR:
-        raise UnsupportedError(
-            f"reducescatter with op={op.value} has no gradient; detach the tensor, or slice the "
-            "result of allreduce"
-        )
-    return scale * (size if op is Op.SUM else 1.0)

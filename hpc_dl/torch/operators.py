@@ -25,7 +25,7 @@ import torch
 from hpc_dl.comm import Op
 from hpc_dl.core.arrays import concatenate, from_host
 from hpc_dl.core.dynamo import note_unknown_length
-from hpc_dl.torch.collectives import NONLINEAR, nonlinear_gradient, scattered_gradient_factor
+from hpc_dl.torch.derivatives import NONLINEAR, nonlinear_gradient, scattered_gradient_factor
 from hpc_dl.torch.memory import buffer_of, contiguous_copy
 from hpc_dl.torch.patches import register_collective, traces_scalars
 from hpc_dl.world import ProcessSet, current
