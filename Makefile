@@ -51,7 +51,7 @@ RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
 .PHONY: help help-bench bench demo venv horovod simulator mock-gpus doctor lint docs coverage \
         clean distclean test test-system test-quick test-near smoke test-all test-the-tests \
         test-unit test-scale test-jobs test-parallel test-horovod test-device test-faults \
-        test-versions test-cluster test-gpu test-cuda test-cuda-quick
+        test-versions test-cluster test-gpu test-cuda test-cuda-quick test-ecosystem
 
 help:
 	@echo 'make demo            install, and train on two ranks'
@@ -69,6 +69,7 @@ help:
 	@echo 'Parts of the above, which CONTRIBUTING.md describes:'
 	@echo '  tests   test-unit test-parallel smoke test-near test-scale test-jobs test-horovod'
 	@echo '          test-device test-cluster test-cuda test-cuda-quick test-faults test-versions'
+	@echo '          test-ecosystem'
 	@echo '  checks  coverage test-the-tests'
 	@echo '  builds  venv horovod simulator mock-gpus'
 
@@ -118,6 +119,14 @@ simulator: .venv/stamp-all
 mock-gpus: .venv-cuda/stamp
 	PYTHON=$(CUDA_PYTHON) tests/support/mock_gpus/build.sh
 
+# In a directory of their own, so that no other test finds them. torchvision, which timm needs, loads
+# only with the torch of the package index.
+ECOSYSTEM := .venv-cuda/ecosystem
+$(ECOSYSTEM)/stamp: .venv-cuda/stamp tests/ecosystem/requirements.txt
+	rm -rf $(ECOSYSTEM)
+	$(CUDA_PIP) --no-deps --target $(ECOSYSTEM) -r tests/ecosystem/requirements.txt
+	@touch $@
+
 # --- commands ----------------------------------------------------------------------------------
 
 demo: .venv/stamp-demo
@@ -135,7 +144,7 @@ test:
 # The tests on Slurm wait most of the time, so they run beside the builds.
 test-system:
 	@SUITE=system $(PARTS) venv +test-cluster +simulator horovod mock-gpus test-unit test-scale \
-	    test-parallel test-horovod test-jobs test-device test-cuda-quick
+	    test-parallel test-horovod test-jobs test-device test-cuda-quick test-ecosystem
 	@echo 'make test-system has passed.'
 
 # Beside lint, whose types are checked on the other core.
@@ -211,6 +220,9 @@ test-cuda: mock-gpus
 test-cuda-quick: mock-gpus
 	$(ON_MOCK_GPUS) -m pytest tests/cuda_jobs -m 'not slow'
 	$(ON_MOCK_GPUS) tools/run_parallel.py --device gpu tests/device/test_torch_collectives.py
+
+test-ecosystem: $(ECOSYSTEM)/stamp
+	PYTHONPATH="$$PWD/$(ECOSYSTEM)" $(CUDA_PYTHON) -m pytest tests/ecosystem $(SELECTED) $(OR_NOTHING)
 
 coverage: horovod .venv/stamp-coverage
 	$(PYTHON) -m coverage erase
