@@ -112,13 +112,20 @@ def test_test_system_runs_all_that_test_leaves_out(folder: Path) -> None:
     mock = folder / "tests/support/mock_gpus"
     mock.mkdir(parents=True)
     (mock / "build.sh").touch(0o755)
-    (folder / ".venv-cuda").mkdir()
-    (folder / ".venv-cuda/stamp").touch()
-    run = commands(prepared(folder), "test-system", "ON_MOCK_GPUS=sh python.sh")
+    for name in (
+        "tests/ecosystem/requirements.txt",
+        ".venv-cuda/stamp",
+        ".venv-cuda/ecosystem/stamp",
+    ):
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).touch()
+    stand_ins = "ON_MOCK_GPUS=sh python.sh", "CUDA_PYTHON=sh python.sh"
+    run = commands(prepared(folder), "test-system", *stand_ins)
     for program in (
         *("tests/unit -m system and not slow", "--comm mpi -m system and not slow"),
         *("horovod build", "--comm horovod", "--device sim", "--device gpu"),
         *("tests/scale", "tests/integration", "tests/cluster", "tests/cuda_jobs"),
+        "tests/ecosystem",
     ):
         assert program in run
 
