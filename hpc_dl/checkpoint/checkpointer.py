@@ -870,6 +870,14 @@ class Checkpointer:
         self._writer.last_complete, self._writer.divergence = found.step, None
         clock.restored(found.step)
         if ranks.rank == 0:
+            for name in () if found.own else tracked.data_sources():
+                log.warning(
+                    "%s was saved on another world size, so its position refers to another "
+                    "division of the data, and the rest of this epoch may skip or repeat samples. "
+                    "Resume on the former number of ranks, or use a ShardedSampler, which resumes "
+                    "on any",
+                    name,
+                )
             log.info("resuming after step %d, from %s/", found.step, store.root)
         return found.step, has_nan
 

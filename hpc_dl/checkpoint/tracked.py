@@ -1,6 +1,7 @@
 """The objects that a `Checkpointer` tracks, and the share of a saved state that each one loads."""
 
 import logging
+import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Protocol, runtime_checkable
@@ -84,6 +85,21 @@ class TrackedObjects:
                 isinstance(part.thing, PerRank)
                 or getattr(part.thing, "_first_rank_suffices", False)
             )
+        ]
+
+    def data_sources(self) -> list[str]:
+        """Return the paths of torch's loaders, samplers and streams that cannot be resharded.
+
+        Their state is a position in the rank's own data, even if all ranks have the same.
+        """
+        data, exempt = sys.modules.get("torch.utils.data"), self.may_differ()
+        kinds = () if data is None else (data.DataLoader, data.Sampler, data.IterableDataset)
+        return [
+            name
+            for name, part in self._leaves
+            if isinstance(part, StateDictPart)
+            and isinstance(part.thing, kinds)
+            and name not in exempt
         ]
 
     def sync(self) -> None:

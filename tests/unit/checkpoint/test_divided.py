@@ -307,3 +307,19 @@ def test_state_that_differs_between_ranks_is_named_on_another_size(
         (warning,) = warnings_on(size)
         assert "of momentum, position, progress differed between the 3 ranks" in warning
         assert "(momentum/0; position/at; progress/best)" in warning
+
+
+def test_a_position_in_a_ranks_data_is_named_even_if_all_had_the_same(tmp_path: Path, caplog):
+    from torch.utils.data import Sampler
+
+    class Indices(Stream, Sampler):
+        pass
+
+    def main(rank: int) -> None:
+        with Checkpointer(tmp_path).track(indices=Indices({"yielded": 18})) as checkpoint:
+            if checkpoint.restore() is None:
+                checkpoint.save(1)
+
+    for size, count in ((2, 0), (2, 0), (3, 1)):
+        on_ranks(size, main)
+        assert caplog.text.count("indices was saved on another world size") == count
