@@ -177,9 +177,6 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
         seed: The seed for shuffling. It must be the same on all ranks.
     """
 
-    #: Its position counts the samples of all ranks, so a `Checkpointer` resumes it on any size.
-    _first_rank_suffices = True
-
     def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0):
         self.dataset, self.shuffle, self.seed = dataset, shuffle, seed
         self.epoch, self.processed_num = 0, 0
