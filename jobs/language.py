@@ -354,7 +354,7 @@ def build(
         )
     if mesh is None:
         hvd.broadcast_parameters(model.state_dict(), root_rank=0)
-    set_flops(flops * plan.step_size * own.context * plan.size / world.size())
+    set_flops(flops * plan.step_size * (plan.mean_length or own.context) * plan.size / world.size())
 
     # Apply weight decay to matrices, but not to biases and normalization parameters.
     parameters = [p for p in (parallel or model).parameters() if p.requires_grad]

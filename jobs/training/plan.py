@@ -136,6 +136,11 @@ class TrainingPlan:
         mean = round(samples * self.size / self.sampler.weight) // self.size
         return max(1, min(self.accumulate, mean // self.smallest_batch))
 
+    @cached_property
+    def mean_length(self) -> float | None:
+        """The mean of ``lengths``, which throughput counts because the padding is not computed."""
+        return None if self.lengths is None else float(self.lengths.mean())
+
     def padded_lengths(self, passes: int) -> Sequence[int | None]:
         """Return the length to which each micro-batch of the current step can be cut, or None.
 

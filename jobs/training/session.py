@@ -443,6 +443,9 @@ class Session:
 class _RunState:
     """Saves a `ChanceWatcher` in the entry of the `Run`, which earlier checkpoints have too."""
 
+    #: Each rank has its own timings and recent losses, and any rank's will do on another size.
+    _first_rank_suffices = True
+
     def __init__(self, run: Run, chance: ChanceWatcher):
         self._run, self._chance = run, chance
 

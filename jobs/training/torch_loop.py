@@ -189,7 +189,8 @@ class _Loop:
             self.precision.step(learner.optimizer)
             _set_learning_rates(learner, plan)
             statistics.step()
-            together = round(batch.labels.numel() * plan.size / plan.sampler.weight)
+            own = len(batch.labels) * plan.mean_length if plan.mean_length else batch.labels.numel()
+            together = round(own * plan.size / plan.sampler.weight)
             session.run.step(together, lambda: self.means(self.sums), statistics.current)
             if session.step(plan, learner.optimizer.finish, loss):
                 _set_learning_rates(learner, plan)

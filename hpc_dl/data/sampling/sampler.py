@@ -230,7 +230,17 @@ class ShardedSampler:
 
         If batch sizes differ between ranks, multiply the mean loss by this factor before
         ``backward()``, so that every sample has the same weight in the averaged gradient.
+
+        Raises:
+            OptionError: With ``costs``, it was read outside a loop over `count`.
         """
+        if self._costs is not None and not self._in_batch:
+            # Before advance() the last counted batch is not the one in hand, and would look right.
+            raise OptionError(
+                "with costs, sampler.weight changes in every step, and is known only inside `for "
+                "batch in sampler.count(loader)`. In a loop that calls advance(), pass "
+                "sampler.next_batch_size to optimizer.count_samples() instead"
+            )
         return self._weight
 
     @property

@@ -155,7 +155,7 @@ def test_an_elastic_job_uses_each_sample_once(
         if "lost" in event and event != "lost after" and len(before) > 1:
             del before[list(before)[which % len(before)]]
         # The highest ranks come last, and their batches of weight 0 have one sample each.
-        used.update(samples[: len(samples) - sum(not s.weight for s in before.values())])
+        used.update(samples[: len(samples) - sum(not s._weight for s in before.values())])
     used.update(next(iter(ranks.samplers.values())).state_dict().get("returned", ()))
     assert used == Counter(2 * [*range(len(costs))])
 
@@ -194,7 +194,9 @@ def test_steps_can_be_counted_without_a_loop(batching: dict) -> None:
     assert sampler.advance(2) == sum(map(len, trained(steps)[:2]))
     assert sampler.next_batch_size == sampler.own_batch_size == len(steps[2][1][0])
     sampler.advance()
-    assert (sampler.step, sampler.weight) == (3, steps[2][1][1])
+    assert sampler.step == 3
+    with pytest.raises(OptionError, match="known only inside"):  # It would be one step late.
+        _ = sampler.weight
     for _ in range(3):
         list(sampler.batches)
     with pytest.raises(OptionError, match="no step was counted"):
