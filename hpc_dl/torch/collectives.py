@@ -49,7 +49,8 @@ def allreduce(
         name: Identifies the call in error messages and timelines; the same on all ranks.
         compression: A cast for the transfer, such as ``Compression.fp16``.
         op: ``Average`` (the default), ``Sum``, ``Min``, ``Max``, ``Product`` or ``Adasum``. An
-            average of integers is rounded toward zero.
+            average of integers is rounded toward zero. The gradient of a product needs memory for
+            the tensors of all ranks.
         prescale_factor: Multiplies the tensor before a sum or an average.
         postscale_factor: Multiplies the result. Integers are rounded toward zero after each factor.
         process_set: The ranks that take part.
@@ -571,8 +572,8 @@ class Allreduce(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
         """Reduce the gradient."""
-        GradientCollectives.record()
         op, factors, group = ctx.how
+        GradientCollectives.record(group.process_set_id)
         if op in NONLINEAR:
             tensor, result = ctx.saved_tensors
             grad = nonlinear_gradient(op, tensor, result, grads[0], group, lambda x: _sum(x, group))
@@ -617,15 +618,16 @@ class _Adjoint(torch.autograd.Function):
         grad: Tensor,
         gradient: Callable[[Tensor], Tensor],
         collective: Callable[[Tensor], Tensor],
+        group: ProcessSet,
     ) -> Tensor:
-        GradientCollectives.record()
-        ctx.collective = collective
+        GradientCollectives.record(group.process_set_id)
+        ctx.collective, ctx.group = collective, group
         return gradient(grad)
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
-        GradientCollectives.record()
-        return ctx.collective(grads[0]), None, None
+        GradientCollectives.record(ctx.group.process_set_id)
+        return ctx.collective(grads[0]), None, None, None
 
 
 class Allgather(torch.autograd.Function):
@@ -650,7 +652,7 @@ class Allgather(torch.autograd.Function):
         def gather(rows: Tensor) -> Any:
             return apply_function(Allgather, rows, None, group)
 
-        return apply_function(_Adjoint, grads[0], own_rows, gather), None, None
+        return apply_function(_Adjoint, grads[0], own_rows, gather, group), None, None
 
 
 class Broadcast(torch.autograd.Function):
@@ -676,7 +678,7 @@ class Broadcast(torch.autograd.Function):
         def send(tensor: Tensor) -> Any:
             return apply_function(Broadcast, tensor, root, None, group)
 
-        return apply_function(_Adjoint, grads[0], average_on_root, send), None, None, None
+        return apply_function(_Adjoint, grads[0], average_on_root, send, group), None, None, None
 
 
 class Alltoall(torch.autograd.Function):
@@ -694,7 +696,7 @@ class Alltoall(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
         """Send the gradients back to the ranks that sent the rows."""
-        GradientCollectives.record()
+        GradientCollectives.record(ctx.group.process_set_id)
         returned, _ = apply_function(Alltoall, grads[0], ctx.received, None, ctx.group)
         return returned, None, None, None
 
@@ -712,6 +714,6 @@ class Reducescatter(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
         """All-gather the scaled gradients of the shards."""
-        GradientCollectives.record()
+        GradientCollectives.record(ctx.group.process_set_id)
         scaled = grads[0] * scattered_gradient_factor(*ctx.how)
         return apply_function(Allgather, scaled, None, ctx.group), None, None, None, None

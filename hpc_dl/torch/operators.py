@@ -277,9 +277,11 @@ def _define(
     gradient: Callable[[Any, Tensor], Any] | None = None,
     remember: Callable[..., None] = _remember,
 ) -> None:
+    set_position = schema.partition(" set_id")[0].count(",")
+
     def run(*arguments: Any) -> Any:
-        if torch._C._current_graph_task_id() != -1:
-            GradientCollectives.record()
+        if torch._C._current_graph_task_id() != -1:  # in backward
+            GradientCollectives.record(arguments[set_position])
         return kernel(*arguments)
 
     name = register_collective(schema, run)

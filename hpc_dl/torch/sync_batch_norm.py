@@ -312,7 +312,7 @@ def _sum_gradients(sums: Tensor, group: ProcessSet) -> Tensor:
 
         sums = ops.sum_in_step(sums, "batch norm", group.process_set_id)
     else:
-        GradientCollectives.record()
+        GradientCollectives.record(group.process_set_id)
         sum_in_step(group.group(), sums, "batch norm")
     return sums
 

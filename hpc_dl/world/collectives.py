@@ -8,8 +8,9 @@ safe as the program itself. Pickled data is never stored, or accepted from outsi
 
 import logging
 import pickle
+from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -24,7 +25,7 @@ from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.world.calls import CallSignature, broadcast_bytes
 from hpc_dl.world.devices import load_object
 from hpc_dl.world.group import Group, as_elastic
-from hpc_dl.world.process_sets import ProcessSet, global_process_set
+from hpc_dl.world.process_sets import ProcessSet, global_process_set, process_set_by_id
 
 log = logging.getLogger("hpc_dl")
 
@@ -289,23 +290,30 @@ class GradientCollectives:
     weight its own loss.
     """
 
-    _total = 0
+    #: The number of collectives so far, by the id of their process set.
+    _totals: ClassVar[Counter[int | None]] = Counter()
 
     def __init__(self) -> None:
         self.reset()
 
     @classmethod
-    def record(cls) -> None:
+    def record(cls, set_id: int | None) -> None:
         """Count one collective of a backward pass."""
-        cls._total += 1
+        cls._totals[set_id] += 1
 
     def reset(self) -> None:
         """Forget the collectives so far."""
-        self._before = self._total
+        self._before = self._totals.copy()
 
-    def refuse_unequal_weights(self) -> None:
-        """Raise ``OptionError`` if backward has run a collective since the last ``reset``."""
-        if self._total != self._before:
+    def refuse_unequal_weights(self, weighted: ProcessSet = global_process_set) -> None:
+        """Raise ``OptionError`` if a collective since the last ``reset`` has mixed weighted ranks.
+
+        The model-parallel peers of a rank are outside its data-parallel set, and do not count.
+        """
+        for set_id in self._totals.copy() - self._before:
+            mixed = process_set_by_id(set_id)
+            if len(set(mixed.ranks) & set(weighted.ranks)) < 2:
+                continue
             raise OptionError(
                 "count_samples() differs between the ranks, but backward has already mixed their "
                 "gradients in a collective, as SyncBatchNorm does. Remove the call, and multiply "

@@ -133,6 +133,20 @@ def test_unequal_weights_are_refused_once_backward_has_mixed_the_ranks(options, 
     optimizer.finish()
 
 
+def test_a_collective_among_other_ranks_leaves_the_weights_alone():
+    sets = [hvd.add_process_set(hvd.ProcessSet([rank])) for rank in range(1, hvd.size())]
+    model, x = model_with(torch.nn.Identity), batches()[hvd.rank()]
+    optimizer, alone = wrapped(model), model_with(torch.nn.Identity)
+    optimizer.count_samples(len(x))
+    y = hvd.allreduce(model(x), process_set=sets[hvd.rank() - 1]) if hvd.rank() else model(x)
+    y.square().mean().backward()
+    optimizer.step()
+    alone(torch.cat(batches())).square().mean().backward()
+    torch.testing.assert_close(model[0].weight.grad, alone[0].weight.grad)
+    for each in sets:
+        hvd.remove_process_set(each)
+
+
 def test_a_closure_returns_the_weighted_loss():
     def train(model, optimizer, x):
         def closure():

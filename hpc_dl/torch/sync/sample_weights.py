@@ -110,7 +110,7 @@ class SampleWeights:
         # Every rank can tell from the variance whether the counts differ. Joined ranks send zeros.
         mean, mean_square, share = self._result
         if mean_square * share > mean**2 * (1 + 1e-12):
-            self._collectives.refuse_unequal_weights()
+            self._collectives.refuse_unequal_weights(self._process_set)
 
     def forget(self) -> None:
         """Reset the per-step state."""
