@@ -8,6 +8,7 @@ train each program half way, and are killed. The columns ``resumed`` and ``resiz
 
 import argparse
 import json
+import logging.handlers
 import os
 import shutil
 import signal
@@ -132,12 +133,16 @@ def compare(library, column):
 
 
 def outcome(library, column):
-    """Return "yes", "refused", "n/a" or "failed", and the error."""
+    """Return "yes", "refused", "warns", "n/a" or "failed", and the message."""
+    logged.buffer.clear()
     try:
         compare(library, column)
     except HpcDlError as error:
         return "refused", str(error)
     except Exception as error:
+        said = max(hvd.allgather_object(" ".join(r.getMessage() for r in logged.buffer)))
+        if isinstance(error, AssertionError) and said:
+            return "warns", said
         is_torchs = column == "compiled" and fails_to_compile_alone(library, type(error))
         return "n/a" if is_torchs else "failed", traceback.format_exc()
     return "yes", ""
@@ -175,6 +180,9 @@ parser.add_argument("--kill", action="store_true")
 arguments = parser.parse_args()
 
 hvd.init(process_group=True)
+logged = logging.handlers.BufferingHandler(capacity=1000)
+logged.setLevel(logging.WARNING)
+logging.getLogger("hpc_dl").addHandler(logged)
 for column in arguments.columns:
     for library in arguments.only:
         began = time.monotonic()

@@ -5,7 +5,6 @@ Importing the libraries takes far longer than training, so three launches run al
 
 import importlib.util
 import json
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -33,8 +32,9 @@ def documented():
 
 
 EXPECTED = documented()
-#: What each refusal must say.
+#: What each refusal and warning must say.
 REASONS = {
+    ("torchdata", "resized"): "may skip or repeat samples",
     ("schedulefree", "shard"): "Remove shard=",
     ("schedulefree", "diloco"): "strategy='allreduce'",
     ("heavyball", "shard"): "Remove shard=",
@@ -72,8 +72,8 @@ def cells(tmp_path_factory):
 def test_cell(cells, library, column):
     cell = cells[library, column]
     assert cell["result"] == EXPECTED[library, column], cell["error"]
-    if cell["result"] == "refused":
-        assert re.search(REASONS[library, column], cell["error"])
+    if cell["result"] in ("refused", "warns"):
+        assert REASONS[library, column] in cell["error"]
 
 
 def test_the_table_lists_every_program(cells):

@@ -119,7 +119,8 @@ def test_test_system_runs_all_that_test_leaves_out(folder: Path) -> None:
     ):
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).touch()
-    stand_ins = "ON_MOCK_GPUS=sh python.sh", "CUDA_PYTHON=sh python.sh"
+    (folder / "python.sh").chmod(0o755)
+    stand_ins = "ON_MOCK_GPUS=sh python.sh", "CUDA_PYTHON=./python.sh"
     run = commands(prepared(folder), "test-system", *stand_ins)
     for program in (
         *("tests/unit -m system and not slow", "--comm mpi -m system and not slow"),
