@@ -187,8 +187,16 @@ def _before_inner_step(reference: "weakref.ref[_Distributed]", *_: Any) -> None:
     """End the step if a wrapper updates the weights in another method, as SAM's ``second_step``."""
     if (optimizer := reference()) is not None:
         synchronizer = optimizer._synchronizer
-        if not synchronizer.is_stepping and synchronizer.has_gradients():
+        if synchronizer.is_stepping:
+            return
+        if synchronizer.options.op is Op.ADASUM and synchronizer.combines:
+            raise OptionError(
+                "the optimizer within this one is updating the weights outside step(), where "
+                "op=Adasum combines the updates; call step(), or use op=Average"
+            )
+        if synchronizer.has_gradients():
             optimizer._synchronize(in_step=True)
+        if synchronizer.synchronized:
             synchronizer.after_optimizer_step()
 
 

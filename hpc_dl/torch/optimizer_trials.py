@@ -71,7 +71,7 @@ def find_reference(optimizer: torch.optim.Optimizer, kind: type, groups: Groups)
 def communicates(optimizer: torch.optim.Optimizer, kind: type, groups: Groups) -> bool:
     """Return whether an optimizer, or one that it wraps, uses ``torch.distributed`` to step.
 
-    The trial sends nothing, so one rank may run it alone.
+    The trial ends before the first such call. It does not look for hpc_dl's own collectives.
     """
     if not dist.is_available() or not dist.is_initialized() or is_elementwise(kind):
         return False

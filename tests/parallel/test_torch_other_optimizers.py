@@ -147,6 +147,38 @@ def test_gradients_that_another_optimizer_has_reduced_its_way_are_refused(other)
     run.train(first)
 
 
+def test_a_second_loss_reaches_an_optimizer_that_was_not_cleared_last():
+    def script(run):
+        first, second = run.optimizer(sgd), run.optimizer(sgd)
+        for _ in range(3):
+            first.zero_grad()
+            second.zero_grad()
+            for layer in (run.net[0], run.net[2]):
+                layer(run.x).square().mean().backward()
+            first.step()
+
+    assert_like_one_process(script)
+
+
+@several_ranks
+def test_sample_weights_are_not_lost_to_another_optimizer():
+    run = Run()
+    first, _second = run.optimizer(sgd), run.optimizer(sgd)
+    first.count_samples(1 + hvd.rank())
+    run.backward()
+    with pytest.raises(HpcDlError, match="another optimizer"):
+        first.step()
+
+
+@pytest.mark.skipif("hvd.init() or hvd.size() != 2", reason="Adasum needs a power of two")
+def test_an_inner_optimizer_cannot_bypass_adasum():
+    run = Run()
+    optimizer = run.optimizer(TwoPhases, op=hvd.Adasum)
+    run.train(optimizer, 1)
+    with pytest.raises(OptionError, match=r"outside step\(\)"):
+        optimizer.second_step()
+
+
 @pytest.mark.parametrize("convert", [torch.Tensor.item, lambda loss: loss.detach().numpy()[()]])
 def test_a_closure_may_return_a_number(convert):
     def script(run):

@@ -61,6 +61,11 @@ class SampleWeights:
             )
         self._own, self._is_counted = float(number), True
 
+    @property
+    def are_counted(self) -> bool:
+        """Whether ``count`` has been called, so that the ranks have weights."""
+        return bool(self._own)
+
     def begin_like(self, other: "SampleWeights") -> None:
         """Copy the sample count of another optimizer."""
         self._own = other._own

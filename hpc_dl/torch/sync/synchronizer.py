@@ -397,6 +397,7 @@ class GradientSynchronizer:
             and mine.op is theirs.op is Op.AVERAGE
             and mine.process_set is theirs.process_set
             and mine.compression == theirs.compression
+            and self._samples.are_counted == other._samples.are_counted
         )
 
     def suspend(self, claimant: object) -> None:
@@ -433,6 +434,9 @@ class GradientSynchronizer:
                 "optimizer that was wrapped or cleared last, so call zero_grad() of this optimizer "
                 "before backward(), and give each optimizer its own backward pass"
             )
+        is_alike = self.combines and self._averages_like(claimant)
+        if is_alike and isinstance(claimant, GradientSynchronizer) and claimant._claimant() is None:
+            claimant.synchronize()  # It may have taken late gradients out of `p.grad`.
         self._claim()
 
     # --- during backward ----------------------------------------------------------------
