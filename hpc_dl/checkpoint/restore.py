@@ -199,6 +199,7 @@ def _verify(
     Each file is read by one rank.
     """
     what, found = f"reading {folder.name}", list[tuple[Entry, CheckpointFiles]]()
+    mine: list[int] = []
 
     def read_manifest(_: object) -> str:
         try:
@@ -206,23 +207,39 @@ def _verify(
         except OSError as error:
             raise disk_error("read", folder / MANIFEST, error) from error
 
-    def verify() -> dict[str, None]:
+    def verify() -> None:
         entry = store.entry(folder, text.encode())
         files = CheckpointFiles(folder, entry.manifest)
-        mine = assign_shards(files, ranks)
+        mine.extend(assign_shards(files, ranks))
         store.verify(entry, mine, files if _is_large(entry.manifest, ranks) else None)
         found.append((entry, files))
-        if entry.manifest.size == ranks.size or not mine:
-            return {}
-        structures = (read_structure(files.file(number)) for number in mine)
-        return differing_paths(entry.manifest, read_structure(files.file(0)), structures)
-
-    def report(paths: dict[str, None]) -> None:
-        warn_of_differences(paths, found[0][0].manifest, ranks.size, may_differ)
 
     text = ranks.run_and_reduce(what, lambda: None, finish=read_manifest)
-    ranks.run_and_reduce(what, verify, operator.ior, report)
-    return found[0]
+    ranks.run_and_reduce(what, verify)
+    entry, files = found[0]
+    if entry.manifest.size not in (1, ranks.size):
+        _report_differences(what, entry.manifest, files, mine, ranks, may_differ)
+    return entry, files
+
+
+def _report_differences(
+    what: str,
+    manifest: Manifest,
+    files: CheckpointFiles,
+    mine: Sequence[int],
+    ranks: Ranks,
+    may_differ: Sequence[str],
+) -> None:
+    """Compare the state in each rank's files, ``mine``, with the first one's. Collective."""
+    first = ranks.run_and_reduce(what, lambda: None, finish=lambda _: read_structure(files.file(0)))
+
+    def compare() -> dict[str, None]:
+        return differing_paths(manifest, first, (read_structure(files.file(n)) for n in mine))
+
+    def report(paths: dict[str, None]) -> None:
+        warn_of_differences(paths, manifest, ranks.size, may_differ)
+
+    ranks.run_and_reduce(what, compare, operator.ior, report)
 
 
 def _restored(

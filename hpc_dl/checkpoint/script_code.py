@@ -6,6 +6,7 @@ gets back the value that the script has built.
 
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 from hpc_dl.checkpoint.format.containers import FACTORIES, Code, items_of, like
@@ -15,10 +16,12 @@ _MISSING = object()
 
 
 def _is_code(x: Any) -> bool:
-    if isinstance(x, type):
+    if isinstance(x, type | partial | Code) or (callable(x) and hasattr(x, "__name__")):
         return True
-    # A module with weights is callable too, but leaving it out would lose them.
-    return callable(x) and not (hasattr(x, "state_dict") and x.state_dict())
+    # Leaving out any other callable would lose its weights or attributes.
+    if callable(x) and hasattr(x, "state_dict"):
+        return not x.state_dict()
+    return callable(x) and not getattr(x, "__dict__", None) and not getattr(x, "__slots__", None)
 
 
 def _has_code_as_factory(x: Any) -> bool:

@@ -35,7 +35,7 @@ def nonlinear_gradient(
     # As in `torch.amax`, ranks with equal values share the gradient.
     is_chosen = (tensor == result).to(grad.dtype)
     total, chosen = add_up(torch.stack([grad, is_chosen]))
-    return total * is_chosen / chosen.detach().clamp(min=1)
+    return torch.div(total * is_chosen, chosen.detach().clamp(min=1))
 
 
 def scattered_gradient_factor(op: Op, scale: float, size: int) -> float:

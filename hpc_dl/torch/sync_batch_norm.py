@@ -253,6 +253,7 @@ class _Normalize(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor) -> Any:
         x, weight, mean, invstd = ctx.saved_tensors
         needs_input, needs_weight, needs_bias = ctx.needs_input_grad[:3]
+        grad_input: Tensor | None = None
         if not is_dynamo_compiling() and torch.is_grad_enabled():  # create_graph=True
             grad_input, grad_weight, grad_bias = _differentiable_gradients(
                 grad, x, weight, ctx.eps, ctx.group
@@ -271,7 +272,6 @@ class _Normalize(torch.autograd.Function):
                 (grad * centered).sum(_axes(x)),
             )
             grad_weight, grad_bias = sum_dy_xmu * invstd, sum_dy
-        grad_input = None
         if needs_input:
             sums = _sum_gradients(torch.cat([sum_dy, sum_dy_xmu]), ctx.group)
             mean_dy, mean_dy_xmu = sums.div_(ctx.samples).view(2, -1)

@@ -104,8 +104,8 @@ class TensorComponents:
                 return torch.sparse_compressed_tensor(
                     *parts, shape, layout=layout, check_invariants=False, device="cpu"
                 )
-            case ["bits", name]:
-                return parts[0].view(getattr(torch, name))
+            case ["bits", name] if isinstance(vars(torch).get(name), torch.dtype):
+                return parts[0].view(vars(torch)[name])
             case ["quantized", scale, zero_point]:
                 return torch._make_per_tensor_quantized_tensor(*parts, scale, zero_point)
             case ["quantized_per_channel", axis]:

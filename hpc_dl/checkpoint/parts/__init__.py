@@ -21,7 +21,14 @@ from typing import Any
 
 from hpc_dl.checkpoint.parts.base import NamedParts, Part, PerRank, StateDictPart
 from hpc_dl.checkpoint.parts.generators import GeneratorPart, ProcessGenerators, savable_generator
-from hpc_dl.checkpoint.parts.values import Entry, Values, is_mutable, is_plain
+from hpc_dl.checkpoint.parts.values import (
+    Entry,
+    MixedDict,
+    Values,
+    is_mutable,
+    is_plain,
+    link_parts,
+)
 from hpc_dl.errors import CheckpointError
 
 __all__ = ["Part", "PerRank", "generators", "part_of"]
@@ -107,7 +114,10 @@ def _combined(name: str, things: Any) -> Part:
         from hpc_dl.checkpoint.parts import on_torch
 
         on_torch.link_parts(parts.values())
-    combined = NamedParts(name, parts)
+    is_dict = can_assign and isinstance(things, dict)
+    combined = MixedDict(name, parts, things) if is_dict else NamedParts(name, parts)
+    if not name:
+        link_parts(combined)
     # It is loaded only if some object has needed it.
     if (on_tensorflow := sys.modules.get(f"{__name__}.on_tensorflow")) is not None:
         on_tensorflow.link_parts(combined)

@@ -297,8 +297,11 @@ class Optimizer(LibraryPart):
             self._add_workers(state["state"])
         for number, p in enumerate(p for group in self._parameters() for p in group):
             entry = (state.get("state") or {}).get(number)
-            if isinstance(entry, dict) and entry and _is_dense(p) and (strides := strides_of(p)):
-                entry[PARAMETER_STRIDES] = strides
+            if not (isinstance(entry, dict) and entry and _is_dense(p) and strides_of(p)):
+                continue
+            # Shards are saved in C order, and then take the strides of any parameter.
+            if not any(isinstance(value, TensorShard) for value in entry.values()):
+                entry[PARAMETER_STRIDES] = strides_of(p)
         names = self._names()
         if names is None:
             return state

@@ -6,14 +6,14 @@ A restore cannot assign to the script's variables, so it updates their container
 import copy
 import sys
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
 
 from hpc_dl.checkpoint.format.containers import items_of, like
 from hpc_dl.checkpoint.format.tree import VALUES, is_scalar
-from hpc_dl.checkpoint.parts.base import LibraryPart, type_and_shape
+from hpc_dl.checkpoint.parts.base import LibraryPart, NamedParts, Part, leaves_of, type_and_shape
 from hpc_dl.errors import CheckpointError
 
 
@@ -35,8 +35,52 @@ def is_mutable(x: Any) -> bool:
     return isinstance(x, dict | list | deque | set) or _is_tensor(x)
 
 
+class _Written:
+    """Records what a restore writes to, so that no value overwrites another that shares its memory.
+
+    A script's best weights often begin as ``model.state_dict()``, which holds the model's memory.
+    """
+
+    def __init__(self, parts: Iterable[Part]):
+        self._parts, self._places = parts, set[int]()
+
+    def claim(self, x: Any) -> bool:
+        """Return whether a container or a tensor may be written in place, which is only once."""
+        self._places.update(map(_place, self._tensors_of_modules()))
+        is_free = _place(x) not in self._places
+        self._places.add(_place(x))
+        return is_free or getattr(x, "requires_grad", False)  # An optimizer may refer to it.
+
+    def _tensors_of_modules(self) -> Iterator[Any]:
+        parts, self._parts = self._parts, ()
+        torch = sys.modules.get("torch")
+        for part in parts:
+            if torch is not None and isinstance(getattr(part, "thing", None), torch.nn.Module):
+                module = part.thing  # type: ignore[attr-defined]
+                for inner in module.modules():
+                    yield from filter(_is_tensor, (inner._parameters | inner._buffers).values())
+
+
+def _place(x: Any) -> int:
+    """Return the address of a tensor's memory, or the identity of anything else."""
+    if isinstance(x, np.ndarray):
+        return int(x.ctypes.data)
+    torch = sys.modules.get("torch")
+    is_plain = torch is not None and type(x) in (torch.Tensor, torch.nn.Parameter)
+    return (is_plain and torch._C._has_storage(x) and x.data_ptr()) or id(x)  # type: ignore[union-attr]
+
+
+def _is_empty(state: Any) -> bool:
+    """Return whether a state consists of empty dicts, as releases saved empty lists."""
+    return isinstance(state, dict) and VALUES not in state and all(map(_is_empty, state.values()))
+
+
 class Values(LibraryPart):
     """A mutable container of plain values, or a tensor."""
+
+    def __init__(self, name: str, thing: Any):
+        super().__init__(name, thing)
+        self.written = _Written(())
 
     def state(self) -> dict[str, Any]:
         return {VALUES: self.thing}
@@ -47,10 +91,10 @@ class Values(LibraryPart):
         Raises:
             CheckpointError: The checkpoint has another kind of object.
         """
-        if state == {}:  # Earlier releases saved an empty container like this.
+        if _is_empty(state):
             return
         saved = self._saved(state)
-        if _updated(self.thing, saved, set()) is not self.thing:
+        if _updated(self.thing, saved, self.written) is not self.thing:
             there, here = (type_and_shape(x) or type(x).__name__ for x in (saved, self.thing))
             raise CheckpointError(
                 f"{self.name} is {there} in the checkpoint, and cannot be written to the {here} "
@@ -74,26 +118,49 @@ class Entry(Values):
         self._container, self._key = container, key
 
     def load(self, state: Any) -> None:
-        if state != {}:
+        if not _is_empty(state):
             own = self._container[self._key]
-            self._container[self._key] = self.thing = _updated(own, self._saved(state), set())
+            self._container[self._key] = self.thing = _updated(
+                own, self._saved(state), self.written
+            )
 
     def state(self) -> dict[str, Any]:
         return {VALUES: self._container[self._key]}
 
 
-def _updated(own: Any, saved: Any, written: set[int]) -> Any:
+class MixedDict(NamedParts):
+    """A dict that holds objects such as models, to which the script may add plain values."""
+
+    def __init__(self, name: str, parts: Mapping[str, Part], container: dict[Any, Any]):
+        super().__init__(name, parts)
+        self._container = container
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        for key, saved in state.items():
+            if key not in self.parts and isinstance(saved, Mapping) and VALUES in saved:
+                self._container[key] = None
+                self.parts[key] = Entry(f"{self.name}/{key}", self._container, key)
+        super().load(state)
+
+
+def link_parts(root: NamedParts) -> None:
+    """Let the plain values among some parts know each other's memory, and that of the modules."""
+    parts = [part for _, part in leaves_of(root)]
+    written = _Written(parts)
+    for part in parts:
+        if isinstance(part, Values):
+            part.written = written
+
+
+def _updated(own: Any, saved: Any, written: _Written) -> Any:
     """Return ``own`` with the saved contents if it can take them, and otherwise a copy of them.
 
     The script may have other references to ``own``. An object that it has put in two places, as
     ``dict.fromkeys(names, [])`` does, is ``written`` only once.
     """
-    if id(own) in written:
-        own = None
-    elif is_mutable(own):
-        written.add(id(own))
+    in_place = is_mutable(own) and written.claim(own)
     if _is_tensor(saved):
-        return _updated_tensor(own, saved)
+        return _updated_tensor(own, saved, in_place)
     items = items_of(saved)
     if items is None:
         new = copy.copy(saved)
@@ -101,7 +168,7 @@ def _updated(own: Any, saved: Any, written: set[int]) -> Any:
         old = dict(items_of(own) or ())
         new = like(saved, {key: _updated(old.get(key), value, written) for key, value in items})
     for kind in (dict, set, list, deque):
-        if isinstance(own, kind) and isinstance(new, kind):
+        if in_place and isinstance(own, kind) and isinstance(new, kind):
             target: Any = own
             target.clear()
             (target.update if kind in (dict, set) else target.extend)(new)
@@ -109,8 +176,8 @@ def _updated(own: Any, saved: Any, written: set[int]) -> Any:
     return new
 
 
-def _updated_tensor(own: Any, saved: Any) -> Any:
-    fits = _is_tensor(own) and type_and_shape(own) == type_and_shape(saved)
+def _updated_tensor(own: Any, saved: Any, in_place: bool) -> Any:
+    fits = in_place and _is_tensor(own) and type_and_shape(own) == type_and_shape(saved)
     if isinstance(saved, np.ndarray):
         if fits and isinstance(own, np.ndarray) and own.flags.writeable:
             own[...] = saved

@@ -16,6 +16,7 @@ import torch
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.format.tree import flatten, unflatten
 from hpc_dl.checkpoint.snapshot import host_array
+from hpc_dl.core.arrays import TensorShard
 from hpc_dl.errors import CheckpointError
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(beta state|experimental|prototype|deprecated)")
@@ -286,3 +287,56 @@ def test_values_that_cannot_be_restored_are_refused(tmp_path: Path) -> None:
         restore(tmp_path, scale=torch.ones(3), nets={"a": torch.nn.Linear(1, 1)})
     with pytest.raises(CheckpointError, match="nets holds only plain values"):
         restore(tmp_path, scale=torch.ones(2), nets={})
+
+
+def test_a_value_that_shares_memory_with_another_object_does_not_overwrite_it(tmp_path: Path):
+    old, new, shared = torch.nn.Linear(2, 1), torch.nn.Linear(2, 1), torch.zeros(1)
+    best = torch.nn.Linear(2, 1).state_dict()
+    one, two = {"x": torch.ones(1)}, {"x": torch.full((1,), 2.0)}
+    save(tmp_path, model=old, progress={"best": best}, a=one, b=two)
+    progress, a, b = {"best": new.state_dict()}, {"x": shared}, {"x": shared}
+    restore(tmp_path, model=new, progress=progress, a=a, b=b)
+    torch.testing.assert_close(
+        (new.state_dict(), progress["best"], a, b), (old.state_dict(), best, one, two)
+    )
+
+
+def test_a_value_that_was_added_beside_a_model_is_restored(tmp_path: Path) -> None:
+    save(tmp_path, run={"model": torch.nn.Linear(1, 1), "best": 2})
+    restore(tmp_path, run=(run := {"model": torch.nn.Linear(1, 1)}))
+    assert run["best"] == 2
+
+
+def test_empty_containers_of_earlier_releases_are_restored(tmp_path: Path) -> None:
+    save(tmp_path, schedulers=Holder({"g": {}, "d": {}}))
+    restore(tmp_path, schedulers=(schedulers := {"g": [], "d": []}))
+    assert schedulers == {"g": [], "d": []}
+
+
+def test_a_callable_with_attributes_is_not_taken_for_code(tmp_path: Path) -> None:
+    class Normalizer:
+        def __init__(self) -> None:
+            self.mean = 5.0
+
+        def __call__(self, x: float) -> float:
+            return x - self.mean
+
+    with pytest.raises(CheckpointError, match=r"holder/n is of type .*Normalizer"):
+        save(tmp_path, holder=Holder({"n": Normalizer()}))
+
+
+def test_shards_of_a_state_take_the_strides_of_the_parameter(tmp_path: Path) -> None:
+    class Sharded(torch.optim.Adam):
+        def state_dict(self) -> Any:
+            state = super().state_dict()
+            entry = state["state"][0] = dict(state["state"][0])
+            entry["exp_avg"] = TensorShard(entry["exp_avg"], (0,) * 4, (3, 2, 2, 2))
+            return state
+
+    model = torch.nn.Conv2d(2, 3, 2, bias=False).to(memory_format=torch.channels_last)
+    old, new = Sharded(model.parameters()), torch.optim.Adam(model.parameters())
+    model(torch.rand(1, 2, 2, 2)).sum().backward()
+    old.step()
+    save(tmp_path, model=model, optimizer=old)
+    restore(tmp_path, model=model, optimizer=new)
+    assert exact(new.state[model.weight]) == exact(old.state[model.weight])
