@@ -210,12 +210,10 @@ def test_long_packed_sequences_train_alike_under_every_layout(tmp_path: Path) ->
     runs = {
         "tensor": (*packed, "--tensor", 2, "--activation-checkpointing"),
         "pipeline": (*packed, "--pipeline", 2),
-        "compiled": (*packed, "--tensor", 2, "--compile"),
     }
     done = launch(prepare(tmp_path), runs)
-    for name in ("pipeline", "compiled"):
-        assert losses(done[name]) == pytest.approx(losses(done["tensor"]), rel=1e-4)
-        assert "quadratic" not in done[name].out
+    assert losses(done["pipeline"]) == pytest.approx(losses(done["tensor"]), rel=1e-4)
+    assert "quadratic" not in done["pipeline"].out
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 from tiny_language_models import tiny_model
 
 from hpc_dl.data import Bytes
-from hpc_dl.errors import OptionError
+from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.jobs.training.lora import LoraOptions
 
 torch = pytest.importorskip("torch")
@@ -47,6 +47,18 @@ def test_packed_attention_equals_that_with_a_dense_mask(
         results.append([output.logits, *(p.grad for p in model.parameters())])
     torch.testing.assert_close(*results)
     assert packed.NAME not in chunked.config.to_json_string()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")
+def test_packed_attention_compiles_without_a_graph_break(packed: Any) -> None:
+    model = tiny_model(num_hidden_layers=1)
+    expected = model(**packed_batch(12)).loss
+    packed.use_packed_attention(model)
+    model.model.layers[0].compile(backend="aot_eager", fullgraph=True)
+    loss = model(**packed_batch(12)).loss
+    loss.backward()
+    torch.testing.assert_close(loss, expected)
 
 
 def test_packed_attention_creates_no_tensor_of_context_squared(packed: Any) -> None:
@@ -128,3 +140,14 @@ def test_a_vision_language_model_is_refused_with_the_true_reason(tmp_path: Path)
     transformers.LlavaConfig().save_pretrained(tmp_path)
     with pytest.raises(OptionError, match="is a multimodal llava model"):
         CausalLM(str(tmp_path), pretrained=False)
+
+
+def test_a_chunked_loss_refuses_a_second_derivative(monkeypatch: pytest.MonkeyPatch) -> None:
+    from hpc_dl.torch.parallel import chunked_loss
+
+    monkeypatch.setattr(chunked_loss, "MOST_WHOLE", 0)
+    model = tiny_model()
+    with chunked_loss.chunked_loss(model):
+        loss = model(**packed_batch(8)).loss
+    with pytest.raises(UnsupportedError, match="no second derivative"):
+        torch.autograd.grad(loss, model.model.norm.weight, create_graph=True)
