@@ -19,7 +19,7 @@ def hidden_matrices(model: nn.Module) -> set[Tensor]:
     """Return the matrices of a model's layers, which excludes embeddings and the output layer."""
     stacks = [m for m in model.modules() if isinstance(m, nn.ModuleList)]
     tables = {p for m in model.modules() if isinstance(m, nn.Embedding) for p in m.parameters()}
-    return {p for stack in stacks for p in stack.parameters() if p.ndim == 2} - tables
+    return {p for stack in stacks for p in stack.parameters() if p.ndim == 2 and p not in tables}
 
 
 class MuonAdamW(torch.optim.Optimizer):

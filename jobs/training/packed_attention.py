@@ -74,7 +74,8 @@ def _attend(
     def attend(queries: Tensor, keys: Tensor, values: Tensor, ranges: Tensor) -> Tensor:
         positions = torch.arange(keys.shape[2], dtype=torch.int32, device=ranges.device)
         mask = (ranges[..., :1] <= positions) & (positions <= ranges[..., 1:])
-        return sdpa_attention_forward(module, queries, keys, values, mask, **options)[0]
+        output: Tensor = sdpa_attention_forward(module, queries, keys, values, mask, **options)[0]
+        return output
 
     outputs, end = [], 0
     for queries, ranges in zip(query.split(CHUNK, 2), attention_mask.split(CHUNK, 2), strict=True):

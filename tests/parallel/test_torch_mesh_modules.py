@@ -126,13 +126,14 @@ def test_a_repeated_order_needs_one_agreement_and_all_ranks_may_change_it(
 
 
 @pytest.mark.usefixtures("_several_ranks")
-def test_one_replica_may_call_the_model_without_gradients(device):
-    model = hvd.parallelize(Routed(), hvd.mesh(), device=device)
-    if hvd.rank() == 0:
-        with torch.no_grad():
-            torch.testing.assert_close(
-                model(inputs().to(device))["loss"].cpu(), Routed()(inputs())["loss"]
-            )
+def test_one_replica_may_call_the_model_but_all_run_the_same_backward_pass(device):
+    model, x = hvd.parallelize(Routed(), hvd.mesh(), device=device), inputs().to(device)
+    for has_gradients in (False, True) if hvd.rank() == 0 else ():
+        with torch.set_grad_enabled(has_gradients):
+            torch.testing.assert_close(model(x)["loss"].cpu(), Routed()(inputs())["loss"])
+    model(x)["loss"].backward()
+    with pytest.raises(MismatchError, match="run different blocks"):
+        model(x, f"trunk.0 heads.{'ab'[hvd.rank() == 1]}")["loss"].backward()
 
 
 @pytest.mark.usefixtures("_several_ranks")
@@ -191,6 +192,21 @@ class Regression(nn.Module):
         self.seen = target
         predicted = self.layers[0](self.norm(x) + x @ self.mix, target)
         return {"loss": (predicted.squeeze(1) - (target - 1013)).square().mean()}
+
+
+def test_a_module_that_needs_rounded_inputs_can_ask_for_them(device):
+    class Aggregation(Routed):
+        def forward(self, x):
+            nodes = torch.arange(len(x), device=x.device)
+            return {"loss": torch.zeros_like(x).index_add_(0, nodes, self.trunk[0](x)).mean()}
+
+    options = {"dtype": torch.bfloat16, "device": device}
+    model = hvd.parallelize(Aggregation(), cast_inputs=True, **options)
+    expected = Aggregation()(inputs(0))["loss"].item()
+    assert model.step({"x": inputs(0)}).item() == pytest.approx(expected, abs=0.01)
+    if device.type == "cpu":  # The simulator has no autocast.
+        with pytest.raises(RuntimeError, match="cast_inputs=True"):
+            hvd.parallelize(Aggregation(), **options).step({"x": inputs(0)})
 
 
 def test_bfloat16_does_not_round_the_inputs_of_the_model_or_its_blocks(device):

@@ -47,6 +47,7 @@ def parallelize(
     compile: bool = False,
     strategy: Any = None,
     blocks: Sequence[str] | None = None,
+    cast_inputs: bool = False,
     **options: Any,
 ) -> "ParallelModel":
     """Distribute a model over a mesh, and load or initialize only this rank's part of it.
@@ -61,8 +62,8 @@ def parallelize(
         mesh: the result of ``hvd.mesh``. By default the model is sharded across all ranks.
         activation_checkpointing: recompute the activations of each block during backward.
         dtype: the dtype of forward and backward, such as ``torch.bfloat16``. The sharded master
-            weights, their gradients and the optimizer state stay in float32. Inputs are not
-            rounded: a module that is not one of Transformers runs under autocast.
+            weights, their gradients and the optimizer state stay in float32. A module that is not
+            one of Transformers gets its inputs unrounded, and runs under autocast.
         compression: how gradients, or the updates of a strategy, are compressed between replicas,
             as for ``DistributedOptimizer``.
         microbatches: the number of micro-batches into which ``step`` splits a batch; by default
@@ -83,6 +84,8 @@ def parallelize(
         blocks: the names of the modules that are gathered, recomputed and compiled one at a time,
             such as ``["encoder.layers.*"]``. All ranks must run them in the same order. The default
             is the model's decoder layers, or the members of its outermost containers.
+        cast_inputs: round the inputs of such a module and of its blocks to ``dtype``, targets
+            included, instead of using autocast.
         **options: for a name or folder, ``revision``, ``token``, ``cache_dir`` and entries of the
             config to override; also ``attn_implementation`` and ``trust_remote_code``.
 
@@ -108,4 +111,5 @@ def parallelize(
         activation_checkpointing, dtype, compression, microbatches, schedule, split, tp_plan
     )
     settings = settings._replace(frozen_base=frozen_base, compile=compile, strategy=strategy)
-    return build(model, mesh, settings._replace(blocks=blocks), adapt, device, options)
+    settings = settings._replace(blocks=blocks, cast_inputs=cast_inputs)
+    return build(model, mesh, settings, adapt, device, options)

@@ -4,6 +4,7 @@ FSDP gathers a block's weights when the block is called, and pairs the ranks' co
 order alone. Ranks that called different blocks would hang, or compute with parts of both.
 """
 
+import zlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -123,6 +124,7 @@ class BlockOrder:
         self._mode = False, False, False
         self._ranks: ProcessSet | None = None
         """The ranks that must agree, during a forward pass that needs it."""
+        self._is_in_forward = False
         self._expected: list[Any] | None = None
         self._called: list[Any] = []
         self._unconfirmed: list[str] = []
@@ -156,9 +158,11 @@ class BlockOrder:
     def _begin(self, root: nn.Module, _: Any) -> None:
         self._confirm()
         has_gradients = torch.is_grad_enabled()
-        self._ranks = self._data if has_gradients or self._shares_loss else self._shards
-        if not (has_gradients or self._is_sharded):
+        # A replica may call the model alone. All replicas meet in the backward pass, if any.
+        self._ranks = self._data if self._shares_loss else self._shards
+        if not self._is_sharded and not (has_gradients and self._shares_loss):
             self._ranks = None  # Such a pass has no collectives.
+        self._is_in_forward = True
         self._mode = root.training, has_gradients, self._shares_loss
         self._expected = self._orders.get(self._mode) if self.predicts else None
         self._called = []
@@ -175,11 +179,15 @@ class BlockOrder:
         self._called.append(block)
 
     def _after_block(self, block: nn.Module, _: Any, output: Any) -> None:
-        if self._ranks is not None and self._results is not None and self._mode[1]:
+        if self._is_in_forward and self._results is not None and self._mode[1]:
             nodes = [x.grad_fn for x in tensors_in(output) if x.grad_fn is not None]
             self._results.append((self._names[block], nodes))
 
     def _end(self, _: nn.Module, __: Any, output: Any) -> None:
+        self._is_in_forward = False
+        for x in tensors_in(output):
+            if x.grad_fn is not None:
+                x.register_hook(self._before_backward)
         if self._ranks is None:
             return
         self._catch_up()
@@ -191,9 +199,6 @@ class BlockOrder:
         self._ranks = None
         if self._orders.setdefault(self._mode, self._called) != self._called:
             self._orders[self._mode] = None
-        for x in tensors_in(output):
-            if x.grad_fn is not None:
-                x.register_hook(self._before_backward)
 
     def _catch_up(self) -> None:
         for block in (self._expected or [])[len(self._called) :]:
@@ -210,7 +215,9 @@ class BlockOrder:
         results, self._results = self._results, None
         if results is not None:
             unused = [name for name, nodes in results if not any(map(will_run_backward, nodes))]
-            self._confirm(f"a backward pass that skips {', '.join(unused) or 'no block'}")
+            order = zlib.crc32(" ".join(name for name, _ in results).encode())
+            skipped = ", ".join(unused) or "no block"
+            self._confirm(f"a backward pass that skips {skipped}, of blocks in order {order:08x}")
 
 
 def _agree(ranks: ProcessSet, what: str) -> None:
@@ -298,4 +305,8 @@ class BlockBounds:
 
 
 def _sharded_blocks(root: nn.Module) -> dict[nn.Module, str]:
-    return {m: name for name, m in root.named_modules() if name and isinstance(m, FSDPModule)}
+    return {m: name for name, m in root.named_modules() if name and _is_sharded(m)}
+
+
+def _is_sharded(module: nn.Module) -> bool:
+    return isinstance(module, FSDPModule)

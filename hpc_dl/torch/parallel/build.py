@@ -68,6 +68,7 @@ class Settings(NamedTuple):
     compile: bool = False
     strategy: Any = None
     blocks: Sequence[str] | None = None
+    cast_inputs: bool = False
 
 
 def build(
@@ -290,10 +291,14 @@ def distribute(
         for block in blocks if mesh.tensor_size > 1 else ():
             parallel.localize(block)
     is_mixed = settings.dtype not in (None, torch.float32)
-    if settings.dtype is not None and is_mixed and not _is_transformers(model):
+    if (
+        settings.dtype is not None
+        and is_mixed
+        and not (settings.cast_inputs or _is_transformers(model))
+    ):
         _autocast(model, device, settings.dtype)
     if mesh.data_size > 1 or mesh.tensor_size > 1 or is_mixed or has_strategy:
-        _shard([*blocks, model], mesh, grid, settings.dtype, compresses or has_strategy)
+        _shard([*blocks, model], mesh, grid, settings, compresses or has_strategy)
     return split
 
 
@@ -302,7 +307,7 @@ def _is_transformers(model: nn.Module) -> bool:
 
 
 def _autocast(model: nn.Module, device: torch.device, dtype: torch.dtype) -> None:
-    """Round tensors only where they meet weights, so targets and coordinates keep their values."""
+    """Run a model under autocast, which rounds the operands of matrix products and no others."""
     forward = model.forward
 
     @functools.wraps(forward)
@@ -310,7 +315,7 @@ def _autocast(model: nn.Module, device: torch.device, dtype: torch.dtype) -> Non
         with torch.autocast(device.type, dtype, cache_enabled=False):
             return forward(*args, **kwargs)
 
-    model.forward = under_autocast
+    vars(model)["forward"] = under_autocast
     for layer in model.modules():
         if isinstance(layer, _NOT_AUTOCAST) and list(layer.parameters(recurse=False)):
             layer.forward = _casting(layer.forward, dtype)
@@ -349,7 +354,7 @@ def _recomputed(forward: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _shard(
-    units: Sequence[Any], mesh: Mesh, grid: DeviceMesh, dtype: torch.dtype | None, is_local: bool
+    units: Sequence[Any], mesh: Mesh, grid: DeviceMesh, settings: Settings, is_local: bool
 ) -> None:
     """Apply FSDP; with ``is_local``, it reduces gradients only within each replica."""
 
@@ -362,11 +367,11 @@ def _shard(
     # A pipeline would otherwise gather each block again for every micro-batch.
     keep = {"reshard_after_forward": False} if mesh.pipeline_size > 1 else {}
     ranks = grid[REPLICATE, SHARD] if mesh.replica_size > 1 and not is_local else grid[SHARD]
-    reduced = None if dtype is None else torch.float32
+    reduced = None if settings.dtype is None else torch.float32
     for unit in units:
         # Transformers computes its loss outside the blocks, and expects one dtype inside them.
-        casts = unit is not units[-1] and _is_transformers(units[-1])
-        policy = MixedPrecisionPolicy(dtype, reduced, cast_forward_inputs=casts)
+        casts = unit is not units[-1] if _is_transformers(units[-1]) else settings.cast_inputs
+        policy = MixedPrecisionPolicy(settings.dtype, reduced, cast_forward_inputs=casts)
         shard_units([unit], ranks, mp_policy=policy, shard_placement_fn=placement, **keep)
         unit.set_reshard_after_backward(not keep, recurse=False)
         # Which experts get a gradient depends on the batch, and ranks must reduce the same ones.

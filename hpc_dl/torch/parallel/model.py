@@ -2,6 +2,7 @@
 
 import logging
 import os
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
@@ -94,7 +95,7 @@ class ParallelModel:
 
     @contextmanager
     def _checking_blocks(self) -> Iterator[None]:
-        """Compare the ranks' blocks, and explain torch's error about a weight that is sharded."""
+        """Compare the ranks' blocks, and explain torch's errors about shards and dtypes."""
         try:
             with nullcontext() if self._order is None else self._order.sharing_loss():
                 yield
@@ -103,6 +104,11 @@ class ParallelModel:
                 error.add_note(
                     "A block's weights are gathered only while it runs. If the model uses one "
                     "outside its block, leave that block out of parallelize(blocks=[...])"
+                )
+            elif re.search("BFloat16|Half|autocast|mixed dtype", str(error), re.IGNORECASE):
+                error.add_note(
+                    "With parallelize(dtype=...), inputs keep their dtypes. Cast the operands of "
+                    "this operation, or pass cast_inputs=True to round all inputs"
                 )
             raise
 

@@ -14,7 +14,7 @@ from torch.autograd.graph import Node
 
 def will_run_backward(node: Node) -> bool:
     """Return whether the backward pass that is running reaches a node."""
-    return bool(torch._C._will_engine_execute_node(node))  # type: ignore[attr-defined]
+    return bool(torch._C._will_engine_execute_node(node))
 
 
 def muon_module() -> Any:
