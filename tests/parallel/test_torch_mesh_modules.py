@@ -11,6 +11,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.torch.parallel import blocks
+from hpc_dl.torch.pipelining import microbatches
 
 needs_unused_parameters = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs torch 2.13")
 needs_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
@@ -157,6 +158,19 @@ def test_bad_blocks_are_explained():
     ]:
         with pytest.raises(OptionError, match=message):
             hvd.parallelize(net, blocks=names)
+
+
+@pytest.mark.usefixtures("_several_ranks")
+def test_a_batch_of_graphs_is_told_which_entry_weights_the_ranks(device, caplog):
+    class Pooled(Routed):
+        def forward(self, energies, nodes):
+            return {"loss": super().forward(nodes)["loss"] + energies.mean()}
+
+    microbatches._warn_of_counted_entry.cache_clear()
+    model = hvd.parallelize(Pooled(), device=device)
+    for _ in range(2):
+        model.step({"nodes": inputs(), "energies": torch.ones(2)})
+    assert caplog.text.count("weighted by that of 'nodes'") == 1
 
 
 class Forces(Routed):

@@ -186,7 +186,11 @@ def _updated_tensor(own: Any, saved: Any, in_place: bool) -> Any:
     torch = sys.modules["torch"]
     if not isinstance(own, torch.Tensor):
         return saved.clone()
-    if fits and own.layout is saved.layout and not own.is_inference():
+    # A compressed sparse tensor cannot take another number of entries.
+    fits = fits and own.layout is saved.layout
+    if fits and saved.layout not in (torch.strided, torch.sparse_coo):
+        fits = own._nnz() == saved._nnz()
+    if fits and not own.is_inference():
         with torch.no_grad():
             return own.copy_(saved)
     return saved.to(own.device, copy=True)

@@ -71,6 +71,26 @@ def count_samples(batch: Batch) -> int:
     return sizes[0] if is_named else next((size for size in sizes if size != 1), 1)
 
 
+def warn_of_unclear_count(batch: Batch) -> None:
+    """Warn once if a batch's tensors disagree on its number of samples, as those of graphs do."""
+    if any(isinstance(batch.get(key), torch.Tensor) for key in ("input_ids", "inputs_embeds")):
+        return
+    rows = [(key, len(x)) for key in batch for x in tensors_in({key: batch[key]}) if x.ndim]
+    samples = count_samples(batch)
+    if rows[0][1] != samples or any(size not in (1, samples) for _, size in rows):
+        _warn_of_counted_entry(next(key for key, size in rows if size == samples))
+
+
+@functools.cache
+def _warn_of_counted_entry(key: str) -> None:
+    log.warning(
+        "parallelize: the tensors of the batch differ in their first dimension, and the ranks are "
+        "weighted by that of %r, the first with several rows. If the loss is a mean over something "
+        "else, such as graphs instead of nodes, put a tensor with one row for each of those first",
+        key,
+    )
+
+
 def why_indivisible(batch: Batch) -> str | None:
     """Return the entry that prevents a split along the first dimension, or None."""
     samples = count_samples(batch)

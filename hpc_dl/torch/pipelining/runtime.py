@@ -38,6 +38,7 @@ from hpc_dl.torch.pipelining.microbatches import (
     count_samples,
     filler,
     split,
+    warn_of_unclear_count,
     why_indivisible,
 )
 from hpc_dl.torch.pipelining.outputs import computed, join
@@ -152,6 +153,8 @@ class Pipeline:
     def _of_any_size(self, x: Batch, method: str) -> Microbatches:
         """Split a batch that may differ in size from those of the other data-parallel ranks."""
         inputs, sizes = split(x, self.microbatches)
+        if self.mesh.data_size > 1:
+            warn_of_unclear_count(x)
         if not (average := self._average_samples(sum(sizes), method)):
             raise OptionError(f"{method}() got a batch without samples on every rank; skip it")
         return Microbatches.weighted(inputs, sizes, average)

@@ -54,6 +54,10 @@ if TYPE_CHECKING:
     from hpc_dl.torch.sync.adasum import AdasumReduction
     from hpc_dl.torch.zero.parameters import ShardedParameters
 
+_SHARED = (
+    "Another optimizer has some of this one's parameters. If only that one trains now, delete this "
+    "one, or freeze the parameters that it alone has"
+)
 _INPUT_GRADIENTS = (
     "To differentiate only with respect to inputs, such as for forces in validation, call "
     "backward(inputs=[x]) or torch.autograd.grad(), which involve no optimizer and no other rank"
@@ -505,7 +509,7 @@ class GradientSynchronizer:
                     f"the gradient of {self._name(p)!r} was computed {count} times since the "
                     f"last step(); backward_passes_per_step is {self.passes}. Call step(), or "
                     "zero_grad() of this optimizer, after each backward(), or raise "
-                    f"backward_passes_per_step. {_INPUT_GRADIENTS}"
+                    f"backward_passes_per_step. {_SHARED if self._defers else _INPUT_GRADIENTS}"
                 )
             if late:
                 self._collect_late(p)

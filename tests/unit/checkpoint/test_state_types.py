@@ -340,3 +340,9 @@ def test_shards_of_a_state_take_the_strides_of_the_parameter(tmp_path: Path) -> 
     save(tmp_path, model=model, optimizer=old)
     restore(tmp_path, model=model, optimizer=new)
     assert exact(new.state[model.weight]) == exact(old.state[model.weight])
+
+
+def test_a_compressed_sparse_value_may_have_grown(tmp_path: Path) -> None:
+    save(tmp_path, graph={"edges": torch.ones(3, 3).to_sparse_csr()})
+    restore(tmp_path, graph=(graph := {"edges": torch.eye(3).to_sparse_csr()}))
+    assert graph["edges"].to_dense().all()
