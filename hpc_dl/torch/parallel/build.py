@@ -315,10 +315,10 @@ def _autocast(model: nn.Module, device: torch.device, dtype: torch.dtype) -> Non
         with torch.autocast(device.type, dtype, cache_enabled=False):
             return forward(*args, **kwargs)
 
-    vars(model)["forward"] = under_autocast
+    model.forward = under_autocast
     for layer in model.modules():
         if isinstance(layer, _NOT_AUTOCAST) and list(layer.parameters(recurse=False)):
-            layer.forward = _casting(layer.forward, dtype)
+            layer.forward = _casting(layer.forward, dtype)  # type: ignore[method-assign]
 
 
 @inlined
