@@ -879,6 +879,8 @@ class GradientSynchronizer:
 def synchronizers_of(named: NamedParameters) -> list[GradientSynchronizer]:
     """Return the synchronizers of this job that have any of these parameters."""
     known = [x for x in current().optimizers if isinstance(x, GradientSynchronizer)]
+    # One whose process set has lost a rank stays in the middle of its last step.
+    known = [x for x in known if x.options.process_set.process_set_id is not None]
     wanted = {id(p) for _, p in named} if known else set()
     return [x for x in known if any(id(p) in wanted for _, p in x.named)]
 
