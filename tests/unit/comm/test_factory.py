@@ -13,6 +13,7 @@ import pytest
 from hpc_dl.comm import Choice, SerialCommunicator, choice, choose, factory, make
 from hpc_dl.comm.choice import HorovodBuild, has_gpu, installed_horovod
 from hpc_dl.comm.mpi import cuda
+from hpc_dl.core import import_hooks
 from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
@@ -262,6 +263,8 @@ def test_mpi4py_without_its_library(
     (tmp_path / "mpi4py" / "MPI.py").write_text("raise RuntimeError('libmpi.so: not found')")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "hpc_dl.comm.mpi.library", raising=False)
+    monkeypatch.setattr(import_hooks._finder, "hooks", {})  # One would supply the real library.
+    monkeypatch.setitem(sys.modules, "mpi4py", None)  # Undoing this removes the stand-in.
     for name in [name for name in sys.modules if name.partition(".")[0] == "mpi4py"]:
         monkeypatch.delitem(sys.modules, name)
     message = r"finds no MPI library \(libmpi.so: not found\); load the MPI module"
