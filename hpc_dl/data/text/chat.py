@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from hpc_dl.core.hub import TOKENIZER_PATTERNS, import_transformers, model_folder
 from hpc_dl.data.text.files import read_text
-from hpc_dl.data.text.schema import LOSS_FLAGS, Conversation, Message, RowError
+from hpc_dl.data.text.schema import LOSS_FLAGS, REASONING, Conversation, Message, RowError
 from hpc_dl.data.text.tokens import TOKENIZER_CONFIG, TOKENIZER_FILE, Bytes, TokenizerFile, Tokens
 from hpc_dl.errors import OptionError
 
@@ -33,10 +33,8 @@ _ADD_MARKERS = (
     "{% generation %} and {% endgeneration %}"
 )
 _NOT_FOUND = f"has an answer that cannot be found in what the chat template renders; {_ADD_MARKERS}"
-#: The fields in which datasets keep the reasoning before an answer.
-_REASONING = ("reasoning_content", "reasoning", "thinking")
 #: The fields of a message that are read or checked here.
-_KNOWN_FIELDS = {"role", "content", "tool_calls", *_REASONING, *LOSS_FLAGS}
+_KNOWN_FIELDS = {"role", "content", "tool_calls", *REASONING, *LOSS_FLAGS}
 
 
 class Example(NamedTuple):
@@ -169,8 +167,11 @@ class ChatEncoder:
         for tag, (number, what) in tags.items():
             if text is None or tag in text:
                 continue
-            if what in _REASONING and number != chat.trained[-1]:
-                continue  # That of earlier turns is dropped on purpose.
+            if what in REASONING and number != chat.trained[-1]:
+                # That of earlier turns is dropped on purpose, but markers train those turns too.
+                if number in chat.trained and _MARKERS.search(self.template or ""):
+                    self._report_lost_reasoning()
+                continue
             end = next(answer for answer in chat.trained if answer >= number) + 1
             if end < len(tagged) and not _MARKERS.search(self.template or ""):
                 # It may be in an earlier example, which ends with the next answer.
@@ -178,6 +179,14 @@ class ChatEncoder:
                 if earlier is None or tag in earlier:
                     continue
             raise _not_rendered(what, f" (in message {number + 1})")
+
+    def _report_lost_reasoning(self) -> None:
+        if "lost reasoning" not in self._rendered:
+            self._rendered.add("lost reasoning")
+            log.warning(
+                "the chat template drops the reasoning of earlier answers, which are therefore "
+                'trained without their reasoning; give them "weight": 0, and each a row of its own'
+            )
 
     def _probe(self, messages: Sequence[Message], tools: object) -> str | None:
         """Render changed messages. None means that the template has noticed the change."""
@@ -202,7 +211,7 @@ class ChatEncoder:
                     )
 
     def _concatenated(self, chat: Conversation) -> Example:
-        has_more = chat.tools or any(map(chat.messages[-1].get, ("tool_calls", *_REASONING)))
+        has_more = chat.tools or any(map(chat.messages[-1].get, ("tool_calls", *REASONING)))
         if [message["role"] for message in chat.messages] != ["user", "assistant"] or has_more:
             raise RowError(
                 f"is more than a prompt and its completion, which --chat-template {NO_TEMPLATE} "
@@ -249,7 +258,7 @@ def _tagged(messages: Sequence[Message]) -> tuple[list[Message], dict[str, tuple
             what = "text beside tool calls" if calls else f"{message['role']} messages"
             copy["content"] += new_tag(number, what)
         # A dataset may repeat the reasoning under several names, for several templates.
-        if names := [name for name in _REASONING if message.get(name)]:
+        if names := [name for name in REASONING if message.get(name)]:
             tag = new_tag(number, names[0])
             copy |= {name: f"{message[name]}{tag}" for name in names}
         if calls:

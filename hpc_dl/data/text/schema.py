@@ -35,6 +35,8 @@ _CONVERSATION = re.compile(
 )
 #: The fields that leave a message out of the loss: OpenAI's, axolotl's and ms-swift's.
 LOSS_FLAGS = ("weight", "train", "training", "loss")
+#: The fields in which datasets keep the reasoning before an answer.
+REASONING = ("reasoning_content", "reasoning", "thinking")
 
 
 class RowError(ValueError):
@@ -277,6 +279,11 @@ def _content(value: Any, where: str) -> str:
     if isinstance(value, list):
         texts = [part.get("text") if isinstance(part, dict) else None for part in value]
         if all(isinstance(text, str) for text in texts):
+            if any(part.get(name) == 0 for part in value for name in LOSS_FLAGS):
+                raise RowError(
+                    f"leaves a part of {where} out of the loss, but only whole messages can be "
+                    "left out; put the field on the message, or remove it"
+                )
             value = "".join(map(str, texts))
     if type(value) is int:
         return str(value)
@@ -293,7 +300,9 @@ def _is_trained(message: Message) -> bool:
             raise RowError(
                 f"has a message of {name} {value!r}, which must be 0 or 1, or false or true"
             )
-    is_empty = not message["content"].strip() and not message.get("tool_calls")
+    is_empty = not message["content"].strip() and not any(
+        map(message.get, ("tool_calls", *REASONING))
+    )
     return message["role"] == "assistant" and all(flags.values()) and not is_empty
 
 

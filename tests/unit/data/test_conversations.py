@@ -207,6 +207,13 @@ def test_an_answer_can_be_left_out_of_the_loss(flag, template, words, tmp_path: 
     assert found == ["<s>u:a</s>a:b</s>u:c</s>a:[[d</s>]]"]
 
 
+def test_an_answer_that_loses_its_reasoning_is_reported(words, tmp_path: Path, caplog) -> None:
+    rows = [{"messages": [*turns("a"), answer("b", thinking="c"), *turns("d", "e")]}] * 2
+    template = str(write(tmp_path / "t.jinja", MARKED))
+    through_job(save(tmp_path / "a.jsonl", rows), words, chat_template=template)
+    assert sum("trained without their reasoning" in text for text in caplog.messages) == 1
+
+
 def test_a_field_without_effect_is_named_once(words, tmp_path: Path, caplog) -> None:
     rows = [{"messages": [*turns("a"), answer("b", loss_mask=0, annotations=[])]}] * 3
     through_job(save(tmp_path / "a.jsonl", rows), words)
@@ -253,6 +260,8 @@ def test_a_prompt_or_a_completion_may_be_json(name: str, words, tmp_path: Path) 
         ([{"from": "bot", "value": "a"}], TEMPLATE, "unknown role 'bot'; pass --role bot=ROLE"),
         (turns("a"), TEMPLATE, "nothing to train on"),
         ([*turns("a"), answer("b", train="no")], TEMPLATE, "train 'no', which must be 0 or 1"),
+        ([*turns("a"), answer([{"text": "b", "train": False}])], TEMPLATE, "only whole messages"),
+        ([*turns("a", "b", "c"), answer("", thinking="d")], TEMPLATE, "has thinking, which"),
         ([{**SYSTEM, "function_call": {"name": "f"}}], TEMPLATE, "convert it to tool_calls"),
         (
             [*turns("a"), {"role": "assistant", "content": "b", "reasoning_content": "c"}],
