@@ -11,11 +11,9 @@ import sys
 
 from hpc_dl.core.import_hooks import when_imported
 
-__all__ = ["MPI", "VERSION"]
-
 _was_imported = "mpi4py" in sys.modules
 
-from mpi4py import MPI  # noqa: E402
+from mpi4py import MPI as MPI  # noqa: E402
 
 VERSION: str = sys.modules["mpi4py"].__version__
 
