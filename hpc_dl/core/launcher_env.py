@@ -455,3 +455,14 @@ def _parse_time_left(line: str) -> float | None:
         return None
     days, hours, minutes, seconds = (int(part or 0) for part in matched.groups())
     return float(((days * 24 + hours) * 60 + minutes) * 60 + seconds)
+
+
+def real_path(path: str | os.PathLike[str]) -> str:
+    """Return ``os.path.realpath(path)``, as a path that stays valid after the job.
+
+    A job with a code snapshot runs in a temporary mirror of the project, from which its new files
+    are moved to the project itself.
+    """
+    resolved, mirror = os.path.realpath(path), os.environ.get("HPC_DL_MIRROR")
+    is_inside = mirror and resolved.startswith(mirror + os.sep)
+    return resolved.removeprefix(mirror or "") if is_inside else resolved
