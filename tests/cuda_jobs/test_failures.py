@@ -151,3 +151,53 @@ def test_doctor_checks_the_driver(hpc_dl, is_old):
     output = hpc_dl("doctor", "--json", fails=is_old, MOCK_GPU_DRIVER="12020" if is_old else "")
     found = {each["name"]: each["value"] for each in json.loads(output)["findings"]}
     assert ("driver is too old" if is_old else "4 with NCCL") in found["GPUs in PyTorch"]
+
+
+ELASTIC_TRAINING = """
+import ctypes
+import torch
+import hpc_dl.torch as hvd
+from hpc_dl.comm.tcp.member import local_member
+from hpc_dl.comm.torch import fault_tolerant
+fault_tolerant._ROSTER_TIMEOUT, fault_tolerant.MAX_TIMEOUT = 1, -4
+hvd.init()
+member, cut_links = local_member().number, ctypes.CDLL(None).mockCutLinks
+weight = torch.nn.Parameter(torch.zeros(4, device=hvd.device()))
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], 1.0), [("weight", weight)])
+if member > 2:
+    raise ValueError("a replacement is not needed")
+for step in range(6):
+    optimizer.zero_grad()
+    if (member, step) == (1, 3):
+        cut_links()
+    (weight * step).sum().backward()
+    optimizer.step()
+print("weights", weight.tolist(), "on", hvd.size(), "ranks")
+"""
+
+
+def test_an_elastic_job_survives_a_network_error_that_kills_no_rank(launch):
+    options = "--elastic=1:3", "--timeout=200"
+    output = launch(ELASTIC_TRAINING, *options, ranks=3, MOCK_NCCL_REMOTE_ERRORS="1")
+    assert output.count("reported a network error") == 1
+    assert output.count(f"weights {[-15.0] * 4} on 2 ranks") == 2
+    assert "Fatal Python error" not in output
+
+
+@SLOW
+def test_a_network_error_that_lasts_ends_an_elastic_job(launch):
+    every_group = """
+synchronize = fault_tolerant.RecoverableCollectives.synchronize
+def cut_and_synchronize(self):
+    if self._size == 2 and self._busy_streams:
+        cut_links()
+        self.allreduce(weight.detach().clone(), Op.SUM, 1.0)
+    synchronize(self)
+from hpc_dl.comm.protocol import Op
+fault_tolerant.RecoverableCollectives.synchronize = cut_and_synchronize
+"""
+    script = ELASTIC_TRAINING.replace("for step in", every_group + "for step in")
+    options = "--elastic=1:3", "--timeout=200", "--max-restarts=0"
+    output = launch(script, *options, ranks=3, fails=True, MOCK_NCCL_REMOTE_ERRORS="1")
+    assert "before the ranks had completed a collective" in output
+    assert "weights" not in output

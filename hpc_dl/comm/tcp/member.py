@@ -243,8 +243,12 @@ class Member:
 
     def withdraw(self, reason: str) -> None:
         """Exit this process, while the job continues as it would after a failure."""
-        self.disconnect()
-        self._on_evicted(reason)
+        self._closed = True
+        try:
+            # The reason is printed first, because the launcher kills a member that disconnects.
+            self._on_evicted(reason)
+        finally:
+            self.disconnect()
 
     def disconnect(self) -> None:
         """Close all connections without leaving, as if the process were killed."""

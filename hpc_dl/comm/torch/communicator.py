@@ -136,17 +136,20 @@ class FailureListener:
         self._ranks.close()
 
 
-def make_process_group(store: Any, rank: int, size: int, backend: str, host: str) -> Any:
+def make_process_group(
+    store: Any, rank: int, size: int, backend: str, host: str, abortable: bool = False
+) -> Any:
     """Create a process group without registering it with ``torch.distributed``.
 
     Args:
         store: The rendezvous store, which no other group may use.
         backend: ``gloo``, or an accelerator's backend.
         host: This rank's address, which gloo uses unless ``GLOO_SOCKET_IFNAME`` is set.
+        abortable: See ``make_backend``.
     """
     if backend != "gloo":
         # As in Horovod, ranks may wait for one that validates, however long that takes.
-        return make_backend(backend, store, rank, size, FOREVER)
+        return make_backend(backend, store, rank, size, FOREVER, abortable)
     create = dist.ProcessGroupGloo.create_device
     given = os.environ.get("GLOO_SOCKET_IFNAME", "")
     named = [create(interface=name) for name in given.split(",") if name]

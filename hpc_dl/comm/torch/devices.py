@@ -56,16 +56,24 @@ def resolve_backend(backend: str, device_type: str) -> str:
     return default_backend(device_type) if backend == "auto" else backend
 
 
-def make_backend(name: str, store: Any, rank: int, size: int, timeout: timedelta | None) -> Any:
+def make_backend(
+    name: str, store: Any, rank: int, size: int, timeout: timedelta | None, abortable: bool = False
+) -> Any:
     """Create an accelerator's backend without registering a process group with torch.
 
     Args:
         name: A backend that is built into torch, or one that a vendor's package has registered.
         store: The rendezvous store, which no other group may use.
         timeout: The timeout of each collective; None keeps the backend's default.
+        abortable: Another thread may abort the backend during a call. NCCL allows that only for a
+            non-blocking communicator.
     """
     if (kind := getattr(dist, f"ProcessGroup{name.upper()}", None)) is not None:
+        if kind.Options is torch._C._distributed_c10d.Backend.Options:  # XCCL before torch 2.9
+            return kind(store, rank, size)
         options = kind.Options()
+        if abortable and hasattr(options, "config"):
+            options.config.blocking = 0
         if timeout is not None:
             options._timeout = timeout
         return kind(store, rank, size, options)

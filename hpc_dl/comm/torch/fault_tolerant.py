@@ -5,6 +5,7 @@ interrupted while it waits for a stopped or unreachable rank.
 """
 
 import threading
+import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -22,7 +23,7 @@ from hpc_dl.comm.queue import CommQueue, QueuedWork, completed
 from hpc_dl.comm.streams import StreamQueue, device_module
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member, local_member
-from hpc_dl.comm.tcp.roster import MIN_TIMEOUT
+from hpc_dl.comm.tcp.roster import MAX_TIMEOUT, MIN_TIMEOUT
 from hpc_dl.comm.torch.communicator import make_process_group
 from hpc_dl.comm.torch.devices import DeviceCollectives, DeviceTensors, check_backend
 from hpc_dl.comm.torch.store import dist, host_elastic_store, open_store
@@ -44,7 +45,11 @@ _SURVIVE = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+    # After an error, the watchdog sleeps for four times this long, and the exit waits for it.
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1000",
 }
+#: Seconds between two queries of the backend for an asynchronous error.
+_ERROR_POLL_INTERVAL = 1.0
 #: Numbers the groups whose store this process hosts, so that they use different keys.
 _connections = count()
 #: Seconds within which the roster detects a rank failure that has broken a collective.
@@ -81,7 +86,7 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
             label: A unique name for the group.
         """
         self._backend = backend
-        self._recoverable = RecoverableCollectives(len(members), self._explain)
+        self._recoverable = RecoverableCollectives(len(members), self._explain, self._handle_error)
         super().__init__(member, members, label)
 
     def remove_members(self, members: set[int]) -> None:
@@ -103,7 +108,7 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
 
         def connect() -> Any:
             own = dist.PrefixStore(prefix, store or open_store(first, int(port), None, False))
-            return make_process_group(own, self.rank, self.size, backend, host)
+            return make_process_group(own, self.rank, self.size, backend, host, abortable=True)
 
         self._recoverable.connect(connect)
         return self._recoverable
@@ -114,12 +119,38 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
         The connections of a lost rank break before the roster reports the loss, so this waits for
         the roster.
         """
-        members = set(self._members)
-        if isinstance(error, _OUT_OF_MEMORY) or not self._member.wait(
-            lambda: not members.isdisjoint(self._member.view.lost), _ROSTER_TIMEOUT
-        ):
+        if isinstance(error, _OUT_OF_MEMORY) or not self._wait_for_loss(_ROSTER_TIMEOUT):
             return error
         return PeerFailedError(f"a rank is lost ({str(error).splitlines()[0]})")
+
+    def _wait_for_loss(self, timeout: float) -> bool:
+        """Return whether the roster reports a rank of this group as lost within ``timeout``."""
+        members = set(self._members)
+        return self._member.wait(lambda: not members.isdisjoint(self._member.view.lost), timeout)
+
+    def _handle_error(self) -> None:
+        """Turn an asynchronous error of the backend into the loss of one rank.
+
+        After a network error the collectives never complete, although all ranks may be alive. The
+        first rank to report it exits, so the job recovers as from any loss, and replaces that rank.
+        If the new group cannot complete a collective either, the fault has lasted and the job ends.
+        """
+        member, has_worked = self._member, self._recoverable.has_worked
+        if self._wait_for_loss(_ROSTER_TIMEOUT if has_worked else MAX_TIMEOUT + 5):
+            return
+        error = f"the GPUs' backend reported a network error on {member.node(member.number)}"
+        if not has_worked:
+            member.fail(
+                f"{error} before the ranks had completed a collective. Check the network between "
+                "the GPUs with NCCL_DEBUG=WARN, and start the job again from its checkpoint"
+            )
+            return
+        # Groups that were split off share the label, so that one fault costs only one rank.
+        label = f"{self._label.partition('/')[0]}|network error"
+        member.publish(label, str(member.number))
+        member.wait(lambda: label in member.published)
+        if member.published[label] == str(member.number):
+            member.withdraw(f"{error}; the other ranks reconnect without this one")
 
     def wait_for_devices(self) -> None:
         self._recoverable.synchronize()
@@ -179,12 +210,18 @@ class RecoverableCollectives(DeviceCollectives):
     until each collective is enqueued, so they are still issued in program order.
     """
 
-    def __init__(self, size: int, explain: Callable[[RuntimeError], RuntimeError]):
+    def __init__(
+        self,
+        size: int,
+        explain: Callable[[RuntimeError], RuntimeError],
+        on_error: Callable[[], None] | None = None,
+    ):
         """Create the collectives of ``size`` ranks, to be connected later.
 
         Args:
             explain: Translates a torch error, whose cause may be a rank failure, into the error to
                 raise.
+            on_error: Called once, on another thread, if the backend reports an asynchronous error.
         """
         super().__init__(_GroupProxy(self._issue), size)
         self._backend: Any = None
@@ -195,6 +232,9 @@ class RecoverableCollectives(DeviceCollectives):
         """The streams with collectives that the host has not waited for."""
         self._device: int | None = None
         self._aborting: threading.Thread | None = None
+        self._on_error, self._released = on_error, threading.Event()
+        self.has_worked = False
+        """Whether a collective is known to have completed on the device."""
 
     def connect(self, make_group: Callable[[], Any]) -> None:
         """Create the process group. Collective: every rank must call it."""
@@ -202,6 +242,19 @@ class RecoverableCollectives(DeviceCollectives):
             self._device = used_device(gpus)
         with temporary_variables(_SURVIVE):
             self._backend = self._run(make_group)
+        if self._on_error is not None:
+            arguments = weakref.ref(self), self._released
+            threading.Thread(
+                target=_watch_for_error, args=arguments, name="hpc_dl.errors", daemon=True
+            ).start()
+
+    def check_error(self) -> bool:
+        """Call ``on_error`` and return True if the backend has an asynchronous error."""
+        if self._lost or not _has_error(self._backend):
+            return False
+        assert self._on_error is not None
+        self._on_error()
+        return True
 
     def _issue(self, name: str, *args: Any) -> None:
         """Enqueue a collective of the backend in this thread's stream and inference mode."""
@@ -294,6 +347,7 @@ class RecoverableCollectives(DeviceCollectives):
                 stream.wait_stream(other)
             self._run(stream.record_event().synchronize)
             self._busy_streams.clear()
+            self.has_worked = True
 
     def close(self) -> None:
         if self._backend is not None:
@@ -303,13 +357,31 @@ class RecoverableCollectives(DeviceCollectives):
 
     def _free_group(self) -> None:
         """Release the process group on the helper thread, since its destructor may block."""
+        self._released.set()
         group, self._backend, self._under_way = self._backend, None, None
         if self._lost:
+            has_error = _has_error(group)
             # An abandoned call may have started after the first abort.
             self._queue.submit(partial(_abort, group))
+            if has_error:
+                # The destructor waits for torch's watchdog, which is describing the error with
+                # Python's help. Both would crash if the interpreter were finalized meanwhile.
+                destroyed = self._queue.submit(lambda: None).finished
+                at_clean_exit(partial(destroyed.wait, 2 * _ABORT_TIMEOUT))
             self._queue.abandon()
         else:
             self._queue.close()
+
+
+def _watch_for_error(
+    reference: weakref.ref[RecoverableCollectives], released: threading.Event
+) -> None:
+    """Poll for asynchronous errors. The script's thread cannot, as it may wait for the device."""
+    while not released.wait(_ERROR_POLL_INTERVAL):
+        collectives = reference()
+        if collectives is None or collectives.check_error():
+            return
+        del collectives  # A group that was split off is never closed, only collected.
 
 
 class _GroupProxy:
@@ -328,6 +400,11 @@ class _GroupProxy:
             return completed()
 
         return collective
+
+
+def _has_error(group: Any) -> bool:
+    """Return whether torch's watchdog has seen an asynchronous error; it can tell since 2.7."""
+    return hasattr(group, "get_error") and group.get_error().name != "SUCCESS"
 
 
 def _abort(group: Any) -> None:

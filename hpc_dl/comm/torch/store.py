@@ -68,9 +68,24 @@ def find_job() -> JobIdentity:
     Raises:
         LaunchError: The rendezvous address is unknown or unreachable.
     """
+    _start_mpi_for_oneccl()
     job = _job_of_process_group() if dist.is_initialized() else _job_of_launcher()
     # All ranks create their worlds in the same order.
     return job._replace(store=dist.PrefixStore(f"hpc_dl/{next(_worlds)}", job.store))
+
+
+def _start_mpi_for_oneccl() -> None:
+    """Initialize MPI if oneCCL is told to connect through it, since oneCCL does so too late."""
+    if os.environ.get("CCL_KVS_MODE") != "mpi":
+        return
+    if (launcher := find_launcher()) and reaches_mpi(launcher):
+        try:
+            import hpc_dl.comm.mpi.library  # noqa: F401
+        except ImportError as error:
+            raise LaunchError(
+                f"CCL_KVS_MODE=mpi needs MPI, but mpi4py cannot be imported ({error}); install "
+                "it for the site's MPI, or unset the variable"
+            ) from error
 
 
 def job_of(process_group: Any) -> JobIdentity:

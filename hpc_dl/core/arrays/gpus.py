@@ -42,7 +42,11 @@ def gpu_module(device: Any = None) -> Any:
 def has_context(index: int) -> bool:
     """Return whether this process has a context on a device; True if torch cannot tell."""
     query = getattr(sys.modules["torch"]._C, f"_{gpu_type()}_hasPrimaryContext", None)
-    return query is None or bool(query(index))
+    if query is not None:
+        return bool(query(index))
+    # XPU has no such query, but its allocator knows whether the device has held tensors.
+    reserved = getattr(gpu_module(), "memory_reserved", None)
+    return reserved is None or bool(reserved(index))
 
 
 def used_device(module: Any) -> int:

@@ -84,3 +84,15 @@ def test_without_an_accelerator_it_is_the_cpu(monkeypatch):
         monkeypatch.setattr(devices, name, lambda: None)
     devices.select_torch_device(1)
     assert devices.torch_device() == torch.device("cpu")
+
+
+@pytest.mark.parametrize(("reserved", "selected"), [(0, 2), (1 << 21, 0)])
+def test_an_intel_gpu_counts_as_chosen_only_if_it_has_held_tensors(monkeypatch, reserved, selected):
+    """A query such as `get_device_name` initializes the module, too."""
+    gpus = Gpus(4, 0)
+    gpus.memory_reserved = lambda index: reserved if index == 0 else 0
+    for module in ("hpc_dl.world.devices", "hpc_dl.core.arrays.gpus"):
+        monkeypatch.setattr(f"{module}.gpu_module", lambda: gpus)
+        monkeypatch.setattr(f"{module}.gpu_type", lambda: "xpu")
+    devices.select_torch_device(2)
+    assert devices.torch_device() == torch.device("xpu", selected)
