@@ -1,13 +1,15 @@
 """Run ``smoke.py`` with the oldest and the newest supported dependencies: ``make test-versions``.
 
-    python tools/versions/run.py [oldest] [newest]
+    python tools/versions/run.py [oldest] [newest] [tensorflow-cuda]
 
 Each gets a virtual environment of about 7 GB below ``.venv``, which is kept for the next run. The
-oldest versions are the lower bounds in ``setup.cfg``, so that those stay true.
+oldest versions are the lower bounds in ``setup.cfg``, so that those stay true. The newest run on
+the newest Python that the frameworks support. ``tensorflow-cuda`` is what that extra installs.
 """
 
 import configparser
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -17,11 +19,15 @@ from packaging.requirements import Requirement
 
 ROOT = Path(__file__).resolve().parents[2]
 EXTRAS = ("torch", "tensorflow-cpu", "mpi", "jobs", "lightning", "transformers")
+#: The newest Python for which both PyTorch and TensorFlow have wheels.
+NEWEST_PYTHON = "3.14"
 #: The framework to test, and the communicator.
 LAUNCHES = [
     *(("torch", "mpi"), ("torch", "torch"), ("trainers", "mpi")),
     *(("keras-torch", "mpi"), ("keras-tensorflow", "mpi")),
 ]
+#: That extra has torch only as the transport of TensorFlow's tensors.
+TENSORFLOW_CUDA_LAUNCHES = [("torch", "torch"), ("keras-tensorflow", "torch")]
 
 
 def lower_bounds():
@@ -41,23 +47,45 @@ def lower_bounds():
     ]
 
 
+def newest_python():
+    """Return the interpreter of ``NEWEST_PYTHON``, from PATH or else from conda-forge."""
+    if found := shutil.which(f"python{NEWEST_PYTHON}"):
+        return found
+    prefix = ROOT / ".venv" / "versions" / f"python{NEWEST_PYTHON}"
+    if not prefix.exists():
+        if not shutil.which("micromamba"):
+            sys.exit(f"the newest versions need python{NEWEST_PYTHON} or micromamba on PATH")
+        create = ["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge"]
+        subprocess.run([*create, f"python={NEWEST_PYTHON}"], check=True, timeout=1800)
+    return prefix / "bin" / "python"
+
+
 def install(which):
     """Create or update an environment, and return its interpreter."""
-    folder = ROOT / ".venv" / "versions" / which
+    base, extras, wanted = sys.executable, EXTRAS, []
+    name = which
+    if which == "oldest":
+        wanted = lower_bounds()
+    elif which == "newest":
+        base, wanted = newest_python(), ["--upgrade", "torch", "keras"]
+        name = f"newest-on-{NEWEST_PYTHON}"
+    else:
+        extras = (which, "mpi")
+    folder = ROOT / ".venv" / "versions" / name
     if not folder.exists():
-        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+        subprocess.run([base, "-m", "venv", folder], check=True)
     python = folder / "bin" / "python"
-    wanted = lower_bounds() if which == "oldest" else ["--upgrade", "torch", "keras"]
     pip = [python, "-m", "pip", "--disable-pip-version-check", "install", "-q", "--no-compile"]
-    subprocess.run([*pip, "-e", f"{ROOT}[{','.join(EXTRAS)}]", *wanted], check=True, timeout=3600)
+    subprocess.run([*pip, "-e", f"{ROOT}[{','.join(extras)}]", *wanted], check=True, timeout=3600)
     return python
 
 
 def main(names):
     failed = []
-    for which in names or ("oldest", "newest"):
+    for which in names or ("oldest", "newest", "tensorflow-cuda"):
         python = install(which)
-        for framework, comm in LAUNCHES:
+        launches = TENSORFLOW_CUDA_LAUNCHES if which == "tensorflow-cuda" else LAUNCHES
+        for framework, comm in launches:
             print(f"\n== {which}: {framework} over {comm}", flush=True)
             launch = [python, "-m", "hpc_dl.cli", "launch", "-n", "2"]
             script = [Path(__file__).with_name("smoke.py"), framework]

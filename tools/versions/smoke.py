@@ -6,7 +6,6 @@ hpc-dl launch -n 2 smoke.py torch|trainers|keras-torch|keras-tensorflow
 import os
 import sys
 from contextlib import contextmanager
-from importlib.metadata import version
 
 import numpy as np
 
@@ -196,8 +195,6 @@ if __name__ == "__main__":
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
     os.environ["USE_TF"] = "0"  # Transformers 4 cannot be imported beside Keras 3 otherwise.
     {"torch": check_torch, "trainers": check_trainers, "keras": check_keras}[framework]()
-    used = {"torch", "numpy", "keras", "lightning", "transformers"} & sys.modules.keys()
-    used |= (
-        {"tensorflow_cpu"} if backend == "tensorflow" and os.uname().machine == "x86_64" else set()
-    )
-    print("passed with", ", ".join(f"{name} {version(name)}" for name in sorted(used)))
+    libraries = {"torch", "numpy", "keras", "lightning", "transformers", "tensorflow"}
+    used = [f"{n} {sys.modules[n].__version__}" for n in sorted(libraries & sys.modules.keys())]
+    print(f"passed on Python {sys.version.split()[0]} with", ", ".join(used))
