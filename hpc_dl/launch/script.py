@@ -32,7 +32,9 @@ def run(arguments: Sequence[str]) -> None:
     exceptions propagate, including ``SystemExit``.
     """
     main = ModuleType("__main__")
-    vars(main).update(__loader__=BuiltinImporter, __annotations__={}, __builtins__=builtins)
+    vars(main).update(__loader__=BuiltinImporter, __builtins__=builtins)
+    if sys.version_info < (3, 14):  # Later versions compute annotations lazily, unless this is set.
+        main.__annotations__ = {}
     sys.modules["__main__"] = main
     sys.orig_argv = [sys.executable, *arguments]
     # The interpreter calls this function by name. Unlike runpy's public ones, it runs the code in
