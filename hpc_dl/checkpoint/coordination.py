@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from hpc_dl.checkpoint.format.files import StorageError
 from hpc_dl.comm import Communicator, PointToPoint, SerialCommunicator, make
 from hpc_dl.comm.protocol import Array, Op, Work
 from hpc_dl.comm.torch.tree import Bytes, Tree, parents_of
@@ -40,6 +41,10 @@ Request = tuple[Any, ...]
 
 class RankOutOfMemoryError(CheckpointError):
     """A save or restore failed because a rank ran out of memory; the files may be intact."""
+
+
+#: The classes of errors that all ranks raise. If several ranks fail, the last class wins.
+_KINDS = (CheckpointError, StorageError, RankOutOfMemoryError)
 
 
 def _unchanged(value: Any) -> Any:
@@ -184,14 +189,13 @@ class Ranks(ABC):
                 outcome, error = _try(functools.partial(finish, outcome["result"]))
             if "error" in outcome:
                 message = _error_message(what, outcome, self.size)
-                answer = {"error": message, "out_of_memory": outcome["out_of_memory"]}
+                answer = {"error": message, "kind": outcome["kind"]}
             else:
                 common, parts = outcome["result"]
                 answer = {"result": common}
         answer, part = self.scatter(answer, parts)
         if "error" in answer:
-            kind = RankOutOfMemoryError if answer["out_of_memory"] else CheckpointError
-            raise kind(answer["error"]) from error
+            raise _KINDS[answer["kind"]](answer["error"]) from error
         return answer["result"], part
 
 
@@ -412,12 +416,15 @@ def _try(call: Callable[[], Any]) -> tuple[dict[str, Any], Exception | None]:
     try:
         return {"result": call()}, None
     except MemoryError as error:
-        return {"error": f"out of memory ({error!r})", "out_of_memory": True}, error
+        return {
+            "error": f"out of memory ({error!r})",
+            "kind": _KINDS.index(RankOutOfMemoryError),
+        }, error
     except Exception as error:
         text = str(error) if isinstance(error, HpcDlError) else f"{type(error).__name__}: {error}"
         on_device = getattr(sys.modules.get("torch"), "OutOfMemoryError", RankOutOfMemoryError)
-        out_of_memory = isinstance(error, (RankOutOfMemoryError, on_device))
-        return {"error": text, "out_of_memory": out_of_memory}, error
+        kind = RankOutOfMemoryError if isinstance(error, on_device) else type(error)
+        return {"error": text, "kind": _KINDS.index(kind) if kind in _KINDS else 0}, error
 
 
 def _combine_outcomes(combine: Combine, first: Any, second: Any) -> dict[str, Any]:
@@ -427,8 +434,8 @@ def _combine_outcomes(combine: Combine, first: Any, second: Any) -> dict[str, An
         return _try(lambda: combine(first["result"], second["result"]))[0]
     ranks = sorted(rank for failure in failures for rank in failure.get("ranks", ()))
     lowest = min(failures, key=lambda failure: failure.get("ranks", [])[:1] != ranks[:1])
-    out_of_memory = any(failure["out_of_memory"] for failure in failures)
-    return {**lowest, "ranks": ranks[: _RANKS_SHOWN + 1], "out_of_memory": out_of_memory}
+    kind = max(failure["kind"] for failure in failures)
+    return {**lowest, "ranks": ranks[: _RANKS_SHOWN + 1], "kind": kind}
 
 
 def _error_message(what: str, failure: dict[str, Any], size: int) -> str:

@@ -13,6 +13,7 @@ import pwd
 import re
 import secrets
 import socket
+import sys
 import threading
 import time
 from contextlib import suppress
@@ -21,8 +22,8 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from hpc_dl.checkpoint.format.files import (
-    disk_error,
     make_folder,
+    on_disk,
     remove_file,
     remove_folder,
     rename_folder,
@@ -30,6 +31,7 @@ from hpc_dl.checkpoint.format.files import (
     write_durably,
 )
 from hpc_dl.core.processes import start_time
+from hpc_dl.core.retries import without_waiting
 from hpc_dl.errors import CheckpointError
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -44,6 +46,8 @@ _FILE = "owner.json"
 #: filled the disk, this frees enough space for the lock, so that the new owner can clean up.
 RESERVE, RESERVE_BYTES = "room", 1 << 16
 _FOLDER = re.compile(r"lock\.(\d+)")
+#: The tokens of the locks that this process has released without being able to record it.
+_unrecorded: set[str] = set()
 
 
 class Lock:
@@ -104,9 +108,11 @@ class Lock:
         atexit.unregister(self.release)
         self._thread.join()
         try:
-            if _latest(self._root).is_of(self.owner):
-                write_durably(self._path, [RELEASED])
+            with without_waiting():
+                if _latest(self._root).is_of(self.owner):
+                    write_durably(self._path, [RELEASED])
         except CheckpointError as error:  # the end of this process releases it too
+            _unrecorded.add(self.owner.token)
             log.warning("%s", error)
 
     def _send_heartbeats(self) -> None:
@@ -200,6 +206,13 @@ class LockState(NamedTuple):
 
 def _acquire(root: Path, owner: Owner, lease: float, lost: str) -> Path:
     """Take the lock, and return its directory."""
+    # multiprocessing imports the script under this name, and only then makes it `__main__`.
+    names = [getattr(sys.modules.get(name), "__name__", "") for name in ("__mp_main__", "__main__")]
+    if names == ["__mp_main__", "__main__"]:
+        raise CheckpointError(
+            f"a worker process, such as a DataLoader's, has opened {root} while importing the "
+            'script; move the training code under `if __name__ == "__main__":`'
+        )
     make_folder(root)
     while True:
         number = _latest_abandoned(root, owner, lease, lost)
@@ -214,7 +227,7 @@ def _acquire(root: Path, owner: Owner, lease: float, lost: str) -> Path:
         # Read it back: NFS may report failure for a rename that has succeeded.
         if _latest(root).is_of(owner):
             break
-    for old in root.glob("lock[.-]*"):
+    for old in on_disk("read", root, lambda: list(root.glob("lock[.-]*"))):
         if old != path:
             remove_folder(old)
     return path
@@ -223,7 +236,7 @@ def _acquire(root: Path, owner: Owner, lease: float, lost: str) -> Path:
 def _latest_abandoned(root: Path, new: Owner, lease: float, lost: str) -> int:
     """Return the number of the latest lock if its owner is gone, else raise."""
     latest = _latest(root)
-    while (owner := latest.owner) is not None and owner.token != lost:
+    while (owner := latest.owner) is not None and owner.token not in {lost, *_unrecorded}:
         alive = owner.is_alive(new)
         if alive is None:
             before, latest = latest, _wait_for_heartbeat(root, latest, lease)
@@ -251,7 +264,8 @@ def _wait_for_heartbeat(root: Path, latest: LockState, lease: float) -> LockStat
 
 def _latest(root: Path) -> LockState:
     """Return the lock with the highest number; 0 if there is none."""
-    try:
+
+    def read() -> LockState:
         while True:
             number = _highest_number(root)
             try:
@@ -261,8 +275,8 @@ def _latest(root: Path) -> LockState:
             except FileNotFoundError:  # lost in a power cut, or removed by a new owner
                 if _highest_number(root) == number:
                     return LockState(number)
-    except OSError as error:
-        raise disk_error("read", root, error) from error
+
+    return on_disk("read", root, read)
 
 
 def _highest_number(root: Path) -> int:

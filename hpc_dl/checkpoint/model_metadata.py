@@ -10,6 +10,8 @@ from typing import Any, NamedTuple, Self
 from hpc_dl.core.compiled_names import uncompiled, uncompiled_keys
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.hub import CONFIG, GENERATION_CONFIG
+from hpc_dl.core.launcher_env import real_path
+from hpc_dl.core.retries import retry
 from hpc_dl.errors import CheckpointError, OptionError
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -123,7 +125,7 @@ def describe_model(model: Any) -> ModelDescription | None:
     return ModelDescription(
         model.config.to_json_string(),
         None if generation is None else generation.to_json_string(),
-        str(Path(source).absolute()) if source and Path(source).exists() else source or None,
+        real_path(source) if source and Path(source).exists() else source or None,
         next(known, None),
         json.loads(json.dumps(adapters, default=sorted)),  # Their sets become lists.
         base and {"folder": base.folder, "fingerprint": base.fingerprint},
@@ -146,7 +148,8 @@ def write_classes(run: Path, names: Sequence[str]) -> None:
     """
     text = json.dumps(list(names), indent=0, ensure_ascii=False)
     try:  # Bytes of a directory name that are not UTF-8 become JSON escapes.
-        replace_file(run / CLASSES, [text.encode(errors="backslashreplace"), b"\n"])
+        content = [text.encode(errors="backslashreplace"), b"\n"]
+        retry(lambda: replace_file(run / CLASSES, content), run / CLASSES)
     except OSError as error:
         raise CheckpointError(
             f"{run / CLASSES} cannot be written ({error.strerror}); free some space, or pass "
@@ -163,7 +166,7 @@ def model_metadata(checkpoints: Path) -> dict[str, str]:
     Raises:
         CheckpointError: The file of class names is corrupt.
     """
-    folder = checkpoints.resolve()
+    folder = Path(real_path(checkpoints))
     path = folder.parent / CLASSES
     if folder.name != "checkpoints" or not path.exists():
         return {}

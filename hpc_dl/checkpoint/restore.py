@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from hpc_dl.checkpoint.collective_read import Needs, assign_shards, read_together
 from hpc_dl.checkpoint.coordination import RankOutOfMemoryError, Ranks
 from hpc_dl.checkpoint.differences import differing_paths, warn_of_differences
-from hpc_dl.checkpoint.format.files import disk_error
+from hpc_dl.checkpoint.format.files import StorageError, on_disk
 from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.reader import CheckpointFiles
 from hpc_dl.checkpoint.format.shards import read_structure
@@ -22,7 +22,7 @@ from hpc_dl.checkpoint.node_local.restore import (
     read_from_nodes,
 )
 from hpc_dl.checkpoint.ownership import log_other_owner
-from hpc_dl.checkpoint.store import MANIFEST, Entry, Store
+from hpc_dl.checkpoint.store import MANIFEST, Entry, Store, not_skipped
 from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.errors import CheckpointError, MissingComponentError
 
@@ -69,17 +69,19 @@ def restore(
         None if there is no checkpoint with finite parameters.
 
     Raises:
-        CheckpointError: No checkpoint is intact, or none is of ``step``. Raised on every rank.
+        CheckpointError: No checkpoint is intact, none is of ``step``, or the one to resume from
+            cannot be read. Raised on every rank.
     """
 
     def list_on_node() -> list[NodeCheckpoint]:
         return checkpoints_on_node(level, ranks.rank) if level else []
 
-    def choose(found: list[Any]) -> list[str | NodeCheckpoint]:
+    def choose(found: list[Any]) -> tuple[list[str | NodeCheckpoint], str]:
         return _candidates(store, step, found, skip, before)
 
-    candidates = ranks.run_on_all_ranks("looking for checkpoints", list_on_node, choose)
-    for candidate in candidates:
+    candidates, obstacle = ranks.run_on_all_ranks("looking for checkpoints", list_on_node, choose)
+    folders = [_shared_folder(candidate, store) for candidate in candidates]
+    for number, candidate in enumerate(candidates):
         try:
             if isinstance(candidate, str):
                 return _read_from_store(Path(candidate), store, ranks, needs, may_differ)
@@ -91,14 +93,27 @@ def restore(
         except RankOutOfMemoryError:
             raise  # The checkpoint may be intact, and resuming an older one would prune it.
         except (CheckpointError, MissingComponentError) as error:
+            has_another_copy = folders[number] in folders[number + 1 :]
+            if isinstance(error, StorageError) and not has_another_copy:
+                raise not_skipped(error, folders[number]) from error
             if ranks.rank == 0:
                 log.warning("%s", error)
+    if obstacle:
+        raise StorageError(obstacle)
     if candidates:
         raise CheckpointError(
             f"none of the {len(candidates)} checkpoints in {store.root} is intact (the reasons are "
             "above); start a new run in another directory"
         )
     return None
+
+
+def _shared_folder(candidate: str | NodeCheckpoint, store: Store) -> Path:
+    """Return the directory that a checkpoint has, or would have, in the shared directory."""
+    if isinstance(candidate, str):
+        return Path(candidate)
+    on_nodes = NodeCheckpoint(*candidate)
+    return store.folder(on_nodes.step, on_nodes.attempt)
 
 
 class _Candidate(NamedTuple):
@@ -114,11 +129,15 @@ def _candidates(
     by_rank: list[list[Any]],
     skip: Container[int],
     before: int | None,
-) -> list[str | NodeCheckpoint]:
+) -> tuple[list[str | NodeCheckpoint], str]:
     """List the checkpoints to try, newest first; a node-local copy precedes the shared one.
 
     ``by_rank`` is each rank's result of `checkpoints_on_node`; see `restore` for the other
     arguments.
+
+    Returns:
+        The list, and the error to raise at its end if it stops before a checkpoint that cannot be
+        read.
     """
     found = store.contents()
     for error in found.unreadable.values():
@@ -151,6 +170,13 @@ def _candidates(
             matching[0].step,
             f"returning to step {wanted[0].step}" if wanted else "there is no earlier one",
         )
+    obstacle = ""
+    for attempt, saved, error in found.inaccessible():
+        if step in (None, saved) and saved not in skip and (before is None or saved < before):
+            wanted, obstacle = [c for c in wanted if c.attempt >= attempt], str(error)
+            break
+    if obstacle and not wanted:
+        return [], obstacle
     if step is not None and not wanted:
         steps = ", ".join(map(str, sorted({candidate.step for candidate in every})))
         raise CheckpointError(
@@ -162,10 +188,17 @@ def _candidates(
             f"no checkpoint in {store.root} can be read (the reasons are above); start a new run "
             "in another directory"
         )
+    if found.unfinished and not every:
+        log.warning(
+            "%s has no complete checkpoint, so the run starts from step 0. There is no manifest in "
+            "%s: either a save was interrupted, or the files were deleted, as by a purge",
+            store.root,
+            ", ".join(folder.name for folder in found.unfinished),
+        )
     for entry in found.complete:
         if wanted and entry.attempt == wanted[0].attempt:
             log_other_owner(entry)
-    return [candidate.where for candidate in wanted]
+    return [candidate.where for candidate in wanted], obstacle
 
 
 def _read_from_store(
@@ -202,10 +235,7 @@ def _verify(
     mine: list[int] = []
 
     def read_manifest(_: object) -> str:
-        try:
-            return (folder / MANIFEST).read_text("utf-8")
-        except OSError as error:
-            raise disk_error("read", folder / MANIFEST, error) from error
+        return on_disk("read", folder / MANIFEST, (folder / MANIFEST).read_bytes).decode()
 
     def verify() -> None:
         entry = store.entry(folder, text.encode())

@@ -16,7 +16,8 @@ from typing import Any
 
 from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
 from hpc_dl.checkpoint.divergence import DivergenceMonitor
-from hpc_dl.checkpoint.format.files import disk_error, make_folder, write_durably
+from hpc_dl.checkpoint.format.files import exists, make_folder, read_file, write_durably
+from hpc_dl.core.retries import without_waiting
 from hpc_dl.core.skip_list import CountedBatch, SkipList, Span
 from hpc_dl.core.text import plural
 from hpc_dl.errors import (
@@ -74,8 +75,8 @@ class RollbackLog:
 
         def read(_: object) -> Any:
             levels = None
-            with suppress(OSError, ValueError):
-                levels = json.loads((self._folder / LEVELS).read_text())
+            with suppress(FileNotFoundError, CheckpointError, ValueError):
+                levels = json.loads(read_file(self._folder / LEVELS))
             return [_without_samples(record) for record in self._read()], levels
 
         records, levels = ranks.run_and_reduce(f"reading {ROLLBACKS}", lambda: None, finish=read)
@@ -90,11 +91,9 @@ class RollbackLog:
     def _read(self) -> list[Rollback]:
         path = self._folder / ROLLBACKS
         try:
-            return [Rollback.parse(line) for line in path.read_text().splitlines()]
+            return [Rollback.parse(line) for line in read_file(path).decode().splitlines()]
         except FileNotFoundError:
             return []
-        except OSError as error:
-            raise disk_error("read", path, error) from error
         except (ValueError, TypeError, KeyError) as error:
             raise CheckpointError(
                 f"{path} is damaged ({error!r}); repair it, or delete it to stop skipping its "
@@ -116,7 +115,7 @@ class RollbackLog:
                 known |= {name: detector.initial, f"highest {name}": detector.highest}
         if known != self._saved_levels:
             self._saved_levels = known
-            with suppress(CheckpointError):  # A restart then measures its own.
+            with suppress(CheckpointError), without_waiting():  # A restart then measures its own.
                 write_durably(self._folder / LEVELS, [json.dumps(known).encode()])
 
     def skips(self, step: int) -> bool:
@@ -215,8 +214,8 @@ class RollbackLog:
             make_folder(self._folder)
             write_durably(self._folder / ROLLBACKS, [text])
             for folder in set(self._monitor.folders) - {self._folder}:
-                with suppress(CheckpointError):
-                    if folder.is_dir():
+                with suppress(CheckpointError), without_waiting():
+                    if exists(folder):
                         write_durably(folder / ROLLBACKS, [text])
             log.warning("%s", records[-1])
             return [_without_samples(record) for record in records]

@@ -32,6 +32,7 @@ from hpc_dl.checkpoint.planner import Planner, TensorDivision
 from hpc_dl.checkpoint.snapshot import DeviceTensor, to_host
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.comm.protocol import FEW_RANKS
+from hpc_dl.core.retries import without_waiting
 from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence
 
@@ -348,7 +349,8 @@ def write_to_nodes_first(
     """
     attempt = next(level.attempts)
     try:
-        own, manifest = _write_to_nodes(step, attempt, state, ranks, facts, level, planner)
+        with without_waiting():  # The shared directory can take the checkpoint instead.
+            own, manifest = _write_to_nodes(step, attempt, state, ranks, facts, level, planner)
     except CheckpointError as error:
         if ranks.rank == 0:
             log.warning("%s. Step %d is saved only to %s", error, step, store.root)
@@ -436,7 +438,7 @@ def _copy_to_shared(
             level.store.prune(KEEP)
 
     def copy() -> FileRecord:
-        written = write_durably(folder / own.name, pieces_of(source))
+        written = write_durably(folder / own.name, lambda: pieces_of(source))
         if written != own[1:]:
             raise CheckpointError(
                 f"{source} differs from what was just written; the disk may be failing"

@@ -18,9 +18,13 @@ from typing import NamedTuple
 import xxhash
 
 from hpc_dl.checkpoint.format.files import (
+    StorageError,
     digest_of,
     disk_error,
+    exists,
     make_folder,
+    on_disk,
+    read_file,
     remove_file,
     remove_folder,
     write_durably,
@@ -30,6 +34,7 @@ from hpc_dl.checkpoint.format.reader import CheckpointFiles, read_states
 from hpc_dl.checkpoint.format.shards import read_shards
 from hpc_dl.checkpoint.format.tree import Flat
 from hpc_dl.checkpoint.lock import RESERVE, RESERVE_BYTES, Lock
+from hpc_dl.core.retries import retry, without_waiting
 from hpc_dl.errors import CheckpointError
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -52,13 +57,22 @@ class Contents(NamedTuple):
 
     Attributes:
         complete: Checkpoints with a manifest. Their files may be corrupt; see `Store.verify`.
-        unreadable: Directories whose manifest is corrupt or too new, with the error.
-        unfinished: Directories of running or aborted saves.
+        unreadable: Directories whose manifest is corrupt, too new or unreadable, with the error.
+            Only in the last case is that a `StorageError`.
+        unfinished: Directories of running or aborted saves, and those that a purge has emptied.
     """
 
     complete: list[Entry]
     unreadable: dict[Path, CheckpointError]
     unfinished: list[Path]
+
+    def inaccessible(self) -> list[tuple[int, int, StorageError]]:
+        """Return the save's number, the step and the error of each manifest that may be intact."""
+        return [
+            (*_numbers(folder), not_skipped(error, folder))
+            for folder, error in self.unreadable.items()
+            if isinstance(error, StorageError)
+        ]
 
 
 class Store:
@@ -100,9 +114,10 @@ class Store:
         make_folder(self.root)
         found = self._folders()
         for _, _, folder in found:
-            if folder not in self._writing and _has_no_manifest(folder):
-                self._clear(folder)
-        if not (self.root / RESERVE).exists():
+            with without_waiting():  # A later save can clean up as well.
+                if folder not in self._writing and _has_no_manifest(folder):
+                    self._clear(folder)
+        if not exists(self.root / RESERVE):
             write_durably(self.root / RESERVE, [bytes(RESERVE_BYTES)])
         # An aborted save's number is not reused, because a rank may still be writing to its
         # directory.
@@ -160,8 +175,8 @@ class Store:
                 found.complete.append(_entry(folder))
             except FileNotFoundError:
                 found.unfinished.append(folder)
-            except OSError as error:
-                found.unreadable[folder] = disk_error("read", folder / MANIFEST, error)
+            except StorageError as error:
+                found.unreadable[folder] = error
             except CheckpointError as error:
                 found.unreadable[folder] = CheckpointError(f"{folder}: {error}")
         return found
@@ -181,9 +196,13 @@ class Store:
         """Return the complete checkpoints, newest first.
 
         Raises:
-            CheckpointError: The directory cannot be read.
+            CheckpointError: The directory or its newest manifest cannot be read.
         """
-        return self.contents().complete
+        found = self.contents()
+        for attempt, _, error in found.inaccessible():
+            if not found.complete or attempt > found.complete[0].attempt:
+                raise error
+        return found.complete
 
     def verify(
         self,
@@ -207,7 +226,7 @@ class Store:
             if found.bytes != record.bytes:
                 size, expected = found.bytes, record.bytes
                 if span is not None:  # Those are the sizes of one shard, not of its pack.
-                    size = _file_size(path)
+                    size = on_disk("read", path, path.stat).st_size
                     expected = sum(other.bytes for other in records if other.name == record.name)
                 raise CheckpointError(
                     f"{path} is damaged: it has {size} bytes instead of {expected}; "
@@ -225,7 +244,8 @@ class Store:
         """Remove old checkpoints and the remains of aborted saves.
 
         Checkpoints with non-finite parameters do not count toward ``keep``, so they never displace
-        finite ones. The newest checkpoint is kept in either case, for debugging.
+        finite ones. The newest checkpoint is kept in either case, for debugging. A checkpoint that
+        cannot be read is kept, and does not count either.
 
         Args:
             keep: The number of checkpointed steps to keep, or None to keep all.
@@ -237,15 +257,17 @@ class Store:
         """
         self._check_lock()
         complete: list[tuple[int, int, Path, bool]] = []
-        unreadable, old = [], []
+        damaged, old = [], []
         for attempt, step, folder in self._folders():
             try:
                 complete.append((attempt, step, folder, self._is_finite(folder)))
             except FileNotFoundError:
                 if folder not in self._writing:
                     old.append(folder)
-            except (OSError, CheckpointError):
-                unreadable.append((attempt, step, folder))
+            except StorageError as error:
+                log.warning("%s", error)
+            except CheckpointError:
+                damaged.append((attempt, step, folder))
         of_step: dict[tuple[int, bool], Path] = {}
         for _, step, folder, finite in complete:
             of_step.setdefault((step, finite), folder)
@@ -257,17 +279,19 @@ class Store:
         stay |= {folder for (step, _), folder in of_step.items() if _is_multiple(step, keep_every)}
         old[:0] = [folder for _, _, folder, _ in complete if folder not in stay] + [
             folder
-            for attempt, step, folder in unreadable
+            for attempt, step, folder in damaged
             if attempt < oldest and not _is_multiple(step, keep_every)
         ]
-        return [f for f in old if _numbers(f)[1] not in spare and self._clear(f)]
+        with without_waiting():  # The next save tries again.
+            return [f for f in old if _numbers(f)[1] not in spare and self._clear(f)]
 
     def _is_finite(self, folder: Path) -> bool:
         """Return whether a checkpoint's parameters are finite, decoding its manifest at most once.
 
         The file is still read, so that a checkpoint that was damaged since displaces no other.
         """
-        text = (folder / MANIFEST).read_bytes()
+        with without_waiting():
+            text = read_file(folder / MANIFEST)
         digest = xxhash.xxh3_128_digest(text)
         if folder not in self._finite or self._finite[folder][0] != digest:
             self._finite[folder] = digest, Manifest.decode(text).divergence is None
@@ -309,11 +333,12 @@ class Store:
     def _folders(self) -> list[tuple[int, int, Path]]:
         """Return (attempt, step, directory) for every checkpoint, newest first."""
         try:
-            folders = [path for path in self.root.iterdir() if _FOLDER.fullmatch(path.name)]
+            paths = retry(lambda: list(self.root.iterdir()), self.root)
         except FileNotFoundError:
             return []
         except OSError as error:
             raise disk_error("read", self.root, error) from error
+        folders = [path for path in paths if _FOLDER.fullmatch(path.name)]
         return sorted(((*_numbers(folder), folder) for folder in folders), reverse=True)
 
     def _clear(self, folder: Path) -> bool:
@@ -327,22 +352,23 @@ class Store:
             return False
 
 
+def not_skipped(error: CheckpointError, folder: Path) -> StorageError:
+    """Return the error of a restore that cannot read a checkpoint, which may well be intact."""
+    return StorageError(
+        f"{error}. {folder.name} may be intact, so it is not skipped: run the same command again "
+        "when it can be read, or move that directory away to resume from an older checkpoint"
+    )
+
+
 def _entry(folder: Path, text: bytes | None = None) -> Entry:
-    manifest = Manifest.decode((folder / MANIFEST).read_bytes() if text is None else text)
+    manifest = Manifest.decode(read_file(folder / MANIFEST) if text is None else text)
     return Entry(manifest.step, _numbers(folder)[0], folder, manifest)
-
-
-def _file_size(path: Path) -> int:
-    try:
-        return path.stat().st_size
-    except OSError as error:
-        raise disk_error("read", path, error) from error
 
 
 def _has_no_manifest(folder: Path) -> bool:
     """Return whether the manifest is certainly missing, not only unreadable for a moment."""
     try:
-        os.stat(folder / MANIFEST)
+        retry(lambda: os.stat(folder / MANIFEST), folder)
     except FileNotFoundError:
         return True
     except OSError as error:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 #: Suffix of a file that is still being written.
 PART = ".part"
-#: Errors of ``flock`` on file systems without locks. Cray DVS returns the kernel's internal
+#: The errors of file systems without locks. Cray DVS returns the kernel's internal
 #: ENOTSUPP, 524, which has no name in `errno`.
 NO_LOCKS = frozenset({errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, 524})
 #: Errors from file systems that neither support nor need ``fsync`` on a directory.

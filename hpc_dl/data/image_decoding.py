@@ -4,11 +4,13 @@ import io
 import math
 import os
 import struct
+from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_dl.core.retries import retry
 from hpc_dl.errors import DataError, MissingComponentError
 
 if TYPE_CHECKING:
@@ -52,9 +54,8 @@ def decode_image(path: str | os.PathLike[str]) -> "Image.Image":
         DataError: The file cannot be read or decoded.
     """
     try:
-        # Given a name, Pillow 13 would map an uncompressed TIFF, and garble one that is rotated.
-        with open(path, "rb") as file:
-            return decode_image_file(file)
+        # Read first: Pillow reports an error of the file system like a damaged image.
+        return decode_image_file(io.BytesIO(retry(Path(path).read_bytes, path)))
     except (OSError, ValueError) as error:
         raise DataError(f"{path}: cannot be decoded ({error}); repair or remove it") from error
 

@@ -196,7 +196,7 @@ class HeartbeatReader:
 def _read(path: Path) -> Heartbeat | None:
     try:
         return Heartbeat(**json.loads(path.read_text()))
-    except FileNotFoundError:  # The rank has just ended.
+    except (OSError, ValueError, TypeError):  # The rank has ended, or its node lost the content.
         return None
 
 

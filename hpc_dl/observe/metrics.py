@@ -2,10 +2,13 @@
 
 import errno
 import json
+import logging
 import math
 import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from io import FileIO
 from itertools import islice
 from pathlib import Path
 from typing import Any, Self, TypeGuard
@@ -13,7 +16,11 @@ from typing import Any, Self, TypeGuard
 import numpy as np
 
 from hpc_dl.core.files import replace_file
+from hpc_dl.core.retries import retry, without_waiting
+from hpc_dl.core.text import plural
 from hpc_dl.errors import DataError, OptionError
+
+log = logging.getLogger("hpc_dl")
 
 #: Keys that the recorder adds to a script's metrics.
 _RECORD_KEYS = {"epoch", "step", "seconds", "steps_per_second", "non_finite"}
@@ -23,7 +30,8 @@ class MetricsWriter:
     """Appends records to a JSON Lines file.
 
     Each line is a single unbuffered write, so it survives a crash of the process. A partial line
-    left by a machine failure is removed when the file is next opened.
+    left by a machine failure is removed when the file is next opened. After an error that may
+    pass, the file is opened again and the operation is repeated once, without a pause.
 
     >>> with MetricsWriter("metrics.jsonl") as metrics:  # doctest: +SKIP
     ...     metrics.write({"epoch": 1, "loss": 0.25})
@@ -36,11 +44,12 @@ class MetricsWriter:
             DataError: The file cannot be opened.
         """
         self.path = Path(path)
+        self._file: FileIO | None = None
+        self._is_closed = False
         try:
-            self._file = open(self.path, "ab+", buffering=0)  # noqa: SIM115
+            self._use(lambda _: None)
         except OSError as error:
             raise DataError(f"{path}: cannot be opened for appending ({error.strerror})") from error
-        self._remove_incomplete_line()
 
     def write(self, values: Mapping[str, Any]) -> None:
         """Append a record. NaN and infinities become null.
@@ -49,11 +58,8 @@ class MetricsWriter:
             OptionError: A value is not JSON-serializable.
             OSError: The line could not be written completely, for example on a full disk.
         """
-        line = json.dumps(to_json(values), allow_nan=False).encode() + b"\n"
-        written = self._file.write(line) or 0
-        if written < len(line):  # Remove the partial line, or it would corrupt the next one.
-            self._file.truncate(self._file.tell() - written)
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        line = _encode(values)
+        self._use(lambda file: _append(file, line))
 
     def write_after(self, before: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> None:
         """Make the file hold the records ``before``, followed by ``values``.
@@ -72,20 +78,33 @@ class MetricsWriter:
         Args:
             records: All records, oldest first.
             unchanged: How many lines at the start of the file to keep instead of rewriting them.
-                Those that are missing are written from ``records``.
+                Those that are missing or damaged are written from ``records``.
         """
-        self._file.seek(0)
-        with open(self._file.fileno(), "rb", closefd=False) as buffered:
-            kept = [len(line) for line in islice(buffered, unchanged) if line.endswith(b"\n")]
-        self._file.truncate(sum(kept))
-        for record in records[len(kept) :]:
+        kept: list[int] = []
+
+        def truncate(file: FileIO) -> None:
+            file.seek(0)
+            with open(file.fileno(), "rb", closefd=False) as buffered:
+                lines = [line for line in islice(buffered, unchanged) if line.endswith(b"\n")]
+            if any(isinstance(_decode(line), str) for line in lines):
+                # Truncating at the damage would lose the later records if the disk is full.
+                replace_file(self.path, map(_encode, records))
+                self._drop_file()
+                kept[:] = [len(records)]
+            else:
+                file.truncate(sum(map(len, lines)))
+                kept[:] = [len(lines)]
+
+        self._use(truncate)
+        for record in records[kept[0] :]:
             self.write(record)
 
     def close(self) -> None:
         """Sync the file to disk and close it. Closing twice has no effect."""
-        if not self._file.closed:
-            os.fsync(self._file.fileno())
-            self._file.close()
+        file, self._file, self._is_closed = self._file, None, True
+        if file is not None:
+            with file:
+                os.fsync(file.fileno())
 
     def __enter__(self) -> Self:
         return self
@@ -93,38 +112,91 @@ class MetricsWriter:
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def _remove_incomplete_line(self) -> None:
-        end = self._file.seek(0, os.SEEK_END)
-        content, start = b"", end
-        while start and b"\n" not in content:
-            begin = max(0, start - 4096)
-            self._file.seek(begin)
-            content, start = self._file.read(start - begin), begin
-        self._file.truncate(start + content.rfind(b"\n") + 1)
+    def _use(self, operation: Callable[[FileIO], None]) -> None:
+        if self._is_closed:
+            raise ValueError(f"{self.path} is closed")
+
+        def attempt() -> None:
+            try:
+                if self._file is None:
+                    self._file = open(self.path, "ab+", buffering=0)  # noqa: SIM115
+                    _remove_incomplete_line(self._file)
+                operation(self._file)
+            except OSError:
+                self._drop_file()
+                raise
+
+        with without_waiting():
+            retry(attempt, self.path)
+
+    def _drop_file(self) -> None:
+        """Close the descriptor, so that the next operation opens the file again."""
+        file, self._file = self._file, None
+        if file is not None:
+            with suppress(OSError):
+                file.close()
+
+
+def _append(file: FileIO, line: bytes) -> None:
+    written = file.write(line) or 0
+    if written < len(line):  # Remove the partial line, or it would corrupt the next one.
+        file.truncate(file.tell() - written)
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+def _remove_incomplete_line(file: FileIO) -> None:
+    end = file.seek(0, os.SEEK_END)
+    content, start = b"", end
+    while start and b"\n" not in content:
+        begin = max(0, start - 4096)
+        file.seek(begin)
+        content, start = file.read(start - begin), begin
+    file.truncate(start + content.rfind(b"\n") + 1)
+
+
+def _encode(values: Mapping[str, Any]) -> bytes:
+    return json.dumps(to_json(values), allow_nan=False).encode() + b"\n"
+
+
+def _decode(line: bytes) -> dict[str, Any] | str:
+    """Return the record in a line, or else what is wrong with it."""
+    try:
+        record = json.loads(line)
+    except ValueError as error:
+        return f"invalid JSON ({error})"
+    except RecursionError:
+        return "the JSON is nested too deeply"
+    return record if isinstance(record, dict) else f"expected a JSON object, found {line[:40]!r}"
 
 
 def read_metrics(path: str | os.PathLike[str]) -> list[dict[str, Any]]:
     """Read the records of a `MetricsWriter`, ignoring an incomplete last line.
 
+    Damaged lines, such as the zeros that a node failure can leave, are skipped with a warning.
+
     Raises:
-        DataError: The file cannot be read, or a line is not a JSON object.
+        DataError: The file cannot be read.
     """
+    records, damage = read_intact(Path(path))
+    if damage:
+        log.warning("%s", damage)
+    return records
+
+
+def read_intact(path: Path) -> tuple[list[dict[str, Any]], str]:
+    """Like `read_metrics`, but also return the warning, if any, instead of logging it."""
     try:
-        lines = Path(path).read_bytes().split(b"\n")[:-1]
+        with without_waiting():
+            lines = retry(path.read_bytes, path).split(b"\n")[:-1]
     except OSError as error:
         raise DataError(f"{path}: cannot be read ({error.strerror})") from error
-    records = []
-    for number, line in enumerate(lines, 1):
-        try:
-            record = json.loads(line)
-        except ValueError as error:
-            raise DataError(f"{path}, line {number}: invalid JSON ({error})") from error
-        except RecursionError:
-            raise DataError(f"{path}, line {number}: the JSON is nested too deeply") from None
-        if not isinstance(record, dict):
-            raise DataError(f"{path}, line {number}: expected a JSON object, found {line[:40]!r}")
-        records.append(record)
-    return records
+    decoded = list(map(_decode, lines))
+    records = [record for record in decoded if isinstance(record, dict)]
+    for number, problem in enumerate(decoded, 1):
+        if isinstance(problem, str):
+            skipped = plural(len(lines) - len(records), "damaged line")
+            return records, f"{path}, line {number}: {problem}; skipping {skipped}"
+    return records, ""
 
 
 def is_number(value: object) -> TypeGuard[float]:
@@ -228,6 +300,6 @@ def write_summary(path: str | os.PathLike[str], values: Mapping[str, Any]) -> No
     path = Path(path)
     text = json.dumps(to_json(values), indent=2, allow_nan=False) + "\n"
     try:
-        replace_file(path, [text.encode()], several_writers=True)
+        retry(lambda: replace_file(path, [text.encode()], several_writers=True), path)
     except OSError as error:
         raise DataError(f"{path}: cannot be written ({error.strerror})") from error

@@ -5,6 +5,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from hpc_dl.core.retries import retry, without_waiting
 from hpc_dl.errors import MissingComponentError
 from hpc_dl.observe.metrics import is_number, steps_over_epochs, training_steps
 
@@ -94,7 +95,8 @@ def curve(
     loss.set_ylim(bottom=0)
     _panel(accuracy, records, "accuracy")
     figure.suptitle(literal(title), color=_INK, fontsize=12)
-    figure.savefig(path, format="png")
+    with without_waiting():
+        retry(lambda: figure.savefig(path, format="png"), path)
 
 
 def _panel(axes: "Axes", records: Sequence[Mapping[str, Any]], metric: str) -> None:

@@ -5,9 +5,10 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from typing import Any, Self
+from typing import Any, Self, TextIO, cast
 
 from hpc_dl.core.lazy import preserve_random_state
+from hpc_dl.core.retries import is_transient
 from hpc_dl.observe.divergence import main_losses, non_finite
 
 with preserve_random_state():
@@ -189,6 +190,24 @@ def make_bar(console: Console) -> rich.progress.Progress:
     )
 
 
+class _Log:
+    """The current stdout, which drops output while its file system is full or failing."""
+
+    def write(self, text: str) -> None:
+        try:
+            sys.stdout.write(text)
+            sys.stdout.flush()
+        except OSError as error:
+            if not is_transient(error):
+                raise
+
+    def flush(self) -> None:
+        """Do nothing, because `write` flushes."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(sys.stdout, name)
+
+
 def make_console() -> Console:
     """Return a console for stdout.
 
@@ -199,5 +218,5 @@ def make_console() -> Console:
     try:
         drawable = os.get_terminal_size(sys.stdout.fileno()).columns > 0
     except (OSError, ValueError):  # no terminal, or no file at all
-        return Console(emoji=False)
+        return Console(file=cast("TextIO", _Log()), emoji=False)
     return Console(emoji=False) if drawable else Console(force_terminal=False, emoji=False)

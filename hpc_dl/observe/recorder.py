@@ -7,12 +7,13 @@ line per epoch for the bundled jobs, and `hpc_dl.observe.reporter` one per call 
 import logging
 import resource
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 from hpc_dl.core.step_clock import clock
+from hpc_dl.errors import DataError
 from hpc_dl.observe.metrics import MetricsWriter, read_metrics, to_json, write_summary
 from hpc_dl.observe.run_directory import METRICS, SUMMARY
 from hpc_dl.observe.trackers import Trackers
@@ -29,30 +30,38 @@ class RunRecorder:
         self.folder = clock.run_folder = folder
         self.trackers = Trackers(folder)
         self._metrics: MetricsWriter | None = None
+        self._is_failing = False
 
-    @property
-    def is_open(self) -> bool:
-        """Whether the metrics file is open."""
-        return self._metrics is not None
+    def open(self) -> None:
+        """Open the metrics file, and create it if necessary. Disk errors are only logged."""
+        self._change(lambda _: None, "the next record tries again")
 
-    def open(self) -> MetricsWriter:
-        """Open the metrics file, and create it if necessary.
-
-        Raises:
-            DataError: The file cannot be opened.
-        """
-        if self._metrics is None:
-            self._metrics = MetricsWriter(self.folder / METRICS)
-        return self._metrics
-
-    def read(self) -> list[dict[str, Any]]:
-        """Return the records in the metrics file, including those of earlier starts."""
-        path = self.folder / METRICS
-        return read_metrics(path) if path.exists() else []
+    def read(self) -> list[dict[str, Any]] | None:
+        """Return the records of this and earlier starts, or None if the file cannot be read."""
+        try:
+            return read_metrics(self.folder / METRICS)
+        except DataError as error:
+            if isinstance(error.__cause__, FileNotFoundError):
+                return []
+            log.warning("%s; the records of repeated steps stay in it", error)
+            return None
 
     def rewind(self, records: Sequence[Record], unchanged: int) -> None:
         """Make ``records`` the contents of the metrics file; see `MetricsWriter.rewind`."""
-        self.open().rewind(records, unchanged)
+        self._change(lambda file: file.rewind(records, unchanged), "it may repeat or lack records")
+
+    def _change(self, change: Callable[[MetricsWriter], None], effect: str) -> None:
+        """Change the metrics file. Of consecutive disk errors, the first is logged."""
+        was_failing, self._is_failing = self._is_failing, False
+        try:
+            if self._metrics is None:
+                self._metrics = MetricsWriter(self.folder / METRICS)
+            change(self._metrics)
+        except (OSError, DataError) as error:
+            self._is_failing = True
+            if not was_failing:
+                cause = error.__cause__ or error
+                log.warning("%s: cannot be written (%s); %s", self.folder / METRICS, cause, effect)
 
     def write(
         self, record: Record, after: Sequence[Record] | None = None, step: int | None = None
@@ -65,15 +74,10 @@ class RunRecorder:
                 then written again, and lines beyond them are dropped.
             step: The step for the trackers, if it differs from the record's.
         """
-        metrics = self.open()
-        try:
-            if after is None:
-                metrics.write(record)
-            else:
-                metrics.write_after(after, record)
-        except OSError as error:
-            effect = "a record is lost" if after is None else "the next epoch tries again"
-            log.warning("%s: cannot be written (%s); %s", metrics.path, error, effect)
+        if after is None:
+            self._change(lambda file: file.write(record), "records are lost until it can")
+        else:
+            self._change(lambda file: file.write_after(after, record), "the next epoch tries again")
         self.trackers.write(to_json(record if step is None else {**record, "step": step}))
 
     def write_summary(self, summary: Record) -> None:
@@ -85,11 +89,18 @@ class RunRecorder:
         write_summary(self.folder / SUMMARY, summary)
 
     def close(self) -> None:
-        """Flush and close the trackers and the metrics file. Closing twice has no effect."""
+        """Flush and close the metrics file and the trackers. Closing twice has no effect."""
+        self.close_metrics()
         self.trackers.close()
+
+    def close_metrics(self) -> None:
+        """Sync and close the metrics file. Disk errors are only logged."""
         metrics, self._metrics = self._metrics, None
         if metrics is not None:
-            metrics.close()
+            try:
+                metrics.close()
+            except OSError as error:
+                log.warning("%s: its last records may be lost (%s)", metrics.path, error)
 
 
 def make_summary(facts: Record, seconds: float, counted: str, rate: float | None) -> dict[str, Any]:

@@ -5,9 +5,11 @@ import operator
 import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from hpc_dl.core.retries import is_transient, retry, without_waiting
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.observe.divergence import NON_FINITE, describe_divergence, mark_non_finite, non_finite
 from hpc_dl.observe.heartbeat import HeartbeatWriter, RunPositionWriter
@@ -52,17 +54,31 @@ class Reporter:
         """The recorder, on rank 0 only."""
         self._heartbeat: HeartbeatWriter | None = None
         self._rank = self._size = -1
+        self._is_start = rank == 0
+        """False if this rank can only become rank 0 by replacing a failed one."""
+        self._next_attempt = 0.0
         self.follow_ranks(rank, size)
 
     def follow_ranks(self, rank: int, size: int) -> None:
         """Update this rank's number and the world size, if they have changed."""
         if (rank, size) == (self._rank, self._size):
             return
-        is_start = self._rank < 0  # Otherwise, this rank replaces a failed one.
         self._rank, self._size = rank, size
+        self._set_up()
+
+    def _set_up(self) -> None:
+        rank, size = self._rank, self._size
         if rank == 0 and self.recorder is None:
-            self.recorder = ReportRecorder(self._folder, self._begin, is_start)
-            self._folder = self.recorder.folder
+            try:
+                with without_waiting():
+                    self.recorder = ReportRecorder(self._folder, self._begin, self._is_start)
+                self._folder = self.recorder.folder
+            except OptionError as error:
+                if not is_transient(error.__cause__):
+                    raise
+                if not self._next_attempt:
+                    log.warning("%s. Until then, no metrics are recorded", error)
+                self._next_attempt = time.monotonic() + PAUSE
         if self.recorder is not None:
             self.recorder.ranks = size
         if self._heartbeat is not None:
@@ -89,12 +105,13 @@ class Reporter:
 
         Raises:
             OptionError: A value is not a number, or the directory holds a completed run.
-            DataError: The metrics of an earlier start cannot be read.
         """
         done = self._step + 1 if step is None else _count("step", step)
         # The first report has no speed. If the step count drops, as in a new epoch, count one step.
         steps = (done - self._step if done >= self._step else 1) if self._has_reported else 0
         self._step, self._has_reported = done, True
+        if self._rank == 0 and self.recorder is None and time.monotonic() >= self._next_attempt:
+            self._set_up()
         if self._heartbeat is not None:
             self._heartbeat.step(steps * self._size, dict, done)
         if self.recorder is not None:
@@ -135,6 +152,7 @@ class ReportRecorder:
         self.folder = make_run_folder(folder, script, goes_on=True)
         self._script, self._is_start = script, is_start
         self.ranks = 1
+        self._has_resumed = False
         self._recorder = RunRecorder(self.folder)
         self.trackers = self._recorder.trackers
         self._progress = StepProgress(make_console())
@@ -174,9 +192,9 @@ class ReportRecorder:
         values = {k: v.detach().clone() if hasattr(v, "detach") else v for k, v in values.items()}
         values = _rename(values, _RESERVED)
         names = tuple(values)
-        if not self._recorder.is_open:
+        if not self._has_resumed:
             _numbers(values)  # Validate the values before touching any file.
-            step = self._resume(names, step, epoch)
+            step, self._has_resumed = self._resume(names, step, epoch), True
         step = self._step + 1 if step is None else step
         if step < self._step and epoch is None and step > self._last.get(names, -1):
             # This is not a rollback: these metrics have their own count, such as the epoch.
@@ -242,28 +260,32 @@ class ReportRecorder:
         if self._before is None or self._step != self._before[0]:
             self._before = self._step, now
         record["seconds"] = now - self._begin
-        # Weights & Biases ignores steps that go back.
+        # Trackers chart all epochs on one axis.
         self._recorder.write(mark_non_finite(record), step=self._earlier + self._step)
 
     # --- Restarts and rollbacks ---
 
     def _resume(self, names: Sequence[str], step: int | None, epoch: int | None) -> int:
         """Open the metrics file, continuing any earlier start, and return the current step."""
-        records = self._recorder.read()
+        found = self._recorder.read()
+        records = found or []
         last = records[-1] if records else {}
         if step is None:
             step = training_steps(records)[-1] + 1 if records else 1
         if epoch is None:
             self._epoch = last.get("epoch")
         kept = _keep_before(records, names, step, self._epoch if epoch is None else epoch)
-        if (self.folder / SUMMARY).exists():
-            if not kept:
-                raise OptionError(
-                    f"{self.folder} holds a completed run, but this one starts from the "
-                    "beginning; pass a different --run-dir"
-                )
-            (self.folder / SUMMARY).unlink()
-        self._drop(records, kept, step)
+        summary = self.folder / SUMMARY
+        with suppress(OSError), without_waiting():  # The end of this start replaces it anyway.
+            if retry(summary.exists, summary):
+                if found is not None and not kept:
+                    raise OptionError(
+                        f"{self.folder} holds a completed run, but this one starts from the "
+                        "beginning; pass a different --run-dir"
+                    )
+                retry(summary.unlink, summary)
+        if found is not None:
+            self._drop(records, kept, step)
         if kept:  # A replacement for rank 0 was already running during part of the recorded time.
             since = self._begin if self._is_start else time.monotonic()
             self._begin = since - kept[-1].get("seconds", 0.0)
@@ -286,9 +308,9 @@ class ReportRecorder:
             self._epoch, self._epoch_begin, self._before = (self._epoch or 1) + 1, step, None
             self._begin_epoch(step)
             return
-        records = self._recorder.read()
-        kept = _keep_before(records, names, step, self._epoch if epoch is None else epoch)
-        self._drop(records, kept, step)
+        if (records := self._recorder.read()) is not None:
+            kept = _keep_before(records, names, step, self._epoch if epoch is None else epoch)
+            self._drop(records, kept, step)
         self._before = None
 
     def _begin_epoch(self, step: int) -> None:
@@ -310,11 +332,11 @@ class ReportRecorder:
     def close(self, complete: bool) -> None:
         """Close the files, and write the summary if the run is complete."""
         self._progress.close()
-        if not self._recorder.is_open:
+        if not self._has_resumed:
             return
         if self._unwritten is not None:
             self._write(tuple(self._unwritten), self._unwritten, at_once=True)
-        self._recorder.close()
+        self._recorder.close_metrics()
         if complete:
             if reason := describe_divergence(self.folder):
                 log.warning("the run has diverged: %s", reason)
@@ -330,6 +352,7 @@ class ReportRecorder:
                 self._recorder.write_summary(summary)
             except DataError as error:
                 log.warning("%s", error)
+        self._recorder.close()  # Last, because a tracker may wait for its server.
 
 
 def _rename(values: Mapping[str, Any], reserved: Collection[str]) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """`Run`: per-epoch metrics, throughput and a final summary for the bundled training loops."""
 
+import logging
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -19,6 +20,8 @@ with preserve_random_state():
     from rich.console import Console
     from rich.markup import escape
     from rich.table import Table
+
+log = logging.getLogger("hpc_dl")
 
 
 class Run:
@@ -219,7 +222,10 @@ class Run:
             return
         rate = _images_per_second(*self._measured())
         summary = make_summary(facts, self._watch.seconds, self._counted, rate)
-        curve(self._records, self._folder / CURVE, str(facts.get("job", "")))
+        try:
+            curve(self._records, self._folder / CURVE, str(facts.get("job", "")))
+        except OSError as error:
+            log.warning("%s cannot be written: %s", self._folder / CURVE, error)
         self._recorder.write_summary(summary)
         self._console.print(result_table(summary, self._folder))
         self._facts = None

@@ -4,8 +4,10 @@ import itertools
 import os
 import tempfile
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 
+from hpc_dl.core.retries import retry
 from hpc_dl.errors import OptionError
 
 METRICS, SUMMARY, CURVE = "metrics.jsonl", "summary.json", "curve.png"
@@ -32,13 +34,13 @@ def make_run_folder(given: str | os.PathLike[str] | None, job: str, goes_on: boo
     """
     folder = _make_new(job) if given is None else _make_given(Path(given), goes_on)
     try:
-        with tempfile.TemporaryFile(dir=folder):
-            return folder
+        retry(lambda: tempfile.TemporaryFile(dir=folder).close(), folder)
     except OSError as error:
         raise OptionError(
             f"cannot write to the run directory {folder} ({error.strerror}); pass a writable "
             "--run-dir"
         ) from error
+    return folder
 
 
 def _make_new(job: str) -> Path:
@@ -46,7 +48,7 @@ def _make_new(job: str) -> Path:
     for number in itertools.count(1):
         folder = Path("runs", f"{job}-{stamp}" + (f"-{number}" if number > 1 else ""))
         try:
-            folder.mkdir(parents=True)
+            retry(partial(folder.mkdir, parents=True), folder)
         except FileExistsError:
             continue
         except OSError as error:
@@ -57,11 +59,11 @@ def _make_new(job: str) -> Path:
 
 def _make_given(folder: Path, resume: bool) -> Path:
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        retry(partial(folder.mkdir, parents=True, exist_ok=True), folder)
     except OSError as error:
         raise OptionError(_mkdir_error(folder, error)) from error
     for name in () if resume else (METRICS, SUMMARY):
-        if (folder / name).exists():
+        if retry((folder / name).exists, folder):
             raise OptionError(
                 f"the run directory {folder} holds the {name} of an earlier run; pass a different "
                 "--run-dir, or move this directory away"

@@ -1,20 +1,26 @@
 """Durable file system operations, whose effects survive a power failure.
 
 Checkpoints change the disk only through this module, with calls of ``os`` that tests replace.
+Every operation outlives a brief fault, by the rule in `hpc_dl.core.retries`.
 """
 
 import errno
 import os
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, suppress
+from io import FileIO
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import xxhash
 
 from hpc_dl.core.files import replace_file, sync_folder
+from hpc_dl.core.retries import retry
 from hpc_dl.errors import CheckpointError
+
+T = TypeVar("T")
+Chunks = Iterable[bytes | memoryview]
 
 #: Bytes to hash and write at a time. It is large because a thread may wait for the GIL after each
 #: chunk.
@@ -28,9 +34,16 @@ _REMEDIES = {
     errno.EACCES: "use a directory that you may write to",
     errno.EPERM: "use a directory that you may write to",
     errno.EIO: "the disk or its server is failing: ask the administrators, and save elsewhere",
+    errno.ESTALE: "this node has lost the file system: try again, or exclude the node",
 }
 #: Errors for a directory that another process writes to, or in which NFS keeps an open file.
 _IN_USE = {errno.ENOTEMPTY, errno.EEXIST, errno.EBUSY}
+#: Errors that say that there is no such file, as opposed to saying nothing about it.
+_MISSING = (FileNotFoundError, NotADirectoryError, IsADirectoryError)
+
+
+class StorageError(CheckpointError):
+    """The file system has failed or refused an operation; the checkpoint may be intact."""
 
 
 class Written(NamedTuple):
@@ -40,33 +53,121 @@ class Written(NamedTuple):
     xxh3: str
 
 
-def write_durably(path: Path, chunks: Iterable[bytes | memoryview]) -> Written:
+def on_disk(doing: str, path: Path, operation: Callable[[], T]) -> T:
+    """Return the result of a file operation, which is repeated during a brief fault.
+
+    Args:
+        doing: The verb for the error message, such as "read".
+
+    Raises:
+        CheckpointError: It has failed for good.
+    """
+    try:
+        return retry(operation, path)
+    except OSError as error:
+        raise disk_error(doing, path, error) from error
+
+
+def exists(path: Path) -> bool:
+    """Return whether a file or directory exists; raises `StorageError` if that is unknown."""
+    return on_disk("read", path, path.exists)
+
+
+def read_file(path: Path) -> bytes:
+    """Return the content of a small file.
+
+    Raises:
+        FileNotFoundError: There is none.
+        CheckpointError: It cannot be read.
+    """
+    try:
+        return retry(path.read_bytes, path)
+    except FileNotFoundError:
+        raise
+    except OSError as error:
+        raise disk_error("read", path, error) from error
+
+
+def write_durably(path: Path, chunks: Chunks | Callable[[], Chunks]) -> Written:
     """Write a file atomically and durably, and return its length and hash.
 
     Args:
         path: The file to create or replace. It must have no other writer.
-        chunks: Its content, as contiguous buffers of any size, which are not copied.
+        chunks: Its content, as contiguous buffers of any size, which are not copied. To stream
+            them, pass a function that returns an iterator: a bare iterator cannot be read again
+            after a brief fault.
 
     Raises:
         CheckpointError: The file cannot be written. No partial file remains.
     """
-    digest, total = xxhash.xxh3_128(), 0
 
-    def pieces() -> Iterator[memoryview]:
-        nonlocal total
-        for chunk in chunks:
-            view = memoryview(chunk).cast("B")
-            total += len(view)
-            for start in range(0, len(view), PIECE):
-                piece = view[start : start + PIECE]
-                digest.update(piece)
-                yield piece
+    def write() -> Written:
+        digest, total = xxhash.xxh3_128(), 0
+
+        def pieces() -> Iterator[memoryview]:
+            nonlocal total
+            for chunk in chunks() if callable(chunks) else chunks:
+                view = memoryview(chunk).cast("B")
+                total += len(view)
+                for start in range(0, len(view), PIECE):
+                    piece = view[start : start + PIECE]
+                    digest.update(piece)
+                    yield piece
+
+        replace_file(path, pieces())
+        return Written(total, digest.hexdigest())
 
     try:
-        replace_file(path, pieces())
+        return write() if isinstance(chunks, Iterator) else retry(write, path)
     except OSError as error:
         raise disk_error("write", path, error) from error
-    return Written(total, digest.hexdigest())
+
+
+class OpenFile:
+    """A file that does not change, which is opened on demand and again after an error.
+
+    Its methods raise ``CheckpointError`` if it cannot be read.
+    """
+
+    def __init__(self, path: Path):
+        self._path = path
+        self._file: FileIO | None = None
+
+    def size(self) -> int:
+        """Return its length in bytes."""
+        return self._use(lambda descriptor: os.fstat(descriptor).st_size)
+
+    def read_at(self, target: memoryview, offset: int) -> int:
+        """Fill ``target`` from an offset, and return the number of bytes; fewer at the end."""
+
+        def read(descriptor: int) -> int:
+            done = 0
+            while done < len(target) and (
+                n := os.preadv(descriptor, [target[done:]], offset + done)
+            ):
+                done += n
+            return done
+
+        return self._use(read)
+
+    def close(self) -> None:
+        """Close the file. A second call does nothing."""
+        file, self._file = self._file, None
+        if file is not None:
+            with suppress(OSError):  # Nothing was written, so nothing is lost.
+                file.close()
+
+    def _use(self, operation: Callable[[int], int]) -> int:
+        def attempt() -> int:
+            try:
+                if self._file is None:
+                    self._file = open(self._path, "rb", buffering=0)  # noqa: SIM115
+                return operation(self._file.fileno())
+            except OSError:
+                self.close()
+                raise
+
+        return on_disk("read", self._path, attempt)
 
 
 def digest_of(path: Path, span: range | None = None) -> Written:
@@ -88,17 +189,12 @@ def pieces_of(path: Path, span: range | None = None) -> Iterator[memoryview]:
     Raises:
         CheckpointError: It cannot be read.
     """
-    left = sys.maxsize if span is None else len(span)
-    buffer = memoryview(bytearray(min(PIECE, left)))
-    try:
-        with open(path, "rb", buffering=0) as file:
-            if span is not None:
-                file.seek(span.start)
-            while count := file.readinto(buffer[:left]):
-                left -= count
-                yield buffer[:count]
-    except OSError as error:
-        raise disk_error("read", path, error) from error
+    offset, end = (0, sys.maxsize) if span is None else (span.start, span.stop)
+    buffer = memoryview(bytearray(min(PIECE, end - offset)))
+    with closing(OpenFile(path)) as file:
+        while count := file.read_at(buffer[: end - offset], offset):
+            offset += count
+            yield buffer[:count]
 
 
 def make_folder(path: Path) -> bool:
@@ -107,20 +203,29 @@ def make_folder(path: Path) -> bool:
     Raises:
         CheckpointError: It cannot be created, or is a file.
     """
-    try:
+    may_be_ours = False
+
+    def make() -> bool:
+        nonlocal may_be_ours
         try:
-            os.mkdir(path)
-        except FileNotFoundError:
-            make_folder(path.parent)
-            os.mkdir(path)
-        sync_folder(path.parent)
-    except FileExistsError as error:
-        if path.is_dir():
-            return False
-        raise disk_error("create the directory", path, error) from error
-    except OSError as error:
-        raise disk_error("create the directory", path, error) from error
-    return True
+            try:
+                os.mkdir(path)
+            except FileNotFoundError:
+                make_folder(path.parent)
+                os.mkdir(path)
+        except FileExistsError:
+            if not path.is_dir():
+                raise
+            return may_be_ours
+        except OSError:
+            may_be_ours = True  # The server may have created it, and only its reply was lost.
+            raise
+        return True
+
+    is_new = on_disk("create the directory", path, make)
+    if is_new:
+        on_disk("create the directory", path, lambda: sync_folder(path.parent))
+    return is_new
 
 
 def rename_folder(path: Path, target: Path) -> bool:
@@ -130,8 +235,8 @@ def rename_folder(path: Path, target: Path) -> bool:
         CheckpointError: It cannot be renamed.
     """
     try:
-        os.rename(path, target)
-        sync_folder(target.parent)
+        retry(lambda: os.rename(path, target), path)
+        retry(lambda: sync_folder(target.parent), target)
     except OSError as error:
         if error.errno in (*_IN_USE, errno.ENOENT):
             return False
@@ -152,8 +257,8 @@ def remove_file(path: Path) -> None:
     """
     try:
         with suppress(FileNotFoundError):
-            os.unlink(path)
-            sync_folder(path.parent)
+            retry(lambda: os.unlink(path), path)
+            retry(lambda: sync_folder(path.parent), path)
     except OSError as error:
         raise disk_error("remove", path, error) from error
 
@@ -164,10 +269,7 @@ def remove_folder(path: Path) -> bool:
     Raises:
         CheckpointError: It cannot be removed.
     """
-    try:
-        return _remove_folder(path)
-    except OSError as error:
-        raise disk_error("remove", path, error) from error
+    return on_disk("remove", path, lambda: _remove_folder(path))
 
 
 def _remove_folder(path: Path) -> bool:
@@ -191,11 +293,15 @@ def _remove_folder(path: Path) -> bool:
 
 
 def disk_error(doing: str, path: Path, error: OSError) -> CheckpointError:
-    """Return an error that names the file, the cause, the free space and the next step."""
+    """Return an error that names the file, the cause, the free space and the next step.
+
+    It is a `StorageError` unless the file is missing.
+    """
     message = f"cannot {doing} {path}: {error.strerror or error}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         message += _free_space(path.parent)
-    return CheckpointError(f"{message}; {_REMEDIES.get(error.errno or 0, 'check the directory')}")
+    kind = CheckpointError if isinstance(error, _MISSING) else StorageError
+    return kind(f"{message}; {_REMEDIES.get(error.errno or 0, 'check the directory')}")
 
 
 def _free_space(folder: Path) -> str:

@@ -6,7 +6,6 @@ all tensors without a gap. Source: https://huggingface.co/docs/safetensors, "For
 
 import json
 import math
-import os
 from collections.abc import Callable, Container, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -15,7 +14,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from hpc_dl.checkpoint.format.files import PIECE, Written, disk_error, write_durably
+from hpc_dl.checkpoint.format.files import PIECE, OpenFile, Written, write_durably
 from hpc_dl.core.arrays import StoredTensor, type_named
 from hpc_dl.errors import CheckpointError
 
@@ -126,7 +125,7 @@ def write_tensors(
     Raises:
         CheckpointError: The file cannot be written, or its header would be too long.
     """
-    return write_durably(path, encode_tensors(str(path), tensors, metadata, is_export))
+    return write_durably(path, lambda: encode_tensors(str(path), tensors, metadata, is_export))
 
 
 def encode_tensors(
@@ -220,11 +219,7 @@ class TensorFile:
     """
 
     def __init__(self, path: Path, span: range | None = None):
-        self._path, self._span = path, span
-        try:
-            self._file = open(path, "rb", buffering=0)  # noqa: SIM115
-        except OSError as error:
-            raise disk_error("read", path, error) from error
+        self._path, self._span, self._file = path, span, OpenFile(path)
         try:
             self.locations, self.metadata = self._header()
         except BaseException:
@@ -270,17 +265,11 @@ class TensorFile:
 
     def _fill(self, target: memoryview, begin: int) -> None:
         begin += 0 if self._span is None else self._span.start
-        try:
-            while target:
-                count = os.preadv(self._file.fileno(), [target], begin)
-                if not count:
-                    raise self.damaged("it is truncated")
-                target, begin = target[count:], begin + count
-        except OSError as error:
-            raise disk_error("read", self._path, error) from error
+        if self._file.read_at(target, begin) < len(target):
+            raise self.damaged("it is truncated")
 
     def _header(self) -> tuple[dict[str, TensorLocation], dict[str, str]]:
-        size = os.fstat(self._file.fileno()).st_size if self._span is None else len(self._span)
+        size = self._file.size() if self._span is None else len(self._span)
         self._size = size
         first = bytearray(8)
         self._fill(memoryview(first), 0)

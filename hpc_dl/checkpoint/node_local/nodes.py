@@ -14,9 +14,10 @@ from typing import Any, NamedTuple
 import xxhash
 
 from hpc_dl.checkpoint.coordination import Ranks
-from hpc_dl.checkpoint.format.files import make_folder, remove_file, write_durably
+from hpc_dl.checkpoint.format.files import make_folder, on_disk, remove_file, write_durably
 from hpc_dl.checkpoint.node_local.redundancy import check_installed, divide_into_sets, parse_scheme
 from hpc_dl.checkpoint.store import Store
+from hpc_dl.core.launcher_env import real_path
 from hpc_dl.errors import OptionError
 
 #: The prefix of a rank's marker file, which is followed by the rank and a token.
@@ -94,7 +95,7 @@ def open_level(
 
 def node_folder(shared: Path, node_local: Path) -> Path:
     """Return the node-local directory of the run whose checkpoint directory is ``shared``."""
-    return node_local / f"hpc_dl-{xxhash.xxh3_64_hexdigest(str(shared.resolve()).encode())}"
+    return node_local / f"hpc_dl-{xxhash.xxh3_64_hexdigest(real_path(shared).encode())}"
 
 
 def find_nodes(node_local: Path, shared: Path, ranks: Ranks) -> tuple[Path, Nodes]:
@@ -123,7 +124,7 @@ def find_nodes(node_local: Path, shared: Path, ranks: Ranks) -> tuple[Path, Node
 
     def lowest_rank() -> Any:
         found = []
-        for path in folder.glob(_MARKER + "*"):
+        for path in on_disk("read", folder, lambda: list(folder.glob(_MARKER + "*"))):
             if path.suffix == marker.suffix:
                 found.append(int(path.stem.removeprefix(_MARKER)))
             else:  # from a job that was killed here

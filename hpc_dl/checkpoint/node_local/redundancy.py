@@ -9,9 +9,8 @@ Evaluation of a Scalable Multi-level Checkpointing System", SC 2010).
 """
 
 import functools
-import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,7 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages, wait_polling
-from hpc_dl.checkpoint.format.files import disk_error, write_durably
+from hpc_dl.checkpoint.format.files import OpenFile, write_durably
 from hpc_dl.checkpoint.format.manifest import FileRecord, Manifest
 from hpc_dl.comm.protocol import Array, Work
 from hpc_dl.core.spec import Value, check_options, parse
@@ -214,18 +213,15 @@ class NodeFiles:
             if low < high:
                 try:
                     _fill(result[low - begin : high - begin].data, path, low - first)
-                except OSError as error:
-                    self.error = self.error or disk_error("read", path, error)
+                except CheckpointError as error:
+                    self.error = self.error or error
         return result
 
 
 def _fill(target: memoryview, path: Path, offset: int) -> None:
-    with open(path, "rb", buffering=0) as file:
-        while target:
-            count = os.preadv(file.fileno(), [target], offset)
-            if not count:
-                raise OSError(None, "it is truncated")
-            target, offset = target[count:], offset + count
+    with closing(OpenFile(path)) as file:
+        if file.read_at(target, offset) < len(target):
+            raise CheckpointError(f"{path} is damaged: it is truncated")
 
 
 class ErasureCode(NamedTuple):

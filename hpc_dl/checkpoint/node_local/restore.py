@@ -10,7 +10,15 @@ from typing import NamedTuple
 import numpy as np
 
 from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
-from hpc_dl.checkpoint.format.files import digest_of, make_folder, pieces_of, write_durably
+from hpc_dl.checkpoint.format.files import (
+    StorageError,
+    digest_of,
+    exists,
+    make_folder,
+    pieces_of,
+    read_file,
+    write_durably,
+)
 from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.shards import allocate_shared, pieces_by_file, read_own
 from hpc_dl.checkpoint.format.tensors import Array, TensorFile, bytes_of, type_name, type_of
@@ -87,7 +95,7 @@ def read_from_nodes(
     what = f"reading {folder.name} from the nodes"
 
     def read_manifest() -> str | None:
-        return (folder / MANIFEST).read_text() if ranks.rank == checkpoint.rank else None
+        return read_file(folder / MANIFEST).decode() if ranks.rank == checkpoint.rank else None
 
     text = ranks.run_on_all_ranks(what, read_manifest, lambda texts: texts[checkpoint.rank])
     manifest = Manifest.decode(text.encode())
@@ -115,7 +123,7 @@ def _complete(
     what = f"copying {folder.name} from the nodes"
 
     def begin(_: object) -> bool:
-        if (target / MANIFEST).exists():
+        if exists(target / MANIFEST):
             return False
         shared.begin(manifest.step, int(target.suffix[1:]))
         return True
@@ -123,7 +131,7 @@ def _complete(
     def copy() -> None:
         for own, reader in zip(manifest.files, readers, strict=True):
             if reader == ranks.rank:
-                written = write_durably(target / own.name, pieces_of(folder / own.name))
+                written = write_durably(target / own.name, partial(pieces_of, folder / own.name))
                 if written != own[1:]:
                     raise CheckpointError(
                         f"{folder / own.name} changed after it was verified; the disk may be "
@@ -150,7 +158,7 @@ def _find_intact(
 
     def verify() -> list[str]:
         files = (*manifest.files, *layout.parity)
-        here = [file for file in files if (folder / file.name).exists()]
+        here = [file for file in files if exists(folder / file.name)]
         intact = []
         for file in here[members.index(ranks.rank) :: len(members)]:
             if digest_of(folder / file.name) == file[1:]:
@@ -191,7 +199,10 @@ def _rebuild_lost(
                 log.warning("%s: %s from the other nodes' data", folder.name, what)
             # Create the directory first: a rank that failed to do so would keep the others waiting.
             ranks.run_on_all_ranks(what, partial(make_folder_for, lost))
-            ranks.run_on_all_ranks(what, partial(rebuild, lost, ranks))
+            try:
+                ranks.run_on_all_ranks(what, partial(rebuild, lost, ranks))
+            except StorageError:  # The writer cannot repeat it alone: the others send the bytes.
+                ranks.run_on_all_ranks(what, partial(rebuild, lost, ranks))
             available.add(lost)
 
     def make_folder_for(lost: LostFiles) -> None:
@@ -205,7 +216,7 @@ def _rebuild_lost(
     def commit() -> None:
         """Write the manifest on each node that has some of the files."""
         path, text = folder / MANIFEST, manifest.encode()
-        if leads and folder.exists() and not (path.exists() and path.read_bytes() == text):
+        if leads and exists(folder) and not (exists(path) and read_file(path) == text):
             level.store.commit(folder, manifest)
 
     rebuild_all(parity=False)

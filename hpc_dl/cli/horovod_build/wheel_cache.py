@@ -5,7 +5,6 @@ name and hash. That file is written last, so an interrupted build never looks co
 """
 
 import contextlib
-import fcntl
 import hashlib
 import json
 import os
@@ -16,6 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from hpc_dl.core.file_locks import lock_file
 from hpc_dl.core.files import NO_LOCKS, replace_file
 from hpc_dl.errors import BuildError
 
@@ -198,10 +198,10 @@ def lock_key(folder: Path, key: Key, waiting: str) -> Iterator[None]:
         raise _write_error(folder, error) from error
     with lock:
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(lock.fileno(), wait=False)
         except BlockingIOError:
             print(waiting, file=sys.stderr, flush=True)
-            fcntl.flock(lock, fcntl.LOCK_EX)
+            lock_file(lock.fileno(), wait=True)
         except OSError as error:
             if error.errno not in NO_LOCKS:
                 raise _write_error(folder, error) from error

@@ -16,6 +16,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
+from hpc_dl.core.retries import is_transient, retry
 from hpc_dl.data.packed.manifest import Shard
 from hpc_dl.data.packed.tar import Sample, decode_sample, read_sample
 from hpc_dl.errors import DataError
@@ -42,7 +43,7 @@ def read_index(folder: str | os.PathLike[str], shard: Shard) -> Offsets:
     """
     path = Path(folder, shard.index)
     try:
-        content = path.read_bytes()
+        content = retry(path.read_bytes, path)
     except OSError as error:
         raise DataError(f"{path}: cannot be read ({error.strerror}); {_REPAIR}") from error
     size = 8 * (shard.samples + 1)
@@ -68,13 +69,21 @@ class ShardFile:
         self.places = np.require(self.offsets, np.uint64, "A").data
         """A memoryview of ``offsets``, which is faster to index."""
         try:
-            self.descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
+            self.descriptor, size = retry(self._open, self.path)
         except OSError as error:
             raise DataError(f"{self.path}: cannot be read ({error.strerror}); {_REPAIR}") from error
-        size = os.fstat(self.descriptor).st_size
         if size != shard.bytes:
             self.close()
             raise DataError(f"{self.path} has {size} bytes instead of {shard.bytes}; {_REPAIR}")
+
+    def _open(self) -> tuple[int, int]:
+        """Return a new descriptor, and the size of the file."""
+        descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            return descriptor, os.fstat(descriptor).st_size
+        except OSError:
+            os.close(descriptor)
+            raise
 
     def __len__(self) -> int:
         return len(self.offsets) - 1
@@ -111,14 +120,32 @@ class ShardFile:
 
     def _read(self, first: int, last: int) -> bytes:
         try:
-            data = os.pread(self.descriptor, last - first, first)
-            while len(data) < last - first:  # one call reads 2 GB at most
-                more = os.pread(self.descriptor, last - first - len(data), first + len(data))
-                if not more:
-                    raise DataError(f"{self.path} is truncated within a sample; {_REPAIR}")
-                data += more
+            return self._read_once(first, last)
+        except OSError as error:
+            if not is_transient(error):
+                raise DataError(f"{self.path}: cannot be read ({error.strerror})") from error
+
+        def read_again() -> bytes:
+            # Other threads may be using the descriptor, so it keeps its number.
+            fresh, _ = self._open()
+            try:
+                os.dup2(fresh, self.descriptor, inheritable=False)
+            finally:
+                os.close(fresh)
+            return self._read_once(first, last)
+
+        try:
+            return retry(read_again, self.path)
         except OSError as error:
             raise DataError(f"{self.path}: cannot be read ({error.strerror})") from error
+
+    def _read_once(self, first: int, last: int) -> bytes:
+        data = os.pread(self.descriptor, last - first, first)
+        while len(data) < last - first:  # one call reads 2 GB at most
+            more = os.pread(self.descriptor, last - first - len(data), first + len(data))
+            if not more:
+                raise DataError(f"{self.path} is truncated within a sample; {_REPAIR}")
+            data += more
         return data
 
     def _decode(self, number: int, data: bytes, begin: int, end: int) -> Sample:

@@ -13,6 +13,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Literal, get_args
 
 from hpc_dl.core.files import replace_file
+from hpc_dl.core.retries import retry
 from hpc_dl.data.listing import TEST
 from hpc_dl.errors import DataError, OptionError
 
@@ -150,7 +151,7 @@ def read_manifest(folder: str | os.PathLike[str]) -> DatasetManifest:
     """
     path = Path(folder, MANIFEST)
     try:
-        content = path.read_bytes()
+        content = retry(path.read_bytes, path)
     except (FileNotFoundError, NotADirectoryError):
         raise DataError(_why_no_manifest(Path(folder))) from None
     except OSError as error:

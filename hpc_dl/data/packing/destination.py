@@ -5,7 +5,6 @@ for each complete file. A receipt records the file's inputs, so a later attempt 
 files that it would reproduce.
 """
 
-import fcntl
 import json
 import logging
 import os
@@ -18,6 +17,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hpc_dl.core.file_locks import lock_file
 from hpc_dl.core.files import NO_LOCKS, replace_file
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packed.manifest import (
@@ -114,7 +114,7 @@ def _lock(out: Path) -> int:
         path.parent.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(descriptor, wait=False)
             if os.path.samestat(os.fstat(descriptor), os.stat(path)):
                 return descriptor
         except (BlockingIOError, FileNotFoundError):

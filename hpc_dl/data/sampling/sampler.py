@@ -167,6 +167,8 @@ class ShardedSampler:
         self._all_have_batch = True  # Whether every rank has a batch in this step.
         self._deferred: list[Callable[[], object]] = []  # called when the next loop begins
         self._before_batches: Callable[[], object] | None = None  # called when a loader begins
+        self._has_started_workers = False  # count(), not the script, started persistent workers
+        self._is_back_at_start = False  # a rollback has returned to before the first batch
         self._skip_list: SkipList | None = None
         self._name = ""
         if budget is None:
@@ -465,8 +467,10 @@ class ShardedSampler:
             )
         epoch = self.epoch
         # Workers that persist draw no random number in later epochs.
-        persistent = epoch > 0 and getattr(loader, "persistent_workers", False)
-        resumed = self._position.consumed or persistent
+        is_persistent = getattr(loader, "persistent_workers", False)
+        resumed = self._position.consumed or (epoch > 0 and is_persistent)
+        if is_persistent:
+            self._restart_workers_after_rollback(loader)
         ordered = keep_order(loader, warn=self._division.rank == 0 and not self._looped)
         self._looped = self._was_read = True  # it may be made of rest() already
         while True:
@@ -476,6 +480,13 @@ class ShardedSampler:
                 break
             self._redistributed, self._was_read, resumed = False, False, True
         self._end_epoch(epoch)  # also where the other ranks had a batch more
+
+    def _restart_workers_after_rollback(self, loader: Any) -> None:
+        """Repeat the start of persistent workers, and its random draw, if a rollback undid it."""
+        if self._is_back_at_start and self._has_started_workers:
+            loader._iterator = None
+        self._is_back_at_start = False
+        self._has_started_workers |= getattr(loader, "_iterator", loader) is None
 
     def _count_batches(self, loader: Iterable[T]) -> Iterator[T]:
         """Yield the batches of a loader until it ends, or the samples are redistributed."""
@@ -804,6 +815,7 @@ class ShardedSampler:
             self._move(*position)
         self._segment = self._segment._replace(start=self._position.consumed)
         self._unconfirmed = []
+        self._is_back_at_start = self._skip_list is not None and position == Position(0, 0)
         self._begin_balance()
 
 

@@ -16,10 +16,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.hub import tokenizer_files
+from hpc_dl.core.launcher_env import real_path
+from hpc_dl.core.retries import retry
 from hpc_dl.data.images import Batch, Indices
 from hpc_dl.data.listing import TEST, shortened
 from hpc_dl.data.packing.conversations import Conversations
@@ -221,8 +223,8 @@ class TextLoader:
             _write(path.with_suffix(".index"), [index.tobytes()])
             _write(path.with_suffix(".json"), [json.dumps(asdict(counts)).encode()])
         return Examples(
-            np.memmap(path, np.uint32, "r"),
-            np.memmap(path.with_suffix(".index"), np.int64, "r").reshape(-1, 2),
+            _map(path, np.uint32),
+            _map(path.with_suffix(".index"), np.int64).reshape(-1, 2),
             Counts(**json.loads(path.with_suffix(".json").read_bytes())),
         )
 
@@ -234,7 +236,7 @@ class TextLoader:
             return np.concatenate([np.empty(0, dtype), *parts])
         if not path.exists():
             _write(path, (part.data for part in parts))
-        return np.memmap(path, dtype, "r") if path.stat().st_size else np.empty(0, dtype)
+        return _map(path, dtype) if path.stat().st_size else np.empty(0, dtype)
 
     def _table(self, file: Path) -> tuple[Table, Schema]:
         if file not in self._tables:
@@ -417,7 +419,18 @@ def _lasting_name(file: Path) -> str:
     staged = os.environ.get("HPC_DL_DATA")
     if staged and file.absolute().is_relative_to(staged):
         return str(file.absolute().relative_to(Path(staged).parent))
-    return str(file.resolve())
+    return real_path(file)
+
+
+def _map(path: Path, dtype: DTypeLike) -> NDArray[Any]:
+    """Map a cache file into memory, where the ranks of a node share it."""
+    try:
+        return retry(lambda: np.memmap(path, dtype, "r"), path)
+    except OSError as error:
+        raise DataError(
+            f"{path}: the token cache cannot be mapped into memory ({error.strerror}); set "
+            "XDG_CACHE_HOME to a directory on a file system that supports mmap"
+        ) from error
 
 
 def _write(path: Path, parts: Iterable[Any]) -> None:

@@ -1,6 +1,5 @@
 """Pack a Python environment into one archive, which is cached between jobs."""
 
-import fcntl
 import os
 import shutil
 import subprocess
@@ -13,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from hpc_dl.core.file_locks import lock_file
 from hpc_dl.core.files import PART, replace_file
 from hpc_dl.launch.staging.listing import File, fingerprint, walk
 
@@ -73,17 +73,16 @@ def pack(environment: Environment, archive: Path, stop: threading.Event) -> None
     """
     archive.parent.mkdir(parents=True, exist_ok=True)
     with (archive.parent / f".{_family(environment)}lock").open("a") as lock:
-        locked = False
         with suppress(OSError):  # a file system without locks: each job writes the same archive
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            locked = True
+            lock_file(lock.fileno(), wait=True)
         if archive.exists():
             return
         for old in archive.parent.iterdir():
             if old.name.startswith(_family(environment)) and old != archive:
                 with suppress(OSError):
                     idle = time.time() - old.stat().st_mtime
-                    if locked or old.suffix != PART or idle > _ABANDONED:
+                    # The lock may be local to this node, so another job may be writing.
+                    if old.suffix != PART or idle > _ABANDONED:
                         old.unlink()
         # An environment may hold tokens, as in pip.conf.
         replace_file(archive, _tar(environment, archive, stop), mode=0o600, several_writers=True)

@@ -95,10 +95,10 @@ def test_a_file_system_without_locks_is_used_with_a_warning(
     capsys: pytest.CaptureFixture[str],
     number: int,
 ) -> None:
-    def flock(*_: object) -> None:
+    def refuse(*_: object) -> None:
         raise OSError(number, "no locks here")
 
-    monkeypatch.setattr(fcntl, "flock", flock)
+    monkeypatch.setattr(fcntl, "fcntl", refuse)
     key = plan_build(BuildRequest(tmp_path), {}).key
     with wheel_cache.lock_key(tmp_path, key, "waiting"):
         pass

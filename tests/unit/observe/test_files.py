@@ -124,11 +124,11 @@ def test_lines_survive_a_killed_process(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "said"), [("{", "line 2: invalid JSON"), ("[1]", "a JSON object")]
 )
-def test_a_damaged_line_is_named(line: str, said: str, tmp_path: Path) -> None:
+def test_a_damaged_line_is_named(line: str, said: str, tmp_path: Path, caplog) -> None:
     path = tmp_path / "metrics.jsonl"
-    path.write_text(f'{{"epoch": 1}}\n{line}\n')
-    with pytest.raises(DataError, match=said):
-        read_metrics(path)
+    path.write_text(f'{{"epoch": 1}}\n{line}\n{{"epoch": 3}}\n')
+    assert read_metrics(path) == [{"epoch": 1}, {"epoch": 3}]
+    assert said in caplog.text
 
 
 def test_metrics_that_cannot_be_opened_are_named(tmp_path: Path) -> None:
